@@ -16,11 +16,11 @@ The replica follows these rules:
 
 - Votes, vote requests and AppendEntries responses are sent only after the state that they report is durable.
   AppendEntries requests are sent immediately.
-- A committed entry is applied even if this replica's own copy is not durable yet. A majority has the entry, and the
-  record of its application follows the entry in the same commit log.
+- A committed entry is applied even if this replica's own copy is not durable yet. This is safe because a majority
+  has the entry. Also, the commit log stores the entry before the record that marks the entry as applied.
 - A replica grants no vote within an election timeout of its last contact with a leader, except in a leader transfer.
-- A replica that may have lost votes or entries is a learner (see :mod:`.quorum`). It is promoted when an entry that was
-  appended after its start is committed and is in its log.
+- A replica that may have lost votes or entries is a learner (see :mod:`.quorum`). After the learner has started, the
+  leader appends an entry. The learner becomes a voter when it has that entry and the entry is committed.
 
 An LSN (log sequence number) is a position in the node's commit log, which all groups share.
 
@@ -62,10 +62,10 @@ class Group:
     """One replica of a Raft group.
 
     Args:
-        members: All replicas, including this one. Earlier members have shorter election timeouts.
-        start: The number of this start of the node. A later start has a higher number, even after the disk was
-            replaced.
-        place: See :class:`.GroupLog`.
+        members: All replicas, including this one. Members that come earlier in the list have shorter election timeouts.
+        start: A number that increases with each restart of the node, even if the disk was replaced.
+        place: Identifies the rebalancing move that brought the replica to this node, or is 0 if there was no move. See
+            :class:`.GroupLog`.
     """
 
     def __init__(
@@ -142,7 +142,7 @@ class Group:
     def _advance_pins(self, now: float) -> None:
         """Advance each follower's pin as the follower catches up from the log, and release stalled pins.
 
-        A pin keeps the entries that follow a snapshot from being trimmed.
+        A pin prevents trimming of the log entries that a follower will need after it has installed a snapshot.
         """
         followers = {} if self.lead is None else self.lead.followers
         for peer, (index, _) in list(self.log.pins.items()):
@@ -160,7 +160,8 @@ class Group:
 
     def append_failed(self, now: float, out: Output) -> None:
         """Reload the log after an append failed because the disk was full."""
-        # Beyond the durable index, the log may again hold overwritten entries that were never committed.
+        # The reload restores entries that the failed append had overwritten. Those entries were never committed, so the
+        # commit index must not stay above the durable index.
         self.commit = min(self.commit, self.log.durable)
         self.log.reload()
         self.commit = max(self.commit, self.log.applied)
@@ -220,7 +221,7 @@ class Group:
         return any(peers >> peer & 1 and follower.next < self.log.first for peer, follower in followers.items())
 
     def led_at(self, now: float) -> float:
-        """Return the last time at which this replica knew of a leader with a majority.
+        """Return the last time at which this replica knew of a leader that was in contact with a majority.
 
         If the replica has never known such a leader, return the time at which the replica started.
         """
@@ -317,8 +318,8 @@ class Group:
         else:
             follower.round = max(follower.round, message.round)
             if follower.match < self.log.last:
-                # The follower's missing entries are either in flight or lost. Send an append, even an empty one,
-                # because the follower rejects it if the entries were lost.
+                # The entries that the follower lacks are either in flight or lost. Send an append to find out which,
+                # even if the append is empty. The follower rejects the append if the entries were lost.
                 self._append_to(peer, out, even_empty=True)
             if not lead.has_reads:
                 return
@@ -407,7 +408,10 @@ class Group:
     # ── leader ──
 
     def _promote_learners(self, lead: Leader, now: float, out: Output) -> None:
-        """Append an empty entry whose commit promotes the new learners. See :meth:`.Follower.is_promoted`."""
+        """If there are new learners, append an empty entry. The learners become voters when that entry is committed.
+
+        See :meth:`.Follower.is_promoted`.
+        """
         if self.accepts_proposals(now) and (newcomers := lead.new_learners()):
             with suppress(ReadOnly):
                 index = self.propose([b""], out)
@@ -437,7 +441,8 @@ class Group:
     def _report_applicable(self, out: Output) -> None:
         """Report in ``out`` that this group has entries to apply.
 
-        The report is repeated until they are applied, because a full disk can make applying them fail or roll it back.
+        The report is repeated until the entries are applied. On a full disk, an attempt to apply them can fail or be
+        rolled back.
         """
         if self.applicable > self.log.applied:
             out.advanced[self.number] = None

@@ -54,8 +54,8 @@ class Follower:
         pause: The backoff before that retransmission. It doubles with each attempt.
         learner: The follower's start number while it is a learner, and 0 when it is a voter.
         start: The latest start number that the follower has reported as a learner.
-        admitted_by: The index of an entry that was appended after ``start``. The learner becomes a voter when this
-            entry is committed and is in its log.
+        admitted_by: The index of an entry that was appended after the follower reported ``start``. The learner
+            becomes a voter when it has this entry and the entry is committed.
     """
 
     __slots__ = (
@@ -112,8 +112,9 @@ class Leader:
         self._log = log
         self.term = log.term
         self.start = log.last + 1
-        # The leader's learner number at the start of the term. If the leader becomes a learner later in the term,
-        # committing the no-op entry must not promote the leader, because that entry predates the loss of state.
+        # The leader's own start number if it was a learner when the term began, and otherwise 0. Committing the no-op
+        # entry promotes only that learner. If the leader loses state later in the term, the no-op entry predates the
+        # loss and must not promote the leader.
         self.learner = log.learner
         self.followers = {peer: Follower(self.start, now) for peer in peers}
         self.round = 0
@@ -213,7 +214,7 @@ class Leader:
     def record_response(self, peer: NodeIndex, learner: int, now: float) -> bool:
         """Record a response from ``peer``, and return False if the response is stale.
 
-        For example, a response is stale if the peer sent it before restarting as a learner.
+        For example, a response is stale if the peer sent it and has since restarted as a learner.
         """
         follower = self.followers[peer]
         if learner != follower.learner:
@@ -270,7 +271,8 @@ class Leader:
         """
         if self._earliest_heartbeat_at < self.beat_at:
             self.beat_at = self._earliest_heartbeat_at
-        # Usually there is one new entry and the followers have all others, so they share one message.
+        # Usually there is one new entry and the followers have all earlier entries. The same message can then be sent
+        # to every follower.
         alone = AppendEntries(self.term, first - 1, self.term, (self.term,), (entry,), commit)
         for peer, follower in self.followers.items():
             if follower.is_probed:

@@ -23,10 +23,11 @@ _PIN_SECONDS = 10.0
 _VOTERS = 1 << 31
 """A flag that turns a group's number into the number of a pseudo-group, which has a hard state but no entries.
 
-That hard state is the *voter mark*: it records that this node's replica of the real group is a voter.
+The pseudo-group's hard state serves as a marker, called the *voter mark*. If the mark exists, this node's replica of
+the real group is a voter.
 """
 _TAKEOVERS = 1 << 30
-"""The flag of a second pseudo-group, whose hard state records the takeover in which the replica joined its group."""
+"""Like ``_VOTERS``, but this pseudo-group records the takeover through which the replica joined its group."""
 
 
 class GroupLog:
@@ -81,7 +82,7 @@ class GroupLog:
 
     @property
     def has_taken_over(self) -> bool:
-        """Whether this replica has taken part in its group since the takeover ``place``, even if only as a learner."""
+        """Whether this replica has joined its group, as a voter or a learner, since the takeover ``place``."""
         return self._log.hard_state(_TAKEOVERS | self._group) == HardState(1, self._place)
 
     def record_takeover(self) -> None:
@@ -172,8 +173,8 @@ class GroupLog:
             ReadOnly: The disk is full. The replica is now a learner, and nothing else was changed.
         """
         is_voter = not self.learner
-        # The following steps write several log records, and a power failure may preserve only some of them. The replica
-        # is therefore a learner until the last record is durable.
+        # The following steps write several log records, and a power failure may preserve only some of them. To be safe
+        # in that case, the replica is a learner until the last record is durable.
         self.clear()
         after = self._log.trim(self._group, index, term)
         if is_voter:
@@ -305,7 +306,8 @@ class GroupLog:
     def pin(self, peer: NodeIndex, index: int, now: float) -> None:
         """Keep the entries after ``index`` for ``peer``.
 
-        If they were trimmed during the transfer of a snapshot, the peer would need another snapshot straight away.
+        If these entries were trimmed while the peer receives a snapshot, the peer would need another snapshot straight
+        away.
         """
         self.pins[peer] = index, now
 
@@ -323,7 +325,10 @@ class GroupLog:
         return min([self.applied, *(index for index, _ in self.pins.values())])
 
     def trim_if_worthwhile(self, dispensable: int) -> None:
-        """Trim the entries up to ``dispensable``, which no replica needs, once they are numerous or large enough."""
+        """Trim the entries up to the index ``dispensable``, but only if that frees enough entries or bytes.
+
+        No replica needs the entries up to that index.
+        """
         enough = self.first + (_TRIMMED_ENTRIES if self.size_bytes < _TRIMMED_BYTES else 0)
         if dispensable >= enough and (index := min(dispensable, self.unpinned)) >= enough:
             # A full disk has no room for the trim record, and keeping the entries is harmless.

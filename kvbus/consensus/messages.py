@@ -69,8 +69,9 @@ class Heartbeat(NamedTuple):
 
     Attributes:
         round: The number of the heartbeat round within this term.
-        dispensable: The index up to which no replica needs the entries.
-        admitted: The start number of the learner that this heartbeat promotes to a voter, or 0.
+        dispensable: The follower may trim its log up to this index, because no replica needs those entries.
+        admitted: If the heartbeat promotes a learner to a voter, the ``learner`` number that the learner reported.
+            Otherwise 0.
     """
 
     term: int
@@ -113,7 +114,7 @@ class Output:
 
     Attributes:
         advanced: The groups that have more entries to apply.
-        lacking: The pairs of group and follower that need a snapshot.
+        lacking: A (group, follower) pair for each follower that needs a snapshot.
         reads: The tokens of the reads that can now be served from the applied state.
         lost_reads: The tokens of the reads that this node can no longer serve.
     """

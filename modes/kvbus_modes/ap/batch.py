@@ -4,8 +4,8 @@ A batch has one of three outcomes at any time:
 
 - ``MET``: The nodes that have responded satisfy the quorum.
 - ``WAIT``: The quorum is not satisfied yet, but the outstanding responses may satisfy it.
-- ``SHORT``: A strict quorum can no longer be reached, or a best-effort quorum is unmet and no responsive node is
-  awaited.
+- ``SHORT``: The quorum has failed. A strict quorum fails when too few nodes can still respond. A best-effort quorum
+  fails when it is unmet and all nodes that the batch still waits for are unresponsive.
 
 Sets of nodes are bit masks. ``answered``, ``lost`` and ``awaited`` are disjoint. A response from a node that is no
 longer awaited is ignored.
@@ -29,7 +29,7 @@ LINGER_SECONDS, _LINGER_STEP_SECONDS = 1.0, 0.05
 Late responses are needed to track each link's outstanding requests and latency.
 """
 _STEP_SHARE = 0.05
-"""The precision of a deadline, as a fraction of the timeout. It is never coarser than ``SWEEP_SECONDS``."""
+"""The interval to which a deadline is rounded, as a fraction of the timeout. ``SWEEP_SECONDS`` is the maximum."""
 PEER_UNREADABLE = "another node's replica is corrupt or is still being rebuilt"
 REBUILDING = "this node's data directory is new or restored and is still being rebuilt"
 MOVING = "a replica is still being moved or rebuilt"

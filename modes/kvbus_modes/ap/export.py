@@ -1,8 +1,9 @@
 """Exports AP keyspaces for backups.
 
-One owner of a partition may have missed acknowledged writes. Before its replica is pinned, the owner therefore
-reconciles it with all other owners that respond. The replica is complete if these owners overlap every write quorum.
-An owner that is rebuilding, or is still taking the partition over, does not count.
+A backup reads each partition from one owner, which *pins* its replica (takes a snapshot of it). That owner may have
+missed acknowledged writes, so it first reconciles its replica with all other owners that respond. The replica is
+complete if every possible write quorum includes at least one of the reconciled owners. An owner does not count if it is
+being rebuilt, or if it is still receiving the partition from a previous owner.
 """
 
 from __future__ import annotations
@@ -30,11 +31,11 @@ from kvbus_modes.ap.versions.siblings import read
 
 @dataclass(slots=True)
 class _Preparation:
-    """A pin that waits for reconciliations.
+    """A request for a snapshot (pin) that waits until the replicas are reconciled.
 
     Attributes:
-        owners: The owners of each remaining partition in the topology ``epoch``, as a bit mask.
-        reconciled: The owners whose records this node has, as a bit mask for each partition.
+        owners: Maps each partition that can still be exported to a bit mask of its owners in the topology ``epoch``.
+        reconciled: Maps each partition to a bit mask of the owners whose records this node has.
     """
 
     request: PinRequest
@@ -149,7 +150,8 @@ class ApExporter:
     def may_lack_writes(self, keyspace: Keyspace, partition: int, reconciled: int) -> bool:
         """Return whether the owners outside the bit mask ``reconciled`` could have acknowledged a write on their own.
 
-        A majority counts as well as the keyspace's W, because W may have been raised and a client may choose a quorum.
+        Two quorum sizes are checked: the keyspace's W and a majority. Checking W alone is not enough, because W may
+        have been raised since the write, and a client may choose its own quorum.
         """
         replicas = self._topology.groups[self._topology.group_of[partition]]
         data_centres = dict.fromkeys(self._topology.members[node].dc for node in self._topology.state.living())

@@ -22,7 +22,7 @@ class ApPlugin:
         return ApMode(context)
 
     def clock(self, token: bytes) -> dict[int, int]:
-        """Map each node's short id (its numeric id) to the number of its writes that a context covers."""
+        """Map each node's short id (its numeric id) to the number of that node's writes in a causal context."""
         return Context.from_bytes(token).clock()
 
     def dots(self, token: bytes) -> Sequence[tuple[int, int, int, int]]:

@@ -1,9 +1,13 @@
 """Exports CP keyspaces for backups, with all Raft groups at one point in time.
 
-A backup takes two rounds. In the first round, every leader pauses its proposals. In the second round, which begins when
-all groups are paused, each leader confirms its leadership as it does for a read, and takes a snapshot while it is still
-paused. Every write in the snapshots was therefore proposed before the second round began, and the snapshots contain
-every write that was acknowledged by then. No snapshot has a write without the writes that preceded it.
+A backup takes two rounds:
+
+1. Every leader pauses its proposals.
+2. When all groups are paused, each leader confirms its leadership as it does for a read. It then takes a snapshot.
+
+A leader takes its snapshot while it is still paused. Every write in the snapshots was therefore proposed before the
+second round began, and the snapshots contain every write that was acknowledged by then. If the snapshots contain a
+write, they also contain all writes that preceded it.
 """
 
 from __future__ import annotations
@@ -32,7 +36,10 @@ _NOT_LEADER = "the leader of a Raft group has changed"
 
 @dataclass(slots=True)
 class _Confirmation:
-    """A pin that waits for ``remaining`` groups. ``terms`` holds the term in which each group must still be led."""
+    """A request for a snapshot (pin) that waits until ``remaining`` more groups have confirmed their leader.
+
+    ``terms`` maps each group to a Raft term. This node must still lead the group in that term.
+    """
 
     request: PinRequest
     done: Callable[[Prepared], None]
@@ -71,7 +78,8 @@ class CpExporter:
         known = self._led_terms() if request.pause is None else self._paused_terms
         confirmation = _Confirmation(request, done, {group: known.get(group, -1) for group in groups}, len(groups))
         for group in groups:
-            # No user key is empty, so the read finds nothing. A node that does not lead never forwards a peer's read.
+            # No user key is empty, so the read finds nothing. The read is marked as coming from a peer, so that it is
+            # not forwarded if this node is no longer the leader.
             key = request.keyspace.engine_head(group)
             read = GroupRequest("get", request.keyspace.space, group, [key], [None], [None], _CONFIRMATION_MS)
             self._requests.begin(read, partial(self._confirmed, confirmation), now, self._output, out, from_peer=True)

@@ -30,10 +30,10 @@ REBUILD_REQUEST = 0x2E
 REBUILD_GRANT = 0x2F
 
 FORWARD_KINDS = {"incr": INCREMENT, "touch": SET_EXPIRY, "keep_ttl": SET_EXPIRY, "txn": TRANSACTION}
-"""The requests that have their own frame kind, because earlier versions would misread them in a FORWARD."""
+"""The operations that have their own frame kind, because older releases would misread them in a FORWARD."""
 
 KNOWS_READ_INDEX = 1
-"""A flag of RAFT, BEATS and BEAT_ANSWERS: the sender supports READ_INDEX. Earlier versions ignore it."""
+"""A flag of RAFT, BEATS and BEAT_ANSWERS: the sender supports READ_INDEX. Older releases ignore the flag."""
 SHORT = 1
 """A flag for short responses, which carry one revision for all operations.
 
@@ -48,12 +48,12 @@ MAX_SCAN_PARTITIONS = 64
 """The maximum number of partitions that a scan reads in one step. The node serves no other requests meanwhile."""
 
 WITH_TTL = b"life"
-"""The marker in ``values`` with which a ``get`` requests the remaining TTLs."""
+"""A ``get`` puts this marker in its ``values`` to request the remaining TTLs."""
 
 Found: TypeAlias = tuple[int, list[bytes]]
 """The result of an operation: a revision and a list of values.
 
-A scan has no revision. Its number counts the partitions whose end the scan has reached.
+In the result of a scan, the number is not a revision. It counts the partitions that the scan has read to their end.
 """
 
 Answer: TypeAlias = Found | ClientError
@@ -71,7 +71,8 @@ class GroupRequest(NamedTuple):
     A transaction has the rows that :mod:`kvbus_modes.cp.requests.transactions` describes.
 
     A scan has one key, at which it starts. ``values`` holds the prefix, and ``expected`` holds the key limit as text.
-    ``ttl_ms`` is the number of following partitions that the scan may read too. Earlier versions read none of them.
+    A scan reuses ``ttl_ms`` for the number of further partitions that it may read after the first. Older releases read
+    only the first partition.
     """
 
     kind: str

@@ -390,7 +390,10 @@ class CpMode(Mode):
         return answers
 
     def _read_confirmed(self, group_request: GroupRequest, index: ReadIndex, now: float) -> list[Answer] | None:
-        """Serve a confirmed read from the local replica. Return None if the leader must serve it."""
+        """Serve a read from the local replica after its read index was confirmed.
+
+        Return None if the leader must serve the read instead.
+        """
         number = group_request.group
         # The replica may have moved away or lost data since the confirmation.
         if not self._replicas.is_voter(number) or self._replicas.groups[number].log.applied < index.applied:
@@ -400,7 +403,8 @@ class CpMode(Mode):
         if isinstance(answers[0], Corrupt):
             self._replicas.corrupt.suspect(number)
             return None
-        # The leader must remove an expired value before it is reported as absent.
+        # An expired value may be reported as absent only after the leader has removed it, so the leader serves this
+        # read.
         return None if expired else answers
 
     def _send_to_leader(self, group_request: GroupRequest, reply: Reply, now: float, out: Effects) -> None:

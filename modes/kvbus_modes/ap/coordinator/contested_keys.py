@@ -13,7 +13,7 @@ MAX_KEYS = 1 << 16
 
 
 class ContestedKeys:
-    """The keys for which a replica reported that it holds other versions besides the last one that it was sent."""
+    """The contested keys. A key is contested if a replica acknowledged a write and also reported other versions."""
 
     def __init__(self) -> None:
         self._keys: dict[bytes, None] = {}

@@ -150,7 +150,7 @@ class Coordinator:
     def _locate(
         self, columns: RequestColumns, keyspace: Keyspace, is_read: bool, now: float, out: Effects
     ) -> Iterator[tuple[Located, Requirement]]:
-        """Yield the operations of each replica set with their quorum. Fail those whose quorum cannot be met."""
+        """Yield the operations of each replica set with their quorum. Fail operations whose quorum cannot be met."""
         # A write is sent only to writable replicas, so only these can satisfy a strict quorum.
         links = self._links
         alive = links.reachable() if is_read else links.writable()
@@ -170,7 +170,10 @@ class Coordinator:
                 self.answers.fail(located.columns, refusal, 0.0, out)
 
     def _write_touched(self, batch: ReadBatch, records: Records, now: float, wall_ms: int, out: Effects) -> None:
-        """Continue touches whose read is complete. Their replicas may have changed, so they are located again."""
+        """Start the write phase of touches (TTL updates) whose read phase is complete.
+
+        The replicas are looked up again, because they may have changed during the read.
+        """
         columns, touched = touch_records(batch, records, self.answers, now, wall_ms, out)
         if touched and batch.keyspace.space in self._topology.dropped_spaces:
             self.answers.fail(columns, keyspace_dropped(batch.keyspace.name), now - batch.started, out)
@@ -244,7 +247,8 @@ class Coordinator:
         for call in self._intake.drain_into(forwarded):
             self.answers.finish(call, out)
         for columns in forwarded.requests:
-            # The request names its keyspace, but the name may have been reused. Earlier versions send no number.
+            # The request identifies its keyspace by name, but that keyspace may have been dropped and its name reused.
+            # The keyspace number in the header detects this. Older releases send 0 as the number.
             if head.space in (0, self._keyspaces[columns.keyspace].space):
                 tick.requests = [*tick.requests, columns]
             elif (admitted := self._admit(columns, tick.now, out)) is not None:

@@ -69,8 +69,8 @@ class VersionFactory:
 def _first_context_per_key(keys: list[bytes], contexts: list[bytes | None]) -> list[bytes | None]:
     """Return ``contexts``, but with the empty context for the second and later operations on each key.
 
-    The empty context keeps those operations off the fast path. They must build on the record that the key's first
-    operation creates.
+    Those operations must build on the record that the key's first operation creates, which the fast path
+    (``overwrite``) cannot do. The empty context makes the fast path skip them.
     """
     first = dict(zip(reversed(keys), range(len(keys) - 1, -1, -1), strict=True))
     return [context if first[key] == at else b"" for at, (key, context) in enumerate(zip(keys, contexts, strict=True))]

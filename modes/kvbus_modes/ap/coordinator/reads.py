@@ -4,8 +4,9 @@ The coordinator queries as many replicas as the quorum needs and merges their re
 slow, the coordinator queries an additional replica (a *hedged* request).
 
 A response may be truncated, because the size of a frame is limited. Keys beyond the end of the shortest response count
-as unread. A batch can hold the keys of several client requests (*calls*). The call whose records filled the response
-gets ``too_large`` for its remaining keys. The keys of later calls in the batch are read again.
+as unread. A batch can hold the keys of several client requests (*calls*). If a response reaches its size limit in
+the middle of a call, that call gets ``too_large`` for its remaining keys. The keys of later calls in the batch are read
+again.
 """
 
 from __future__ import annotations
@@ -86,10 +87,11 @@ class ReadBatch(Batch):
         return joined
 
     def lacks_local_versions(self) -> bool:
-        """Return whether the local replica is waiting to respond with versions that no other response has.
+        """Return whether the local replica's response is waiting for an fsync and has versions that the others lack.
 
-        The reply then waits for the local disk. Successive reads through one replica therefore never go back in time,
-        and a watcher's read finds the write that this node has announced.
+        In that case the reply to the client waits for the fsync too. This ensures that successive reads through one
+        replica never go back in time. It also ensures that a watching client can read a write that this node has
+        notified it of.
         """
         if self.unsynced is None or not self.answers:
             return False
@@ -128,7 +130,10 @@ class ReadBatch(Batch):
 
 Explain = Callable[["ReadBatch", Keyspace, Records, int], dict[str, object]]
 OnTouchRead = Callable[[ReadBatch, Records, float, int, Effects], None]
-"""Continues a batch of touches with the merged records, the time and the wall clock."""
+"""The callback that starts the write phase of touches (TTL updates) after their read.
+
+It receives the batch, the merged records, the monotonic time and the wall-clock time.
+"""
 
 
 class ReadCoordinator:
@@ -166,7 +171,10 @@ class ReadCoordinator:
         )
 
     def proceed(self, now: float, wall_ms: int, out: Effects) -> None:
-        """Start the batches that were split off from earlier reads. Any that this splits off wait for the next step."""
+        """Start the batches that were split off from earlier reads.
+
+        If one of these batches is split again, its parts wait for the next step.
+        """
         for _ in range(len(self.unasked)):
             self._query_replicas(self.unasked.popleft(), now, wall_ms, out)
         if self.unasked:
@@ -205,7 +213,7 @@ class ReadCoordinator:
             raise PeerProtocolError("a READ_ANSWER must hold valid records, at least one and no more than requested")
 
     def note_path(self, node: NodeIndex, batch_id: BatchId, path: Mapping[str, object]) -> None:
-        """Record the read path of ``node`` for a batch that requested ``explain``."""
+        """Record which storage structures ``node`` searched, if the batch requested ``explain``."""
         batch = self.open.get(batch_id)
         if batch is not None and batch.columns.options.explain:
             batch.paths[node] = path
@@ -268,7 +276,7 @@ class ReadCoordinator:
         node = batch.spare.pop()
         batch.awaited |= 1 << node
         batch.asked_at[node] = now
-        # While the local replica waits for its disk, its shorter hedging delay applies.
+        # If the local replica is waiting for an fsync, use its hedging delay, which is shorter than a peer's.
         slowest = node if batch.unsynced is None else self._me
         batch.hedge_at = round_up_to(now + self._links.hedge_after(slowest), SWEEP_SECONDS)
         if batch.spare:
@@ -352,8 +360,8 @@ class ReadCoordinator:
         if len(batch.answers) > 1:
             self._repair_stale(batch, records, out)
         if len(records) < len(batch.keys):
-            # If a truncated response is far from full, the replica stopped before a large record. That record is then
-            # read separately.
+            # If a truncated response is far below the size limit, the replica stopped because the next record is large.
+            # In that case the next key is read again in a new batch instead of failing.
             is_full = 2 * sum(map(len, filter(None, records))) >= READ_ANSWER_BYTES
             self._split_unread(batch, len(records), is_full, now, out)
         if batch.replicas.fallbacks and not includes_owner(batch.replicas, batch.answered) and None in records:

@@ -123,10 +123,13 @@ class Replies:
                 self.finish(call, out)
 
     def guarantee(self, batch: Batch, keyspace: Keyspace) -> str:
-        """Return the consistency guarantee, which is ``quorum`` only if strict quorums of primaries must overlap.
+        """Return the consistency guarantee: ``quorum`` if reads and writes must share an owner, else ``eventual``.
 
-        A put with ``pw`` overlaps every later read whose ``pr`` is the keyspace's R, provided that pw + R > N. The same
-        rule applies to a get, with ``pr`` and the keyspace's W.
+        The guarantee is ``quorum`` in two cases:
+
+        - The request sets ``pw``, and pw + R > N, where R is the keyspace's read quorum. Every later read with ``pr`` =
+          R then sees the write.
+        - The request sets ``pr``, and pr + W > N, where W is the keyspace's write quorum.
         """
         options, n, dc = batch.columns.options, len(batch.replicas.nodes), self._links.dc
         if options.pw is not None and options.pw + needed_for(keyspace.r, batch.replicas, dc) > n:
@@ -176,7 +179,7 @@ class Replies:
 
 
 def note_ttls(columns: RequestColumns, records: Sequence[bytes | None], wall_ms: int, *, newest: bool) -> None:
-    """Add the remaining TTLs of the values in ``records`` to the replies, and the time at which the last expires."""
+    """Add the remaining TTLs of each key's values to its reply, and the time at which its last value expires."""
     for call, slot, record in zip(columns.calls, columns.slots, records, strict=True):
         ttls = remaining_ttls(record, wall_ms, newest) if record else []
         call.note_lives(slot, ttls)

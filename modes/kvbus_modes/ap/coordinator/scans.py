@@ -39,7 +39,7 @@ from kvbus_modes.ap.versions.siblings import merge, read
 _TICK_WORK = 1024
 _ITEM_OVERHEAD_BYTES = 32
 _PAGE_SHARE = 0.5
-"""The fraction of its timeout after which a page starts no further run, leaving time for the current run to finish."""
+"""After this fraction of the timeout, a page starts no new run. The rest is left for the current run to finish."""
 
 Resolve = Callable[[ReplicaSet], Requirement]
 """Returns the quorum that the request needs from the replicas of one run."""
@@ -297,8 +297,8 @@ class ScanCoordinator:
             elif (
                 verdict is QuorumState.SHORT and batch.damage == MOVING and batch.replicas.epoch < self._topology.epoch
             ):
-                # The topology has changed, and each owner may have given up one of the run's partitions. Retry the run
-                # under the new topology.
+                # The topology has changed. Every owner may have rejected the run because one of the run's partitions
+                # has moved away from that owner. Retry the run under the new topology.
                 batch.release(self._links)
                 batch.damage = ""
                 self._enqueue(batch)

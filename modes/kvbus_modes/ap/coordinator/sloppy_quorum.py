@@ -28,9 +28,9 @@ class FallbackSelector:
     def add_fallbacks(self, located: Located, requirement: Requirement, is_read: bool, now: float) -> Located:
         """Add fallback nodes to the replica set, because too few owners are responsive for a best-effort quorum.
 
-        A read adds as many fallback nodes as there are owners, because any of them may hold the record. A write adds
-        enough of them to store W replicas. If this node is not an owner and an owner is responsive, the write is left
-        for that owner to coordinate.
+        A read adds as many fallback nodes as there are owners, because any of those fallback nodes may hold the record.
+        A write adds enough fallback nodes to store W copies in total. The exception is a write on a node that is not an
+        owner. If an owner is responsive, no node is added, and the write is forwarded to that owner.
         """
         owners = located.replicas
         responsive = self._links.readable(now) if is_read else self._links.responsive(now)
@@ -51,7 +51,10 @@ class FallbackSelector:
         return located._replace(replicas=replicas)
 
     def _candidates(self, owners: ReplicaSet) -> list[NodeIndex]:
-        """Return the candidate nodes. All coordinators use the same order, except that each puts itself first."""
+        """Return the possible fallback nodes.
+
+        All coordinators use the same order, except that a coordinator puts itself first.
+        """
         first = owners.nodes[-1]
         count, eligible = len(self._topology.members), self._topology.living & ~(owners.mask | self._topology.witnesses)
         others = [NodeIndex((first + step) % count) for step in range(1, count)]
@@ -73,7 +76,7 @@ def unknown_deletes(located: Located, current: Sequence[bytes | None]) -> list[i
 
 
 def no_owner_error() -> NoQuorum:
-    """Return the error for a key whose owners are unreachable and of which no fallback node has a record."""
+    """Return the error for a key when its owners are unreachable and no fallback node has a record of it."""
     return NoQuorum(
         "no owner of the key can be reached, and no fallback node has the key; retry when an owner is reachable",
         details={"required": 1, "alive": 0},

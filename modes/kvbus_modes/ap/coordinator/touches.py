@@ -1,7 +1,7 @@
-"""The step between a touch's quorum read and its write.
+"""The step between the quorum read and the write of a touch, which is an operation that changes a key's TTL.
 
-A touch reads first, because the local replica may have missed a put or a delete. It then replicates the merged record
-with the new expiry. It issues no dot, so any node can coordinate it.
+A touch reads first, because the local replica may have missed a put or a delete. The touch then replicates the merged
+record with the new expiry. It creates no new version, so the coordinator does not have to be a replica.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ from kvbus_modes.ap.versions.touches import touch
 def touch_records(
     batch: ReadBatch, records: Records, replies: Replies, now: float, wall_ms: int, out: Effects
 ) -> tuple[RequestColumns, dict[bytes, bytes]]:
-    """Complete the touches of keys that have no value or several. Return the others and their new records by key."""
+    """Reply to the touches that need no write, because their key has no value or has several values.
+
+    Return the remaining touches, and a mapping from their keys to the records with the new expiry.
+    """
     columns, newest = batch.columns, batch.keyspace.conflicts == "newest"
     assert columns.options.ttl_ms is not None, "the request parser requires the TTL of a touch"
     expiry_ms = wall_ms + columns.options.ttl_ms

@@ -17,11 +17,11 @@ class Versions(NamedTuple):
     """The new versions that the coordinator has created for a batch of writes.
 
     Attributes:
-        tokens: The contexts for the reply.
+        tokens: The causal contexts for the reply.
         records: The records to store.
         wall_ms: The time of the writes.
-        previous: The records that the writes replace, or None if they are unknown. The result of :meth:`select` has
-            None, because the parts of a batch are stored in sequence and later parts must look up the records again.
+        previous: The records that the writes replace, or None if they are unknown. :meth:`select` sets this to None,
+            because storing one part of a batch can change the records that a later part replaces.
         again: True if the writes have been stored and sent once before.
     """
 
@@ -46,15 +46,15 @@ _NONE = Versions(Located(ReplicaSet((), 0, {}), RequestColumns("", "", DEFAULT_O
 
 
 class WriteBatch(Batch):
-    """A write batch in flight, with its versions and separate quorum state for operations that a node rejected.
+    """A write batch in flight. Each operation that a node has rejected gets its own quorum state.
 
-    ``positions`` maps an operation's index in the frame that was sent to its index in ``versions``. It is None while
-    the two are the same.
-
-    ``stragglers`` holds a single-operation batch for each operation that a node rejected, by index in the frame. Such a
-    batch has ``refused`` set.
-
-    ``kept`` holds the siblings that replicas reported next to the new versions, by engine key and without values.
+    Attributes:
+        positions: Maps an operation's index in the frame that was sent to its index in ``versions``. It is None while
+            the two indexes are the same.
+        stragglers: Maps the frame index of each rejected operation to a batch that holds only that operation.
+        refused: True if this batch is one of those single-operation batches.
+        kept: Maps an engine key to the siblings that replicas reported holding in addition to the new version. The
+            siblings carry no values.
     """
 
     __slots__ = ("kept", "keyspace", "positions", "refused", "stragglers", "versions")

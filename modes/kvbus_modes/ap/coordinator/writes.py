@@ -110,15 +110,18 @@ class WriteCoordinator:
             intact = sorted(set(range(len(keys))).difference(damaged))
             if not intact:
                 return
-            # Reuse the records that were just read. A record may have been readable only because it was in memory, so a
-            # second read could fail.
+            # Reuse the records that were just read. A second read could fail, because a record that came from memory
+            # may be corrupt on disk.
             located, current = located.select(intact), [found[index] for index in intact]
         self._start(located, current, keyspace, requirement, now, wall_ms, out)
 
     def start_touched(
         self, versions: Versions, keyspace: Keyspace, requirement: Requirement, begun: float, now: float, out: Effects
     ) -> None:
-        """Replicate the records of touches that arrived at ``begun``. This node does not have to be a replica."""
+        """Replicate the records of touches (TTL updates) that arrived at the time ``begun``.
+
+        This node does not have to be a replica.
+        """
         columns = versions.located.columns
         # A touch replaces no version, so it must be treated neither as a delete nor as a write without a context.
         columns.values, columns.contexts = [b""] * len(columns.keys), [b""] * len(columns.keys)
@@ -193,7 +196,8 @@ class WriteCoordinator:
         if missed := located.replicas.mask & ~batch.awaited:
             self._hints.add_per_dc(missed, located.replicas, self._links.dc, keys)
         if lsn is None or self._ownership.refused(keys, located.replicas.epoch):
-            # Any records stored here will be handed off, but this node does not count as a replica.
+            # This node does not count as a replica for these keys. Any records that it has stored will be handed off to
+            # the owners.
             batch.awaited &= ~(1 << self._me)
         batch.lost = located.replicas.mask & ~batch.awaited
         self.open[batch.id] = batch
@@ -209,9 +213,10 @@ class WriteCoordinator:
             self._replica.when_durable(lsn, partial(self._on_local_durable, batch))
 
     def _merge_touched(self, versions: Versions, payload: bytes, out: Effects) -> Lsn | None:
-        """Merge touched records into the local replica. Return None if this node has none or cannot store them.
+        """Merge touched records into the local replica, and return the LSN of the write.
 
-        A merge is needed, because a put or a delete may have arrived since the records were read.
+        Return None if this node is not a replica or cannot store the records. A merge is needed, because a put or a
+        delete may have arrived since the records were read.
         """
         located = versions.located
         if located.replicas.mask >> self._me & 1:
@@ -370,10 +375,11 @@ class WriteCoordinator:
         self._answers.settle(batch, tokens, None, batch.keyspace, now, out)
 
     def _repeat_write(self, batch: WriteBatch, now: float, out: Effects) -> None:
-        """Repeat each write without a context if a replica reported versions of its key that this node did not have.
+        """Repeat writes so that they also replace the versions that replicas reported and this node did not have.
 
-        The repeated writes move to a new batch. A write whose version has been replaced in the meantime is not
-        repeated, because the replica reports the same versions to the newer write.
+        This applies only to writes without a causal context. The repeated writes move to a new batch. A write is not
+        repeated if a newer write has replaced its version in the meantime, because the replica reports the same
+        versions when it acknowledges the newer write.
         """
         versions = batch.versions
         keys, contexts = versions.located.engine_keys, versions.located.columns.contexts

@@ -2,19 +2,19 @@
 
 An *exchange* uses these requests:
 
-- ``ROOTS`` returns the shared partitions whose roots differ. Without roots, it returns the partitions of which the
-  responder has a complete replica.
+- ``ROOTS`` returns the shared partitions whose roots differ. If the request lists no roots, it instead returns the
+  partitions of which the responder has a complete replica.
 - ``BUCKETS`` returns the buckets of one partition that differ, with their keys and fingerprints. If the requester has
   no keys in the partition, the responder sends all records instead.
 - ``WANTED`` makes the responder send the requested records as WRITEs. The response is empty.
-- ``CHANGED`` returns the ID of a partition's list of changed keys, after WRITEs of the records on that list. The
-  responder starts a list if it has none.
+- ``CHANGED`` is used while a partition moves. The responder keeps a list of the keys written in that partition, and
+  starts the list if it has none. It sends the listed records as WRITEs and then responds with the ID of the list.
 - ``EQUAL`` announces that everything has been compared. The response is empty.
 
 The initiator drives the exchange, and it also sends WRITEs of the records that the responder lacks. The traffic is
 therefore proportional to the differences and not to the amount of data.
 
-A node may remove its own records, or finish a rebuild, because a comparison found them on both sides. Each side
+After a comparison has found records on both sides, a node may remove its own copies or finish a rebuild. Each side
 therefore waits until the records that it has compared are durable.
 """
 
@@ -81,7 +81,8 @@ class AntiEntropy:
         self._frame_bytes = context.repair_far_bytes_s
         self._list_names = (frames.numbers([context.incarnation, number]) for number in itertools.count())
         spaces = [each.space for each in keyspaces.values()]
-        # The number for requests that must name an AP keyspace but concern no keys. That keyspace may be a dropped one.
+        # Some requests concern no keys but must still name an AP keyspace. They use this keyspace number, which may
+        # belong to a dropped keyspace.
         self.any_space = (spaces or [each.space for each in context.topology.state.dropped])[0]
         self._far = CrossDcPairs(context.me, context.topology)
         self._shared = self._shared_partitions()
@@ -105,7 +106,7 @@ class AntiEntropy:
         changes.listed = {head: each for head, each in changes.listed.items() if partition_of_key(head) in moving}
 
     def _shared_partitions(self) -> dict[NodeIndex, list[int]]:
-        """Return, for each other member, the partitions that both it and this node own."""
+        """Map each other member to the partitions that this node shares with that member."""
         owners = self._topology.owners
         return {
             peer: [p for p, row in enumerate(owners) if self._me in row and peer in row]
@@ -133,8 +134,8 @@ class AntiEntropy:
             if peer not in self._shared:
                 # The peer was removed from the cluster and will never collect its hints.
                 self._hints.take(peer)
-        # Replay hints to reconnected peers, and to all peers when the repair job is due. A peer that was under
-        # backpressure has also missed writes, although its link stayed up.
+        # Replay hints to reconnected peers. When the repair job is due, replay hints to all peers, because a peer can
+        # also miss writes through backpressure while its link stays up.
         for peer in self._shared if is_due else back:
             if self._links.writable() >> peer & 1 and (missed := self._hints.take(peer)):
                 self._metrics.hint_replays_total += len(missed)
@@ -214,7 +215,10 @@ class AntiEntropy:
         self._background.begin(_SERVING, peer, work, out, urgent=urgent, answers=head.batch)
 
     def serve_complete(self, peer: NodeIndex, head: Head, partitions: Sequence[int], out: Effects) -> None:
-        """Respond to a ROOTS without roots. ``partitions`` are those of which this node has a complete replica."""
+        """Respond to a ROOTS request that lists no roots, which asks for the complete replicas on this node.
+
+        ``partitions`` lists the partitions of those replicas.
+        """
         if head.epoch != self._topology.epoch:
             out.send_peer(peer, self._background.refusal(head.batch))
         else:
@@ -270,7 +274,7 @@ class AntiEntropy:
         return b""
 
     def complete_at_peer(self, keyspace: Keyspace) -> Generator[PeerRequest | None, bytes, Sequence[int]]:
-        """Return the partitions that the peer owns and is neither rebuilding nor taking over."""
+        """Return the partitions that the peer owns and has completely, with no rebuild or incoming move in progress."""
         return frames.read_numbers((yield PeerRequest(frames.ROOTS, keyspace.space, b"")))
 
     def differing(self, keyspace: Keyspace, peer: NodeIndex) -> Generator[PeerRequest | None, bytes, list[int]]:
@@ -309,7 +313,7 @@ class AntiEntropy:
         yield from self.reconcile(keyspace, partition)
 
     def reconcile(self, keyspace: Keyspace, partition: int) -> Step:
-        """Exchange records with the peer until each replica has the records that the other had when the call began.
+        """Exchange records with the peer until each side has all records that the other side had at the start.
 
         Each round handles a subset of the buckets. The loop does not wait for the replicas to be equal, because that
         may never happen while the partition is being written.
@@ -374,8 +378,8 @@ class AntiEntropy:
         return name + lacks
 
     def _replay_hints(self, missed: list[bytes]) -> Work:
-        # First send an empty request, which the peer answers only once its end of the link is up. Until then, its
-        # acknowledgements of the replayed writes would be lost.
+        # First send an empty request and wait for the response, which shows that the peer's end of the link is up. If
+        # the writes were replayed earlier, their acknowledgements would be lost.
         yield PeerRequest(frames.WANTED, self.any_space, pack_full_column([]))
         yield from self._send_records(missed)
         return b""

@@ -40,7 +40,10 @@ The replica is incomplete if it is rebuilding or if a listed record is corrupt. 
 it lacks.
 """
 NO_MORE = BUCKET_COUNT
-"""A bucket number that ends a complete list of differing buckets. Older releases treat it as an empty bucket."""
+"""A special bucket number that ends the list of differing buckets if that list is complete.
+
+Older releases treat it as an empty bucket.
+"""
 
 _PARTITION_BYTES = 8
 

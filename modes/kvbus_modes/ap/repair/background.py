@@ -1,8 +1,8 @@
 """A cooperative scheduler for long-running tasks, which must not delay requests and may wait for peers.
 
-A task is a generator. It yields None to end its time slice. It yields a request to send it to its peer, and is then
-resumed with the payload of the response. If a peer requested the task, the generator's return value is sent to that
-peer as the response.
+A task is a generator. It yields None to end its time slice. If it yields a request, the scheduler sends the request
+to the task's peer and resumes the task with the payload of the response. If a peer requested the task, the generator's
+return value is sent to that peer as the response.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from kvbus_modes.ap.repair.anti_entropy_frames import ANSWER, CANNOT_READ, CORRU
 
 
 class PeerRequest(NamedTuple):
-    """A request that a task sends to its own peer, or to ``peer`` if that is set.
+    """A request that a task sends. It goes to ``peer``, or by default to the peer that the task was started with.
 
     If ``waits`` is false, the task continues in its next time slice and the response is discarded.
     """
@@ -53,7 +53,7 @@ RELAXED_SECONDS = 0.02
 Periodic anti-entropy never ends while clients write, so this pause limits it to 5% of a core.
 """
 _NEXT_STEP_SECONDS = 1e-6
-"""The shortest pause of all. It lets the node receive input between any two time slices."""
+"""The minimum pause in all other cases. It lets the node receive input between any two time slices."""
 _BULK_BYTES, _BULK_SLICES = 4096, 2
 """A WRITE of at least ``_BULK_BYTES`` counts as ``_BULK_SLICES`` time slices, because the peer must store it too."""
 _KEEPALIVE_SECONDS, _SILENCE_SECONDS = 1.0, 5.0
@@ -120,9 +120,10 @@ class BackgroundTasks:
         return {task.peer for task in (*self._ready, *self.open.values()) if task.name in names}
 
     def answered(self, peer: NodeIndex, head: Head, payload: bytes, now: float, out: Effects) -> None:
-        """Handle a keep-alive or a response. A response resumes its task immediately, unless it is throttled.
+        """Handle a keep-alive or a response. A response resumes its task immediately, unless the task is throttled.
 
-        The acknowledgement of a WRITE also waits for the end of the pause, because the task may send more records.
+        After the acknowledgement of a WRITE, the task also waits until the pause between time slices is over, because
+        the task may send more records.
         """
         batch = BatchId(head.batch)
         task = self.open.get(batch)

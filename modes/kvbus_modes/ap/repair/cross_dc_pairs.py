@@ -1,11 +1,13 @@
-"""Cross-data-centre anti-entropy, which chooses the replica pairs that reconcile, to limit WAN traffic.
+"""Chooses which pairs of replicas in different data centres reconcile, in order to limit WAN traffic.
 
-Each write that a data centre missed during an outage crosses the WAN to only one of its owners. Once the replicas
-within that data centre have reconciled, few differences between data centres remain.
+If a data centre missed a write during an outage, the write is sent over the WAN to only one owner there. That owner
+passes the write on through local anti-entropy. After that, few differences between the data centres remain.
 
-After a reconnect, remote replicas are therefore compared immediately, but their differences wait until the fourth
-anti-entropy round. In that round, one owner from each data centre reconciles a partition. All owners reconcile in the
-fifth round and in every sixth round after it.
+After a reconnect, replicas in different data centres are compared immediately, but their differences are repaired
+later:
+
+- In the fourth anti-entropy round, one owner from each data centre reconciles a partition.
+- In the fifth round, and in every sixth round after it, all owners reconcile.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ _DELIVERY = "delivery"
 
 
 class DeliveryTracker:
-    """Tracks ``proven_at``, in monotonic seconds. Every frame sent before that time has arrived or never will."""
+    """Tracks ``proven_at``, in monotonic seconds. Every frame sent before that time has either arrived or been lost."""
 
     def __init__(self, background: BackgroundTasks, space: int) -> None:
         self._background = background

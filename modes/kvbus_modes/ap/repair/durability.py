@@ -1,4 +1,4 @@
-"""The wait that keeps background tasks from drawing conclusions from records that a power failure could undo."""
+"""Lets a background task wait for an fsync, so that it does not act on records that a power failure could undo."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Hinted handoff, which delivers the records that this node holds for other nodes once their owners are reachable.
+"""Hinted handoff, which delivers the records that this node holds for other nodes once those nodes are reachable.
 
 Every local record in a partition that this node does not own is a hint. An owner receives the records as soon as it
-reconnects. The records are removed once all owners have them, except for those written in the meantime.
+reconnects. This node removes the records once all owners have them. A record that is written during the handoff stays
+until a later pass delivers it.
 
 A partition of a keyspace is identified by its ``head``, the prefix of its keys in the storage engine.
 """
@@ -55,8 +56,8 @@ class HintedHandoff:
         self._background = background
         self._keyspaces = keyspaces
         self._anti_entropy = anti_entropy
-        # Maps each replica that has moved away to its new owner. The two replicas are reconciled, so that the new owner
-        # is not sent every record.
+        # Maps each partition that has moved away from this node to its new owner. This node reconciles with the new
+        # owner instead of sending it every record.
         self._targets: dict[bytes, NodeIndex] = {}
         self._topology = context.topology
         self._owners = self._owners_elsewhere()
@@ -68,8 +69,9 @@ class HintedHandoff:
         self._now = 0.0
         # The number of times that a failed log append has rolled back changes.
         self._rollbacks = 0
-        # If one owner is unreachable, a partition that keeps being written is resent in full to the other owners. This
-        # maps each such partition to the time of the next resend and the current backoff.
+        # While one owner is unreachable, each new write causes its whole partition to be resent to the other owners. A
+        # backoff limits these resends. This maps each affected partition to the time of the next resend and the current
+        # backoff.
         self._resend_backoff: dict[bytes, tuple[float, float]] = {}
 
     def renew(self) -> None:
@@ -209,7 +211,10 @@ class HintedHandoff:
             self._delivered_to.pop(head, None)
 
     def _send_rest(self, head: bytes, fresh: set[bytes]) -> Generator[PeerRequest | None, bytes, None]:
-        """Send all owners the records at the keys in ``fresh``. Then remove those keys from ``fresh`` and this node."""
+        """Send the records at the keys in ``fresh`` to all owners.
+
+        Then remove the records and their keys in ``fresh``.
+        """
         while fresh and (owners := self._owners.get(head)) and not mask_of(owners) & ~self._links.reachable():
             chosen = sorted(fresh)[:_BATCH_KEYS]
             found = dict(zip(chosen, fitting_prefix(self._replica.multi_get(chosen)), strict=False))
@@ -233,7 +238,8 @@ class HintedHandoff:
         if target is not None:
             move = self._topology.state.moves.get(partition_of_key(head))
             if move is not None and move.source == self._me:
-                # The target is still comparing with this replica and would send back any records removed here.
+                # The move is still in progress. The new owner is comparing its replica with this one, and would send
+                # back any records that this node removed.
                 return
             yield from self._release_moved(head, target)
         if head not in self._delivered_to:
@@ -274,6 +280,6 @@ class HintedHandoff:
             self._resend_backoff.pop(head, None)
         else:
             self._delivered_to[head] = holders
-            # A link change since this pass began has reset the backoff.
+            # Read the backoff again, because a link change during this pass may have reset it.
             pause = min(self._resend_backoff.get(head, _NO_BACKOFF)[1] * 2, _LONGEST_PAUSE_SECONDS)
             self._resend_backoff[head] = self._now + pause, pause

@@ -65,7 +65,8 @@ class MerkleTrees:
     def roots(self, heads: Sequence[bytes]) -> Generator[None, bytes, list[int]]:
         """Return the partitions' roots, with ``DAMAGED`` for a replica that cannot be read."""
         trees: dict[bytes, Tree | None] = {}
-        # The second pass only applies the writes made during the first, so all roots are from nearly the same moment.
+        # Visit each partition twice. The second pass is quick, because it only applies the writes made during the first
+        # pass. All roots therefore describe nearly the same moment.
         for head in (*heads, *heads):
             try:
                 trees[head] = yield from self.tree(head)

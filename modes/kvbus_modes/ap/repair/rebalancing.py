@@ -1,18 +1,18 @@
 """Rebalancing on the target node, which first copies a partition and then takes it over.
 
-A move has two phases:
+A move transfers a partition from its previous owner (the *source*) to its new owner (the *target*) in two phases:
 
 - Copy: The target copies all records from an owner, which continues to serve requests. The topology then makes the
   target an owner.
-- Takeover: The source no longer counts towards quorums, and it sends the records written since the copy began. If it
-  has lost its list of changed keys, the two replicas are reconciled again instead.
+- Takeover: The source no longer counts towards quorums, and it sends the records written since the copy began. If the
+  source has lost its list of those keys, the two replicas are reconciled again instead.
 
 If the source is lost or rebuilding, the target reconciles with all other owners. Both phases restart after any
 interruption, and they then transfer only the missing records.
 
 If the source is corrupt, another owner supplies the copy. At the takeover, the source sends the records that it can
-still read, and the target reconciles with all other owners. A target whose own replica is corrupt drops it and starts
-again.
+still read, and the target reconciles with all other owners. If the target's own replica is corrupt, the target drops
+that replica and starts again.
 """
 
 from __future__ import annotations
@@ -40,7 +40,10 @@ _COPY, _TAKE_OVER, _DISCARD = "copy", "take over", "discard"
 
 @dataclass(slots=True)
 class _Progress:
-    """The progress of one partition's move. A task that holds a replaced ``_Progress`` object is obsolete."""
+    """The progress of one partition's move.
+
+    A restarted move gets a new ``_Progress`` object. A task that still holds the old object is obsolete.
+    """
 
     # Maps (peer, keyspace number) to the ID of the peer's list of changed keys. That list covers every key that the
     # local replica may lack.
@@ -50,8 +53,8 @@ class _Progress:
     corrupt_peers: set[NodeIndex] = field(default_factory=set[NodeIndex])
     # Whether the local replica must be dropped before the move continues.
     is_corrupt_here: bool = False
-    # Whether a corrupt local replica was dropped. It may have held writes that the source never had, so the other
-    # owners must be asked too.
+    # Whether a corrupt local replica was dropped. That replica may have held writes that the source never had, so this
+    # node must also reconcile with the other owners.
     was_corrupt_here: bool = False
 
 

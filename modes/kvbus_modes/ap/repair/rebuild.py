@@ -69,10 +69,10 @@ class Rebuild:
         self._awaited = None
 
     def comparable_heads(self, peer: NodeIndex, keyspace: Keyspace) -> list[bytes]:
-        """Return the key prefixes of the shared partitions for which comparing with ``peer`` advances the rebuild.
+        """Return the key prefixes of the partitions for which a comparison with ``peer`` counts towards the rebuild.
 
-        A partition that is still moving to the peer is left out, because its previous owner may hold writes that the
-        peer lacks.
+        These are the partitions that both nodes own, except for any partition that is still moving to the peer. The
+        previous owner of such a partition may hold writes that the peer lacks.
         """
         moves = self._context.topology.state.moves
         pending = {partition for partition, move in moves.items() if move.target == peer and move.source is not None}
@@ -93,7 +93,9 @@ class Rebuild:
         return not self._awaited
 
     def _note_rebuilt(self) -> int:
-        """Mark completed replicas as rebuilt, and return the mask of the peers that the remaining replicas need.
+        """Mark completed replicas as rebuilt.
+
+        Return the mask of the peers that other replicas must be compared with.
 
         A rebuilt replica does not have to be compared with owners that are added later.
         """

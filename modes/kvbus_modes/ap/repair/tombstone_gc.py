@@ -9,8 +9,8 @@ Once a record has been deleted or expired for the grace period, it is collected 
 4. If all members agreed in both rounds, each member purges the record, unless the record has changed since.
 
 The first owner of a partition starts the collection. Each further owner waits one more grace period and then starts a
-collection too, because the first owner may have lost the record. A node that has purged a record may receive it back
-from a node that purges slightly later. The record is then collected again.
+collection too, because the first owner may have lost the record. After a node has purged a record, another node that
+purges slightly later may send the record back. The record is then collected again.
 
 Source: PEER_PROTOCOL.md, "Tombstone garbage collection".
 """
@@ -79,13 +79,14 @@ class TombstoneCollector:
         self._second_round_at = inf
         # The time of the next scan for collectable records in partitions that have no other owner.
         self._next_scan_at = -inf
-        # Maps each member to the time of its last COLLECT request. All frames that this node sent before that time must
-        # be delivered before the member's second round.
+        # Maps each member to the time of its last COLLECT request. That member's second round can succeed only after
+        # all frames that this node sent before that time have been delivered.
         self._asked_at: dict[NodeIndex, float] = {}
         self._deliveries = DeliveryTracker(background, anti_entropy.any_space)
         # The records that all members agreed to in both rounds.
         self._to_purge: list[Fingerprints] = []
-        # The mask of the member whose response is awaited, and the mask of the members that blocked the last attempt.
+        # Two node masks. ``_asked`` is the member whose response is awaited, and ``_waits_for`` holds the members that
+        # blocked the last collection.
         self._asked = 0
         self._waits_for = 0
 
@@ -160,7 +161,8 @@ class TombstoneCollector:
             record is None or (fingerprint(key, record) == expected and dead_since(record) <= latest)
             for (key, expected), record in zip(fingerprints.items(), records, strict=True)
         )
-        # A power failure could bring back an old value that an unsynced tombstone or purge has replaced.
+        # Wait for the fsync before responding. Until a tombstone or a purge is durable, a power failure could bring
+        # back the old value.
         answer = self._head(frames.ANSWER, head.batch) + agreed
         self._replica.when_synced(partial(send_if_durable, peer, answer), tick.now, out)
 

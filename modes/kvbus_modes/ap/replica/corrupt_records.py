@@ -1,22 +1,20 @@
 """Repair of corrupt local records, which are read from all other replicas, merged and stored again.
 
-A node that cannot read a record no longer knows which writes it acknowledged. One other replica may not have all of
-them, because with W = 2 and N = 3 a version may exist on this node and on either of the others. A put or a WRITE
-therefore replaces a corrupt record only after *all* other replicas have been read. Until then, this node serves no
-reads of the key and acknowledges no writes to it.
+A node that cannot read a record no longer knows which writes it acknowledged. Reading one other replica is not enough
+to recover those writes. With W = 2 and N = 3, for example, the second copy of a version may be on either of the other
+replicas. A corrupt record is therefore replaced only after *all* other replicas have been read. Until then, this node
+serves no reads of the key and acknowledges no writes to it.
 
-Three events trigger a repair. They differ in how they treat another replica whose record is also corrupt:
+Three events trigger a repair. They differ in what happens if the record is also corrupt on a second replica:
 
-- A put or delete that this node coordinates waits for the repair. The other corrupt record is ignored, except that a
-  delete without a causal context fails.
-- A WRITE is rejected for the corrupt keys, and the repair runs in the background. The other corrupt record is ignored,
-  except that a delete with an empty context does not overwrite the key.
-- A read starts the repair in the background. The other corrupt record makes the repair fail, because no client has
-  asked to overwrite the key.
+- This node coordinates a put or a delete, which waits for the repair. A second corrupt replica is skipped, except that
+  a delete without a causal context then fails.
+- Another node sends records in a WRITE frame. This node rejects the corrupt keys and repairs them in the background. A
+  second corrupt replica is skipped, except that a delete with an empty context then does not overwrite the key.
+- A read finds the corruption and starts a background repair. A second corrupt replica makes the repair fail, because
+  no client has asked to overwrite the key.
 
 If too few intact replicas remain, reads therefore report the corruption until the key is overwritten.
-
-A WRITE is the frame in which another node sends records to this replica.
 """
 
 from __future__ import annotations
@@ -210,8 +208,9 @@ class Repairs:
         lost = mask_of(nodes)
         failed = [repair for repair in self.open.values() if repair.awaited & lost]
         for repair in failed:
-            # Losing a link resets its count of outstanding requests. Stop awaiting these nodes first, or finishing the
-            # repair would cancel requests that are sent on the link later.
+            # Stop waiting for the lost nodes before finishing any repair. A lost link has already reset its count of
+            # outstanding requests. Cancelling the old requests as well would wrongly subtract from the count of newer
+            # requests.
             repair.awaited &= ~lost
         for repair in failed:
             self._finish(repair, False, now, out)
@@ -258,8 +257,9 @@ class Repairs:
             self._finish(repair, False, now, out)
             return
         if any(map(self._lease.continues, records)):
-            # The corrupt record may have been the only copy of versions that this node issued. End the lease, so that
-            # their identifiers (dots) are not issued again.
+            # The corrupt record may have been the only copy of versions that this node issued. End the lease, which
+            # makes later writes use a new version epoch, so that the identifiers of those versions are not issued
+            # again.
             self._lease.end()
         self._metrics.repaired_records_total += len(keys)
         del self.open[repair.id]

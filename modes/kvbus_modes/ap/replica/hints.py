@@ -33,8 +33,8 @@ class Hints:
     def add_per_dc(self, missed: int, replicas: ReplicaSet, dc: str, keys: Sequence[bytes]) -> None:
         """Add hints for ``keys`` for the nodes in the mask ``missed``. ``dc`` is the local data centre.
 
-        In a remote data centre, only one owner gets a hint for each key, and none does if an owner there received the
-        write. The owners in that data centre then reconcile over their local links.
+        A remote data centre gets hints only if all its owners missed the write. Each key is then hinted for just one of
+        those owners. The other owners receive the write through anti-entropy within their data centre.
         """
         self.add(missed & replicas.dc_masks.get(dc, 0), keys)
         for remote_dc, mask in replicas.dc_masks.items():

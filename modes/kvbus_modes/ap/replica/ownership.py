@@ -9,7 +9,7 @@ response therefore does not count in any of these cases:
 - The request's epoch is from before the node gained or lost the partition.
 - The node is taking the partition over and does not have all data from the previous owner yet.
 
-By the time a request is rejected for a stale epoch, its coordinator has been notified of the newer topology.
+A coordinator that uses a stale epoch is notified of the newer topology before its request is rejected.
 """
 
 from __future__ import annotations

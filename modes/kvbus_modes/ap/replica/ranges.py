@@ -12,7 +12,7 @@ from kvbus_modes.ap.versions.incoming import all_valid
 from kvbus_modes.ap.versions.record import ONE, ONE_BYTES, ONE_SIBLING, spans
 
 ANSWER_WORK = 1024
-"""The most work that one response may cause its coordinator, in the units of :func:`work_of`.
+"""The limit on the work that a coordinator needs to process one response, in the units of :func:`work_of`.
 
 This is also the most records that a response may hold.
 """

@@ -1,8 +1,9 @@
 """Cross-data-centre relays, which let a write cross the WAN once per remote data centre.
 
-One owner in the remote data centre, the relay, passes the write on to the other owners there. These owners do not
-respond to the coordinator, so relays are used only if the local owners can satisfy the quorum. If a relay does not
-confirm that it passed a write on, the coordinator stores hints for the owners behind it.
+One owner in the remote data centre, the *relay*, passes the write on to the other owners there, which are said to be
+*behind* the relay. These owners do not respond to the coordinator, so relays are used only if the owners in the
+coordinator's data centre can satisfy the quorum. If a relay does not confirm that it passed a write on, the coordinator
+stores hints for the owners behind that relay.
 """
 
 from __future__ import annotations
@@ -32,8 +33,7 @@ class Relays:
         # The mask of the nodes whose last acknowledgement said that they can relay. Older releases and nodes with a
         # full disk cannot.
         self._able = 0
-        # Maps each batch and relay to the keys of the write and the mask of the owners that the relay must pass it to.
-        # These are the owners "behind" the relay.
+        # For each batch and each of its relays, the mask of the owners behind the relay and the keys of the write.
         self._open: dict[BatchId, dict[NodeIndex, tuple[int, Sequence[bytes]]]] = {}
 
     # ── the coordinator ──

@@ -1,4 +1,4 @@
-"""The local replica's storage layer, which reads records, merges incoming ones and holds responses until commit."""
+"""The local replica's storage layer. It reads records, merges incoming records, and delays responses until fsync."""
 
 from __future__ import annotations
 
@@ -188,10 +188,10 @@ class Replica:
     ) -> tuple[Lsn, Kept]:
         """Merge records from another node.
 
-        If all are new or supersede the local ones, ``payload`` is logged unchanged.
+        If every record is new or supersedes the local record, ``payload`` is appended to the commit log unchanged.
 
-        ``digest`` is the sender's :func:`~kvbus_modes.ap.frames.write_digest`. The second result holds the merged
-        records that contain more than was sent.
+        ``digest`` is the sender's :func:`~kvbus_modes.ap.frames.write_digest`. The result is the LSN of the write, and
+        the merged records that have versions which the sender did not send.
 
         Raises:
             ReadOnly: The disk is full. Nothing was stored.
@@ -301,7 +301,7 @@ class Replica:
             return False
         self._engine.drop_range(head, after_partition(head))
         self.changes.forget_all()
-        # The dropped records may have held versions that this node issued. End the lease, so that their identifiers
-        # (dots) are not issued again.
+        # The dropped records may have held versions that this node issued. End the lease, which makes later writes use
+        # a new version epoch, so that the identifiers of those versions are not issued again.
         self._lease.end()
         return True

@@ -3,8 +3,8 @@
 A write only saves the record that it replaces, which is called the *noted* record. Hashing is deferred until the next
 comparison, so a frequently written key is hashed once.
 
-Invariant: a tree includes one record for each key that its scan has passed (the keys below ``reached``). This is the
-noted record if the key has one, and otherwise the stored record.
+Invariant: a tree is built by a scan, and includes the hash of one record for each key that the scan has passed (the
+keys below ``reached``). The hashed record is the key's noted record if there is one, and otherwise the stored record.
 """
 
 from __future__ import annotations
@@ -49,14 +49,15 @@ class ChangeTracker:
         # Maps each partition that another node is copying to a unique list ID and the keys written since the list
         # began.
         self.listed: dict[bytes, tuple[bytes, set[bytes]]] = {}
-        # Maps a partition to its suspended scan and the key at which it resumes. A write to the partition discards it.
+        # Maps a partition to its suspended scan and the key at which the scan resumes. A write to the partition
+        # discards the scan.
         self.cursors: dict[bytes, tuple[bytes, Iterator[tuple[bytes, bytes]]]] = {}
         self.noted: dict[bytes, bytes | None] = {}
         # An upper bound on the memory that ``noted`` uses, because a key is counted each time that it is written.
         self._noted_bytes = 0
 
     def watch(self, head: bytes) -> set[bytes]:
-        """Return a set that collects the keys written in this partition, until it is removed from ``watched``."""
+        """Return a set that collects the keys written in this partition, until ``head`` is removed from ``watched``."""
         found = self.watched[head] = set[bytes]()
         return found
 

@@ -28,7 +28,7 @@ class UnsyncedKeys:
             self._keys.update(keys)
 
     def clear(self) -> None:
-        """Forget all batches after a rollback, which leaves only durable ones."""
+        """Forget all batches after a rollback, because the rollback has undone every batch that was not durable."""
         self._batches.clear()
         self._keys = None
 

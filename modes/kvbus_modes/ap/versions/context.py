@@ -1,8 +1,9 @@
 """Dots and causal contexts. A dot identifies a write, and a context is the set of writes that a write has seen.
 
-A context is an *exact* set of dots. It consists of a version vector, which covers all dots of an actor up to a counter,
-and of single dots that are not contiguous with the vector. A plain version vector would also cover the dots below a
-single dot. A put with that vector would silently delete siblings that its client never saw.
+A context is an *exact* set of dots. It consists of a version vector and of single dots. For each actor (see below),
+the vector includes all dots from 1 up to some counter. A dot that follows a gap is stored as a single dot. A plain
+version vector would also include the dots in the gap, so a put would silently delete siblings that its client never
+saw.
 
 A dot consists of an *actor* and a counter. An actor is a node (*server*) together with one of its *version epochs*. A
 node begins a new epoch whenever it cannot be sure which counters it has used, so no dot is issued twice. Version epochs

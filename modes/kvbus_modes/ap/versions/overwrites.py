@@ -1,7 +1,8 @@
 """Fast paths for batches of simple overwrites.
 
-A *simple overwrite* has seen all stored versions and comes from the actor that wrote last. Nearly every put of a client
-that reads before it writes is a simple overwrite, and so is the record that its coordinator replicates.
+A *simple overwrite* is a write that has seen all stored versions and comes from the actor that wrote last. If a client
+reads before it writes, nearly all its puts are simple overwrites. So are the records that the coordinator then sends to
+the other replicas.
 
 Neither the put nor that record needs decoding. The request's context is the stored context with one entry advanced to
 the stored dot, which a comparison of bytes can verify. All other cases are left to :mod:`siblings` and :mod:`incoming`.
@@ -77,8 +78,9 @@ _counters = Struct("<15xQ34xQ").iter_unpack
 def all_simple(records: Sequence[bytes]) -> bool:
     """Return True if each record is a canonical live version whose context is one entry with a lower counter.
 
-    False is inconclusive. The bytes at one offset in all records are compared at once, as a strided slice of the
-    concatenated record prefixes. This takes 0.2 µs per record for hundreds of records.
+    A result of False does not mean that a record is invalid. For speed, the first bytes of all records are
+    concatenated, and one strided slice checks the same offset in every record. This takes 0.2 µs per record for
+    hundreds of records.
     """
     count = len(records)
     fronts = b"".join(map(_front, records))
@@ -105,8 +107,9 @@ def overwrite(
 ) -> tuple[list[bytes], list[bytes | None], list[int]]:
     """Create the records and reply contexts for the writes that are simple overwrites within ``lease``.
 
-    The arguments are those of :func:`~kvbus_modes.ap.versions.siblings.coordinate`, as columns. A repeated key must
-    have the empty context. The third result lists the indices of all other writes, whose records are empty.
+    The arguments are those of :func:`~kvbus_modes.ap.versions.siblings.coordinate`, but as parallel lists. If a key
+    occurs more than once, its later writes must have the empty context. The third result lists the indices of the
+    writes that are not simple overwrites. The records returned for those writes are empty.
     """
     server, floor, next_epoch = lease.server, lease.floor, lease.next_epoch
     own = server.to_bytes(4, "little")
@@ -158,7 +161,7 @@ def can_replace(record: bytes, present: bytes | None) -> bool:
     """Return True if the incoming ``record`` is canonical and can replace the local ``present`` without a merge.
 
     This holds for a simple overwrite. If there is no local record, it also holds for a single-sibling record whose
-    context is empty or a vector of a few actors. False is inconclusive, so the record may be valid or malformed.
+    context is empty or a vector of a few actors. If the result is False, the record may be valid or malformed.
     """
     if present is None or len(record) < _PEEK_BYTES or len(present) < _PEEK_BYTES:
         return _can_replace(record, present)

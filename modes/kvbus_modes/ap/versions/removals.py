@@ -2,8 +2,8 @@
 
 Within a *lease* (see :mod:`siblings`), a node derives a key's next dot from its local record. This is safe because the
 node stores each version that it issues before sending it. Suppose that an incoming record has dots of the current lease
-and the local record has none. The record must then have been purged here. The returning copy may lack the latest dots,
-which would be issued again, so the node ends the lease.
+and the local record has none. The record must then have been purged here. The incoming copy may lack the latest dots,
+and deriving the next dot from that copy would issue those dots again. The node therefore ends the lease.
 
 Ending the lease on every purge would be equally safe. However, each new lease adds an entry to the context of every key
 that is written afterwards.
@@ -24,12 +24,16 @@ def note_removed(lease: EpochLease, records: Iterable[bytes]) -> None:
         if _mark(lease.floor) == mark:
             lease.removed = mark
         else:
-            # The lease was inherited from an earlier start, whose epochs have a different marker.
+            # The lease began before the node's last restart. Its older epochs have a different marker (see ``_mark``),
+            # so one marker cannot identify them all.
             lease.end()
 
 
 def note_stored(lease: EpochLease, records: Sequence[bytes], present: Sequence[bytes | None]) -> None:
-    """End the lease if one of ``records``, which replace ``present``, was previously purged from this node."""
+    """End the lease if one of ``records`` was previously purged from this node.
+
+    ``present`` holds the local records that ``records`` replace.
+    """
     mark = lease.removed
     if mark and any(
         mark in record and _continues(lease, record) and (own is None or not _continues(lease, own))
@@ -39,7 +43,7 @@ def note_stored(lease: EpochLease, records: Sequence[bytes], present: Sequence[b
 
 
 def _mark(epoch: int) -> bytes:
-    """Return the high four bytes of an epoch, which serve as a marker for the epochs of one start."""
+    """Return the high four bytes of a version epoch. They identify the run of the node that issued it."""
     return epoch.to_bytes(8, "little")[4:]
 
 

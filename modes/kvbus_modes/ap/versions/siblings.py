@@ -3,13 +3,14 @@
 The following rules apply:
 
 - A sibling is obsolete if and only if some sibling's context contains its dot. ``merge`` takes the union by dot and
-  removes the obsolete siblings. A touch leaves different copies of one sibling, and ``precedence`` chooses among them.
-- A dot is issued once, and its context never changes. An epoch is therefore continued only within the lease that issued
-  it, because a record read in a later lease may lack dots that were issued and then lost.
+  removes the obsolete siblings. A touch (a TTL update) can leave replicas with different copies of one sibling, and
+  ``precedence`` chooses among those copies.
+- A dot is issued once, and its context never changes. A server therefore issues further dots of an epoch only within
+  the lease that began the epoch. A record that is read in a later lease may lack dots that were issued and then lost.
 - A write replaces the versions that its context covers. A write without a context replaces all versions that its
-  coordinator holds. Every write also replaces the coordinator's deleted and expired versions, and all versions that
-  these had replaced.
-- A put returns its version's context plus its own dot, and never more. A later write with that context therefore keeps
+  coordinator holds. Every write also replaces the coordinator's deleted and expired versions, along with the older
+  versions that those had replaced.
+- A put returns the new version's context plus its dot, and never more. A later write with that context therefore keeps
   the siblings that the put did not replace.
 
 Every operation runs these functions, so each has a fast path on raw bytes for single-sibling records. A fast path
@@ -312,8 +313,8 @@ def _coordinate_any(
     known = EMPTY if current is None else _joined(current)
     wall_ms = timestamp >> LOGICAL_BITS
     if context is None:
-        # The stored context is not validated. It may include dots from a forged context, but this client is not at
-        # fault.
+        # The write has no context, so it uses the stored one, without validation. The stored context may include dots
+        # that another client forged, and that must not make this client's write fail.
         seen, context = known, known.to_bytes()
     else:
         seen = _request_context(context, lease)

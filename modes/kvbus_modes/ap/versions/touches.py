@@ -21,8 +21,8 @@ from kvbus_modes.ap.versions.record import (
 def touch(record: bytes, expiry_ms: int, wall_ms: int, newest: bool = False) -> bytes:
     """Return ``record`` with a new expiry for each sibling whose value a read at ``wall_ms`` returns.
 
-    A merge of two copies of a sibling keeps the higher timestamp, and then the later expiry. An earlier expiry
-    therefore needs the next timestamp.
+    If two copies of a sibling are merged, the higher timestamp wins, and a tie goes to the later expiry. A touch that
+    shortens the expiry therefore adds 1 to the timestamp. Otherwise the old copy would win.
     """
     found = spans(record)
     visible = [latest(record, found)] if newest and found else found

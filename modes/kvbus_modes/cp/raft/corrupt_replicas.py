@@ -2,11 +2,13 @@
 
 1. A read that encounters corruption marks its Raft group as suspect. A scan of the group's data checks the suspicion.
 2. A corrupt leader transfers its leadership. A corrupt follower sends the leader REBUILD_REQUEST every second.
-3. The leader scans its own data. It sends REBUILD_GRANT if that is intact and all other members are up-to-date voters.
-4. The follower becomes a learner and drops its data. Raft then sends it the log or a snapshot.
+3. The leader scans its own data. If the data is intact and all other members are up-to-date voters, the leader responds
+   with REBUILD_GRANT.
+4. The follower drops its data and becomes a learner (see :mod:`kvbus.consensus.quorum`). The leader then sends it the
+   log or a snapshot.
 
-Invariant: a replica is discarded only when an intact one exists, and only one replica of a group at a time. If all
-replicas are corrupt, each keeps the records that it can still read.
+Invariant: a replica is discarded only when an intact one exists. At most one replica of a group is discarded at a time.
+If all replicas are corrupt, each keeps the records that it can still read.
 
 Source: PEER_PROTOCOL.md, "CP frames".
 """
@@ -34,7 +36,7 @@ _SCANNED_RECORDS = 512
 """The number of records scanned in one step, which takes about two milliseconds."""
 _RETRY_SECONDS = 1.0
 _GRANT_SECONDS = 5.0
-"""How long a follower may act on a REBUILD_GRANT. The leader waits twice as long before the next follower's grant."""
+"""How long a REBUILD_GRANT is valid. The leader waits twice as long before it sends a grant to another follower."""
 _REMEMBER_SECONDS = 30.0
 """How long a leader relies on a scan of its own data, and on a follower's report of corruption."""
 
@@ -175,7 +177,7 @@ class CorruptReplicas:
             self._send(peer, frames.REBUILD_GRANT, group, out)
 
     def _discard(self, group: Group, now: float, output: Output, out: Effects) -> bool:
-        """Make the replica a learner without data, and return whether that was possible now."""
+        """Drop the replica's data and make it a learner. Return False if the engine cannot drop the data yet."""
         engine, log = self._engine, group.log
         if engine.read_only or not may_drop_range(engine):
             return False

@@ -5,11 +5,13 @@ The times are u64 (ms since 1970), and the other three fields are columns of :mo
 is a delete, and an absent revision makes the write unconditional. An expiry of 0 means that the values never expire.
 Version 1 of the format has no times.
 
-An entry of touches has the same layout, but starts with 3 and has only absent values. It sets the expiry time of each
-key that exists and is at the expected revision, if there is one. The record keeps its value and its revision.
+An entry of touches (TTL updates) has the same layout, but starts with 3 and has only absent values. It sets the expiry
+time of each key that exists. If the entry has an expected revision for a key, the key must also be at that revision.
+The record keeps its value and its revision.
 
-An entry of a transaction whose puts have different expiry times starts with 4. Its writes are unconditional. In place
-of the expected revisions, it has one expiry time (u64) per key. The expiry field of its head holds the earliest one.
+If a transaction's puts have different expiry times, its entry starts with 4. The writes in such an entry are
+unconditional. In place of the expected revisions, the entry has one expiry time (u64) per key. The ``expiry`` field
+holds the earliest of these times.
 
 A record consists of the revision (u64, little-endian) and the value. The revision is the index of the entry that wrote
 the record. If the revision's top bit is set, the expiry time (u64) precedes the value. A deleted key has no record.
@@ -17,9 +19,9 @@ the record. If the revision's top bit is set, the expiry time (u64) precedes the
 Applying a delete takes two log records: the first stores an empty record, and the second purges it. A power cut between
 them leaves the empty record behind, so every reader treats an empty record as an absent key.
 
-Applying an entry does not read the clock. Expiry is checked against the time that the leader wrote into the entry. An
-expired record is removed by an entry before it is reported as absent, so that it cannot reappear under a leader whose
-clock is behind.
+Applying an entry does not read the clock. Expiry is checked against the time that the leader wrote into the entry.
+Before an expired key is reported as absent, the leader commits an entry that removes its record. Otherwise the key
+could reappear under a later leader whose clock is behind.
 """
 
 from __future__ import annotations
@@ -124,7 +126,7 @@ def removal(keys: Sequence[bytes], wall_ms: int) -> bytes:
     """Return an entry that removes the records at ``keys`` only if they are expired or empty.
 
     The entry is a conditional delete that expects an impossible revision. The condition always fails, so live records
-    stay. Applying a failed condition still removes an expired or empty record.
+    stay. As a side effect, any write whose condition fails removes its key's record if that record is expired or empty.
     """
     return Change(keys, [None] * len(keys), [_REVISION.pack(IMPOSSIBLE_REVISION)] * len(keys), wall_ms).encode()
 

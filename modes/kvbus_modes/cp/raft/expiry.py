@@ -66,7 +66,8 @@ class Expiry:
             # must outlive the TTL of their counters.
             records = list(islice(iterate(self._engine, start, head + AFTER_KEYS), _RECORDS))
         except CorruptionError:
-            # The next leader will remove the expired records in this range.
+            # Skip this range. A corrupt leader transfers its leadership, and the next leader removes the expired
+            # records.
             self._on_corrupt(group)
             records = []
         for key, record in records:

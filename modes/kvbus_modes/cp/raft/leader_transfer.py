@@ -13,7 +13,10 @@ from kvbus.ports.mode import ModeContext
 _RETURN_SECONDS = 5.0
 _SECOND_RETURN_SECONDS = 60.0
 _MIN_TENURE_SECONDS = 2.0
-"""How long a new leader waits before it hands back to the preferred leader, which may be shutting down."""
+"""How long a new leader waits before it returns the leadership to the preferred leader.
+
+The wait is needed because the preferred leader may have given up the leadership in order to shut down.
+"""
 
 
 class LeaderTransfer:
@@ -68,7 +71,8 @@ class LeaderTransfer:
             # Do not transfer while a follower needs a snapshot. The new leader would have to restart the snapshot, and
             # the new leader's data may be corrupt.
             is_away = is_away and not group.is_rebuilding(responsive)
-            # Each transfer causes a pause, so wait before retrying a node that did not take or keep the leadership.
+            # Each transfer briefly pauses writes. If the preferred leader did not take or keep the leadership last
+            # time, wait before trying again.
             is_due = now >= self._returned_at.get(number, -inf) + _SECOND_RETURN_SECONDS
             if is_away and is_due and group.transfer_leadership(first, now, output):
                 self._returned_at[number] = now

@@ -17,9 +17,9 @@ _MAX_PINNED_BYTES = 256 << 20
 def keep_within_budget(logs: Iterable[GroupLog]) -> bool:
     """Halve the largest logs until all logs together fit the budget, and return whether they fit.
 
-    A replica that needs trimmed entries receives a snapshot instead. Entries that this node has not applied are never
-    trimmed. Logs that keep entries for a snapshot transfer (pinned logs) may exceed the budget. The other logs can
-    always use at least half of the budget.
+    If a follower still needs an entry that has been trimmed, it receives a snapshot instead. Entries that this node has
+    not applied are never trimmed. Logs that keep entries for a snapshot transfer (pinned logs) may exceed the budget.
+    The other logs can always use at least half of the budget.
     """
     pinned: list[GroupLog] = []
     others: list[GroupLog] = []

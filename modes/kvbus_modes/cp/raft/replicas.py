@@ -41,7 +41,10 @@ from kvbus_modes.cp.requests.counters import MAX_USER_KEY_BYTES, Receipts
 
 TIMING = Timing()
 _LOSS_BITS = 16
-"""The number of low bits in a learner number that count how often the replica has lost its state since node start."""
+"""The number of low bits in a learner's start number that are used as a counter.
+
+The counter records how often the replica has lost its state since the node started.
+"""
 _BACKGROUND_SECONDS = 0.03
 _APPLY_BATCH_BYTES = 32 << 10
 """Committed entries are applied immediately once their total size reaches this limit.
@@ -67,7 +70,7 @@ class Replicas:
         self._log = log
         # The replicas that may have lost votes and whose demotion to learner is not in the log yet.
         self._unrecorded_lost_votes: dict[int, None] = {}
-        # The LSN that must be durable for all those demotions to be on disk.
+        # The commit log position (LSN) that must be durable for the demotions to learner to be on disk.
         self._lost_votes_lsn: Lsn | None = None
         self._context = context
         self.groups: dict[int, Group] = {}
@@ -248,7 +251,7 @@ class Replicas:
         - This node has no replica of the group.
         - The sender is not a member of the group.
         - The sender's topology is newer than this node's.
-        - The sender's topology has been invalidated by the loss of replicas.
+        - The sender's topology is too old to be valid, because replicas have been lost since then.
         """
         payload, topology = frame[HEAD_BYTES:], self._context.topology
         if not topology.state.least <= head.epoch <= topology.epoch:
@@ -271,9 +274,10 @@ class Replicas:
                 group.step(peer, message, now, output)
 
     def _is_member(self, peer: NodeIndex, number: int, epoch: int) -> bool:
-        """Return whether ``peer`` is a member of the group, and already was in the topology ``epoch`` that it has sent.
+        """Return whether ``peer`` is a member of the group now, and was already a member in the topology ``epoch``.
 
-        A replica can move away from a node and later back. If that node has missed both moves, its state is obsolete.
+        ``epoch`` comes from the peer's frame. A replica can move away from a node and later move back. If that node has
+        missed both moves, its Raft state is obsolete and its messages must be ignored.
         """
         topology = self._context.topology
         if number >= topology.partitions or peer not in topology.raft_voters[number]:
@@ -288,7 +292,8 @@ class Replicas:
         if not message.previous_index:
             try:
                 if not group.log.applied and message.term >= group.log.term:
-                    # The log is replayed from its start, which must not happen on top of old records.
+                    # The leader is sending the log from its first entry. Drop any old records, because the entries must
+                    # be applied to empty data.
                     self.snapshots.drop(group.number)
                 self.snapshots.drop_partial(group, message.term)
             except (ReadOnly, CorruptionError) as error:
@@ -309,8 +314,8 @@ class Replicas:
             for number in advanced:
                 if (group := self.groups.get(number)) is None:
                     continue
-                # A group's only replica applies entries immediately. If the disk filled up first, the replica could not
-                # apply them, and so could not serve reads.
+                # If a group has only one replica, that replica applies entries immediately. If it waited and the disk
+                # filled up, it could not apply the entries and so could not serve reads.
                 is_awaited = group.lead is not None and (
                     not group.lead.followers or self._on_committed(group, now, out)
                 )
@@ -363,7 +368,7 @@ class Replicas:
             self.poll_at = self._earliest_poll_at
 
     def serving(self, number: int) -> Group | None:
-        """Return this node's replica of a group, if it has one with data."""
+        """Return this node's replica of a group. Return None if it has none, or if this node is a witness (no data)."""
         return None if self._context.topology.witnesses >> self._me & 1 else self.groups.get(number)
 
     def is_voter(self, number: int) -> bool:

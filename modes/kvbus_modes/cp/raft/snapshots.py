@@ -1,13 +1,14 @@
-"""Raft snapshots, which send a group's records at one applied index to a replica that needs trimmed entries.
+"""Raft snapshots, which bring a follower up to date when the entries that it lacks were trimmed from the log.
 
-The leader reads the records from a point-in-time view of the engine and sends them in parts. It sends each part when
-the previous part is durable on the replica.
+A snapshot holds a group's records as of one applied index. The leader reads the records from a point-in-time view of
+the engine and sends them in parts. It sends each part when the previous part is durable on the follower.
 
-The replica first drops its data and resets its log to end at the snapshot's last entry. Until all data has arrived, the
-replica votes, but it does not accept entries, start elections or serve requests. This also holds after a restart.
+The follower first drops its data and resets its log to end at the snapshot's last entry. Until all data has arrived,
+the follower votes, but it does not accept entries, start elections or serve requests. These limits remain in force if
+the follower restarts.
 
-A leader that misses the acknowledgement sends the snapshot again. A replica that already has the snapshot's last entry
-therefore keeps its state and only acknowledges the snapshot.
+If the acknowledgement is lost, the leader sends the snapshot again. A follower that already has the snapshot's last
+entry therefore keeps its state and only acknowledges the snapshot.
 """
 
 from __future__ import annotations
@@ -40,15 +41,21 @@ from kvbus_modes.cp import frames
 _PART_BYTES = 128 << 10
 _SMALL_PART_KEYS = 256
 PART_SLICES = 3
-"""The number of time slices for which the pacer is charged per part. It covers reading, sending and storing it."""
+"""The cost of reading, sending and storing one part, in time slices of the pacer, which throttles background work."""
 _BACKLOG_BYTES, _BACKLOG_PART_SCALE = 16 << 20, 8
-"""When the log reaches ``_BACKLOG_BYTES``, writes are outpacing the snapshot, so parts grow by the scale factor."""
+"""A Raft log of ``_BACKLOG_BYTES`` or more means that writes are outpacing the snapshot transfer.
+
+To catch up, the leader then makes each part ``_BACKLOG_PART_SCALE`` times larger.
+"""
 _TIMEOUT_SECONDS = 5.0
 """How many seconds a leader waits for an acknowledgement, and how long it pauses after a failure."""
 _MAX_PURGED_KEYS = 10_000
-"""A partition with more keys is removed with a range deletion, which does not list them."""
+"""A partition with more keys than this is removed with one range deletion instead of key by key."""
 _MAX_DEFERRALS = 200
-"""The number of commits for which a snapshot's first part waits for such a range deletion to become possible."""
+"""How many commits a snapshot's first part may wait for a range deletion of the old data.
+
+A range deletion is possible only while no writes are queued.
+"""
 
 
 class SnapshotPosition(NamedTuple):
@@ -70,8 +77,8 @@ class OutgoingSnapshot:
         self.group, self.peer, self._snapshot = group, peer, snapshot
         index = group.log.applied
         self.place, self._index_term = SnapshotPosition(group.log.term, index, 0), group.log.term_at(index)
-        # Skip empty records, which an interrupted delete leaves behind. They would crash a node that runs an earlier
-        # version.
+        # Skip the empty records that an interrupted delete leaves behind. They would crash a node that runs an older
+        # release.
         self._records = (found for head in heads for found in snapshot.scan(head, head + AFTER_ALL) if found[1])
         self.is_last = False
         self.sent_at = 0.0
@@ -83,7 +90,9 @@ class OutgoingSnapshot:
         self.next_at = now if self.group.log.size_bytes >= _BACKLOG_BYTES else pacer.charge(now, PART_SLICES)
 
     def next_part(self, *, is_small: bool = False) -> bytes:
-        """Return the payload of the next part. With ``is_small``, a part takes each node about a millisecond.
+        """Return the payload of the next part.
+
+        ``is_small`` limits the number of keys, so that building or storing the part takes about a millisecond.
 
         Raises:
             CorruptionError: The data for this part is corrupt.
@@ -140,10 +149,12 @@ class Snapshots:
         self._paused_until = 0.0
         # Maps each group that is receiving a snapshot to the last part that was stored.
         self._stored: dict[int, SnapshotPosition] = {}
-        # The first parts that wait for a range deletion, each with its sender and its remaining number of attempts.
+        # Maps a group to the first part of its incoming snapshot, if that part waits for a range deletion of the old
+        # data. The value holds the sender, the payload and the remaining number of attempts.
         self._deferred: dict[int, tuple[NodeIndex, bytes, int]] = {}
         self._waiters = CommitWaiters(engine)
-        # The groups in which reading a snapshot encountered corruption. The caller clears the entries.
+        # The groups in which reading a snapshot encountered corruption. The caller removes a group from this dict when
+        # it handles the corruption.
         self.corrupt: dict[int, None] = {}
 
     def open(self, keyspace: Keyspace) -> None:
@@ -231,7 +242,7 @@ class Snapshots:
         self._sending.close()
         self._sending, self._paused_until, self.due_at = None, now + rest, inf
 
-    # ── the learner ──
+    # ── the follower ──
 
     def handle_part(
         self, peer: NodeIndex, number: int, payload: bytes, output: Output, out: Effects, *, may_defer: bool = True
@@ -282,7 +293,8 @@ class Snapshots:
     def resume_deferred(self, output: Output, out: Effects) -> None:
         """Remove the old data of the groups whose first part was deferred, and store that part.
 
-        If writes are queued at every attempt, the keys are finally listed and purged instead.
+        The range deletion is not possible while writes are queued. After ``_MAX_DEFERRALS`` failed attempts, the old
+        data is removed key by key instead.
         """
         deferred, self._deferred = self._deferred, {}
         for number, (peer, payload, attempts) in deferred.items():
@@ -343,7 +355,9 @@ class Snapshots:
             self._engine.purge(keys)
 
     def drop_large_partitions(self, number: int) -> bool:
-        """Remove the group's partitions that are too large to list, and return whether that was possible now.
+        """Use range deletions to remove the group's partitions that have more than ``_MAX_PURGED_KEYS`` keys.
+
+        Return False if a range deletion is needed but is not possible yet, because writes are still queued.
 
         Raises:
             ReadOnly: The disk is full.
@@ -358,10 +372,10 @@ class Snapshots:
         return True
 
     def drop_unread(self, number: int) -> bool:
-        """Remove a group's records without reading them, and return whether that was possible now.
+        """Remove a group's records without reading them. Do nothing and return False if writes are still queued.
 
         Raises:
-            ReadOnly: the disk is full.
+            ReadOnly: The disk is full.
         """
         if not may_drop_range(self._engine):
             return False
@@ -370,7 +384,7 @@ class Snapshots:
         return True
 
     def has_records(self, group: int) -> bool:
-        """Return whether any record of the group is here, or may be here in a corrupt table."""
+        """Return whether this node has any record of the group. Also return True if corruption prevents the check."""
         ranges = (iterate(self._engine, head, head + AFTER_ALL) for head in self.key_prefixes(group))
         try:
             return any(next(found, None) is not None for found in ranges)
@@ -383,7 +397,7 @@ class Snapshots:
 
 
 def _covers_snapshot(group: Group, place: SnapshotPosition, index_term: int) -> bool:
-    """Return whether the replica's log already covers the snapshot."""
+    """Return whether the follower's log already has the snapshot's last entry."""
     return group.log.has(place.last, index_term)
 
 

@@ -12,10 +12,12 @@ from kvbus.core.columns import ColumnError, pack_full_column, unpack_full_column
 from kvbus.errors import PeerProtocolError
 
 FINAL, LEADS, MORE, LOST_VOTES = 1, 2, 4, 8
-"""Flags that describe the source's replica.
+"""Flags that describe the source's replica:
 
-FINAL: it has stopped permanently. LEADS: it leads the group. MORE: it has more entries to send. LOST_VOTES: it may have
-lost its record of the votes that it cast, or it cannot supply the data.
+- FINAL: The replica has stopped permanently.
+- LEADS: The replica leads its group.
+- MORE: The replica has more entries to send.
+- LOST_VOTES: The replica may have lost its record of the votes that it cast, or it cannot supply the data.
 """
 _REQUEST = Struct("<QQQQI")
 _ENTRIES = Struct("<QQQQBI")
@@ -24,7 +26,8 @@ _ENTRIES = Struct("<QQQQBI")
 class TransferRequest(NamedTuple):
     """The target node's request for more data, which states how much the target already has.
 
-    It holds the last log index and term, the applied index, and the number of parts received of the current snapshot.
+    It holds the index and term of the target's last log entry, and the target's applied index. If a snapshot is in
+    progress, ``snapshot`` is the snapshot's last index and ``parts`` counts the parts received.
     """
 
     last: int

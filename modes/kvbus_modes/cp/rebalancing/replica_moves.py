@@ -44,7 +44,7 @@ class ReplicaMoves:
         self._new_group, self._log_of = new_group, log_of
         # Maps each group to the topology epoch of the move that brought its replica here, or to 0 if there was no move.
         self._move_epochs: dict[int, int] = {}
-        # The replicas that this node has offered to take over since it started.
+        # The groups that this process has reported as copied, which allows the topology to make this node their owner.
         self._offered: set[int] = set()
         self._known = context.engine.raft_log.groups
         self.target = TransferTarget(context.engine, context.links, snapshots, store, lambda: topology.epoch)
@@ -64,14 +64,16 @@ class ReplicaMoves:
             owners, move = topology.raft_voters[number], topology.state.moves.get(number)
             place = move.epoch if move is not None and move.target == self._me else 0
             if place and number in self._groups and self._move_epochs.get(number) != place:
-                # The replica moved away without this node noticing, and is now returning. The local copy is obsolete.
+                # This node missed the topology in which the replica moved away, and the replica is now moving back. The
+                # local copy is obsolete.
                 self._groups.pop(number).stop(now, output)
                 stopped.append(number)
             if self._me in owners and number in self._groups:
                 self._groups[number].set_members(owners, now, output)
             elif self._me in owners:
-                # A group with one replica has no leader to rebuild from. Such a replica is copied from the previous
-                # owner even if this node has lost its voting record.
+                # A node that may have lost votes normally starts as a learner and is rebuilt by the leader. A group
+                # with one replica has no other member to do that, so its replica is still copied from the previous
+                # owner.
                 is_lost = move is None or move.source is None or (may_have_lost_votes and len(owners) > 1)
                 log = self._log_of(number, place)
                 if is_lost or not place or not log.learner or log.has_taken_over:
@@ -108,7 +110,7 @@ class ReplicaMoves:
         self._record_takeovers()
 
     def _record_takeovers(self) -> None:
-        """Record in the log that the replicas that moved here have joined their groups.
+        """Record in the log that each replica that has moved to this node has joined its group.
 
         Every poll repeats this, because the write may fail or be rolled back when the disk is full.
         """

@@ -35,7 +35,7 @@ _MAX_ENTRIES, _MAX_BYTES = 1024, 1 << 20
 _REMOVED_KEYS = 128
 """The number of keys removed in one step, which takes about a millisecond."""
 _REMOVAL_SLICES = 2
-"""The number of time slices for which the pacer is charged per step. It covers the removal and its commit."""
+"""The cost of one removal step and its commit, in time slices of the pacer, which throttles background work."""
 _DISK_FULL_SECONDS = 0.1
 """The pause after a full disk has rejected a removal."""
 _IDLE_TIMEOUT_SECONDS = 5.0
@@ -78,7 +78,8 @@ class TransferSource:
         self._ranges: list[tuple[bytes, bytes]] = []
         self._sending: tuple[int, NodeIndex, OutgoingSnapshot] | None = None
         self._payload = b""
-        # A request for the next snapshot part that has arrived during the pause, and the time at which it is served.
+        # A request for the next snapshot part that arrived during the pause between parts. The tuple holds the time at
+        # which to serve the request and the function that serves it.
         self._deferred: tuple[float, Callable[[float, Effects], None]] | None = None
         self._remove_at = 0.0
         # Maps each group whose snapshot encountered corruption to the time at which the next snapshot may be tried.
@@ -151,11 +152,11 @@ class TransferSource:
             # entries are committed and therefore identical on both nodes.
             at = request.applied
         if number in self._corrupt:
-            # Another owner may have sent the target committed entries beyond the end of this log. Those entries
-            # supersede this log.
+            # This replica is corrupt, so the target may have fetched committed entries from another owner. Those
+            # entries may go beyond the end of this log, and they supersede it.
             at = min(at, log.last)
-        # Send a snapshot if the log does not cover the target's position. A learner also sends a snapshot to an empty
-        # target, which does not expect entries from a learner.
+        # Send a snapshot if the entries that the target needs are not in the log. Also send one if this replica is a
+        # learner and the target is empty, because an empty target does not expect entries from a learner.
         if not log.first - 1 <= at <= log.last or (log.learner and not at):
             if now < self._corrupt.get(number, -inf):
                 self._reject(peer, number, request, flags, out)
@@ -180,7 +181,8 @@ class TransferSource:
     def _has_data_for(self, group: Group, request: TransferRequest) -> bool:
         """Return whether the local replica has data that it can send to a target node.
 
-        A learner qualifies only after it has stopped, because it may then be the only replica with the latest writes.
+        A learner (a replica that may have lost state) sends no data while it is running. A stopped learner does,
+        because it may be the only replica with the latest writes.
         """
         log = group.log
         if log.learner and log.is_whole:

@@ -2,8 +2,8 @@
 
 The replica continues on this node as if its disk had been moved here. A transfer has two phases:
 
-- Copying. This phase is complete when almost no entries are missing and the source is not the leader. The topology may
-  then name this node as the owner.
+- Copying. This phase is complete when this node has nearly all entries and the source is not the leader. The topology
+  may then name this node as the owner.
 - Takeover. This phase is complete when the stopped source has nothing more to send, and its term and vote are durable
   here. The replica then joins its group, as if the source had only been silent for a while.
 
@@ -44,10 +44,11 @@ class IncomingReplica:
         place: The topology epoch of the move, or 0 until the topology names this node as the owner.
         giver: The node that the replica moves away from.
         source: The node that is currently being asked for data.
-        is_moving: The replica moves from another node. Otherwise it is a new replica, and the source keeps its own.
-        is_inherited: An earlier process of this node offered to take the replica over, and may have participated in the
-            group since then.
-        is_substituted: Another owner has supplied all committed entries.
+        is_moving: True if the replica moves from another node. False if it is an additional replica, in which case the
+            source keeps its own replica.
+        is_inherited: True if this node reported the copy as complete before its last restart. The replica may then
+            have taken part in the group before that restart.
+        is_substituted: True if an owner other than ``giver`` has supplied all committed entries.
         is_corrupt: The local data is unreadable and must be copied again.
         empty_sources: A bitmask of the nodes whose last response was that they cannot supply the data.
     """
@@ -204,7 +205,8 @@ class TransferTarget:
         copy.is_near = copy.is_substituted = False
         if place.part == 0:
             if not copy.log.is_whole:
-                # A range deletion of the abandoned snapshot is possible only before the log queues a write.
+                # Remove the abandoned snapshot's data first. The next call queues a log write, and a range deletion is
+                # not possible while writes are queued.
                 self._snapshots.drop_large_partitions(number)
             copy.log.begin_snapshot(place.last, index_term)
             self._snapshots.drop(number)
@@ -217,7 +219,7 @@ class TransferTarget:
     def _store_entries(self, number: int, copy: IncomingReplica, payload: bytes, now: float) -> None:
         reply, log = read_entries(payload), copy.log
         if not log.is_whole and not reply.flags & LOST_VOTES:
-            # A partial snapshot is useless.
+            # The source sent entries instead of the rest of the snapshot, so discard the incomplete snapshot.
             log.clear()
             self._snapshots.drop(number)
             copy.commit = copy.snapshot = copy.parts = 0
@@ -250,8 +252,8 @@ class TransferTarget:
         # stopped for another target, or under a topology that this node has not received yet.
         if has_all and reply.flags & FINAL and copy.place:
             if not reply.flags & LOST_VOTES:
-                # Another owner may have supplied entries from a later term than the source's. The source cast no vote
-                # in that term, so none is saved.
+                # The log may end with entries from another owner whose term is later than the source's term. In that
+                # case, save the later term without a vote, because the source did not vote in it.
                 term = max(reply.term, log.term_at(log.last))
                 log.save(term, reply.vote if term == reply.term else 0)
             copy.is_final = True
@@ -261,7 +263,8 @@ class TransferTarget:
         log = copy.log
         if log.is_whole and (last := min(copy.commit, log.durable)) > log.applied:
             if not log.applied:
-                # The log is replayed from its start, which must not happen on top of old records.
+                # The log is about to be applied from its first entry. Drop any old records, because the entries must be
+                # applied to empty data.
                 self._snapshots.drop(number)
             self._store(number, log, last)
             out.commit = True

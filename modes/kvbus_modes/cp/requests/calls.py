@@ -115,7 +115,7 @@ def _increments(
 def _transactions(
     columns: RequestColumns, locator: Locator, group_of: Sequence[int]
 ) -> Iterator[tuple[RequestColumns, GroupRequest]]:
-    """Make one request of each transaction."""
+    """Yield one request for each transaction."""
     keyspace, deadline_ms = locator.keyspace, int(columns.options.deadline_ms * DEADLINE_SHARE)
     for at, call in enumerate(cast("list[TransactionCall]", columns.calls)):
         engine_keys = locator.engine_keys(call.transaction.keys)
@@ -192,7 +192,7 @@ class Calls:
     def reject_misplaced(
         self, columns: RequestColumns, keyspace: Keyspace, begun: float, now: float, out: Effects
     ) -> RequestColumns:
-        """Fail the transactions whose keys do not share a tag, and return the others."""
+        """Fail the transactions whose keys do not share a hash tag, and return the other transactions."""
         valid: list[int] = []
         for at, call in enumerate(cast("list[TransactionCall]", columns.calls)):
             if (error := transactions.placement_error(call.transaction, keyspace)) is None:
@@ -204,7 +204,10 @@ class Calls:
     def _answer_transactions(
         self, columns: RequestColumns, answers: Sequence[Answer], seconds: float, out: Effects
     ) -> None:
-        """Complete one transaction with the results of its rows, or several transactions with the same error."""
+        """Complete the transactions in ``columns``.
+
+        ``answers`` holds either the results of a single transaction, or one error that applies to all transactions.
+        """
         for call in cast("list[TransactionCall]", columns.calls):
             code = transactions.settle(call, answers)
             self._metrics.requests(TXN, MODE, code).observe(seconds)

@@ -1,7 +1,8 @@
 """Atomic increments. The leader computes the new value and proposes it as an ordinary write.
 
-The leader knows in advance which value the key will have when the entry is applied, even if earlier entries are still
-uncommitted. A leader never changes its own log, so the entry either commits after exactly those entries or not at all.
+The leader computes the value from the applied data and from all earlier entries in its log, even uncommitted ones. This
+is safe because a leader never changes its own log. The new entry either commits after exactly those entries or does not
+commit at all.
 
 An increment with an id (``once``) is idempotent. Its entry also writes a *receipt*, which is a record that stores the
 result for deduplication. (It is unrelated to the receipt that a client can request.) The receipt's key is the hour of
@@ -124,7 +125,7 @@ class Receipts:
         try:
             keys = [key for key, _ in islice(found, _REMOVAL_BATCH_KEYS)]
         except CorruptionError:
-            # The next leader will remove these receipts.
+            # A corrupt leader transfers its leadership, so leave these receipts for the next leader to remove.
             keys = []
         if len(keys) < _REMOVAL_BATCH_KEYS:
             self._hours[group] = hour
@@ -139,7 +140,7 @@ def read_receipt(record: bytes | None) -> Found:
 def receipt_keys(key: bytes, request_id: bytes, time_ms: int) -> list[bytes]:
     """Return the key for a new receipt, followed by the other keys at which a receipt may already exist.
 
-    ``key`` is the engine key of a counter, or only the head of an engine key for a transaction.
+    For an increment, ``key`` is the counter's engine key. For a transaction, it is the partition's key prefix.
     """
     digest = blake2b(pack("<I", len(key)) + key + request_id, digest_size=16).digest()
     head, hour = key[:ENGINE_HEAD_BYTES] + AFTER_KEYS, time_ms // _HOUR_MS

@@ -2,12 +2,14 @@
 
 A request is in one of four phases:
 
-- Waiting, until a leader is known. After three election timeouts without a leader, the request fails definitely.
+- Waiting, until a leader is known. After three election timeouts without a leader, the request fails and is known to
+  have had no effect.
 - Proposed, until its entry is committed. If the outcome depends on the data, the entry must also be applied on this
   node. If the outcome is unknown, the request fails with ``timeout``.
-- Reading, until a majority has confirmed the leader after the read arrived.
-- Forwarded, until the leader responds. A node that no longer leads returns the request, which then waits again. If this
-  node cannot reach the leader, another member relays the request.
+- Reading, until a majority has confirmed that this node is still the leader. Only confirmations that were requested
+  after the read arrived count.
+- Forwarded, until the leader responds. If the receiver is no longer the leader, the request goes back to waiting. If
+  this node cannot reach the leader, another member relays the request.
 
 A write whose outcome is unknown is never retried.
 """
@@ -120,7 +122,8 @@ class Requests:
             begin, end = end, end + len(request.asked.keys)
             if request.number not in self.in_flight:
                 continue
-            # A write that preceded a read's removal in the log may have saved a record that the read found expired.
+            # A read that found expired records has proposed their removal. An earlier write in the log may have renewed
+            # one of those records. The read's result is then out of date, and the read is retried.
             if proposal.term == term and (request.is_write or all(map(is_removed, outcomes))):
                 own: list[Answer] = [
                     each if isinstance(each, ClientError) else (each, []) for each in outcomes[begin:end]
@@ -223,7 +226,7 @@ class Requests:
             if now >= request.deadline:
                 self._abort(request, "the deadline passed", now, out)
             elif request.phase is Phase.WAITING:
-                # A write that a pause holds back is already queued, and must not be queued a second time.
+                # A write that is held back by a backup's pause is already queued, and must not be queued a second time.
                 if now >= request.retry_at and request.number not in queued:
                     self._dispatch(request, now, output, out)
             elif request.phase is not Phase.FORWARDED and self._is_leaderless(request.asked.group, now):
@@ -266,7 +269,7 @@ class Requests:
             self._writes.setdefault(group_request.group, []).append(request)
 
     def propose(self, now: float, output: Output, out: Effects) -> None:
-        """Append this step's writes to their groups' logs, in order of arrival. A pause holds them back."""
+        """Append this step's writes to their groups' logs, in order of arrival, unless a backup has paused writes."""
         if self.paused_until:
             if now < self.paused_until:
                 out.wake(self.paused_until)

@@ -1,4 +1,4 @@
-"""Executes gets and scans on the local data, for a confirmed leader or for a stale read."""
+"""Executes gets and scans on the local data, either after the leadership is confirmed or for a stale read."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ _CORRUPT_ADVICE = (
 
 
 def read_local(engine: Engine, request: GroupRequest, wall_ms: int) -> tuple[list[Answer], list[bytes]]:
-    """Execute a ``get`` or a ``scan``, and return the results and the expired keys. Corruption is an error result."""
+    """Execute a ``get`` or a ``scan``, and return the results and the expired keys.
+
+    If the data is corrupt, the results are errors. No exception is raised.
+    """
     expired: list[bytes] = []
     try:
         if request.kind == "get":

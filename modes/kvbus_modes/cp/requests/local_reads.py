@@ -1,11 +1,13 @@
 """Linearizable gets and scans from the local replica, whether it is the leader or a follower.
 
-In a group of up to three replicas, the leader and any other replica form a majority. If both are in the same term after
-a read has arrived, no later leader was elected before the read. The leader's commit index then covers every
-acknowledged write. To confirm a read, a follower therefore asks its leader for the term and the commit index, and a
-leader asks its followers for their terms. The local replica serves the read once it has applied its log up to the
-leader's commit index. Gets that arrive together share one round trip, even if they belong to different groups. So do
-the groups of one page of a scan.
+In a group of up to three replicas, the leader and any other replica form a majority. Suppose that these two replicas
+are still in the same term after a read has arrived. No newer leader can then have been elected before the read, so the
+leader's commit index includes every acknowledged write.
+
+To *confirm* a read, a follower therefore asks its leader for the term and the commit index, and a leader asks its
+followers for their terms. The local replica serves the read once it has applied its log up to the leader's commit
+index. Gets that arrive together share one round trip, even if they belong to different groups. One page of a scan also
+needs only one round trip for all its groups.
 
 Reads that cannot take this path fall back to the leader, like writes (see :mod:`.dispatch`).
 
@@ -48,7 +50,10 @@ class ReadIndex(NamedTuple):
 
 
 OnConfirmed = Callable[[dict[int, ReadIndex | None], float, Effects], None]
-"""Called with the read index of some groups, or with None for a group that must be read through its leader."""
+"""The callback that receives the confirmations for a scan.
+
+Its first argument maps each group to its read index, or to None if the group must be read through its leader.
+"""
 
 
 class _Scan(NamedTuple):
@@ -58,9 +63,10 @@ class _Scan(NamedTuple):
 
 @dataclass(slots=True)
 class _Read:
-    """Gets or a scan in ``groups`` that any one of ``peers`` can confirm. A scan has no ``keys``.
+    """A batch of gets, or a scan, that reads ``groups``. A response from any one of ``peers`` confirms the read.
 
-    After the confirmation, ``indexes`` holds each group's read index, and ``wall_ms`` holds the leader's clock.
+    A scan has no ``keys``. After the confirmation, ``indexes`` holds each group's read index, and ``wall_ms`` holds the
+    leader's clock.
     """
 
     request: RequestColumns | _Scan
@@ -116,7 +122,7 @@ class LocalReads:
     def confirm_scan(
         self, groups: Iterable[int], deadline_ms: int, on_confirmed: OnConfirmed, now: float, out: Effects
     ) -> list[int]:
-        """Start confirming a read of ``groups``, and return those that ``on_confirmed`` will report later."""
+        """Start confirming a read of ``groups``. Return the groups for which ``on_confirmed`` will be called later."""
         usable = self._usable_peers()
         shares: dict[tuple[NodeIndex, ...], list[int]] = {}
         for number in groups:
@@ -231,7 +237,8 @@ class LocalReads:
             return
         found = [read_record(record, read.wall_ms) for record in records]
         if found.count((0, [])) > records.count(None):
-            # The leader must remove an expired value before it is reported as absent.
+            # An expired value may be reported as absent only after the leader has removed it, so the leader serves this
+            # read.
             self._use_leader(read, now, out)
         else:
             self._calls.succeed(read.request, found, now - read.begun, out)

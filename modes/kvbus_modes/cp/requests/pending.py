@@ -54,5 +54,5 @@ class Request:
         self.peer: NodeIndex | None = None
         self.refused = 0
         self.retry_at = 0.0
-        # A write must not be executed twice.
+        # Writes are never retried when their outcome is unknown, because they must not be executed twice.
         self.is_write = group_request.kind not in ("get", "scan")

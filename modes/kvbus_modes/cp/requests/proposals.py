@@ -66,7 +66,10 @@ def build_proposals(
 
 
 def _keeping_expiry(request: GroupRequest, ahead: PendingRecords, time_ms: int) -> Change:
-    """Return an ordinary write with the expiry time that its key will have when the entry is applied."""
+    """Return the change for a ``keep_ttl`` write.
+
+    The change is an ordinary write. It carries the expiry time that the key will have just before the entry is applied.
+    """
     (record,) = ahead.find(request.keys)
     expires_at_ms = time_ms + request.ttl_ms if request.ttl_ms else 0
     if record and read_record(record, time_ms)[0]:

@@ -13,9 +13,11 @@ _MAX_DELAY_SECONDS = 0.01
 
 
 class PutBatcher:
-    """Delays puts until the delayed puts far outnumber the puts in flight, or until the time ``due_at``.
+    """Holds new puts back under load, so that they can be sent as one batch.
 
-    ``since`` is the arrival time of the oldest put in the batch.
+    The batch is released when it is ``_BATCH_RATIO`` times as large as the number of puts in flight, or after at most
+    ``_MAX_DELAY_SECONDS``. ``since`` is the arrival time of the oldest put in the batch, and ``due_at`` is the latest
+    time at which the batch is released.
     """
 
     def __init__(self) -> None:

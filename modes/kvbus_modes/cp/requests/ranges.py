@@ -84,7 +84,8 @@ def read_range(engine: Engine, request: GroupRequest, wall_ms: int, expired: lis
     size = 0
     for key, record in iterate(engine, request.keys[0], request.values[0] or b"", reverse=reverse):
         if len(found) == 3 * limit or size > _PAGE_BYTES or len(expired) == _MAX_EXPIRED_KEYS:
-            # The next page must also return keys that are written between ``key`` and the last key of this page.
+            # Resume directly after the last key of this page, and not at ``key``. Otherwise the next page would miss a
+            # key that is later written between the two.
             last = [*found[-3:-2], *expired[-1:]]
             return 0, [min(last) if reverse else max(last) + b"\0", *found]
         _, values = read_record(record, wall_ms)

@@ -14,7 +14,10 @@ from kvbus_modes.cp.raft.entries import IMPOSSIBLE_REVISION, REVISION_BYTES, con
 
 
 def expected_indexes(revisions: Sequence[bytes | None], base: int) -> list[bytes | None]:
-    """Return the log indexes that conditional writes expect. A revision up to ``base`` matches no record."""
+    """Convert the revisions that conditional writes expect into log indexes.
+
+    A revision from 1 to ``base`` was issued before a restore, so it is converted to an index that no record has.
+    """
     indexes: list[bytes | None] = []
     for encoded in revisions:
         revision = int.from_bytes(encoded or b"", "little")

@@ -1,8 +1,9 @@
 """Scans, which read the partitions in ring order.
 
-A page begins by confirming one read of all groups that have a replica on this node, which takes a single round trip
-(see :mod:`.local_reads`). This node then reads those groups itself. Each other group is read by its leader, with one
-request for all of its partitions. A stale scan reads the local replicas without a confirmation.
+At the start of a page, this node confirms that it may read its own replicas linearizably (see :mod:`.local_reads`). The
+confirmation takes one round trip for all Raft groups. This node then reads those groups itself. A group that has no
+replica here is read by its leader, with one request for all of the group's partitions. A stale scan reads the local
+replicas without a confirmation.
 """
 
 from __future__ import annotations
@@ -106,7 +107,7 @@ class Scans:
         if not request.options.stale:
             partitions = range(partition, self._partitions) if request.partitions is None else request.partitions
             groups = dict.fromkeys(self._group_of[each] for each in partitions if partition <= each < self._partitions)
-            # A failed confirmation must leave time for the leaders.
+            # Wait only for part of the deadline. If the confirmation fails, the leaders need time to serve the reads.
             wait_ms = int(request.options.deadline_ms * _PAGE_SHARE)
             page.unconfirmed.update(self._confirm(groups, wait_ms, partial(self._handle_confirmation, page), now, out))
         self._resume(page, ScanPosition(partition, cursor[2:]), now, out)
@@ -143,7 +144,7 @@ class Scans:
         return None if index is None else self._read_confirmed(request, index, now)
 
     def _run_length(self, request: ScanRequest, first: int, most: int) -> int:
-        """Return how many consecutive partitions from ``first`` on belong to both the scan and one group."""
+        """Return how many consecutive partitions, starting at ``first``, are in the scan and in the same Raft group."""
         end, limit, group = first + 1, min(first + most, self._partitions), self._group_of[first]
         while end < limit and self._group_of[end] == group and request.next_partition(end) == end:
             end += 1

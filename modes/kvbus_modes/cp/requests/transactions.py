@@ -6,8 +6,8 @@ if it only reads or its conditions fail. The entry also deletes the keys that th
 they cannot reappear under a leader whose clock is behind.
 
 A transaction travels as a ``GroupRequest`` with one row per key and a final row for the transaction itself. Source:
-PEER_PROTOCOL.md, "CP frames". Revisions appear only where they do in other requests: in ``expected``, and as the first
-item of each result.
+PEER_PROTOCOL.md, "CP frames". As in other requests, revisions appear only in ``expected`` and as the first item of each
+result.
 """
 
 from __future__ import annotations
@@ -66,7 +66,8 @@ def request_rows(
         expected.append(None if revision is None else revision.to_bytes(REVISION_BYTES, "little"))
     scoped_id = None
     if transaction.once is not None:
-        # Other tags in the same partition may use the same id.
+        # Prefix the idempotency id with the hash tag, because transactions on other tags in the same partition may use
+        # the same id.
         tag = tag_of(keyspace.placement, transaction.keys[0])
         scoped_id = pack("<I", len(tag)) + tag + transaction.once
     return [*engine_keys, engine_keys[0][:ENGINE_HEAD_BYTES]], [*actions, scoped_id], [*expected, None]
@@ -145,7 +146,8 @@ def _change(writes: dict[bytes, tuple[bytes | None, int]], time_ms: int, receipt
     earliest = min(filter(None, put_expiries), default=0)
     expiries = [expiry for _, expiry in writes.values()]
     if receipt is not None:
-        # The revision of the receipt's record is the transaction's revision, so the receipt needs no value.
+        # The receipt is the record that detects a retry of this transaction. It needs no value, because a retry needs
+        # only the transaction's revision, which is also the revision of the receipt.
         keys, values, expiries = [*keys, receipt], [*values, b""], [*expiries, 0]
     return Change(keys, values, [None] * len(keys), time_ms, earliest, False, expiries if len(put_expiries) > 1 else ())
 
