@@ -44,11 +44,11 @@ class NodeView:
     status: str
     """The status according to gossip: ``up``, ``suspect`` or ``down``."""
     witnesses: tuple[str, ...]
-    """The names of the nodes that suspect this member."""
+    """The names of the nodes that suspect this member of having failed. This is unrelated to ``is_witness``."""
     link: str
     """The state of the responding node's link to this member: ``up``, ``silent`` or ``down``."""
     is_gone: bool = False
-    """Whether the member has left the cluster. Its short id is never reused."""
+    """Whether the member has left the cluster. Its position in the list of nodes is never reused."""
     is_leaving: bool = False
     """Whether the member is being decommissioned."""
     node_id: str = ""
@@ -85,7 +85,7 @@ class Target(NamedTuple):
 
 
 def node_views(topology: Mapping[str, object], reached: str) -> list[NodeView]:
-    """Return the members in a ``topology`` reply, indexed by short id (the number that identifies a member).
+    """Return the current and former members in a ``topology`` reply. A member's index in the list is its short id.
 
     ``reached`` is the address at which the replying node was contacted. It replaces a wildcard address, to which a
     client cannot connect.
@@ -197,7 +197,10 @@ class Progress(NamedTuple):
         return cls(len(moving_replicas(topology)), sum(map(len, cast("Sequence[Sequence[int]]", topology["owners"]))))
 
     def text(self, leaving: Sequence[str], stats: Sequence[Mapping[str, int]] = ()) -> str:
-        """Describe the progress, using the ``leaving`` nodes and the nodes' ``stats``. Return "" when idle."""
+        """Describe the progress, or return "" if no rebalancing is in progress.
+
+        ``leaving`` names the nodes that are being decommissioned, and ``stats`` holds each node's statistics.
+        """
         verb = "is" if len(leaving) == 1 else "are"
         whose = f"{', '.join(leaving)} {verb} leaving; " if leaving else ""
         if leaving and not self.moving:
@@ -216,7 +219,7 @@ NO_REBALANCING = Progress(0, 0)
 
 
 def keyspace_capabilities(hello: Mapping[str, object], keyspace: str) -> Capabilities:
-    """Return the capabilities of a keyspace's mode from a ``hello`` reply. Older nodes report none."""
+    """Return the capabilities of a keyspace's mode from a ``hello`` reply. Use defaults if an older node omits them."""
     mode = cast("Mapping[str, Mapping[str, str]]", hello["keyspaces"])[keyspace]["mode"]
     reported = cast("Mapping[str, Mapping[str, object]]", hello.get("modes", {}))
     return Capabilities.from_map(reported[mode]) if mode in reported else default_capabilities(mode)
@@ -292,10 +295,10 @@ class Connection:
         return sorted((self._name(server), count) for server, count in events.items())
 
     def dots(self, ctx: bytes | None) -> list[tuple[str, int, int, int]]:
-        """Return the dots of a causal context. A dot identifies one write.
+        """Return the writes that a causal context records, as ranges of consecutive writes.
 
-        Each range of consecutive writes is a tuple (node name, version epoch, first counter, last counter). The version
-        epoch distinguishes the counters of a node's different starts.
+        Each range is a tuple (node name, epoch, first counter, last counter). A node numbers its writes with a counter,
+        and begins a new epoch when it restarts. The node, epoch and counter of one write are called a *dot*.
         """
         if not ctx:
             return []

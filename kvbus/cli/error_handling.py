@@ -29,7 +29,7 @@ class _ClosedInput(RawIOBase):
 
 
 def open_closed_streams() -> None:
-    """Open the null device for closed standard streams, so that no file or socket gets their descriptors.
+    """Open the null device in place of each closed standard stream, so that no file or socket reuses its descriptor.
 
     Also make standard output escape the characters that its encoding cannot represent.
     """
@@ -52,7 +52,7 @@ def open_closed_streams() -> None:
 
 @contextmanager
 def one_line_for_each_error() -> Generator[None]:
-    """Convert an uncaught exception into one line and an exit code. ``python -X dev`` shows the traceback."""
+    """Report an uncaught exception in one line and exit. ``python -X dev`` shows the traceback instead."""
     try:
         try:
             yield

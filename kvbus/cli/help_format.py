@@ -19,7 +19,7 @@ _PLACEHOLDERS = {
     **dict.fromkeys(("<int>", "<float>", "<int range>", "<float range>"), "N"),
 }
 _LINE_BREAK = re.compile(r"(?<!\n)\n(?![\n ])")
-"""A line break inside a paragraph. An indented line is an example, and keeps its line break."""
+"""Matches a line break inside a paragraph. It skips indented lines, which are examples and must not be joined."""
 
 
 class PlainCommand(TyperCommand):

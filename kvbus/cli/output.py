@@ -153,7 +153,7 @@ def _line(error: KvbusError) -> str:
 
 
 def _code(error: ClientError) -> str:
-    """Return the protocol's error code, even for an error from a newer node that has no class in this version."""
+    """Return the protocol's error code, even if it comes from a newer node and this version does not know it."""
     return str(error.details.get("code", error.code))
 
 

@@ -12,7 +12,10 @@ from obstore.store import S3Store
 from kvbus.errors import ConfigError
 
 _REQUIRED = ("AWS_ENDPOINT_URL", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
-"""Without credentials, obstore would wait for a cloud metadata service. Without an endpoint, it would assume AWS."""
+"""The environment variables that must be set.
+
+Without credentials, obstore would wait for a cloud metadata service. Without an endpoint, it would assume AWS.
+"""
 _RETRIES, _RETRY_SECONDS = 5, 60
 
 

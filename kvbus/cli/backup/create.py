@@ -60,12 +60,12 @@ def backup(
     options = BackupOptions(run_id=os.urandom(16), keyspaces=ks or (), each_group=each_group, allows_stale=cl == "one")
     with report_errors(output):
         repository = Repository(location)
-        # An unreachable store fails here, before the cluster does any work.
+        # List the backups now, so that an unreachable store fails before the cluster does any work.
         repository.names()
         with connected(folder, connect, DEFAULT_KEYSPACE, "topology") as link, waiting("backup", "partitions") as shown:
             manifest = asyncio.run(_back_up(link, repository, options, shown))
         deleted: list[str] = []
-        # A degraded backup must not replace a complete one.
+        # A degraded backup may lack writes, so it must not cause older, complete backups to be deleted.
         if keep is not None and not manifest.degraded:
             try:
                 deleted = repository.prune(keep, manifest.name, time())
@@ -103,7 +103,8 @@ async def _back_up(
         )
         repository.write_manifest(manifest)
         if not manifest.degraded:
-            # The backup is complete even if the nodes cannot update their metric. The alert reports that case.
+            # Report the backup's time to the nodes, for their metrics. Ignore an error, because the backup itself is
+            # complete. The backup alert reports a stale metric.
             with suppress(ClientError):
                 await driver.run(survey({"taken_at_ms": taken_at_ms}))
     return manifest

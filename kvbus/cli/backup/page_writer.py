@@ -23,7 +23,10 @@ Reply = TypeVar("Reply", GetReply, PutReply)
 
 
 class BulkClient(AsyncClient):
-    """A client with full-size frames. They cost the nodes less CPU time per key, but other clients wait longer."""
+    """A client that sends batches of the maximum size.
+
+    Large batches cost the nodes less CPU time per key, but they make other clients wait longer.
+    """
 
     _frame_keys = 1024
 
@@ -73,12 +76,15 @@ class PageWriter:
             await self._write_absent(list(first.values()), siblings)
             return
         await with_retries([partial(self._put, row, None) for row in first.values()])
-        # A put with an empty context replaces nothing. If a retry stores a sibling twice, reads return it once.
+        # A put with an empty context adds a sibling (a concurrent value) and replaces nothing. If a retry stores the
+        # same sibling twice, reads still return it only once.
         await with_retries([partial(self._put, row, b"") for row in siblings])
         self.counts.restored += len(first)
 
     async def _write_plain(self, page: Page) -> set[bytes]:
-        """Write the keys without siblings or expiry in one batch, and return those that reached their quorum."""
+        """Write, in one batch, the keys that have one value and no TTL. Return the keys whose write reached
+        its quorum.
+        """
         siblings = Counter(page.keys)
         plain = {
             key: value
@@ -91,7 +97,10 @@ class PageWriter:
         return {key for key, reply in outcomes if not (isinstance(reply, ClientError) or reply.degraded)}
 
     async def _write_absent(self, rows: Sequence[_Row], siblings: Sequence[_Row]) -> None:
-        """Write the keys that a read does not find, with the read's context or revision as the condition."""
+        """Read the keys, and write those that do not exist.
+
+        Each write carries the read's context or revision, so it cannot replace a value that was written in between.
+        """
         found = await with_retries([partial(self._client.get, row.key, keyspace=self._keyspace) for row in rows])
         absent = {row.key: reply for row, reply in zip(rows, found, strict=True) if reply and not reply.values}
         writes = [partial(self._create, row, absent[row.key]) for row in (*rows, *siblings) if row.key in absent]

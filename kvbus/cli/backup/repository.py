@@ -16,7 +16,7 @@ _MANIFEST_FILE = re.compile(r"[0-9]{8}T[0-9]{6}\.[0-9]{3}Z\.manifest")
 _OBJECT_FILE = re.compile(r"[0-9a-f]{64}")
 _SUFFIX = ".manifest"
 _GRACE_SECONDS = 24 * 3600
-"""The age below which an unreferenced object is kept, because a backup that is still running may have written it."""
+"""An object that no manifest lists is kept until it is this old, because it may belong to a running backup."""
 
 
 class DamagedBackup(KvbusError):

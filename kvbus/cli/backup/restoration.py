@@ -1,7 +1,7 @@
 """One run of ``kvbus restore``. It checks the backup and the cluster completely before it changes anything.
 
-While a restore is unfinished, each of its keyspaces holds a marker key that identifies the restore. The same restore
-can therefore run again although the keyspaces are no longer empty.
+By default, a restore requires empty keyspaces. While it is unfinished, each of its keyspaces holds a marker key that
+identifies the restore. The marker lets an interrupted restore run again even though the keyspaces now have keys.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Restoration:
             found = await driver.run(survey())
             check_targets(self.targets, found)
             members = {target.address: target.member for target in map(link.target, link.members)}
-            # With --if-absent, applications are usually running.
+            # With --if-absent, applications are usually running, so avoid the large batches that would delay them.
             open_client = AsyncClient if self.if_absent else BulkClient
             async with open_client(list(members), deadline_ms=_DEADLINE_MS, expected=members, key=link.key) as client:
                 self._verify(found, cast("Mapping[str, int]", link.hello["limits"])["value_bytes"])

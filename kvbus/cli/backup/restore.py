@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 _TIME = re.compile(r"[0-9]{4}-?[0-9]{2}-?[0-9]{2}(?:[T ](?P<clock>[0-9:.]+)(?:Z|[+-][0-9:]+)?)?")
 _SPAN_MS = {0: 86_400_000, 2: 3_600_000, 4: 60_000, 6: 1000}
-"""Maps the number of digits in a time of day to the length of the period that it names."""
+"""Maps the number of digits after the date in ``--at`` to the length of a day, an hour, a minute or a second."""
 
 
 def restore(
@@ -102,7 +102,9 @@ def restore(
 
 
 def choose_backup(names: Sequence[str], at: str | None, location: str) -> str:
-    """Return the newest of the sorted ``names`` that began by the end of the day, minute or second ``at``.
+    """Return the name of the newest backup that began no later than ``at``. ``names`` must be sorted.
+
+    ``at`` stands for a whole period. For example, a date without a time includes all backups of that day.
 
     Raises:
         ConfigError: The time is invalid, or no backup is old enough.

@@ -180,5 +180,5 @@ def write_line(text: str) -> None:
     except BrokenPipeError:
         raise
     except OSError:
-        # The disk may be full, and that is when the cluster most needs the autoscaler to add a node.
+        # The disk may be full. The autoscaler must keep running, because the cluster may then need a new node.
         return

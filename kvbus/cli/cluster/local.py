@@ -112,7 +112,7 @@ def _rollback_on_failure(
         yield
     except BaseException as error:
         if before:
-            # If the disk is full, this write fails and cluster.json keeps the PIDs of processes that have exited.
+            # Ignore a full disk. In that case, cluster.json keeps the PIDs of processes that have exited.
             with suppress(OSError):
                 place.write([replace(node, pid=None) for node in before])
         else:
@@ -282,7 +282,7 @@ def start(name: NameArgument, folder: FolderOption, output: OutputOption = Outpu
             others = [each for each in nodes if each.name not in absent and each.is_running() and not each.is_paused()]
             faults = _faults_at(folder, others)
             with waiting("starting") as progress:
-                # A link with an injected fault may never come up, so the wait would not finish.
+                # If faults are injected, do not wait for links to the other nodes, because they may never come up.
                 wait_until_ready([started], [] if faults else others, progress)
         except BaseException:
             started.process.kill()

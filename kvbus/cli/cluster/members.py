@@ -101,7 +101,7 @@ def leave(
             return
         if not lost and (force or "," in name):
             raise ConfigError("--force and several names apply only to permanently lost nodes; add --lost")
-        # A user who interrupted the wait may repeat the command after rebalancing has finished.
+        # The node may have left already, if the user interrupted this command earlier and is now repeating it.
         epoch = None
         if _has_left(folder, connect, name):
             if preview:
@@ -210,7 +210,7 @@ def _parse_replicas(text: str) -> int | dict[str, int]:
 
 
 def _replicas_warnings(link: Connection, wanted: int | Mapping[str, int]) -> list[str]:
-    """Warn if there are too few nodes for ``wanted``, or if the loss of one data centre would stop CP keyspaces."""
+    """Return warnings if ``wanted`` needs more nodes, or if losing one data centre would stop CP keyspaces."""
     holders = Counter(node.dc for node in link.members if not (node.is_witness or node.is_leaving))
     places = (
         [("the cluster", wanted, holders.total())]
@@ -261,7 +261,10 @@ def _request_change(
     preview: bool,
     output: Output,
 ) -> int | None:
-    """Request a membership change and return the epoch in which it is in effect, or only print its preview."""
+    """Request a membership change, and return the epoch (version number) of the topology that includes it.
+
+    With ``preview``, only print the change's effects and return None.
+    """
     with connected(folder, connect, DEFAULT_KEYSPACE) as link:
         fields = {**fields, "preview": preview}
         reply = link.client.admin(operation, fields, deadline_ms=_DEADLINE_MS)
@@ -285,9 +288,10 @@ def _print_preview(link: Connection, reply: Mapping[str, object], output: Output
 def _wait_for_rebalancing(
     folder: Path | None, connect: str | None, timeout: float, leaving: str | None = None, leaving_at: float = inf
 ) -> bool:
-    """Wait until rebalancing has finished and ``leaving`` is no longer a member. Return False on timeout.
+    """Wait until rebalancing has finished and the node ``leaving`` is no longer a member. Return False on timeout.
 
-    ``leaving_at`` is an epoch in which that member was being decommissioned.
+    ``leaving_at`` is the epoch of a topology in which that node was being decommissioned. If a later topology shows the
+    node as an ordinary member, the decommission was cancelled, and this function raises ``ConfigError``.
     """
     give_up = monotonic() + timeout
     most = 0
@@ -299,7 +303,7 @@ def _wait_for_rebalancing(
                     members: dict[str | None, bool] = {node.name: node.is_leaving for node in link.members}
                     epoch = cast("int", link.topology["epoch"])
             except ClientError as error:
-                # The contacted node may be the one that is being decommissioned.
+                # Retry until the timeout, because the contacted node may have just been decommissioned.
                 if monotonic() > give_up:
                     print_stderr(str(error))
                     return False

@@ -395,9 +395,9 @@ def _print_values(link: Connection, key: str, reply: GetReply, debug: bool, reso
 
 
 def _print_reply_details(link: Connection, reply: PutReply | GetReply, debug: bool, did: str) -> None:
-    """Print the warning for a degraded reply, and the ``--receipt`` report of which replicas responded.
+    """Print a warning if the reply is degraded. With ``--receipt``, print which replicas responded.
 
-    With ``--debug``, also print the causal context and the writes that it covers.
+    With ``--debug``, also print the causal context and the writes that it records.
     """
     if reply.degraded:
         replicas = f"{reply.acks} replica{'s' if reply.acks != 1 else ''}"

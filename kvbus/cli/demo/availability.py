@@ -50,7 +50,7 @@ class AvailabilityTable:
 
 
 def describe_outcome(ask: Ask) -> str:
-    """Run a request and describe its outcome. The only permitted error is a definite ``no_quorum``."""
+    """Run a request and describe its outcome. Any error except a rejection with ``no_quorum`` fails the demo."""
     try:
         reply = ask()
     except ClientError as error:

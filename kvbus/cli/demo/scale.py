@@ -20,7 +20,8 @@ _CALM_RATE = 50.0
 _FULL_RATE = 1e6
 """A rate that the clients cannot reach, because each client waits for its replies."""
 _MEASURED_SECONDS = 4.0
-# A short delay is enough, because these clients send requests constantly and learn at once that a node has left.
+# How long a decommissioned node keeps running. A short time is enough, because the demo's clients send requests
+# constantly and learn at once that the node has left.
 _LINGER_SECONDS = 5.0
 _TIMEOUT_SECONDS = 240.0
 

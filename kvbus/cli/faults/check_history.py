@@ -116,8 +116,8 @@ def _run_checkers(history: History, model: Model, budget: int | None) -> list[Ro
         first, second = linearizability(history, budget=budget or DEFAULT_BUDGET), growing_revisions(history)
     else:
         first, second = lost_writes(history), convergence(history)
-    # The second checker counts only if it had something to check. A store need not report revisions, and convergence
-    # needs reads from two replicas.
+    # The second checker affects the result only if it had something to check. It has nothing to check if the store
+    # reports no revisions (register model), or if the history lacks reads from two replicas (set model).
     return [Row(first, True), Row(second, second.judged > 0), Row(availability(history), False)]
 
 

@@ -22,7 +22,7 @@ _NO_RESPONSE_CODES = ("timeout", "unreachable")
 class NodeResult(NamedTuple):
     """One node's reply to an admin request, or the error that the request failed with.
 
-    ``is_gone`` is true if no process listens at the node's address. Such a node has no fault rules.
+    ``is_stopped`` is true if no process listens at the node's address. Such a node has no injected faults.
     """
 
     node: str

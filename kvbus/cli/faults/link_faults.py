@@ -134,7 +134,10 @@ def _rule(kind: str, ways: str, *, chance: float = 1.0, ms: int = 0, jitter_ms: 
 
 
 def _inject(rule: Rule, folder: Path | None, connect: str | None, output: Output) -> None:
-    """Install the rule on the sender of each direction, or on the receiver if the sender does not respond."""
+    """Install the fault rule on each sending node.
+
+    If a sender does not respond, install it on the receivers instead.
+    """
     fields = {"kind": rule.kind, "chance": rule.chance, "ms": rule.ms, "jitter_ms": rule.jitter_ms}
     with report_errors(output):
         nodes = members(folder, connect)

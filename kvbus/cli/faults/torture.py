@@ -258,9 +258,9 @@ def _read_plan(path: Path) -> Plan:
 
 
 def _shrink_plan(plan: Plan) -> Plan:
-    """Shrink a plan while its first failed checker still fails.
+    """Reduce a plan to a smaller plan that fails the same checker as the original.
 
-    If no checker failed, use the first known gap, which is a violation of a guarantee that the mode does not offer.
+    The first failed checker is used. If none failed, use the first that found an anomaly that the mode allows.
     """
     from kvbus.torture.run import run_plan
     from kvbus.torture.shrink import fails_checker, shrink

@@ -45,7 +45,7 @@ def check(
             say(each.message)
     else:
         keyspaces = cast("Mapping[str, Mapping[str, str]]", found.hello["keyspaces"])
-        # Only the built-in modes report missing replicas in statistics that kvbus knows.
+        # kvbus can detect missing replicas only in the built-in modes, because it relies on their statistics.
         unchecked = [name for name, keyspace in keyspaces.items() if keyspace["mode"] not in BUILT_IN]
         replicas = (
             f"; kvbus cannot check the data of {names(unchecked)}" if unchecked else ", and no replica is missing"

@@ -1,4 +1,4 @@
-"""``kvbus status``: the majority view of the cluster, combined with each node's own statistics."""
+"""``kvbus status``: each node's state as most members see it, together with the node's own statistics."""
 
 from __future__ import annotations
 

@@ -101,7 +101,10 @@ def _refusals(found: Survey) -> Iterator[Finding]:
 
 
 def _led(account: NodeReport) -> list[int]:
-    """Return the partitions for which this node knows a Raft leader. A witness cannot serve, so it does not count."""
+    """Return the partitions that have a Raft leader, according to one node's report.
+
+    A leader that is a witness does not count, because a witness holds no data and cannot serve requests.
+    """
     leaders = cast("Sequence[int | None]", account.topology.get("leaders", ()))
     nodes = cast("Sequence[Mapping[str, object]]", account.topology["nodes"])
     return [at for at, leader in enumerate(leaders) if leader is not None and not nodes[leader].get("witness")]
@@ -112,7 +115,7 @@ def _refused(
 ) -> int:
     """Count the partitions of an AP keyspace for which no node has links to enough owners."""
     if keyspace.get("availability") != "quorum" and what == "writes":
-        # Fallback nodes accept the writes if no owner is reachable.
+        # With a best-effort quorum, writes are never rejected. Other nodes stand in for unreachable owners.
         return 0
     target = cast("int | str", keyspace["r" if what == "reads" else "w"])
     if keyspace.get("availability") != "quorum":

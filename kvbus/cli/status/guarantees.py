@@ -26,7 +26,10 @@ def guarantees(keyspace: Mapping[str, object], capabilities: Capabilities, repli
 
 
 def known_settings(keyspace: Mapping[str, object], capabilities: Capabilities) -> Mapping[str, object]:
-    """Return an entry of a ``hello`` reply, with None for each value that may not describe a third-party mode."""
+    """Return a keyspace's entry from a ``hello`` reply, with None for each setting that may not apply.
+
+    Only a third-party mode without quorums has such settings.
+    """
     if keyspace["mode"] in BUILT_IN or capabilities.uses_quorums:
         return keyspace
     n = capabilities.replicas and min(capabilities.replicas, cast("int", keyspace["n"]))
@@ -49,13 +52,13 @@ def read_guarantee(keyspace: Mapping[str, object], replicas: ReplicaSet) -> str:
     if len(dcs) > 1 and all(
         _quorums_overlap(_local_clauses(r, replicas, dc), _local_clauses(w, replicas, dc)) for dc in dcs
     ):
-        # This is not a guarantee, because remote replicas count in place of unreachable local ones.
+        # The text says "usually" because remote replicas count towards the quorum if local ones are unreachable.
         return "usually the last write in its data centre"
     return "possibly stale data"
 
 
 def _clauses(target: int | str, replicas: ReplicaSet, dc: str) -> Sequence[Clause]:
-    """Return a quorum as a list of clauses, each of which must be satisfied."""
+    """Return a quorum as clauses that must all be met. A clause is a bit mask of nodes and how many must respond."""
     return [*target_clauses(target, replicas, dc), (replicas.mask, needed_for(target, replicas, dc))]
 
 

@@ -89,7 +89,10 @@ def _loads(link: Connection, nodes: Sequence[NodeView], owners: Sequence[Sequenc
 
 
 def replicas_of(nodes: Sequence[NodeView], owners: Sequence[Sequence[int]]) -> int | dict[str, int]:
-    """Return the replication factor, by data centre if all partitions are spread over them in the same way."""
+    """Return the replication factor.
+
+    If every partition has the same number of replicas in each of several data centres, return these numbers by name.
+    """
     counts = [Counter(nodes[index].dc for index in row) for row in owners]
     if len(counts[0]) > 1 and all(count == counts[0] for count in counts):
         return dict(counts[0])

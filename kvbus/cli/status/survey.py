@@ -31,15 +31,18 @@ class NodeReport:
     """The fault injection rules that are active on this node."""
     error: str = ""
     clock_ahead: float = 0.0
-    """A lower bound on the node's clock offset from this machine, in seconds. Negative if the node is behind."""
+    """How many seconds, at least, the node's clock is ahead of this machine's. It is negative if the node is behind."""
 
 
 class Survey(NamedTuple):
     """The state of a cluster as reported by its members.
 
-    ``asked`` is the node that was contacted first. ``hello`` and ``topology`` are the replies of a member that has the
-    newest topology. ``members`` lists each member with the status that most nodes report for it. ``accounts`` maps each
-    member's name to its replies.
+    Attributes:
+        asked: The name of the node that was contacted first.
+        hello: The ``hello`` reply of a member that has the newest topology.
+        topology: The ``topology`` reply of the same member.
+        members: Each member, with the status that most nodes report for it.
+        reports: Each member's replies, by name.
     """
 
     asked: str

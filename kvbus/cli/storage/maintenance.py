@@ -112,7 +112,7 @@ def is_repaired(before: Stats, now: Stats) -> bool:
 
 
 def is_flushed(before: Stats, now: Stats) -> bool:
-    """Return True if all data that was in memory at the time of the stats ``before`` has been flushed to tables.
+    """Return True if all data that was in memory when the stats ``before`` were taken has been flushed to tables.
 
     Later writes may still be in memory.
     """

@@ -92,7 +92,7 @@ def _print_sum(reports: list[FileReport]) -> None:
     for line in wrap(f"not engine files: {', '.join(others)}", console().width) if others else ():
         say(line)
     if counts["damaged"]:
-        # A node cannot start without its log, its manifest or any of its table files.
+        # A node can start with corrupt tables, but not with a missing table file or a damaged log or manifest.
         can_start = all(each.kind == "table" and each.size_bytes for each in reports if each.state == "damaged")
         say("\n" + "\n".join(wrap(f"{_FIX} {_REPAIRS}" if can_start else _FIX, console().width)))
 

@@ -15,11 +15,15 @@ _SWITCH_SECONDS = 0.0002
 
 @contextmanager
 def request_thread() -> Generator[Executor]:
-    """Yield an executor with one thread. Leaving the block does not wait for it, because closing the client ends it."""
+    """Yield an executor with one thread.
+
+    Leaving the block does not wait for the thread. Closing the client stops any request that the thread is running.
+    """
     from concurrent.futures import ThreadPoolExecutor
 
     executor, interval = ThreadPoolExecutor(1), sys.getswitchinterval()
-    # The thread releases the GIL at every socket call, and would by default wait 5 ms each time to get it back.
+    # Shorten the switch interval. The thread releases the GIL at every socket call, and would by default wait 5 ms each
+    # time to get it back.
     sys.setswitchinterval(_SWITCH_SECONDS)
     try:
         yield executor

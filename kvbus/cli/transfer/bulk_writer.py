@@ -55,9 +55,18 @@ class _Put(NamedTuple):
 class BulkWriter:
     """A writer that stores records and counts the outcomes in ``tally``.
 
-    ``keyspaces`` maps each keyspace of the cluster to whether it keeps siblings. ``only`` is the only keyspace that may
-    be written. If it is None, each record chooses its keyspace. ``dumps`` collects the descriptions in the records.
-    ``clock`` returns the wall-clock time in seconds. If it is None, TTLs count from the load and not from the dump.
+    Args:
+        begin: A function that creates a pipeline.
+        keyspaces: Maps each keyspace of the cluster to whether it keeps concurrent values (siblings).
+        only: The only keyspace that may be written, or None to let each record choose its keyspace.
+        options: The options of every put.
+        tally: The running totals to update.
+        wait: A function that sleeps between retries.
+        clock: A function that returns the Unix time in seconds. If it is None, TTLs count from the time of the load
+            instead of the time of the dump.
+
+    Attributes:
+        dumps: Collects the ``dump_info`` fields of the records.
     """
 
     def __init__(
@@ -82,7 +91,7 @@ class BulkWriter:
         self._wait = wait
 
     def write_chunk(self, chunk: Sequence[Entry]) -> None:
-        """Write a chunk of records. Stop the load if no node responds to any of the writes.
+        """Write a chunk of records. If every write times out or reaches no node, stop the load.
 
         Raises:
             UnknownKeyspace: A record's keyspace does not exist. Nothing in the chunk is written.

@@ -53,7 +53,7 @@ class Header(NamedTuple):
 
 
 def header_in(number: int, line: str, columns: Columns) -> Header | None:
-    """Parse a line as a header. Return None if it is not one, for example if it is a title above the header."""
+    """Parse a line as a header row. Return None if it is something else, such as a title above the header."""
     csv.field_size_limit(_MOST_CELL_CHARACTERS)
     for separator in _SEPARATORS:
         try:
@@ -67,7 +67,7 @@ def header_in(number: int, line: str, columns: Columns) -> Header | None:
 
 
 def _fields(titles: Sequence[str], columns: Columns) -> list[str]:
-    """Return the field name of each column. A title that is not a known field is only normalised."""
+    """Return the field name of each column. For an unknown column, return its normalised title."""
     fields = [normalise_name(title) for title in titles]
     for field, wanted in (("key", columns.key), ("value", columns.value)):
         if wanted is None:

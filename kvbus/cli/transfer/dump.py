@@ -174,7 +174,8 @@ def open_output(path: Path | None) -> Generator[IO[bytes]]:
     part = path.with_name(f".{path.name}.{os.getpid()}")
     try:
         replaced = path.stat() if path.exists() else None
-        # Create the file as private, because a reader that opened it before a chmod would keep its access.
+        # When replacing a file, keep the new one private until it has the old permissions. A reader that opened the
+        # file before the chmod would keep its access.
         part.touch(0o666 if replaced is None else 0o600)
         with part.open("wb") as file:
             if replaced is not None:
@@ -196,7 +197,10 @@ def open_output(path: Path | None) -> Generator[IO[bytes]]:
 
 
 def _copy_permissions(source: os.stat_result, descriptor: int) -> None:
-    """Copy the mode, and also the owner and the group if this user may. Another group gets no access."""
+    """Copy the file mode from ``source``, and also its owner and group if this user is allowed to set them.
+
+    If the group cannot be copied, the group permissions are removed, so that a different group does not gain access.
+    """
     for owner, group in ((-1, source.st_gid), (source.st_uid, -1)):
         with suppress(OSError):
             os.fchown(descriptor, owner, group)

@@ -18,7 +18,10 @@ Keyspaces = Mapping[str, Mapping[str, object]]
 
 
 def with_dump_info(pages: Iterable[list[Record]], keyspaces: Keyspaces) -> Iterator[list[Record]]:
-    """Describe the dump in its first and last records. Each page is held back until the next one exists."""
+    """Add a ``dump_info`` field to the first and last records.
+
+    Each page is yielded only after the next page has been fetched, so that the last page can be recognised.
+    """
     settings = {name: _settings(each) for name, each in keyspaces.items()}
     held: list[Record] = []
     count = 0
@@ -41,7 +44,7 @@ def _settings(reported: Mapping[str, object]) -> Settings:
 
 
 class Dumps:
-    """The descriptions that a load has found. A file may hold several dumps, and its lines may be in any order.
+    """The ``dump_info`` fields that a load has found. A file may hold several dumps, with its lines in any order.
 
     Attributes:
         keyspaces: The settings of the dumped keyspaces.
@@ -49,7 +52,8 @@ class Dumps:
 
     def __init__(self) -> None:
         self.keyspaces: dict[str, Settings] = {}
-        # The dumped keyspace, for each keyspace that a record names. None stands for the command's keyspace.
+        # Maps each target keyspace to the settings of the keyspace that was dumped. The key is None if the records name
+        # no keyspace and therefore go to the command's keyspace.
         self._sources: dict[str | None, Settings] = {}
         self._unfinished = self._records = 0
 
@@ -73,7 +77,8 @@ class Dumps:
         if keyspace not in self.keyspaces:
             return f"add it ({command}; the file does not record its mode, so pass --mode cp if it was a CP keyspace)"
         settings = self.keyspaces[keyspace]
-        # The quorums are capped at the old cluster's replication factor, so defaults are left to the new cluster.
+        # Suggest only settings that differ from the old cluster's defaults. The default quorums depend on the
+        # replication factor, which may be different in the new cluster.
         copies = settings.get("n")
         usual = Keyspace(name=DEFAULT_KEYSPACE).with_copies(copies if isinstance(copies, int) else 3)
         changed = [name for name in CONSISTENCY_SETTINGS if settings.get(name) not in (None, getattr(usual, name))]

@@ -123,7 +123,7 @@ def load(
         if ks is not None:
             link.mode()
         begun = monotonic()
-        # The client validates the options of every put, so those that have their default value are left out.
+        # Omit options that have their default value, because the client would validate them again for every put.
         deadline = None if deadline_ms == DEFAULT_DEADLINE_MS else deadline_ms
         given = {"w": w, "pw": pw, "cl": cl, "ttl_ms": ttl_ms, "deadline_ms": deadline}
         options = cast("WriteOptions", {name: each for name, each in given.items() if each is not None})
@@ -172,7 +172,7 @@ def _write_all(found: Iterator[Entry], store: BulkWriter, tally: Tally, advance:
                 chunk = list(islice(found, _CHUNK_RECORDS))
                 writing.exception()
             finally:
-                # This also waits after an interrupt, so that the tally includes the chunk in flight.
+                # Wait even after Ctrl-C, so that the tally includes the chunk in flight.
                 writing.result()
             advance()
 

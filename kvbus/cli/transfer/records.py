@@ -48,7 +48,11 @@ Settings = Mapping[str, str | int]
 
 
 class DumpInfo(NamedTuple):
-    """The description of a dump. Its first record has ``keyspaces``, and its last record has ``records``."""
+    """The ``dump_info`` field of a record.
+
+    A dump's first record sets ``keyspaces`` to the dumped keyspaces' settings. Its last record sets ``records`` to the
+    number of records.
+    """
 
     keyspaces: Mapping[str, Settings] | None = None
     records: int | None = None

@@ -29,7 +29,7 @@ _TEMPLATE_CHANGES = {
     CONFIG_FILE: _NUMBERED_CONFIG_FILE.format("%i"),
     "StateDirectory=kvbus": "StateDirectory=kvbus/%i",
 }
-"""The replacements that turn the unit into a template unit, whose instance name is the node's number."""
+"""The replacements that turn the systemd unit into a template unit, whose instance name is the node's number."""
 _HEADING = "# {}; docs/CONFIGURATION.md has all settings.\n"
 _MAX_REPLICAS = 3
 # Eight Raft groups suit up to five nodes (CONFIGURATION.md, "Raft groups").
@@ -57,7 +57,7 @@ class Plan:
 
     @property
     def instances(self) -> list[int]:
-        """The instances of the template unit on each machine. The list is empty if the plain unit is used."""
+        """The instance numbers of the systemd template unit. The list is empty if the nodes are not numbered."""
         return sorted({node.number for node in self.nodes if node.number})
 
     @property
@@ -143,7 +143,8 @@ def plan(
     plain = sorted(folder.glob(f"*/{CONFIG_FILE}"))
     configs = {path: read_toml(path) for path in plain or numbered}
     if plain and (nodes_per_machine or 1) > 1:
-        # The existing nodes share one rack, so the rack rule would put a replica of every key on the new machine.
+        # The existing nodes are all in one rack, and the new machine would be a second rack. Replicas are spread over
+        # racks, so the new machine would receive a replica of every key.
         raise ConfigError(f"{folder} contains a cluster with one node per machine; omit --nodes-per-machine")
     count = nodes_per_machine or max(Counter(path.parent for path in configs).values(), default=1)
     is_numbered = not plain and (count > 1 or bool(numbered))
@@ -201,7 +202,7 @@ def _join_plan(configs: Mapping[Path, Mapping[str, object]], nodes: Sequence[Nod
     for owner in (str(_table(each, "node").get("name")) for each in configs.values()):
         if owner not in names and (same := new.get(clients.get(owner, ""))):
             raise ConfigError(f"--members: {same.host} is the address of {owner}; give {same.name} its own address")
-    # A new machine may reuse the address of a member that was force-removed.
+    # A new machine may reuse the address of a force-removed member, so do not join through a new node's address.
     asked = [client for name, client in clients.items() if name not in names and client not in new]
     shared = {name: section for name, section in had.items() if name not in ("node", "listen", "cluster")}
     return Plan(nodes, {"cluster": {"name": cluster["name"], "join": asked}, **shared}, asked)

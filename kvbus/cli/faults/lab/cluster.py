@@ -49,7 +49,7 @@ class LabCluster:
 
     def environment(self) -> dict[str, str]:
         """Return the environment variables for a command that runs in the lab."""
-        # These variables refer to another cluster. The lab's nodes use no credentials.
+        # Remove KVBUS_DIR and KVBUS_KEY, which belong to another cluster. The lab's nodes use no credentials.
         kept = {name: value for name, value in os.environ.items() if name not in {"KVBUS_DIR", "KVBUS_KEY"}}
         addresses = ",".join(node.client for node in self.nodes)
         return {**kept, "KVBUS_CONNECT": addresses, LAB_VARIABLE: str(self.network.folder)}
@@ -71,7 +71,7 @@ class LabCluster:
         return [str(members[index]["name"]) for index in owners[partition]]
 
     def state(self, way: LinkDirection) -> str:
-        """Return the state of a link (``up``, ``silent`` or ``down``) as reported by the first node of ``way``."""
+        """Return the state of a link (``up``, ``silent`` or ``down``) as its sending node, ``way[0]``, reports it."""
         members = readiness(self.node(way[0]).http).get("members")
         return str(cast("Mapping[str, object]", members).get(way[1])) if isinstance(members, dict) else ""
 

@@ -9,8 +9,8 @@ import typer
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import Output, print_json, report_errors, say
 
-# The scenario splits three replicas into a side that reaches W = 2 and a side that does not. The upper limit exists
-# because each node is a separate process.
+# The scenario needs three nodes, so that one side of a network partition can reach a write quorum of two and the other
+# side cannot. The upper limit exists because each node is a separate process.
 MIN_NODES, MAX_NODES = 3, 9
 
 app = typer.Typer(

@@ -117,8 +117,8 @@ def run_in_namespaces(nodes: int, output: Output, command: Sequence[str]) -> int
 def check_enclosed(lifeline: int) -> None:
     """Exit if this process is outside the lab's namespaces, or if the outer ``kvbus lab`` process has exited.
 
-    The outer process holds ``lifeline`` open. It is checked here because that process may have died before the
-    parent-death signal was set up.
+    ``lifeline`` is the read end of a pipe that the outer process holds open. The parent-death signal alone is not
+    enough, because the outer process may have died before that signal was set up.
     """
     if os.getpid() != 1:
         sys.exit("this module is internal; run kvbus lab instead")

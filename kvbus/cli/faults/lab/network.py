@@ -1,8 +1,9 @@
 """The lab's network: one bridge, one network namespace per node, and the set of blocked directions.
 
-Every frame between two nodes crosses the bridge, where nftables sees both ports. A single set of (sender, receiver)
-pairs therefore describes all network partitions, including one-way ones. A process outside the nodes' namespaces uses
-the bridge's own address. The rules do not apply to that address, so the process can always reach every node.
+Every packet between two nodes crosses the bridge, where nftables sees the bridge ports of the sender and the receiver.
+A single set of (sender, receiver) pairs therefore describes all network partitions, including one-way ones. A process
+outside the nodes' namespaces uses the bridge's own address. The rules do not apply to that address, so the process can
+always reach every node.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ _BRIDGE = "kvbus-lab"
 _BRIDGE_ADDRESS = "10.77.0.254/24"
 _OUTER = "outer"
 _TABLE = "bridge kvbus_lab"
-# ARP is always allowed. Otherwise a one-way network partition would become a two-way one after a few seconds.
+# ARP is always allowed. Otherwise address resolution would fail after a few seconds, and a one-way network partition
+# would block both directions.
 _RULES = f"""
 table {_TABLE} {{
     set cut {{ type ifname . ifname; }}
@@ -64,7 +66,9 @@ class Network:
         self._nft(f"flush set {_TABLE} cut")
 
     def build(self) -> None:
-        """Create the directory, the bridge and the nodes' namespaces. The caller must be in fresh outer namespaces.
+        """Create the directory, the bridge and the nodes' namespaces.
+
+        The calling process must already be in the lab's new, private network and mount namespaces.
 
         Raises:
             ConfigError: A step failed. The message includes the tool's error output.

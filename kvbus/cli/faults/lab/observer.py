@@ -1,4 +1,4 @@
-"""The lab's observer, which sends requests to individual nodes and times, checks and records the replies."""
+"""The lab's observer, which sends requests to individual nodes. It checks each reply and records its latency."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Observer:
         self._open.close()
 
     def put(self, through: str, value: bytes, expected: str, *, ctx: bytes | None, w: int | None = None) -> PutReply:
-        """Write ``value``, replacing the versions that ``ctx`` covers, and check the outcome.
+        """Write ``value`` through the node ``through`` with the causal context ``ctx``, and check the outcome.
 
         Raises:
             LabFailed: The outcome differs from ``expected``.
@@ -75,7 +75,7 @@ class Observer:
         return found
 
     def check_write_fails(self, through: str, w: int, *expected: str, deadline_ms: int | None = None) -> None:
-        """Write with a strict quorum of ``w`` that this side cannot reach, and check that the write fails.
+        """Write through a node that cannot reach ``w`` replicas, and check that the write fails.
 
         Raises:
             LabFailed: The write did not fail with one of the ``expected`` error codes.

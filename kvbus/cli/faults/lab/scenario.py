@@ -67,7 +67,8 @@ class _Scenario:
         self._network.cut(ways)
         begun = monotonic()
         witness.put(self._lone, b"A", "degraded", ctx=seen.ctx)
-        # If this machine stalls, the node detects the network partition first and replies with no_quorum.
+        # This write normally times out. If this machine stalls, the node may detect the network partition first and
+        # reply with no_quorum.
         witness.check_write_fails(self._lone, 2, "timeout", "no_quorum", deadline_ms=_BEFORE_DETECTION_MS)
         spent = monotonic() - begun
         noticed = witness.wait_for_links("down", ways, _DETECTION_SECONDS)
@@ -92,8 +93,8 @@ class _Scenario:
     def _one_way_partition(self) -> None:
         """Drop the traffic from one node to another, while a third node stays connected to both.
 
-        A UDP probe shows that the reverse direction still works. TCP nevertheless stalls without acknowledgements and
-        cannot open a connection.
+        A UDP probe shows that the reverse direction still works. TCP fails in both directions, because it needs
+        acknowledgements to send data or to open a connection.
         """
         witness, lone, far = self._observer, self._lone, self._far
         way = f"{lone} -> {far}"

@@ -27,10 +27,10 @@ def frame(
     views: Mapping[str, Sequence[NodeView]] | None = None,
     progress: Progress = NO_REBALANCING,
 ) -> RenderableType:
-    """Render one frame.
+    """Render the screen once.
 
-    ``nodes`` is the majority view of the members. ``figures`` and ``views`` hold each node's statistics and its view of
-    the other members. ``progress`` is the progress of rebalancing.
+    ``nodes`` lists the members, each with the status that most nodes report for it. ``figures`` maps each node's name
+    to its statistics, and ``views`` maps it to that node's view of the members. ``progress`` describes the rebalancing.
     """
     states = {node.name: _state(node, figures[node.name]) for node in nodes}
     up = sum(node.status == "up" and bool(figures[node.name].stats) for node in nodes)
