@@ -153,13 +153,15 @@ def _change(writes: dict[bytes, tuple[bytes | None, int]], time_ms: int, receipt
 
 
 def _conflict(transaction: Transaction, rows: dict[bytes, Found]) -> Conflict:
-    key = next(key for key, revision in transaction.expected.items() if rows[key][0] != revision)
-    actual = f"its revision is {rows[key][0]}" if rows[key][0] else "it does not exist"
+    key = next((key for key, revision in transaction.expected.items() if rows[key][0] != revision), None)
+    if key is None:
+        # The conditions were evaluated with one ``rev_base``, and the rows were converted with another.
+        reason = "the revisions of the keyspace changed while the transaction was in flight"
+    else:
+        actual = f"its revision is {rows[key][0]}" if rows[key][0] else "it does not exist"
+        reason = f"the key {_shown(key)} is not at the expected revision: {actual}"
     current = [[each, *rows[each]] for each in dict.fromkeys([*transaction.expected, *transaction.reads])]
-    return Conflict(
-        f"the key {_shown(key)} is not at the expected revision: {actual}; nothing was written",
-        details={"current": current},
-    )
+    return Conflict(f"{reason}; nothing was written", details={"current": current})
 
 
 def _shown(key: bytes) -> str:
