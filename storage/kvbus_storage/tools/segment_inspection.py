@@ -52,7 +52,7 @@ def inspect_segment(file: ReadFile, name: str, *, limit: int, keys: bool) -> Ins
 def _blank(file: ReadFile) -> Inspection:
     fields: dict[str, Cell] = {
         "records": 0,
-        "holds": "only zeros; this is normal for the last log file, which is preallocated",
+        "holds": "only zeros, which is normal for the last log file",
     }
     return Inspection(kind="log segment", version=VERSION, size_bytes=file.size, fields=fields, listings=(), damage=())
 

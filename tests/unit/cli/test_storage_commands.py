@@ -70,7 +70,7 @@ def test_blank_file_for_the_next_segment_is_not_corruption(data_dir: Path) -> No
     blank.write_bytes(bytes(4096))
     told = kvbus("inspect", blank)
     assert told.exit_code == 0
-    assert "holds only zeros; this is normal for the last log file, which is preallocated" in lines(told)
+    assert "holds only zeros, which is normal for the last log file" in lines(told)
     assert "1 leftover" in kvbus("verify", data_dir).stdout
     (data_dir / LOG).unlink()
     (missing,) = (file for file in as_json("verify", data_dir)["files"] if file["name"] == LOG)
