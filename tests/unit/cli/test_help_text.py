@@ -18,4 +18,4 @@ def test_the_example_history_has_one_json_object_per_line():
 
 def test_the_context_option_names_the_effect_of_its_command():
     assert "it covers are deleted" in help_of("delete")
-    assert "it covers are replaced" in help_of("put")
+    assert "Versions written since then are kept" in help_of("put")
