@@ -178,8 +178,7 @@ class SwarmScenario:
         if self._bank is not None:
             self._bank.read_all()
         timeline.run(CLIENT_TIMEOUT_SECONDS + _POLL_SECONDS)
-        # The watcher keeps sending requests. Stop between two of them, so that no node has an operation in flight.
-        timeline.run(CLIENT_TIMEOUT_SECONDS, until=lambda: invariants.settled(world).passed)
+        self._stop_when_quiet()
 
     def verdicts(self) -> tuple[Verdict, ...]:
         """Check the run. If the cluster did not recover, the data are not checked."""
@@ -244,6 +243,21 @@ class SwarmScenario:
             timeline.run(_POLL_SECONDS)
             if is_done():
                 return
+
+    def _stop_when_quiet(self) -> None:
+        """Run until no node has an operation in flight and the replicas are equal, or until the time is up.
+
+        Replicas that were equal before the final reads may differ again for some seconds. Nodes purge a dead record
+        at slightly different times, and a repair during that window brings the record back on some of them.
+        """
+        world, timeline = self._world, self._world.timeline
+        end = timeline.now + _CONVERGENCE_SECONDS
+        while True:
+            # The watcher keeps sending requests. Stop between two of them.
+            timeline.run(CLIENT_TIMEOUT_SECONDS, until=lambda: invariants.settled(world).passed)
+            if timeline.now >= end or all(verdict.ok is not False for verdict in self._convergence()):
+                return
+            timeline.run(_POLL_SECONDS)
 
     def _recover(self, when: str) -> bool:
         """Wait until the cluster is stable, and return whether it became stable in time."""
