@@ -35,6 +35,8 @@ def shown(*arguments: str) -> str:
         ("ls", "scan"),
         ("keys", "scan"),
         ("up", "cluster up"),
+        ("bgsave", "backup"),
+        ("MULTI", "txn"),
     ],
 )
 def test_command_from_another_system_suggests_the_kvbus_equivalent(typed: str, meant: str) -> None:
