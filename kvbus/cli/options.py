@@ -63,7 +63,7 @@ ReadPrimariesOption = Annotated[
         "--pr",
         min=1,
         max=255,
-        help="Like --r, but count only the key's owners, not their substitutes.",
+        help="Like --r, but do not count fallback nodes that stand in for an unreachable replica.",
         rich_help_panel=_QUORUM,
     ),
 ]
@@ -73,7 +73,7 @@ WritePrimariesOption = Annotated[
         "--pw",
         min=1,
         max=255,
-        help="Like --w, but count only the key's owners, not their substitutes.",
+        help="Like --w, but do not count fallback nodes that stand in for an unreachable replica.",
         rich_help_panel=_QUORUM,
     ),
 ]
@@ -111,7 +111,7 @@ ReceiptOption = Annotated[
 ]
 StaleOption = Annotated[bool, typer.Option("--stale", help="Allow a stale read from any replica (CP keyspaces).")]
 DebugOption = Annotated[
-    bool, typer.Option("--debug", help="Show the causal context and the earlier writes that it records.")
+    bool, typer.Option("--debug", help="Show the causal context (the token for --ctx) and the writes that it covers.")
 ]
 EngineOption = Annotated[
     str,

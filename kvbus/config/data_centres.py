@@ -87,7 +87,7 @@ def critical_dcs(votes: Counter[str]) -> list[str]:
 
 
 def least_populated_dc(dcs: Iterable[str], copies: Mapping[str, int]) -> str:
-    """Return the data centre for the next node, which is the one with the fewest nodes per replica.
+    """Choose the next node's data centre: the data centre with the fewest nodes relative to its replication factor.
 
     ``dcs`` lists the data centre of each node that stores data. ``copies`` is the replication factor per data centre.
     """

@@ -53,7 +53,7 @@ class Metrics:
         self.merkle_exchanges_total = 0
         self.merkle_keys_repaired_total = 0
         self.collected_keys_total = 0
-        # The Unix time at which the newest backup that was reported to this process began, or 0.
+        # The start time (Unix ms) of the newest backup reported to this process, or 0.
         self.last_backup_ms = 0
 
     def requests(self, op: str, mode: str, outcome: str) -> Histogram:

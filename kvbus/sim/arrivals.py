@@ -1,4 +1,7 @@
-"""The input buffer of a simulated process. It holds events until the next tick (the input of one step)."""
+"""The input buffer of a simulated process.
+
+It collects events and passes them as one ``Tick`` to the next step of the node's state machine.
+"""
 
 from __future__ import annotations
 

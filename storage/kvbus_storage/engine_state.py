@@ -202,7 +202,7 @@ class EngineState:
         self.record_sync(begun)
 
     def record_sync(self, begun: float) -> None:
-        """Record that an fsync, which started at ``begun``, has made all written batches durable."""
+        """Record that an fsync has made all written batches durable. ``begun`` is the fsync's start time."""
         self.synced_lsn = self.last_lsn
         self._synced_at = self._clock()
         self._last_sync_s = self._synced_at - begun

@@ -12,7 +12,7 @@ _PREFIX_BYTES = 6
 _FOLD_RATIO = 8
 _FIRST_CHUNK_KEYS, _MAX_CHUNK_KEYS = 16, 1024
 _SPARSE_RATIO = 64
-"""Keys are inserted or removed one by one if the list is over this many times longer than the batch of keys.
+"""If a batch is smaller than ``1 / _SPARSE_RATIO`` of the sorted list, its keys are inserted or removed one by one.
 
 Otherwise the list is updated in one pass.
 """
@@ -95,7 +95,10 @@ class SortedKeys:
         return found
 
     def chunks(self, start: bytes, end: bytes, *, reverse: bool) -> Iterator[list[bytes]]:
-        """Yield the keys with ``start <= key < end`` in short ascending lists, the last list first if ``reverse``."""
+        """Yield the keys with ``start <= key < end`` in chunks.
+
+        ``reverse`` reverses the order of the chunks, but each chunk is still ascending.
+        """
         for head in self._heads(start, end)[:: -1 if reverse else 1]:
             if run := self._run(head):
                 yield from run.chunks(start, end, reverse)

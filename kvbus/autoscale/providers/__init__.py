@@ -49,7 +49,8 @@ def oldest_removable_member(view: View, keep: int) -> str:
     former member with the highest number in its name is the one that left last. A restarted controller uses this to
     find the node that it still has to stop.
 
-    With several data centres, the member is chosen from the data centre that has the most nodes per replica.
+    With several data centres, the member is chosen from the data centre that has the most nodes relative to its
+    replication factor.
     """
     newcomers = view.staying[keep:]
     nodes = Counter(member.dc for member in view.staying)

@@ -33,7 +33,12 @@ def backup(
         typer.Option("--ks", metavar="KEYSPACE", help="Back up only this keyspace. Can be repeated."),
     ] = None,
     each_group: Annotated[
-        bool, typer.Option("--each-group", help="Do not pause writes. CP keys may then be captured at different times.")
+        bool,
+        typer.Option(
+            "--each-group",
+            help="Capture each Raft group separately, which avoids the brief pause of CP writes. "
+            "CP keys may then be captured at different times.",
+        ),
     ] = False,
     cl: Annotated[
         str | None,

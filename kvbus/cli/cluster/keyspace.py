@@ -44,8 +44,8 @@ def add(
     placement: Annotated[
         str,
         typer.Option(
-            help="Which keys share a partition, and therefore an order: keys (each key is placed on its own), "
-            "tags (keys with the same {tag}) or one (all keys). Cannot be changed later."
+            help='How keys are assigned to partitions: "keys" (by the whole key), "tags" (by the {tag} in the key) '
+            'or "one" (all in one partition). Scans are sorted only within a partition. Cannot be changed later.'
         ),
     ] = "keys",
     r: ReadOption = None,

@@ -53,7 +53,8 @@ def scan(
     """List the keys of a keyspace.
 
     Keys are listed one partition at a time and are sorted only within each partition. --start, --end and
-    --reverse need a single partition: a keyspace with placement one, or with placement tags and a {tag} in PREFIX.
+    --reverse work only within one partition. Use a keyspace created with "--placement one", or use "--placement tags"
+    and put a {tag} in PREFIX.
     """
     keys: list[bytes] = []
     found: list[list[bytes]] = []

@@ -80,7 +80,10 @@ def clog(
     connect: ConnectOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Hold all messages until you run "kvbus heal". The link stays up. Messages beyond 16 MiB are dropped."""
+    """Hold all messages until you run "kvbus heal". The link stays up.
+
+    Once 16 MiB of messages are held, further messages are dropped.
+    """
     _inject(_rule("clog", ways), folder, connect, output)
 
 

@@ -112,9 +112,9 @@ def is_repaired(before: Stats, now: Stats) -> bool:
 
 
 def is_flushed(before: Stats, now: Stats) -> bool:
-    """Return True if all data that was in memory when the stats ``before`` were taken has been flushed to tables.
+    """Return whether all data that was in memory at the time of the flush request has been written to tables.
 
-    Later writes may still be in memory.
+    ``before`` holds the stats from that time. Later writes may still be in memory.
     """
     flushes = _engine_stat(now, "flushes") - _engine_stat(before, "flushes")
     return _engine_stat(now, "frozen_memtables") == 0 or flushes > _engine_stat(before, "frozen_memtables")

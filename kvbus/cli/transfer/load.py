@@ -101,10 +101,17 @@ def load(
         bool, typer.Option("--empty-values", help="Accept an etcd export even if all its values are empty.")
     ] = False,
     restart_ttls: Annotated[
-        bool, typer.Option("--restart-ttls", help="Restart TTLs now. This revives keys that expired after the dump.")
+        bool,
+        typer.Option(
+            "--restart-ttls",
+            help="Count TTLs from the time of the import, not of the dump. This revives keys that have expired since.",
+        ),
     ] = False,
     partial: Annotated[
-        bool, typer.Option("--partial", help="Accept a dump whose last record is missing, such as a filtered dump.")
+        bool,
+        typer.Option(
+            "--partial", help="Accept a dump that lacks its end marker, for example after filtering with grep."
+        ),
     ] = False,
 ) -> None:
     """Import records from JSON lines, a JSON array or object, CSV, or an etcd or Consul export.

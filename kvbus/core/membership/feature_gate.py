@@ -33,8 +33,8 @@ class FeatureGate:
         """Return the operation kinds and options that some member does not support, each with its error message.
 
         A member that is down is normally ignored, because it receives no requests and must not make an operation
-        unavailable. The exception is a feature that stores data (``Feature.is_stored``). Such a feature is also
-        rejected if a member that is down lacked it in its latest hello.
+        unavailable. The exception is a feature that stores data (``Feature.is_stored``). For such a feature,
+        members that are down count too, based on the features that they announced in their latest hello.
         """
         connected, down = self._peers(self._topology.state)
         known = connected + [name for name in down if name in self._announced]
@@ -80,7 +80,9 @@ class FeatureGate:
             raise Unsupported(f"all members must support the feature {feature}; {'; '.join(fixes)}")
 
     def require_mode(self, mode: str, installed: Collection[str], document: Document) -> None:
-        """Check that every member is connected and has the third-party ``mode``. This node has the modes ``installed``.
+        """Check that every member is connected and has the third-party ``mode``.
+
+        ``installed`` lists the modes on this node.
 
         Raises:
             BadRequest: No member has the mode, so the name is probably wrong.

@@ -1,4 +1,4 @@
-"""The working assignment of replicas to nodes during placement, which is modified along augmenting paths.
+"""The assignment of replicas to nodes. The placement algorithm modifies it along augmenting paths.
 
 Nodes, racks and partitions are numbered within one *group*, which is a data centre or the whole cluster (see
 ``load_bound``). A *slot* is the place for one replica of a partition. Every state satisfies two rules. A partition has
@@ -98,7 +98,10 @@ class Assignment:
         return self._augment([self._partition_vertex(partition)], limits, may_release, allow_all)
 
     def relieve(self, nodes: Iterable[int], limits: Sequence[int], may_release: Rule, may_accept: Rule) -> bool:
-        """Shift one replica of load from one of ``nodes`` to a node below its limit. Return False if impossible."""
+        """Move replicas so that one of ``nodes`` holds one fewer and a node below its limit holds one more.
+
+        Return False if that is impossible.
+        """
         return self._augment(list(nodes), limits, may_release, may_accept)
 
     def reachable_nodes(self, partition: int, may_release: Rule) -> list[int]:
@@ -197,7 +200,7 @@ class Assignment:
                 yield self._slot_vertex(partition, rack)
 
     def _slot_targets(self, partition: int, rack: int, unseen: list[int], may_accept: Rule) -> Iterator[int]:
-        """Yield the slot's possible target nodes and remove them from ``unseen``.
+        """Yield the nodes in ``rack`` that may receive a replica of ``partition``, and remove them from ``unseen``.
 
         The partition's vertex is yielded last if the rack is above its floor.
         """

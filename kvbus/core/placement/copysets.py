@@ -39,7 +39,10 @@ def place_copysets(
     replicas: int | Mapping[str, int],
     raft_groups: int | None,
 ) -> Table:
-    """Place replicas in few sets. The arguments are those of :func:`kvbus.core.placement.grouped.place_grouped`."""
+    """Place replicas so that few combinations of nodes share a partition.
+
+    The arguments are those of :func:`kvbus.core.placement.grouped.place_grouped`.
+    """
     before = previous or ((),) * partitions
     rows: list[list[str]] = [[] for _ in range(partitions)]
     groups = placement_groups(members, partitions, replicas)

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 _RARE = 100
-"""Interrupts that fire this many times less often than the disk's busiest interrupt are ignored.
+"""An interrupt is ignored if its count is at most ``1 / _RARE`` of the count of the disk's busiest interrupt.
 
 Such an interrupt signals configuration changes rather than completed I/O.
 """

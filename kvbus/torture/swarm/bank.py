@@ -1,4 +1,4 @@
-"""The bank workload: clients transfer money between the accounts of a tag, and read all accounts at once."""
+"""The bank workload: clients transfer money between accounts that share a hash tag, and read them all at once."""
 
 from __future__ import annotations
 

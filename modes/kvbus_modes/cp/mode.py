@@ -358,7 +358,7 @@ class CpMode(Mode):
         return bool(found)
 
     def _dispatch(self, columns: RequestColumns, begun: float, now: float, out: Effects) -> None:
-        """Dispatch operations that arrived at ``begun`` to their leaders.
+        """Dispatch operations to their leaders. ``begun`` is the time at which the operations arrived.
 
         Stale reads are served locally if possible.
         """

@@ -38,7 +38,11 @@ def init(
     nodes_per_machine: Annotated[
         int | None,
         typer.Option(
-            metavar="N", min=1, max=64, help="Run N nodes on each machine to use more cores. Each machine is a rack."
+            metavar="N",
+            min=1,
+            max=64,
+            help="Run N nodes on each machine to use more cores. "
+            "Each machine is treated as a rack, so replicas are spread over different machines.",
         ),
     ] = None,
 ) -> None:

@@ -33,8 +33,8 @@ class Machine:
 class Node:
     """A node on a machine.
 
-    If the cluster has several nodes per machine, ``number`` counts them from 1, and each machine is a rack. Otherwise
-    ``number`` is 0, and the node has the name of its machine.
+    If the cluster has several nodes per machine, ``number`` counts them from 1, and each machine is treated as a rack.
+    Otherwise ``number`` is 0, and the node has the name of its machine.
     """
 
     machine: Machine

@@ -1,13 +1,15 @@
 """The coordinator of puts and deletes. Each replica set gets one batch, with one encoding and one quorum count.
 
 The batch is sent to the peers before the local commit, so that all disks work in parallel. The local replica counts
-towards the quorum when its commit log is durable. If a node rejects some operations of a batch, only those operations
-lose its acknowledgement.
+towards the quorum when its commit log is durable. If a node rejects some operations of a batch, the node still counts
+towards the quorum of the other operations.
 
 A write without a causal context replaces the versions that its coordinator holds, but the coordinator may be stale. A
 replica that holds additional versions therefore reports them in its acknowledgement. The coordinator then repeats the
 write once to replace the versions that the quorum reported. It does so before it replies, because a repeat after the
 reply could replace newer writes.
+
+"Without a context" means that the context is None. An *empty* context (``b""``) is different: it covers no versions.
 """
 
 from __future__ import annotations
@@ -89,7 +91,8 @@ class WriteCoordinator:
     ) -> None:
         """Create the new versions, store them and send the merged records to the other replicas.
 
-        A write to a corrupt local record waits for its repair. If the repair fails, another replica coordinates it.
+        A write to a corrupt local record waits until the record is repaired. If the repair fails, the write is handed
+        to another replica.
         """
         if 0 < len(blind := _blind_deletes(located.columns)) < len(located.engine_keys):
             # Deletes with an empty context need their own batch, because the flag that marks them (SAW_NOTHING) applies
@@ -118,9 +121,9 @@ class WriteCoordinator:
     def start_touched(
         self, versions: Versions, keyspace: Keyspace, requirement: Requirement, begun: float, now: float, out: Effects
     ) -> None:
-        """Replicate the records of touches (TTL updates) that arrived at the time ``begun``.
+        """Replicate records whose TTL was updated by a touch.
 
-        This node does not have to be a replica.
+        ``begun`` is the time at which the request arrived. This node does not have to be a replica.
         """
         columns = versions.located.columns
         # A touch replaces no version, so it must be treated neither as a delete nor as a write without a context.
@@ -247,8 +250,8 @@ class WriteCoordinator:
     ) -> None:
         """Count a peer's acknowledgement.
 
-        ``failed`` lists the operations that the peer could not store. ``kept`` holds the peer's records that have
-        additional siblings, by engine key and without values.
+        ``failed`` lists the operations that the peer could not store. ``kept`` maps engine keys to the peer's records
+        that have siblings which the write did not replace. These records omit the values.
         """
         if kept:
             self._contested.add(kept)
@@ -331,9 +334,10 @@ class WriteCoordinator:
     def _possibly_newer_nodes(self, batch: WriteBatch) -> int:
         """Return the mask of the awaited nodes that may hold versions which the coordinator lacks.
 
-        This matters only for a write without a context, which should replace those versions too. A node that has just
-        reconnected may have accepted writes during the network partition, and no quorum sees these writes until
-        anti-entropy has run. If other nodes are writing the key concurrently, any replica may have newer versions.
+        This matters only for writes that were sent without a context. Such a write should replace those versions too.
+        A node that has just reconnected may have accepted writes during the network partition, and no quorum sees these
+        writes until anti-entropy has run. If other nodes are writing the key concurrently, any replica may have newer
+        versions.
         """
         is_contested = self._contested.contains_any(batch.versions.located.engine_keys)
         peers = batch.awaited & ~(1 << self._me)
@@ -377,9 +381,10 @@ class WriteCoordinator:
     def _repeat_write(self, batch: WriteBatch, now: float, out: Effects) -> None:
         """Repeat writes so that they also replace the versions that replicas reported and this node did not have.
 
-        This applies only to writes without a causal context. The repeated writes move to a new batch. A write is not
-        repeated if a newer write has replaced its version in the meantime, because the replica reports the same
-        versions when it acknowledges the newer write.
+        This applies only to writes without a causal context. The repeated writes move to a new batch.
+
+        A write is skipped if a newer write has already replaced it. The replicas report the same missing versions for
+        the newer write, so repeating the newer write replaces those versions.
         """
         versions = batch.versions
         keys, contexts = versions.located.engine_keys, versions.located.columns.contexts

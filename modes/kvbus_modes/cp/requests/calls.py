@@ -1,4 +1,4 @@
-"""Splits client calls into requests to Raft groups, and delivers the results to the calls.
+"""Splits each client request (a *call*) by Raft group, and builds its reply from the groups' results.
 
 The operations arrive in *columns*: batches of one kind of operation, stored as parallel lists.
 """
@@ -216,7 +216,7 @@ class Calls:
             out.reply(call)
 
     def succeed(self, columns: RequestColumns, found: Sequence[Found], seconds: float, out: Effects) -> None:
-        """Complete operations that need only a revision and, for a get, the values."""
+        """Complete successful operations whose reply contains only a revision and, for a get, the values."""
         self.pending -= len(found)
         if base := self._rev_base(columns):
             found = [found_with_base(each, base) for each in found]
