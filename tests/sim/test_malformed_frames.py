@@ -200,7 +200,7 @@ def test_invalid_anti_entropy_frames_are_counted_and_change_nothing() -> None:
     world.time.run(1)
     space = world.keyspace.space
     buckets = partition_payload(0xFFFF_FFFF, 1, array("Q", bytes(8 * 1024)))
-    bodies = {BUCKETS: [buckets, buckets[:-1], b""], ROOTS: [b"", bytes(8), bytes(7)], WANTED: [b"", b"\xff" * 9]}
+    bodies = {BUCKETS: [buckets, buckets[:-1], b""], ROOTS: [bytes(1), bytes(8), bytes(7)], WANTED: [b"", b"\xff" * 9]}
     for kind, payloads in bodies.items():
         for payload in payloads:
             world.network.post((1, 0), [pack_head(kind, space=space, batch=5, epoch=Epoch(1)) + payload])

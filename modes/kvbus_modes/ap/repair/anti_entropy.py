@@ -218,9 +218,14 @@ class AntiEntropy:
         """Respond to a ROOTS request that lists no roots, which asks for the complete replicas on this node.
 
         ``partitions`` lists the partitions of those replicas.
+
+        Raises:
+            PeerProtocolError: The request names an unknown keyspace.
         """
-        if head.epoch != self._topology.epoch:
+        if head.epoch != self._topology.epoch or head.space in self._topology.dropped_spaces:
             out.send_peer(peer, self._background.refusal(head.batch))
+        elif all(each.space != head.space for each in self._keyspaces.values()):
+            raise PeerProtocolError("an anti-entropy request names an unknown keyspace")
         else:
             self._background.begin(_SERVING, peer, _respond(partitions), out, urgent=True, answers=head.batch)
 
