@@ -63,9 +63,15 @@ def write_until(client: Client, done: Callable[[int], bool], least_bytes: int = 
 
 def syncs_from_the_failed_one_on(trace: Path) -> list[str]:
     """Return strace's lines for the failed sync and all later syncs of the file."""
-    syncs = [line for line in trace.read_text(encoding="utf-8").splitlines() if _SYNC.search(line)]
-    failed = next(index for index, line in enumerate(syncs) if "INJECTED" in line)
-    return syncs[failed:]
+    lines = trace.read_text(encoding="utf-8").splitlines()
+    # If two calls overlap, strace reports the result of the first one on a separate line, which ``_SYNC`` misses.
+    failed = next(index for index, line in enumerate(lines) if "INJECTED" in line)
+    return [lines[failed], *filter(_SYNC.search, lines[failed + 1 :])]
+
+
+def thread_of(line: str) -> str:
+    """Return the id of the thread that made the call in a line of strace's output."""
+    return line.split(maxsplit=1)[0]
 
 
 def assert_holds(nodes: PlacedNodes, acknowledged: dict[bytes, bytes]) -> None:
@@ -103,7 +109,14 @@ def test_failed_fsync_stops_the_node_and_loses_no_acknowledged_write(
         assert re.search(r'"event": "fatal", "level": "critical"', nodes.log("n1"))
         assert len(acknowledged) >= _LEAST
         assert_holds(nodes, acknowledged)
-    assert len(syncs_from_the_failed_one_on(trace)) == 1, "a sync that has failed is not tried again"
+    failed, *later = syncs_from_the_failed_one_on(trace)
+    if not file:
+        # The fsync thread and the worker process both sync the directory, each for its own files. When one of them
+        # fails, the other may finish the work that it has in flight. The event loop, which made the first sync during
+        # start-up, must not sync again, and neither must the thread that failed.
+        stopped = thread_of(failed), thread_of(trace.read_text(encoding="utf-8"))
+        later = [line for line in later if thread_of(line) in stopped]
+    assert not later, "a sync that has failed is not tried again"
 
 
 @pytest.mark.parametrize(
