@@ -9,6 +9,7 @@ import logging
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from errno import EIO
+from functools import partial
 from weakref import finalize
 
 from kvbus.errors import CorruptionError
@@ -50,6 +51,8 @@ class Catalog:
         self._roll_at_bytes = _MANIFEST_BYTES
         self.syncs: SyncQueue | None = None
         self.is_syncing = False
+        # The number of edits that were written again after their background fsync had found the disk full.
+        self.rewritten_edits = 0
         assert whole.base is not None
         assert whole.flushed_lsn is not None
         self.base = whole.base
@@ -184,11 +187,27 @@ class Catalog:
             else:
                 manifest.write(edit)
                 self.is_syncing = True
-                self.syncs.submit(manifest.sync, self._on_synced)
+                self.syncs.submit(partial(self._sync_edit, manifest, edit, size_bytes), self._on_synced)
         except OSError as error:
             if is_lack_of_space(error):
                 self._truncate_manifest(manifest, size_bytes)
             raise
+
+    def _sync_edit(self, manifest: Manifest, edit: VersionEdit, offset: int) -> None:
+        """Fsync the edit at ``offset`` in the syncer's thread. If the disk is full, write the edit once more.
+
+        A second failure stops the engine, because the edit has already been applied in memory.
+        """
+        try:
+            manifest.sync()
+        except OSError as error:
+            if not is_lack_of_space(error):
+                raise
+            self.rewritten_edits += 1
+            logger.warning("a manifest edit failed and will be tried again: %s", error)
+            # The kernel may have dropped the edit's pages, so another fsync alone could falsely succeed.
+            self._truncate_manifest(manifest, offset)
+            manifest.append(edit)
 
     def _on_synced(self) -> None:
         self.is_syncing = False

@@ -100,7 +100,7 @@ class Maintenance:
     @property
     def failures(self) -> int:
         """The number of jobs and edits that have failed."""
-        return self._installer.failures
+        return self._installer.failures + self._catalog.rewritten_edits
 
     @property
     def depth(self) -> int:
