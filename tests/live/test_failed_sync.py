@@ -18,6 +18,7 @@ from tests.live.placed_nodes import DIE_WITH_PARENT, PlacedNodes, placed_nodes
 from tests.live.private_mounts import need_tools
 
 _SETTINGS = '[storage]\nmemory_budget = "1MiB"\n'
+_BLOCKING_COMMITS = '[durability]\nsync = "interval"\ninterval_ms = 1\n'
 _FILL_SECONDS = 30.0
 _BATCH = 50
 _LEAST = 100
@@ -98,9 +99,9 @@ def test_failed_fsync_stops_the_node_and_loses_no_acknowledged_write(
     call: str, file: str, when: int, error: str, tmp_path: Path
 ) -> None:
     trace = tmp_path / "trace"
-    # Only commits of at least 64 KiB start writeback before their fsync. With the small memory budget, a log segment
-    # would hold only two of them.
-    settings, least_bytes = ("", 1400) if call == "sync_file_range" else (_SETTINGS, 0)
+    # Only blocking commits of at least 64 KiB start writeback before their fsync. With the small memory budget, a log
+    # segment would hold only two of them.
+    settings, least_bytes = (_BLOCKING_COMMITS, 1400) if call == "sync_file_range" else (_SETTINGS, 0)
     with placed_nodes(tmp_path / "cluster", 1, settings) as nodes:
         nodes.start({"n1": failing(trace, call, nodes.data("n1") / file, when, error)})
         with nodes.client("n1") as client:
