@@ -40,6 +40,7 @@ from kvbus.errors import (
     ClientError,
     Corrupt,
     CorruptionError,
+    RequestTimeout,
     ShuttingDown,
     StaleEpoch,
     UnknownKeyspace,
@@ -149,6 +150,8 @@ class Node:
         self._startup_deadline = inf
         self._held_requests: list[RequestColumns] = []
         self._held_scans: list[ScanRequest] = []
+        # The deadline of each request that was queued during start-up.
+        self._held_deadlines: dict[RequestColumns, float] = {}
         self._held = held
         self._membership = protocols.membership
         self._watches = watches
@@ -416,10 +419,27 @@ class Node:
         )
         requests, scans = self._held_requests + tick.requests, self._held_scans + tick.scans
         if self.starting:
+            self._held_deadlines |= {each: tick.now + each.options.deadline_ms / 1000 for each in tick.requests}
             self._held_requests, self._held_scans, tick.requests, tick.scans = requests, scans, [], []
             out.wake(self._startup_deadline)
         else:
+            requests = self._reject_expired(requests, tick.now, out)
             self._held_requests, self._held_scans, tick.requests, tick.scans = [], [], requests, scans
+
+    def _reject_expired(self, requests: list[RequestColumns], now: float, out: Effects) -> list[RequestColumns]:
+        """Reject the requests whose deadline passed during start-up, and return the others.
+
+        The client has stopped waiting for such a write, which could otherwise replace a later one.
+        """
+        deadlines, self._held_deadlines = self._held_deadlines, {}
+        error = RequestTimeout("the deadline passed while the node was starting", details={"cause": "deadline"})
+        kept: list[RequestColumns] = []
+        for columns in requests:
+            if now < deadlines.get(columns, inf):
+                kept.append(columns)
+            else:
+                _reject_columns(columns, error, out)
+        return kept
 
     def _reject_requests(self, tick: Tick, out: Effects) -> None:
         reason = "the node is stopping" if self.stopping else "the node is leaving the cluster"
