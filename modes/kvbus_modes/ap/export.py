@@ -151,12 +151,21 @@ class ApExporter:
         """Return whether the owners outside the bit mask ``reconciled`` could have acknowledged a write on their own.
 
         Two quorum sizes are checked: the keyspace's W and a majority. Checking W alone is not enough, because W may
-        have been raised since the write, and a client may choose its own quorum.
+        have been raised since the write, and a client may choose its own quorum. A removed member that has no
+        replacement may have been part of the quorum, so each such member lowers the number of owners that is needed.
         """
         replicas = self._topology.groups[self._topology.group_of[partition]]
         data_centres = dict.fromkeys(self._topology.members[node].dc for node in self._topology.state.living())
         quorums = [target_clauses(size, replicas, dc) for size in (keyspace.w, "quorum") for dc in data_centres]
-        return any(Requirement(clauses, True).met_by(replicas.mask & ~reconciled) for clauses in quorums)
+        removed = self._unreplaced_members(len(replicas.nodes))
+        lowered = [tuple((mask, max(1, needed - removed)) for mask, needed in clauses) for clauses in quorums]
+        return any(Requirement(clauses, True).met_by(replicas.mask & ~reconciled) for clauses in lowered)
+
+    def _unreplaced_members(self, owner_count: int) -> int:
+        """Return how many owners a partition with ``owner_count`` owners may have lost without a replacement."""
+        state = self._topology.state
+        factor = state.replicas if isinstance(state.replicas, int) else sum(state.replicas.values())
+        return min(max(0, factor - owner_count), len(state.entries) - len(state.living()))
 
     def _owners(self, partition: int) -> int:
         return self._topology.groups[self._topology.group_of[partition]].mask
