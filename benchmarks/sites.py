@@ -115,9 +115,9 @@ def _wan_bytes(cluster: TemporaryCluster) -> int:
     sent = 0
     for near, far in ((_EAST, _WEST), (_WEST, _EAST)):
         ports = " or ".join(f"dport = :{cluster.nodes[name].peer.rpartition(':')[2]}" for name in far)
-        told = subprocess.run(["ss", "-tinpHO", ports], capture_output=True, text=True, check=True).stdout
+        output = subprocess.run(["ss", "-tinpHO", ports], capture_output=True, text=True, check=True).stdout
         pids = {cluster.nodes[name].pid for name in near}
-        sent += sum(int(size) for pid, size in re.findall(r"pid=(\d+).*bytes_acked:(\d+)", told) if int(pid) in pids)
+        sent += sum(int(size) for pid, size in re.findall(r"pid=(\d+).*bytes_acked:(\d+)", output) if int(pid) in pids)
     return sent
 
 

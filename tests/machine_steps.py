@@ -59,9 +59,9 @@ def up(machine: ClientMachine, *addresses: str) -> None:
         greeted(machine, address, node=address)
 
 
-def greeted(machine: ClientMachine, address: str, **told: object) -> None:
+def greeted(machine: ClientMachine, address: str, **overrides: object) -> None:
     """Reply to the hello request of a new connection."""
-    reply = {"id": HELLO_ID, "ok": True, "limits": {"batch_keys": 1024}, **told}
+    reply = {"id": HELLO_ID, "ok": True, "limits": {"batch_keys": 1024}, **overrides}
     machine.received(address, dumps(reply), 0.0)
 
 

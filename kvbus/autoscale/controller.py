@@ -40,7 +40,7 @@ class Cluster(Protocol):
 
 
 class Controller:
-    """Keeps one cluster at the size that its load requires. ``tell`` receives one line of text for each action."""
+    """Keeps one cluster at the size that its load requires. ``report`` receives one line of text for each action."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class Controller:
         provider: Provider,
         *,
         clock: Callable[[], float],
-        tell: Callable[[str], object],
+        report: Callable[[str], object],
         is_dry: bool = False,
         linger: float = _LINGER_SECONDS,
     ) -> None:
@@ -57,7 +57,7 @@ class Controller:
         self._cluster = cluster
         self._provider = provider
         self._clock = clock
-        self._report = tell
+        self._report = report
         self._is_dry = is_dry
         self.cluster_name = ""
         self._history: deque[Sample] = deque()

@@ -93,7 +93,9 @@ def node_views(topology: Mapping[str, object], reached: str) -> list[NodeView]:
     return [
         NodeView(
             name=str(entry["name"]),
-            client=reached if (told := entry["client"]) is None or is_wildcard(str(told)) else str(told),
+            client=reached
+            if (advertised := entry["client"]) is None or is_wildcard(str(advertised))
+            else str(advertised),
             dc=str(entry["dc"]),
             rack=str(entry["rack"]),
             weight=float(cast("float", entry["weight"])),

@@ -279,9 +279,9 @@ def _with_ttls(found: list[Outcome], packed: bool, reply: Fields) -> list[Outcom
     columns = _column(reply, "ttls_ms", len(found)) if packed else [reply.get("ttls_ms")]
     for index, (outcome, lives) in enumerate(zip(found, columns, strict=True)):
         if isinstance(outcome, GetReply) and type(lives) is list:
-            told = outcome if isinstance(outcome, RevisedGet) else ExpiringGet(*outcome)
-            cast("ExpiringGet", told).lives = cast("list[int | None]", lives)
-            found[index] = told
+            result = outcome if isinstance(outcome, RevisedGet) else ExpiringGet(*outcome)
+            cast("ExpiringGet", result).lives = cast("list[int | None]", lives)
+            found[index] = result
     if "expires_at_ms" in reply:
         expiries = _column(reply, "expires_at_ms", len(found)) if packed else [reply["expires_at_ms"]]
         for outcome, expires_at_ms in zip(found, expiries, strict=True):

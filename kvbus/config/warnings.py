@@ -33,10 +33,10 @@ def address_warnings(config: NodeConfig) -> list[str]:
     me = next(member for member in config.members if member.name == config.name)
     pairs = [(key, str(getattr(config.listen, key)), str(getattr(me, key))) for key in _PURPOSES]
     return [
-        f"{me.name} listens at [listen] {key} = {listens!r}, but initial_members advertises {told!r}; "
+        f"{me.name} listens at [listen] {key} = {listens!r}, but initial_members advertises {advertised!r}; "
         "make them equal, unless that address is forwarded to this node"
-        for key, listens, told in pairs
-        if not is_wildcard(told) and _differ(listens, told)
+        for key, listens, advertised in pairs
+        if not is_wildcard(advertised) and _differ(listens, advertised)
     ]
 
 
@@ -51,12 +51,12 @@ def _unusable_addresses(config: NodeConfig) -> list[str]:
     ]
 
 
-def _differ(listens: str, told: str) -> bool:
-    """Return whether traffic to the advertised address ``told`` needs forwarding to reach ``listens``.
+def _differ(listens: str, advertised: str) -> bool:
+    """Return whether traffic to the address ``advertised`` needs forwarding to reach ``listens``.
 
     Host names are not resolved.
     """
-    (host, _, port), (told_host, _, told_port) = (each.rpartition(":") for each in (listens, told))
+    (host, _, port), (told_host, _, told_port) = (each.rpartition(":") for each in (listens, advertised))
     if port != told_port:
         return True
     return not is_wildcard(listens) and _is_numeric(host) and _is_numeric(told_host) and host != told_host

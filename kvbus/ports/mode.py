@@ -152,8 +152,8 @@ class Mode(Protocol):
         Raises:
             NotImplementedError: The mode does not support keyspace changes at run time.
         """
-        told = f"mode {keyspace.mode} cannot add or change keyspaces at run time"
-        raise NotImplementedError(told)
+        message = f"mode {keyspace.mode} cannot add or change keyspaces at run time"
+        raise NotImplementedError(message)
 
     def drop(self, keyspace: Keyspace) -> None:
         """Stop serving a keyspace and end the background work on it. The node removes the keyspace's records.

@@ -47,7 +47,7 @@ def join_cluster(
         "keyspaces": {name: each.layout for name, each in config.keyspaces.items()},
         "features": [*FEATURES, *mode_features(installed_modes())],
     }  # fmt: skip
-    told = dict[str, float]()
+    logged_at = dict[str, float]()
     keys = Keys(Path(config.keys)) if config.keys else None
     attempt = 0
     while True:
@@ -62,8 +62,8 @@ def join_cluster(
                 reason = str(error)
             else:
                 return decode_document(cast("bytes", reply["document"])), voter
-            if monotonic() - told.get(address + reason, -_LOG_REPEAT_SECONDS) >= _LOG_REPEAT_SECONDS:
-                told[address + reason] = monotonic()
+            if monotonic() - logged_at.get(address + reason, -_LOG_REPEAT_SECONDS) >= _LOG_REPEAT_SECONDS:
+                logged_at[address + reason] = monotonic()
                 log("not_joined_yet", {"asked": address, "reason": reason})
         pause(_PAUSE_SECONDS)
         attempt += 1

@@ -265,14 +265,14 @@ def _readiness(config: NodeConfig, node: Node, transport: ZmqTransport) -> tuple
     states = node.links.states(monotonic())
     names = {node.topology.members[index].name: states[index] for index in node.topology.state.living()}
     standing = {name: reason for name, reason in transport.refusals().items() if names.get(name, "up") != "up"}
-    told: dict[str, object] = {"members": names, **({"refusals": standing} if standing else {})}
+    details: dict[str, object] = {"members": names, **({"refusals": standing} if standing else {})}
     if node.lacks_data():
-        told["lacks_data"] = True
+        details["lacks_data"] = True
     if not_reached_by := transport.not_reached_by():
-        told |= {"not_reached_by": not_reached_by, "warnings": address_warnings(config)}
+        details |= {"not_reached_by": not_reached_by, "warnings": address_warnings(config)}
     if (mode := node.modes.get("cp")) is not None:
         status = mode.status()
-        told |= {"partitions_without_leader": status["groups_without_leader"], "learner_of": status["learners"]}
+        details |= {"partitions_without_leader": status["groups_without_leader"], "learner_of": status["learners"]}
     if reasons := node.unready_reasons():
-        told["reasons"] = reasons
-    return not reasons, told
+        details["reasons"] = reasons
+    return not reasons, details

@@ -39,8 +39,8 @@ def growing_revisions(history: History) -> Verdict:
     judged = sum(map(len, keys.values()))
     if not judged:
         return Verdict(checker=_CHECKER, ok=None, reason="no operation carries a revision", judged=0)
-    for key, told in keys.items():
-        broken = _find_violation(told)
+    for key, observations in keys.items():
+        broken = _find_violation(observations)
         if broken is not None:
             what, first, second = broken
             return Verdict(
@@ -60,13 +60,13 @@ def _observations(operations: list[Operation]) -> list[_Observation]:
     ]
 
 
-def _find_violation(told: list[_Observation]) -> tuple[str, Operation, Operation] | None:
+def _find_violation(observations: list[_Observation]) -> tuple[str, Operation, Operation] | None:
     """Return a description of the first violation and the two operations involved, or None."""
-    by_end = sorted(told, key=lambda each: each.end)
+    by_end = sorted(observations, key=lambda each: each.end)
     writers: dict[int, Operation] = {}
     latest: _Observation | None = None
     ended = 0
-    for each in sorted(told, key=lambda each: each.operation.start):
+    for each in sorted(observations, key=lambda each: each.operation.start):
         while by_end[ended].end < each.operation.start:
             if latest is None or by_end[ended].rev > latest.rev:
                 latest = by_end[ended]

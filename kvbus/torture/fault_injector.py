@@ -57,23 +57,23 @@ class FaultInjector:
         Raises:
             ConfigError: The fault refers to a node or a side that does not exist.
         """
-        now, told = self._world.timeline.now, fault.params
+        now, params = self._world.timeline.now, fault.params
         if fault.kind == "partition":
-            self._partition(str(told["sides"]))
+            self._partition(str(params["sides"]))
         elif fault.kind == "rule":
             self._has_link_faults, self._lines_changed_at = True, now
-            shares = {name: value for name, value in told.items() if name != "ways"}
+            shares = {name: value for name, value in params.items() if name != "ways"}
             rule = replace(BadLine(), **cast("dict[str, Any]", shares))
-            self._world.rule(self._joined(parse_directions(str(told["ways"]), self._names)), rule)
+            self._world.rule(self._joined(parse_directions(str(params["ways"]), self._names)), rule)
         elif fault.kind == "clog":
             self._has_link_faults, self._lines_changed_at = True, now
-            self._world.rule(self._joined(parse_directions(str(told["ways"]), self._names)), BadLine(clog=True))
+            self._world.rule(self._joined(parse_directions(str(params["ways"]), self._names)), BadLine(clog=True))
         elif fault.kind == "heal":
             self._heal()
         else:
             if not fault.kind.endswith("_clock"):
-                self._changed[str(told["node"])] = now
-            self._apply_to_node(fault.kind, str(told["node"]), fault)
+                self._changed[str(params["node"])] = now
+            self._apply_to_node(fault.kind, str(params["node"]), fault)
 
     def changed_at(self, nodes: Sequence[str]) -> float:
         """Return the time of the latest fault or topology change that affects ``nodes`` or the links between them."""

@@ -218,29 +218,29 @@ def _validate(plan: Plan) -> None:
         raise ConfigError(f"a plan with sites must have at least {_MIN_NODES_WITH_SITES} nodes, not {plan.nodes}")
     names = plan.names()
     for number, fault in enumerate(plan.faults):
-        place, told = f"faults[{number}] ({fault.kind})", fault.params
+        place, params = f"faults[{number}] ({fault.kind})", fault.params
         if fault.at > plan.seconds:
             raise ConfigError(f"{place}: the fault is at {fault.at:g} s, after the workload ends at {plan.seconds:g} s")
         try:
-            if "sides" in told:
-                parse_partition(str(told["sides"]), names)
-            if "ways" in told:
-                parse_directions(str(told["ways"]), names)
+            if "sides" in params:
+                parse_partition(str(params["sides"]), names)
+            if "ways" in params:
+                parse_directions(str(params["ways"]), names)
         except ConfigError as error:
             raise ConfigError(f"{place}: {error}") from None
         for name in ("node", "via"):
-            if told.get(name, names[0]) not in names:
-                raise ConfigError(f"{place}: no node {told[name]!r}; there are: {', '.join(names)}")
+            if params.get(name, names[0]) not in names:
+                raise ConfigError(f"{place}: no node {params[name]!r}; there are: {', '.join(names)}")
         for name, known in (("mode", ("ap", "cp")), ("r", LEVELS), ("w", LEVELS)):
-            if name in told and told[name] not in known:
-                raise ConfigError(f"{place}: {name} must be one of {', '.join(known)}, not {told[name]!r}")
-        if not 0.0 <= cast("float", told.get("position", 0.0)) <= 1.0:
-            raise ConfigError(f"{place}: position must be a fraction from 0 to 1, not {told['position']}")
+            if name in params and params[name] not in known:
+                raise ConfigError(f"{place}: {name} must be one of {', '.join(known)}, not {params[name]!r}")
+        if not 0.0 <= cast("float", params.get("position", 0.0)) <= 1.0:
+            raise ConfigError(f"{place}: position must be a fraction from 0 to 1, not {params['position']}")
         for name in ("loss", "duplicate", "overtake"):
-            if not 0.0 <= cast("float", told.get(name, 0.0)) <= 1.0:
-                raise ConfigError(f"{place}: {name} must be a probability from 0 to 1, not {told[name]}")
-        if not 0.01 <= cast("float", told.get("rate", 1.0)) <= 100.0:
-            raise ConfigError(f"{place}: a clock's rate must be from 0.01 to 100, not {told['rate']}")
+            if not 0.0 <= cast("float", params.get(name, 0.0)) <= 1.0:
+                raise ConfigError(f"{place}: {name} must be a probability from 0 to 1, not {params[name]}")
+        if not 0.01 <= cast("float", params.get("rate", 1.0)) <= 100.0:
+            raise ConfigError(f"{place}: a clock's rate must be from 0.01 to 100, not {params['rate']}")
 
 
 def _check_swarm(plan: Plan) -> None:
@@ -283,22 +283,22 @@ def _fault(number: int, entry: object) -> Fault:
     place = f"faults[{number}]"
     if not isinstance(entry, dict):
         raise ConfigError(f"{place} is not an object")
-    told = dict(cast("dict[str, object]", entry))
-    at = _checked(f"{place}.at", told.pop("at", None), float)
-    kind = told.pop("kind", None)
+    params = dict(cast("dict[str, object]", entry))
+    at = _checked(f"{place}.at", params.pop("at", None), float)
+    kind = params.pop("kind", None)
     wanted = FAULT_FIELDS.get(str(kind))
     if wanted is None:
         problem = 'a fault needs a "kind"' if kind is None else f"unknown fault kind {kind!r}"
         raise ConfigError(f"{place}: {problem}; valid kinds: {', '.join(FAULT_FIELDS)}")
-    for name in told:
+    for name in params:
         if name not in wanted:
             raise ConfigError(f"{place}: {kind} has no parameter {name!r}; it takes {', '.join(wanted) or 'none'}")
     for name, kind_of in wanted.items():
-        if name in told:
-            told[name] = _checked(f"{place}.{name}", told[name], kind_of)
+        if name in params:
+            params[name] = _checked(f"{place}.{name}", params[name], kind_of)
         elif name != "via" and (kind != "rule" or name == "ways"):
             raise ConfigError(f"{place}: {kind} needs the parameter {name!r}")
-    return Fault(cast("float", at), str(kind), told)
+    return Fault(cast("float", at), str(kind), params)
 
 
 def _checked(name: str, value: object, kind: type) -> object:

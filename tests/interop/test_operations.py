@@ -94,9 +94,9 @@ def test_keyspaces_are_isolated(client: ForeignClient, key: bytes) -> None:
 
 def test_receipt_and_explain_are_returned_only_on_request(client: ForeignClient, key: bytes) -> None:
     receipt = client.ask("put", key=key, value=b"v", receipt=True, pw=2)["receipt"]
-    told = {"mode": "ap", "acks": 2, "primary": 2, "hinted": 0, "guarantee": "quorum"}
-    assert cast("dict[str, object]", receipt).items() >= told.items()
-    assert cast("dict[str, object]", receipt).keys() - told == {"node", "epoch", "replicas"}
+    explanation = {"mode": "ap", "acks": 2, "primary": 2, "hinted": 0, "guarantee": "quorum"}
+    assert cast("dict[str, object]", receipt).items() >= explanation.items()
+    assert cast("dict[str, object]", receipt).keys() - explanation == {"node", "epoch", "replicas"}
     explained = cast("dict[str, object]", client.ask("get", key=key, explain=True)["explain"])
     assert (explained["coordinator"], explained["siblings"], explained["demanded"]) == ("n1", 1, False)
     assert client.ask("get", key=key).keys() == {"id", "ok", "values", "ctx"}

@@ -40,9 +40,9 @@ def _install(folder: Path) -> None:
         # Install scripts are disabled, so this checks that a prebuilt binary exists for this machine.
         ["node", "--eval", "require('zeromq')"],
     ):
-        told = _complaint(command, folder)
-        if told is not None:
-            pytest.skip(f"{' '.join(command)} in {folder} failed; fix that first:\n{told}")
+        complaint = _complaint(command, folder)
+        if complaint is not None:
+            pytest.skip(f"{' '.join(command)} in {folder} failed; fix that first:\n{complaint}")
 
 
 def _complaint(command: Sequence[str], folder: Path) -> str | None:

@@ -26,7 +26,7 @@ def key_of(number: int) -> bytes:
     return b"%016x" % (number * 0x9E3779B97F4A7C15 % 2**64)
 
 
-def tell(phase: str, engine: LsmEngine) -> None:
+def report(phase: str, engine: LsmEngine) -> None:
     """Print the phase and the engine's memory use."""
     os.write(1, f"{phase} {engine.stats()['memory_bytes']}\n".encode())
 
@@ -41,7 +41,7 @@ async def load(engine: LsmEngine, keys: int) -> None:
         engine.commit()
         await asyncio.sleep(engine.rest_seconds)
         if begin % (_BATCH * 256) == 0:
-            tell("load", engine)
+            report("load", engine)
 
 
 async def read(engine: LsmEngine, keys: int) -> None:
@@ -55,16 +55,16 @@ async def read(engine: LsmEngine, keys: int) -> None:
         engine.compact_due()
         await asyncio.sleep(0)
         if begin % (_BATCH * 64) == 0:
-            tell("read", engine)
+            report("read", engine)
 
 
 async def run(folder: str, memory_bytes: int, keys: int) -> None:
     engine = open_lsm(OsDisk(folder), EngineOptions(memory_bytes=memory_bytes), ProcessWorker())
-    tell("open", engine)
+    report("open", engine)
     await load(engine, keys)
     engine.flush()
     await read(engine, keys)
-    tell("done", engine)
+    report("done", engine)
     # The test kills the process.
     await asyncio.sleep(3600)
 

@@ -60,9 +60,11 @@ def refused(cluster: TemporaryCluster, port: str, reason: str) -> float:
     return count
 
 
-def told_and_counted(cluster: TemporaryCluster, cause: tuple[str, str], where: list[str], key: str, told: str) -> bool:
+def told_and_counted(
+    cluster: TemporaryCluster, cause: tuple[str, str], where: list[str], key: str, message: str
+) -> bool:
     """Attempt a write without valid credentials. Return whether the failure was definite and was counted."""
-    with Client(where, key=key, deadline_ms=20_000) as client, pytest.raises(Unauthorized, match=told) as caught:
+    with Client(where, key=key, deadline_ms=20_000) as client, pytest.raises(Unauthorized, match=message) as caught:
         client.put(b"auth/x", b"1")
     return caught.value.definite and refused(cluster, *cause) > 0
 
@@ -81,22 +83,22 @@ def test_invalid_credentials_are_rejected_counted_and_logged(locked: TemporaryCl
     peers = [node.peer for node in locked.nodes.values()]
     unknown = another_clusters_key(locked, tmp_path / "a", names_this_one=True)
     foreign = another_clusters_key(locked, tmp_path / "b", names_this_one=False)
-    for key, where, port, reason, told in (
+    for key, where, port, reason, message in (
         ("", addresses, "client", "no key", "the cluster requires credentials"),
         (unknown, addresses, "client", "unknown key", "the node does not know this client's key"),
         (foreign, addresses, "client", "wrong server key", "the cluster's key does not match"),
         (locked.key, peers, "peer", "unknown key", "the node does not know this client's key"),
     ):
         # The node may not notice a connection that the client closes first.
-        wait_until(partial(told_and_counted, locked, (port, reason), where, key, told))
+        wait_until(partial(told_and_counted, locked, (port, reason), where, key, message))
         wait_until(partial(logged, locked, f'"port": "{port}", "reason": "{reason}"'))
     with locked.cluster_client() as client:
         assert client.get(b"auth/x").values == []
 
 
 def test_client_with_credentials_reports_an_unsecured_cluster(locked: TemporaryCluster) -> None:
-    told = pytest.raises(Unauthorized, match="the cluster is not secured")
-    with TemporaryCluster(1) as plain, Client(plain.nodes["n1"].client, key=locked.key) as client, told:
+    refusal = pytest.raises(Unauthorized, match="the cluster is not secured")
+    with TemporaryCluster(1) as plain, Client(plain.nodes["n1"].client, key=locked.key) as client, refusal:
         client.get(b"k")
 
 
@@ -127,8 +129,8 @@ def test_revoked_key_is_rejected_promptly(locked: TemporaryCluster) -> None:
         with pytest.raises(Unauthorized, match=r"does not know|withdrawn"):
             wait_until(lambda: not guest.put(b"auth/guest", b"2"))
         assert monotonic() - withdrawn_at < SOON_SECONDS
-    told = pytest.raises(Unauthorized, match=r"does not know|withdrawn")
-    with Client(locked.nodes["n1"].client, key=path) as guest, told:
+    refusal = pytest.raises(Unauthorized, match=r"does not know|withdrawn")
+    with Client(locked.nodes["n1"].client, key=path) as guest, refusal:
         wait_until(lambda: not guest.get(b"auth/guest"))
 
 

@@ -27,14 +27,14 @@ def told_until(cluster: LocalCluster, target: float, last: str) -> list[str]:
     rules = Rules(min=3, max=4, target=target, out_after=0.5, in_after=0.5, pause=0.5)
     said: list[str] = []
 
-    def tell(text: str) -> None:
+    def report(text: str) -> None:
         said.append(text.partition(":")[0])
         raise Killed
 
     def begin() -> Controller:
         watch = ClusterMonitor(lambda: cluster.addresses)
         return Controller(
-            rules, watch, LocalProvider(ClusterFolder(cluster.folder)), clock=monotonic, tell=tell, linger=2
+            rules, watch, LocalProvider(ClusterFolder(cluster.folder)), clock=monotonic, report=report, linger=2
         )
 
     steps, give_up = begin(), monotonic() + PATIENCE_SECONDS

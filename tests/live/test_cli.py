@@ -131,9 +131,9 @@ def test_a_deleted_and_an_absent_key_are_not_found(cluster: LocalCluster) -> Non
     deleted = as_json(cluster, "get", "gone", code=3)
     assert deleted["values"] == []
     assert deleted["clock"] == [["n1", 2]]
-    told = kvbus(cluster, "get", "gone")
-    assert (told.returncode, told.stdout) == (3, "")
-    assert told.stderr == "kvbus: gone has no value in keyspace default\n"
+    result = kvbus(cluster, "get", "gone")
+    assert (result.returncode, result.stdout) == (3, "")
+    assert result.stderr == "kvbus: gone has no value in keyspace default\n"
 
 
 def test_all_keys_with_a_prefix_are_deleted_and_no_others(cluster: LocalCluster) -> None:
@@ -192,8 +192,8 @@ def test_load_names_bad_lines_and_stores_all_others(cluster: LocalCluster, tmp_p
     lines[1] = '{"key": 7}'
     lines[2500] = "nonsense"
     file.write_text("\n".join(lines) + "\n")
-    told = as_json(cluster, "load", str(file), code=1)
-    assert (told["loaded"], told["failed"], told["bad_lines"]) == (2998, 0, [2, 2501])
+    report = as_json(cluster, "load", str(file), code=1)
+    assert (report["loaded"], report["failed"], report["bad_lines"]) == (2998, 0, [2, 2501])
     assert as_json(cluster, "get", "load-2999")["values"] == ['{"n":2999}']
     listing = as_json(cluster, "scan", "load-", "--values")
     assert listing["degraded"] is False
@@ -269,8 +269,8 @@ def test_node_loss_fails_strict_quorums_and_degrades_best_effort_ones(cluster: L
     assert states == {"n1": "running", "n2": "running", "n3": "stopped"}
     refused = as_json(cluster, "put", "strict", "x", "--w", "3", code=4)["error"]
     assert (refused["code"], refused["definite"], refused["required"], refused["alive"]) == ("no_quorum", True, 3, 2)
-    told = kvbus(cluster, "get", "strict", "--cl", "all")
-    assert (told.returncode, told.stderr.count("\n")) == (4, 1)
+    result = kvbus(cluster, "get", "strict", "--cl", "all")
+    assert (result.returncode, result.stderr.count("\n")) == (4, 1)
     kvbus(cluster, "cluster", "stop", "n2")
     alone = as_json(cluster, "put", "lonely", "x")
     assert (alone["degraded"], alone["acks"]) == (True, 1)
@@ -284,20 +284,20 @@ def test_node_loss_fails_strict_quorums_and_degrades_best_effort_ones(cluster: L
 
 
 def test_peers_report_a_killed_node_as_down_until_it_restarts(cluster: LocalCluster) -> None:
-    def told() -> list[tuple[str, str, list[str]]]:
+    def statuses() -> list[tuple[str, str, list[str]]]:
         return [(node["name"], node["status"], node["witnesses"]) for node in as_json(cluster, "status")["nodes"]]
 
     all_up: list[tuple[str, str, list[str]]] = [("n1", "up", []), ("n2", "up", []), ("n3", "up", [])]
-    assert told() == all_up
+    assert statuses() == all_up
     cluster.kill("n3")
     give_up = monotonic() + 10
-    while (seen := told()) != [*all_up[:2], ("n3", "down", ["n1", "n2"])]:
+    while (seen := statuses()) != [*all_up[:2], ("n3", "down", ["n1", "n2"])]:
         assert monotonic() < give_up, seen
     assert re.search(r"n3 +down +127\.0\.0\.1:", kvbus(cluster, "status").stdout)
     while not cluster.metric("n2", 'kvbus_gossip_status{member="n3",status="down"}'):
         assert monotonic() < give_up, "n2 does not say so"
     cluster.start("n3")
-    assert told() == all_up
+    assert statuses() == all_up
 
 
 def test_unreachable_cluster_is_a_definite_error() -> None:

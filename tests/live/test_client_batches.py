@@ -47,9 +47,9 @@ def fill_but_keep_one(client: Client, kept: list[object]) -> None:
         kept.append(batch.get("a"))
 
 
-def line_of(told: pytest.WarningsRecorder) -> str:
+def line_of(warned: pytest.WarningsRecorder) -> str:
     """Return the source line that the only warning names."""
-    (warning,) = told
+    (warning,) = warned
     return getline(warning.filename, warning.lineno)
 
 
@@ -127,9 +127,9 @@ def test_uninspected_errors_are_raised_when_the_client_block_exits(address: str)
 
 
 def test_warning_names_the_line_that_discarded_the_replies(client: Client) -> None:
-    with pytest.warns(RuntimeWarning, match=TOLD) as told:
+    with pytest.warns(RuntimeWarning, match=TOLD) as warned:
         client.put_many(ITEMS)  # the puts
-    assert "# the puts" in line_of(told)
+    assert "# the puts" in line_of(warned)
 
 
 def test_pipeline_raises_the_error_of_a_discarded_result(client: Client) -> None:
@@ -183,9 +183,9 @@ def test_async_client_handles_batch_errors_the_same_way(address: str) -> None:
 
     async def do_not() -> None:
         async with AsyncClient(address) as client:
-            with pytest.warns(RuntimeWarning, match=TOLD) as told:
+            with pytest.warns(RuntimeWarning, match=TOLD) as warned:
                 await client.put_many(ITEMS)  # the puts
-            assert "# the puts" in line_of(told)
+            assert "# the puts" in line_of(warned)
 
     asyncio.run(look())
     with pytest.raises(BadRequest):

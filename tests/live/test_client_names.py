@@ -21,7 +21,7 @@ Tell = Callable[..., None]
 
 
 @pytest.fixture
-def tell(monkeypatch: pytest.MonkeyPatch) -> Generator[Tell]:
+def set_addresses(monkeypatch: pytest.MonkeyPatch) -> Generator[Tell]:
     """Yield a function that sets a host name's addresses. Lookups of all other names hang."""
     known: dict[str, tuple[str, ...]] = {}
     end = Event()
@@ -50,7 +50,7 @@ def port_of(node: FakeNode) -> str:
 
 
 @pytest.mark.parametrize("routing", ["topology", "direct"])
-@pytest.mark.usefixtures("tell")
+@pytest.mark.usefixtures("set_addresses")
 def test_hanging_lookup_does_not_block_other_nodes(node: FakeNode, routing: Routing) -> None:
     with Client(["hangs.test:7400", node.address], routing=routing, deadline_ms=3000) as client:
         client.put("k", "v")
@@ -66,15 +66,15 @@ def test_hanging_lookup_does_not_block_other_nodes(node: FakeNode, routing: Rout
     asyncio.run(work())
 
 
-def test_error_reports_the_lookup_status_of_each_name(tell: Tell) -> None:
-    tell("unknown.test")
+def test_error_reports_the_lookup_status_of_each_name(set_addresses: Tell) -> None:
+    set_addresses("unknown.test")
     with Client(["unknown.test:7400", "hangs.test:7400"], deadline_ms=1500) as client:
-        told = r"unknown.test:7400 \(Name or service not known\), .*hangs.test:7400 \(the DNS lookup has not"
-        with pytest.raises(Unreachable, match=told):
+        message = r"unknown.test:7400 \(Name or service not known\), .*hangs.test:7400 \(the DNS lookup has not"
+        with pytest.raises(Unreachable, match=message):
             client.get("k")
 
 
-@pytest.mark.usefixtures("tell")
+@pytest.mark.usefixtures("set_addresses")
 def test_client_without_connections_does_not_busy_wait() -> None:
     with Client("hangs.test:7400", deadline_ms=500) as client:
         begun = process_time()
@@ -83,12 +83,12 @@ def test_client_without_connections_does_not_busy_wait() -> None:
         assert process_time() - begun < 0.25
 
 
-def test_all_addresses_of_a_name_are_tried_and_new_ones_are_found(node: FakeNode, tell: Tell) -> None:
-    tell("n1.test", "::1", "127.0.0.7", "127.0.0.8", "127.0.0.1")
+def test_all_addresses_of_a_name_are_tried_and_new_ones_are_found(node: FakeNode, set_addresses: Tell) -> None:
+    set_addresses("n1.test", "::1", "127.0.0.7", "127.0.0.8", "127.0.0.1")
     with Client(f"n1.test:{port_of(node)}", deadline_ms=5000) as client:
         client.put("k", "v")
         node.stop()
-        tell("n1.test", "127.0.0.9")
+        set_addresses("n1.test", "127.0.0.9")
         with FakeNode(node.store, address=f"tcp://127.0.0.9:{port_of(node)}"):
             assert client.get("k").value == b"v"
 
@@ -99,13 +99,13 @@ def test_all_addresses_of_a_name_are_tried_and_new_ones_are_found(node: FakeNode
             asyncio.run(work())
 
 
-def test_addresses_that_belong_to_another_cluster_are_skipped(node: FakeNode, tell: Tell) -> None:
+def test_addresses_that_belong_to_another_cluster_are_skipped(node: FakeNode, set_addresses: Tell) -> None:
     port = port_of(node)
-    tell("n1.test", "127.0.0.1")
+    set_addresses("n1.test", "127.0.0.1")
     with Client(f"n1.test:{port}", deadline_ms=5000) as client:
         client.put("k", "v")
         node.stop()
-        tell("n1.test", "127.0.0.7", "127.0.0.8")
+        set_addresses("n1.test", "127.0.0.7", "127.0.0.8")
         with (
             FakeNode(FakeStore(), address=f"tcp://127.0.0.7:{port}", cluster="other") as stranger,
             FakeNode(node.store, address=f"tcp://127.0.0.8:{port}"),
@@ -135,12 +135,12 @@ if child:
 
 
 def test_name_is_resolved_when_no_thread_can_be_started(
-    node: FakeNode, tell: Tell, monkeypatch: pytest.MonkeyPatch
+    node: FakeNode, set_addresses: Tell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(_thread: object) -> None:
         raise RuntimeError("can't create new thread at interpreter shutdown")
 
-    tell("n1.test", "127.0.0.7", "127.0.0.1")
+    set_addresses("n1.test", "127.0.0.7", "127.0.0.1")
     monkeypatch.setattr("kvbus.system.dns.Thread.start", refuse)
     with Client(f"n1.test:{port_of(node)}") as client:
         client.put("k", "v")

@@ -51,10 +51,10 @@ def wait_for_leaders(cluster: TemporaryCluster, patience: float) -> float:
     """Wait until every node knows a leader for each partition, and return the elapsed seconds."""
     begun = monotonic()
     while True:
-        told = [readiness(node.http).get("partitions_without_leader") for node in cluster.nodes.values()]
-        if told == [0] * len(told):
+        leaderless = [readiness(node.http).get("partitions_without_leader") for node in cluster.nodes.values()]
+        if leaderless == [0] * len(leaderless):
             return monotonic() - begun
-        assert monotonic() - begun < patience, f"partitions without a leader: {told}"
+        assert monotonic() - begun < patience, f"partitions without a leader: {leaderless}"
         sleep(0.02)
 
 

@@ -67,10 +67,10 @@ def wait_for_leaders(nodes: PlacedNodes) -> None:
     """Wait until each node knows a leader for every partition and is no longer a learner in any."""
     give_up = monotonic() + PATIENCE_SECONDS
     while True:
-        told = [readiness(node.http) for node in nodes.nodes.values()]
-        if all(each and not each.get("partitions_without_leader") and not each.get("learner_of") for each in told):
+        reports = [readiness(node.http) for node in nodes.nodes.values()]
+        if all(each and not each.get("partitions_without_leader") and not each.get("learner_of") for each in reports):
             return
-        assert monotonic() < give_up, told
+        assert monotonic() < give_up, reports
         sleep(0.1)
 
 

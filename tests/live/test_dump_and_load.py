@@ -38,9 +38,9 @@ def values_of(cluster: LocalCluster, prefix: str) -> dict[str, list[str]]:
 def test_corrected_file_can_be_loaded_again(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "pairs.jsonl"
     file.write_text('{"key": "again-a", "value": "1"}\n{"key": "again-b", "value": "2",}\n')
-    told = as_json(unharmed_cluster, "load", str(file), code=1)
-    assert (told["loaded"], told["bad_lines"]) == (1, [2])
-    assert told["problems"][0].startswith("line 2: not JSON")
+    report = as_json(unharmed_cluster, "load", str(file), code=1)
+    assert (report["loaded"], report["bad_lines"]) == (1, [2])
+    assert report["problems"][0].startswith("line 2: not JSON")
     file.write_text(file.read_text().replace(",}", "}"))
     for _ in range(2):
         assert as_json(unharmed_cluster, "load", str(file))["loaded"] == 2
@@ -112,9 +112,9 @@ def test_a_dump_is_loaded_into_other_keyspaces(tmp_path: Path) -> None:
         assert as_json(cluster, "load", str(copy), "--ks", "copy")["loaded"] == 2503
         assert dumped(cluster, "copy") == dumped(cluster, "default")
         for keyspace in ("latest", "ledger"):
-            told = as_json(cluster, "load", str(copy), "--ks", keyspace, code=1)
-            assert (told["loaded"], len(told["bad_lines"])) == (2502, 1)
-            assert "both has 2 siblings" in told["problems"][0]
+            report = as_json(cluster, "load", str(copy), "--ks", keyspace, code=1)
+            assert (report["loaded"], len(report["bad_lines"])) == (2502, 1)
+            assert "both has 2 siblings" in report["problems"][0]
             assert dumped(cluster, keyspace) == [
                 each for each in dumped(cluster, "default") if each.get("key") != "both"
             ]
@@ -131,8 +131,8 @@ def everything_comes_back(cluster: LocalCluster, folder: Path) -> None:
         assert run_kvbus("put", "k1", "changed", "--ks", keyspace, *where).returncode == 0
     assert as_json(cluster, "load", str(file))["loaded"] == 10_010
     assert {keyspace: dumped(cluster, keyspace) for keyspace in keyspaces} == before
-    told = as_json(cluster, "load", str(file), "--ks", "copy", code=1)["error"]["message"]
-    assert "is for keyspace 'default', but --ks is 'copy'" in told
+    message = as_json(cluster, "load", str(file), "--ks", "copy", code=1)["error"]["message"]
+    assert "is for keyspace 'default', but --ks is 'copy'" in message
     (folder / "other.jsonl").write_text('{"keyspace": "shop", "key": "a", "value": "1"}\n')
     assert as_json(cluster, "load", str(folder / "other.jsonl"), code=1)["error"]["code"] == "unknown_keyspace"
 

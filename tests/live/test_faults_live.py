@@ -74,9 +74,9 @@ def least_seconds(wire: WireSocket, **fields: object) -> float:
 
 
 def test_both_sides_of_a_partition_serve_and_the_minority_reports_degraded(breakable: LocalCluster) -> None:
-    told = as_json(breakable, "partition", "n1 | n2,n3")
-    assert told["ways"] == [["n1", "n2"], ["n1", "n3"], ["n2", "n1"], ["n3", "n1"]]
-    assert (told["kept_by"], told["failed"]) == (["n1", "n2", "n3"], [])
+    report = as_json(breakable, "partition", "n1 | n2,n3")
+    assert report["ways"] == [["n1", "n2"], ["n1", "n3"], ["n2", "n1"], ["n3", "n1"]]
+    assert (report["kept_by"], report["failed"]) == (["n1", "n2", "n3"], [])
     wait_for(breakable, "n1", {"n2", "n3"})
     for name in ("n2", "n3"):
         wait_for(breakable, name, {"n1"})
@@ -115,10 +115,10 @@ def test_every_node_reports_an_isolated_node_as_down(breakable: LocalCluster) ->
     for address in breakable.addresses:
         while True:
             done = run_kvbus("status", "-o", "json", "--connect", address)
-            told = [(node["name"], node["status"]) for node in json.loads(done.stdout)["nodes"]]
-            if told == [("n1", "down"), ("n2", "up"), ("n3", "up")]:
+            statuses = [(node["name"], node["status"]) for node in json.loads(done.stdout)["nodes"]]
+            if statuses == [("n1", "down"), ("n2", "up"), ("n3", "up")]:
                 break
-            assert monotonic() < give_up, told
+            assert monotonic() < give_up, statuses
     assert run(breakable, "check", code=1) == "n1 is down: it answers here, but n2 and n3 cannot reach it\n"
     assert "2 of 3 nodes up" in run(breakable, "top")
 
@@ -187,9 +187,9 @@ def test_network_partition_persists_when_one_side_restarts(breakable: LocalClust
     wait_for(breakable, "n2", {"n1"})
     breakable.kill("n1")
     begun = monotonic()
-    told = run(breakable, "cluster", "start", "n1")
+    result = run(breakable, "cluster", "start", "n1")
     assert monotonic() - begun < 30, "it does not wait for links that are cut"
-    assert "did not wait for its links because of injected faults (partition: n1 | n2,n3)" in told
+    assert "did not wait for its links because of injected faults (partition: n1 | n2,n3)" in result
     assert [rule["node"] for rule in as_json(breakable, "fault", "list")["faults"]] == ["n2", "n2", "n3", "n3"]
     sleep(0.5)  # By then, n1 has sent its first hellos.
     assert states(breakable, "n1") == {"n1": "up", "n2": "down", "n3": "down"}

@@ -121,7 +121,7 @@ def error_code(call: Call) -> str:
 
 
 @pytest.mark.parametrize(
-    ("told", "operation", "fields"),
+    ("rule_holders", "operation", "fields"),
     [
         (("n1", "n2"), "partition", {"sides": "n1 | n2"}),
         (("n1", "n2"), "partition", {"sides": "n1 -> n2"}),
@@ -131,9 +131,9 @@ def error_code(call: Call) -> str:
     ],
 )
 def test_partition_drops_the_link_at_both_ends_wherever_the_rule_is_set(
-    ends: Ends, told: tuple[str, ...], operation: str, fields: dict[str, Any]
+    ends: Ends, rule_holders: tuple[str, ...], operation: str, fields: dict[str, Any]
 ) -> None:
-    for name in told:
+    for name in rule_holders:
         assert error_code(ends[name].ask(operation, **fields)) == "ok"
     pass_time(ends, 0.3)
     assert all_up(ends), "at first frames vanish and the link is up"
@@ -141,7 +141,7 @@ def test_partition_drops_the_link_at_both_ends_wherever_the_rule_is_set(
         let_long_pass(ends)
     changes = {name: end.changes for name, end in ends.items()}
     assert changes == {"n1": [("n2", False)], "n2": [("n1", False)], "n3": []}
-    for name in told:
+    for name in rule_holders:
         ends[name].ask("heal")
     begun = monotonic()
     until(ends, lambda: all_up(ends))
@@ -242,17 +242,17 @@ def gossip_until(ends: Ends, sender: str, receiver: str, frame: bytes) -> None:
         pass_time(ends, 0.03)
 
 
-@pytest.mark.parametrize("told", ["n1", "n2"])
-def test_partition_rule_at_either_end_blocks_gossip(ends: Ends, told: str) -> None:
+@pytest.mark.parametrize("rule_holder", ["n1", "n2"])
+def test_partition_rule_at_either_end_blocks_gossip(ends: Ends, rule_holder: str) -> None:
     for sender in ("n1", "n3"):
         gossip_until(ends, sender, "n2", b"before " + sender.encode())
-    ends[told].ask("partition", sides="n1 -> n2")
+    ends[rule_holder].ask("partition", sides="n1 -> n2")
     pass_time(ends, 0.1)
     for _ in range(5):
         ends["n1"].transport.publish(b"n2", b"lost")
         pass_time(ends, 0.02)
     gossip_until(ends, "n3", "n2", b"meanwhile")
-    ends[told].ask("heal")
+    ends[rule_holder].ask("heal")
     pass_time(ends, 0.1)
     gossip_until(ends, "n1", "n2", b"after")
     assert b"lost" not in ends["n2"].gossip

@@ -208,7 +208,7 @@ def test_the_autoscaler_restores_the_members_that_kubectl_apply_has_stopped(name
     namespace.wait_for_pods(3)
     view = View(members=tuple(Member(name=f"kvbus-{n}", status="up" if n < 3 else "down") for n in range(6)))
     cluster = SimpleNamespace(observe=lambda: view)
-    Controller(Rules(min=3, max=6), cluster, provider(), clock=lambda: 0.0, tell=print).reconcile()
+    Controller(Rules(min=3, max=6), cluster, provider(), clock=lambda: 0.0, report=print).reconcile()
     assert namespace.replicas == 6
     namespace.wait_for_pods(6)
     assert namespace.claims() == claims

@@ -124,9 +124,9 @@ def test_lab_scenario_passes_and_leaves_nothing_behind() -> None:
     done = run_kvbus("lab", "-o", "json")
     assert done.returncode == 0, done.stdout + done.stderr
     assert host() == before
-    told: dict[str, Any] = json.loads(done.stdout)
-    assert told["nodes"] == ["n1", "n2", "n3"]
-    answers = {(row["network"], row["tried"], row["through"]): row["answer"] for row in told["seen"]}
+    report: dict[str, Any] = json.loads(done.stdout)
+    assert report["nodes"] == ["n1", "n2", "n3"]
+    answers = {(row["network"], row["tried"], row["through"]): row["answer"] for row in report["seen"]}
     parted = "n1 | n2,n3, noticed"
     assert answers["n1 | n2,n3", "put A", "n1"] == "degraded, 1 copy"
     assert answers[parted, "get", "n1"] == "degraded, 1 copy: A"
@@ -135,8 +135,8 @@ def test_lab_scenario_passes_and_leaves_nothing_behind() -> None:
     assert answers["healed", "get --r 3", "n1"] == "ok: A B (siblings)"
     assert answers["n1 -> n2", "UDP n1 → n2", ""] == "is lost"
     assert answers["n1 -> n2", "UDP n2 → n1", ""] == "arrives"
-    assert 0.5 < told["seconds"]["cut_noticed"] < 6.0
-    assert 0.0 < told["seconds"]["recovered"] < 20.0
+    assert 0.5 < report["seconds"]["cut_noticed"] < 6.0
+    assert 0.0 < report["seconds"]["recovered"] < 20.0
 
 
 @pytest.mark.usefixtures("machine")
@@ -233,9 +233,9 @@ def test_missing_bridge_filtering_is_reported_with_the_nft_error(
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     done = run_kvbus("lab", "-o", "json")
     assert done.returncode == 1
-    told = json.loads(done.stdout)["error"]["message"]
-    assert "CONFIG_NF_TABLES_BRIDGE" in told
-    assert "Operation not supported" in told
+    message = json.loads(done.stdout)["error"]["message"]
+    assert "CONFIG_NF_TABLES_BRIDGE" in message
+    assert "Operation not supported" in message
 
 
 @pytest.mark.usefixtures("machine")

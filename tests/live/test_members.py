@@ -23,9 +23,9 @@ def grown(tmp_path: Path) -> Iterator[LocalCluster]:
     with local_cluster(tmp_path / "c", room=1, settings="[cluster]\nreplicas = 2\n") as cluster:
         with Client(cluster.addresses) as client:
             client.put_many([(f"k{n}", "v") for n in range(50)], raise_on_error=True)
-        told = cluster.command("add", "new", "--timeout", _PATIENCE)
+        result = cluster.command("add", "new", "--timeout", _PATIENCE)
         assert (
-            told
+            result
             == f"new has joined and holds its share of the data; it serves clients at {cluster.node('new').client}\n"
         )
         yield cluster
@@ -61,9 +61,9 @@ def test_a_grown_cluster_starts_again_with_new_settings_and_keeps_its_ports(grow
     refused = kvbus(grown, "cluster", "up", "--base-port", str(free_base_port(4)), code=1)
     assert "omit --base-port" in refused
     (grown.folder / "more.toml").write_text("[limits]\nsiblings = 7\n")
-    told = kvbus(grown, "cluster", "up", "--config", str(grown.folder / "more.toml"))
-    assert "n2 has left the cluster and is not started" in told
-    assert "3 nodes are ready" in told
+    result = kvbus(grown, "cluster", "up", "--config", str(grown.folder / "more.toml"))
+    assert "n2 has left the cluster and is not started" in result
+    assert "3 nodes are ready" in result
     assert grown.names == ["n1", "n3", "new"]
     with Client(grown.addresses) as client:
         assert {getattr(reply, "value", reply) for reply in client.get_many([f"k{n}" for n in range(50)])} == {b"v"}

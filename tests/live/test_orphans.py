@@ -81,10 +81,10 @@ def test_concurrent_temporary_clusters_use_distinct_ports() -> None:
             )
             for _ in range(3)
         ]
-        told = [json.loads(owner.stdout.readline()) for owner in running if owner.stdout is not None]
-        addresses = [address for each in told for address in each[3:]]
+        reports = [json.loads(owner.stdout.readline()) for owner in running if owner.stdout is not None]
+        addresses = [address for each in reports for address in each[3:]]
         assert len(addresses) == len({*addresses}) == 6
-        assert not any(gone(pid) for each in told for pid in each[1:3])
+        assert not any(gone(pid) for each in reports for pid in each[1:3])
         for owner in running:
             owner.communicate()
 

@@ -60,11 +60,11 @@ class KeyHistory:
         covered by an acknowledged put have been replaced.
         """
         numbers = sorted(int(value.removeprefix(self.key + b" ")) for value in values)
-        told = f"{self.key!r}: read {numbers}, acknowledged {self.acknowledged}, unknown {sorted(self.unknown)}"
-        assert all(value.startswith(self.key + b" ") for value in values), told
-        assert set(numbers) <= self.unknown | {self.acknowledged}, told
+        message = f"{self.key!r}: read {numbers}, acknowledged {self.acknowledged}, unknown {sorted(self.unknown)}"
+        assert all(value.startswith(self.key + b" ") for value in values), message
+        assert set(numbers) <= self.unknown | {self.acknowledged}, message
         if self.acknowledged:
-            assert max(numbers, default=0) >= self.acknowledged, told
+            assert max(numbers, default=0) >= self.acknowledged, message
 
 
 class Writer:

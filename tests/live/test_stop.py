@@ -35,9 +35,9 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 def _clock_and_epochs(cluster: LocalCluster, key: str) -> tuple[object, list[int]]:
     """Return the key's clock and the epochs of its versions, as the CLI prints them."""
-    told = run_kvbus("get", key, "--connect", cluster.node("n1").client, "-o", "json", "--debug")
-    assert told.returncode == 0, told.stderr
-    printed = json.loads(told.stdout)
+    result = run_kvbus("get", key, "--connect", cluster.node("n1").client, "-o", "json", "--debug")
+    assert result.returncode == 0, result.stderr
+    printed = json.loads(result.stdout)
     return printed["clock"], sorted({dot[1] for dot in printed["dots"]})
 
 
@@ -225,8 +225,8 @@ def test_stop_and_kill_succeed_when_cluster_json_cannot_be_written(stopped: Loca
     # A directory blocks the temporary file for cluster.json, which simulates a full disk.
     (stopped.folder / "cluster.json.new").mkdir()
     try:
-        told = run_kvbus("cluster", way, "n1", "--dir", str(stopped.folder))
-        assert (told.returncode, told.stderr) == (0, "")
+        result = run_kvbus("cluster", way, "n1", "--dir", str(stopped.folder))
+        assert (result.returncode, result.stderr) == (0, "")
         status = run_kvbus("cluster", "status", "--dir", str(stopped.folder), "-o", "json")
         assert [node["state"] for node in json.loads(status.stdout)["nodes"]] == ["ended"]
     finally:

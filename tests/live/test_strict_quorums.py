@@ -157,10 +157,10 @@ def test_explain_is_correct_for_each_key_of_a_batch(wire: WireSocket) -> None:
     keys = {wire.send(op="get", key=b"way-%d" % number, explain=True): b"way-%d" % number for number in range(200)}
     for _ in range(len(keys)):
         reply = wire.receive()
-        told = cast("Reply", reply["explain"])
+        explanation = cast("Reply", reply["explain"])
         h1 = mmh3.hash64(b"default\x00" + keys[reply["id"]], 0, True, signed=False)[0]
-        assert told["hash"] == f"{h1:016x}"
-        assert told["partition"] == h1 >> 58
+        assert explanation["hash"] == f"{h1:016x}"
+        assert explanation["partition"] == h1 >> 58
 
 
 def test_a_reply_that_is_full_names_the_keys_that_no_longer_fit(wire: WireSocket) -> None:

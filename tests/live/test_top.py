@@ -35,9 +35,9 @@ def test_q_and_ctrl_c_exit_and_restore_the_terminal(cluster: LocalCluster, end: 
     ours, its = os.openpty()
     settings = {**environment(), "TERM": "xterm", "COLUMNS": "80", "LINES": "24"}
     with subprocess.Popen(command, env=settings, stdin=its, stdout=its, stderr=its) as top:
-        told = b""
-        while b"3 of 3 nodes up" not in told:
-            told += os.read(ours, 4096)
+        output = b""
+        while b"3 of 3 nodes up" not in output:
+            output += os.read(ours, 4096)
         assert not _takes_lines(its)
         os.write(ours, end)
         assert top.wait(10) == 0

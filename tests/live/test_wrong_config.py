@@ -72,20 +72,20 @@ def used_data(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.parametrize("command", ["node", "check-config"])
 def test_unknown_setting_is_reported_with_a_suggestion(tmp_path: Path, command: str) -> None:
     path = config(tmp_path, more="partitons = 64\n")
-    told = complaint(command, "--config", str(path))
-    assert told == f"{path}: [cluster] partitons: unknown key partitons; did you mean partitions?"
+    message = complaint(command, "--config", str(path))
+    assert message == f"{path}: [cluster] partitons: unknown key partitons; did you mean partitions?"
 
 
 def test_an_unknown_variable_is_named(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KVBUS_CLUSTER__PARTITONS", "64")
-    told = complaint("node", "--config", str(config(data.parent)))
-    assert told == "KVBUS_CLUSTER__PARTITONS in the environment: unknown key partitons; did you mean partitions?"
+    message = complaint("node", "--config", str(config(data.parent)))
+    assert message == "KVBUS_CLUSTER__PARTITONS in the environment: unknown key partitons; did you mean partitions?"
 
 
 def test_missing_data_directory_error_suggests_mkdir(tmp_path: Path) -> None:
-    told = complaint("node", "--config", str(config(tmp_path, data="nowhere")))
-    assert "data_dir" in told
-    assert told.endswith(f"or create it: mkdir -p {tmp_path / 'nowhere'}")
+    message = complaint("node", "--config", str(config(tmp_path, data="nowhere")))
+    assert "data_dir" in message
+    assert message.endswith(f"or create it: mkdir -p {tmp_path / 'nowhere'}")
 
 
 @pytest.mark.parametrize(("offset", "key"), [(0, "client"), (1, "peer"), (2, "gossip"), (3, "http")])
@@ -93,32 +93,32 @@ def test_port_in_use_is_reported(data: Path, offset: int, key: str) -> None:
     path = config(data.parent)
     base = int(path.read_text().partition('client = "tcp://127.0.0.1:')[2].partition('"')[0])
     with taken(base + offset):
-        told = complaint("node", "--config", str(path))
-    assert told.startswith(f"[listen] {key} = ")
-    assert str(base + offset) in told
-    assert "choose another port" in told
+        message = complaint("node", "--config", str(path))
+    assert message.startswith(f"[listen] {key} = ")
+    assert str(base + offset) in message
+    assert "choose another port" in message
 
 
 def test_another_nodes_data_directory_is_refused(used_data: Path) -> None:
-    told = complaint("node", "--config", str(config(used_data.parent, name="n9")))
-    assert told == f"{used_data} belongs to node 'n1', not 'n9'; correct [node] name or data_dir"
+    message = complaint("node", "--config", str(config(used_data.parent, name="n9")))
+    assert message == f"{used_data} belongs to node 'n1', not 'n9'; correct [node] name or data_dir"
 
 
 def test_another_clusters_data_directory_is_refused(used_data: Path) -> None:
-    told = complaint("node", "--config", str(config(used_data.parent, cluster="two")))
-    assert told == f"{used_data} belongs to cluster 'one', not 'two'; correct [cluster] name or [node] data_dir"
+    message = complaint("node", "--config", str(config(used_data.parent, cluster="two")))
+    assert message == f"{used_data} belongs to cluster 'one', not 'two'; correct [cluster] name or [node] data_dir"
 
 
 def test_directory_with_unrelated_files_is_refused(data: Path) -> None:
     (data / "holiday.jpg").write_bytes(b"")
-    told = complaint("node", "--config", str(config(data.parent)))
-    assert "give the node its own data directory or an empty one" in told
+    message = complaint("node", "--config", str(config(data.parent)))
+    assert "give the node its own data directory or an empty one" in message
 
 
 def test_a_directory_that_is_in_use_is_refused(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:
     in_use = unharmed_cluster.node("n1").data_dir
-    told = complaint("node", "--config", str(config(tmp_path, cluster=unharmed_cluster.folder.name, data=in_use)))
-    assert told.startswith(f"{in_use} is used by another process")
+    message = complaint("node", "--config", str(config(tmp_path, cluster=unharmed_cluster.folder.name, data=in_use)))
+    assert message.startswith(f"{in_use} is used by another process")
 
 
 def test_unknown_mode_is_rejected(data: Path) -> None:
@@ -129,8 +129,10 @@ def test_unknown_mode_is_rejected(data: Path) -> None:
 def test_cluster_up_names_the_taken_port_and_leaves_nothing_behind(tmp_path: Path) -> None:
     base = free_base_port(3)
     with taken(base + 11):
-        told = complaint("cluster", "up", "--dir", str(tmp_path / "c"), "--base-port", str(base))
-    assert told.startswith(f"port {base + 11} (n2's peer port) is in use by another process; choose others with --base")
+        message = complaint("cluster", "up", "--dir", str(tmp_path / "c"), "--base-port", str(base))
+    assert message.startswith(
+        f"port {base + 11} (n2's peer port) is in use by another process; choose others with --base"
+    )
     assert not (tmp_path / "c").exists()
 
 
@@ -144,9 +146,9 @@ def test_failed_cluster_up_restores_the_previous_settings(tmp_path: Path) -> Non
         assert not run_kvbus("cluster", "up", *place, "--nodes", "1", "--base-port", str(base)).returncode
         assert not run_kvbus("cluster", "down", *place).returncode
         before = (folder / "n1" / "config.toml").read_text()
-        told = complaint("cluster", "up", *place, "--config", str(other), "--base-port", str(free_base_port(1)))
-        assert "partitions" in told
-        assert told.endswith(f"start them individually with: kvbus cluster start NAME --dir {folder}")
+        message = complaint("cluster", "up", *place, "--config", str(other), "--base-port", str(free_base_port(1)))
+        assert "partitions" in message
+        assert message.endswith(f"start them individually with: kvbus cluster start NAME --dir {folder}")
         assert (folder / "n1" / "config.toml").read_text() == before
         assert not run_kvbus("cluster", "up", *place).returncode
     finally:
@@ -173,8 +175,8 @@ def test_cluster_up_names_the_extra_file_for_its_invalid_settings(tmp_path: Path
     ):
         extra.write_text(text)
         place = ("--dir", str(tmp_path / "c"), "--base-port", str(free_base_port(3)))
-        told = complaint("cluster", "up", *place, "--config", str(extra))
-        assert told.startswith(f"{extra}: {problem}")
+        message = complaint("cluster", "up", *place, "--config", str(extra))
+        assert message.startswith(f"{extra}: {problem}")
         assert not (tmp_path / "c" / "n1").exists()
 
 
@@ -182,9 +184,9 @@ def test_node_that_exits_during_cluster_up_is_reported_with_its_error(tmp_path: 
     folder = tmp_path / "c"
     (folder / "n2" / "data").mkdir(parents=True)
     (folder / "n2" / "data" / "holiday.jpg").write_bytes(b"")
-    told = complaint("cluster", "up", "--dir", str(folder), "--base-port", str(free_base_port(3)))
-    assert told.startswith("n2 exited during start-up: kvbus: ")
-    assert "give the node its own data directory" in told
+    message = complaint("cluster", "up", "--dir", str(folder), "--base-port", str(free_base_port(3)))
+    assert message.startswith("n2 exited during start-up: kvbus: ")
+    assert "give the node its own data directory" in message
     assert not (folder / "cluster.json").exists()
 
 
@@ -205,8 +207,8 @@ def test_emptied_node_is_rebuilt_and_its_old_directory_is_refused(tmp_path: Path
         assert not run_kvbus("cluster", "stop", "n2", *place).returncode
         data.rename(folder / "new")
         (folder / "elsewhere").rename(data)
-        told = complaint("cluster", "start", "n2", *place)
-        assert told.startswith("the nodes reject each other: n2 was started with another data directory since")
+        message = complaint("cluster", "start", "n2", *place)
+        assert message.startswith("the nodes reject each other: n2 was started with another data directory since")
     finally:
         run_kvbus("cluster", "down", *place)
 

@@ -62,11 +62,11 @@ def corrupt_source_is_kept() -> None:
     """An AP target keeps asking a corrupt source for a partition, although other owners have intact replicas."""
     original = rebalancing.Rebalancer._copy_source
 
-    def giver(self: rebalancing.Rebalancer, partition: int) -> NodeIndex | None:
+    def copy_source(self: rebalancing.Rebalancer, partition: int) -> NodeIndex | None:
         self._progress[partition].corrupt_peers.clear()
         return original(self, partition)
 
-    replace_method(rebalancing.Rebalancer, "_copy_source", giver)
+    replace_method(rebalancing.Rebalancer, "_copy_source", copy_source)
 
 
 def touches_merge_by_bytes() -> None:

@@ -17,10 +17,10 @@ CHECKOUT = Path(__file__).resolve().parents[2]
 class TracedWatcher(Watcher):
     """A watcher that adds the order of its events to the trace."""
 
-    def _apply_changes(self, told):
-        for change in told.pending:
+    def _apply_changes(self, state):
+        for change in state.pending:
             self._world.trace.reply(change.key)
-        super()._apply_changes(told)
+        super()._apply_changes(state)
 
 
 def missed_deletes():

@@ -135,15 +135,15 @@ def test_move_resumes_after_its_target_and_source_crash(seed: int) -> None:
     world.join("n4")
     world.timeline.run(30, until=lambda: bool(world.topology.state.moves))
     givers = [move.source for move in world.topology.state.moves.values() if move.source is not None]
-    giver = world.name_of(givers[0])
-    for name in ("n4", giver):
+    source = world.name_of(givers[0])
+    for name in ("n4", source):
         world.kill(name)
         world.timeline.run(1)
         world.start(name)
         world.timeline.run(0.4)
     end_moves(world)
     assert missing(world, "n4", b"1") == []
-    assert missing(world, giver, b"1") == []
+    assert missing(world, source, b"1") == []
 
 
 def test_replicas_that_move_back_to_a_node_that_was_down_are_complete() -> None:
@@ -169,14 +169,14 @@ def test_move_loses_nothing_if_the_source_is_emptied_during_it() -> None:
     world.timeline.run(20)
     world.join("n4")
     world.timeline.run(30, until=lambda: bool(world.topology.state.moves))
-    giver = next(world.name_of(move.source) for move in world.topology.state.moves.values() if move.source is not None)
-    world.kill(giver)
-    world.processes[giver].disk = MemoryDisk()
-    world.start(giver)
+    source = next(world.name_of(move.source) for move in world.topology.state.moves.values() if move.source is not None)
+    world.kill(source)
+    world.processes[source].disk = MemoryDisk()
+    world.start(source)
     end_moves(world)
     world.settle()
     assert missing(world, "n4", b"1") == []
-    assert missing(world, giver, b"1") == []
+    assert missing(world, source, b"1") == []
 
 
 @pytest.mark.parametrize("end", ["taker", "giver"])

@@ -43,8 +43,8 @@ def join_under_writes(mode: str, nodes: int) -> None:
                 values[key] = fresh[key]
         world.timeline.run(0.03)
         assert world.timeline.now < end
-        taker = world.processes.get(added)
-        if taker and taker.is_up and any(taker.index in owners for owners in taker.node.topology.owners):
+        target = world.processes.get(added)
+        if target and target.is_up and any(target.index in owners for owners in target.node.topology.owners):
             break
     world.timeline.run(5, until=lambda: not world.is_moving())
     found = world.client(added).get_many(values)
@@ -72,8 +72,8 @@ def test_cp_target_requests_data_again_that_its_full_disk_rejected(
     world.timeline.run(1)
     take, taken = TransferTarget.handle_response, count()
 
-    def fill_disk(taking: TransferTarget, *given: Any) -> None:
-        take(taking, *given)
+    def fill_disk(transfer_target: TransferTarget, *given: Any) -> None:
+        take(transfer_target, *given)
         if next(taken) == (3 if by_snapshot else 0):
             world.processes["n4"].disk.capacity_bytes = 0
 

@@ -35,12 +35,12 @@ def test_a_source_closes_its_snapshot_when_the_target_is_removed():
     world = cluster("cp")
     (_, _, source), target = roles(world)
     leave(world, source)
-    giving = replicas_of(world, source).moves.source
-    wait_for(world, lambda: giving._sending is not None)
+    transfer_source = replicas_of(world, source).moves.source
+    wait_for(world, lambda: transfer_source._sending is not None)
     world.kill(target)
     leave(world, target, lost=True)
     world.timeline.run(10)
-    assert giving._sending is None
+    assert transfer_source._sending is None
 
 
 def test_hints_for_a_removed_node_are_discarded():

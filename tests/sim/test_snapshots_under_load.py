@@ -67,8 +67,8 @@ def test_a_target_that_waits_for_its_takeover_stays_within_the_budget(monkeypatc
     world = cluster("cp")
     (leader, _, source), target = roles(world)
     leave(world, source)
-    taking = replicas_of(world, target).moves.target
-    wait_for(world, lambda: taking.has_copied(0))
+    transfer_target = replicas_of(world, target).moves.target
+    wait_for(world, lambda: transfer_target.has_copied(0))
     write_until(world, leader, lambda: False, 3)
     world.timeline.run(1)
-    assert taking.transfers[0].log.size_bytes <= BUDGET_BYTES
+    assert transfer_target.transfers[0].log.size_bytes <= BUDGET_BYTES

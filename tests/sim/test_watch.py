@@ -128,11 +128,11 @@ def test_watcher_reaches_the_final_state_despite_kills_and_network_partitions(ke
         cluster.sleep(0.1)
     assert watcher.is_fresh
     assert watcher.state == there_is(cluster, keyspace)
-    told: dict[bytes, int] = {}
+    latest: dict[bytes, int] = {}
     for change in watcher.changes:
         for value in change.values[:1]:
-            assert int(value) >= told.get(cast("bytes", change.key), 0), "an older state came after a newer one"
-            told[cast("bytes", change.key)] = int(value)
+            assert int(value) >= latest.get(cast("bytes", change.key), 0), "an older state came after a newer one"
+            latest[cast("bytes", change.key)] = int(value)
 
 
 @pytest.mark.parametrize("keyspace", KEYSPACES)
@@ -196,8 +196,8 @@ def test_stale_node_does_not_revert_changes_that_were_already_reported() -> None
     client.delete(b"old")
     client.put(b"new", b"1")
     watcher.step()
-    told = [*watcher.changes]
-    assert {(change.key, change.value) for change in told[2:]} == {(b"old", None), (b"new", b"1")}
+    delivered = [*watcher.changes]
+    assert {(change.key, change.value) for change in delivered[2:]} == {(b"old", None), (b"new", b"1")}
     cluster.kill("n1")
     cluster.kill("n2")
     cut.end()
@@ -205,7 +205,7 @@ def test_stale_node_does_not_revert_changes_that_were_already_reported() -> None
         watcher.step()
         cluster.sleep(0.5)
     assert watcher.is_fresh
-    assert watcher.changes == told
+    assert watcher.changes == delivered
     cluster.client("n3").delete(b"kept")
     cluster.start("n1")
     cluster.start("n2")
@@ -213,40 +213,40 @@ def test_stale_node_does_not_revert_changes_that_were_already_reported() -> None
     for _ in range(5):
         watcher.step()
         cluster.sleep(0.5)
-    assert [(change.key, change.value) for change in watcher.changes[len(told) :]] == [(b"kept", None)]
+    assert [(change.key, change.value) for change in watcher.changes[len(delivered) :]] == [(b"kept", None)]
 
 
 def waiting(keyspace: str) -> tuple[SimulatedCluster, list[Mapping[str, object] | None]]:
     """Return a cluster, and a list that collects the reply to a watch request that waits at n1 for up to a minute."""
     cluster = SimulatedCluster(3, KEYSPACES)
-    client, told = cluster.world.open_plain_client("n1"), list[Mapping[str, object] | None]()
+    client, replies = cluster.world.open_plain_client("n1"), list[Mapping[str, object] | None]()
     cluster.sleep(1)
-    client.ask({"op": "watch", "ks": keyspace}, told.append, patience=10)
+    client.ask({"op": "watch", "ks": keyspace}, replies.append, patience=10)
     cluster.sleep(1)
-    request = {"op": "watch", "ks": keyspace, "position": cast("Fields", told.pop())["position"]}
-    client.ask({**request, "deadline_ms": 60_000}, told.append, patience=60)
-    return cluster, told
+    request = {"op": "watch", "ks": keyspace, "position": cast("Fields", replies.pop())["position"]}
+    client.ask({**request, "deadline_ms": 60_000}, replies.append, patience=60)
+    return cluster, replies
 
 
 @pytest.mark.parametrize("keyspace", KEYSPACES)
 def test_pending_watch_survives_a_topology_change_that_moves_no_replica(keyspace: str) -> None:
-    cluster, told = waiting(keyspace)
+    cluster, replies = waiting(keyspace)
     orders, ordered = cluster.world.open_plain_client("n1"), list[Mapping[str, object] | None]()
     cluster.sleep(1)
     orders.ask({"op": "admin.weigh", "name": "n2", "weight": 2.0}, ordered.append, patience=10)
     cluster.sleep(5)
     assert cast("Fields", ordered[0])["ok"]
-    assert told == []
+    assert replies == []
     cluster.client("n2", keyspace=keyspace).put(b"k", b"1")
     cluster.sleep(1)
-    assert cast("Fields", told[0])["keys"] == [b"k"]
+    assert cast("Fields", replies[0])["keys"] == [b"k"]
 
 
 def test_pending_watch_fails_with_no_quorum_on_a_node_without_a_majority() -> None:
-    cluster, told = waiting("bank")
+    cluster, replies = waiting("bank")
     with cluster.partition("n1"):
         cluster.sleep(10)
-    assert cast("Mapping[str, Fields]", told[0])["error"]["code"] == "no_quorum"
+    assert cast("Mapping[str, Fields]", replies[0])["error"]["code"] == "no_quorum"
 
 
 def test_watcher_switches_away_from_a_paused_node() -> None:

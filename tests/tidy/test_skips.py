@@ -50,11 +50,11 @@ def ci_run(tmp_path_factory: pytest.TempPathFactory) -> subprocess.CompletedProc
 @pytest.mark.parametrize("way", _PLANTED)
 def test_a_skip_fails_in_ci(ci_run: subprocess.CompletedProcess[str], way: str) -> None:
     outcomes = ("FAILED", "ERROR", "SKIPPED", "PASSED")
-    told = [line for line in ci_run.stdout.splitlines() if line.startswith(outcomes) and f"test_{way}.py" in line]
-    assert len(told) == 1
-    assert told[0].startswith(("FAILED", "ERROR"))
-    assert "KVBUS_CI=1 allows no skip" in told[0]
-    assert "no compiler" in told[0]
+    reported = [line for line in ci_run.stdout.splitlines() if line.startswith(outcomes) and f"test_{way}.py" in line]
+    assert len(reported) == 1
+    assert reported[0].startswith(("FAILED", "ERROR"))
+    assert "KVBUS_CI=1 allows no skip" in reported[0]
+    assert "no compiler" in reported[0]
 
 
 def test_skip_outside_ci_passes_and_shows_the_reason(tmp_path: Path) -> None:

@@ -109,7 +109,7 @@ def autoscale(
             cluster_watch(place, connect),
             provided,
             clock=monotonic,
-            tell=write_line,
+            report=write_line,
             is_dry=settings.dry_run,
         )
         metrics = AutoscaleMetrics(settings.rules)
@@ -162,14 +162,14 @@ def _provider(settings: AutoscaleSettings, place: Path | None) -> Provider:
 
 def _run(controller: Controller, metrics: AutoscaleMetrics, every: float, *, is_dry: bool) -> None:
     """Run the controller forever. A decision to change nothing is logged only when its cause changes."""
-    told: tuple[int, str] | None = None
+    last_reported: tuple[int, str] | None = None
     words = {1: "would add a node", 0: "no change", -1: "would remove a node"}
     while True:
         decision = controller.reconcile()
         metrics.record(controller.cluster_name, decision, controller.last)
-        if (decision.step, decision.cause) != told and (is_dry or not decision.step):
+        if (decision.step, decision.cause) != last_reported and (is_dry or not decision.step):
             write_line(f"{words[decision.step]} ({decision.cause}): {decision.reason}")
-        told = (decision.step, decision.cause)
+        last_reported = (decision.step, decision.cause)
         sleep(every)
 
 

@@ -301,11 +301,11 @@ def stop(name: NameArgument, folder: FolderOption, output: OutputOption = Output
     with report_errors(output):
         place = ClusterFolder(folder)
         node = place.node(name)
-        told = f"{name} was not running"
+        message = f"{name} was not running"
         if node.is_running():
-            told = f"stopped {name}" if node.stop() else f"{name} did not stop in time and was killed"
+            message = f"stopped {name}" if node.stop() else f"{name} did not stop in time and was killed"
         place.mark_stopped(name)
-        print_node_result(place, name, told, output)
+        print_node_result(place, name, message, output)
 
 
 @app.command()
@@ -314,12 +314,12 @@ def kill(name: NameArgument, folder: FolderOption, output: OutputOption = Output
     with report_errors(output):
         place = ClusterFolder(folder)
         node = place.node(name)
-        told = f"{name} was not running"
+        message = f"{name} was not running"
         if node.is_running():
             node.kill()
-            told = f"killed {name}"
+            message = f"killed {name}"
         place.mark_stopped(name)
-        print_node_result(place, name, told, output)
+        print_node_result(place, name, message, output)
 
 
 def _faults_at(folder: Path, nodes: Sequence[LocalNode]) -> list[str]:
@@ -331,12 +331,12 @@ def _faults_at(folder: Path, nodes: Sequence[LocalNode]) -> list[str]:
     return describe_faults([rule for answer in answers for rule in answer.rules])
 
 
-def print_node_result(place: ClusterFolder, name: str, told: str, output: Output) -> None:
-    """Print the result of a command on one node, either as the message ``told`` or as the node's JSON entry."""
+def print_node_result(place: ClusterFolder, name: str, message: str, output: Output) -> None:
+    """Print the result of a command on one node, either as ``message`` or as the node's JSON entry."""
     if output is Output.JSON:
         _print_nodes([place.node(name)], output)
     else:
-        say(told)
+        say(message)
 
 
 def _print_nodes(nodes: list[LocalNode], output: Output) -> None:

@@ -60,10 +60,10 @@ def add(
         node = add_node_and_wait(place, name)
         with _report_on_interrupt(f"{node.name} has joined, and rebalancing continues"):
             moved = _wait_for_rebalancing(folder, None, timeout)
-        told = f"{node.name} has joined and holds its share of the data; it serves clients at {node.client}"
+        message = f"{node.name} has joined and holds its share of the data; it serves clients at {node.client}"
         if not moved:
-            told = f"{node.name} has joined and serves clients at {node.client}; rebalancing continues; {_SEE}"
-        print_node_result(place, node.name, told, output)
+            message = f"{node.name} has joined and serves clients at {node.client}; rebalancing continues; {_SEE}"
+        print_node_result(place, node.name, message, output)
 
 
 def leave(
@@ -276,7 +276,7 @@ def _request_change(
 def _print_preview(link: Connection, reply: Mapping[str, object], output: Output) -> None:
     counts = moves(link.nodes, moving_replicas(reply))
     if output is Output.JSON:
-        print_json({"moves": [{"from": giver, "to": taker, "replicas": n} for (giver, taker), n in counts.items()]})
+        print_json({"moves": [{"from": source, "to": target, "replicas": n} for (source, target), n in counts.items()]})
         return
     owners = cast("Sequence[Sequence[int]]", link.topology["owners"])
     total = sum(map(len, owners))

@@ -118,11 +118,11 @@ def _wait_for_links(stage: TemporaryCluster, state: str) -> None:
 def _wait_for_convergence(stage: TemporaryCluster) -> None:
     end = monotonic() + _TIMEOUT_SECONDS
     while True:
-        told: list[object] = []
+        digests: list[object] = []
         for name in stage.nodes:
             with stage.client(name) as client:
-                told.append(client.admin("digests")["digests"])
-        if all(each == told[0] for each in told):
+                digests.append(client.admin("digests")["digests"])
+        if all(each == digests[0] for each in digests):
             return
         if monotonic() > end:
             raise DemoFailed(f"demo check failed: all replicas converge within {_TIMEOUT_SECONDS:.0f} s")

@@ -54,16 +54,18 @@ def act(console: Console) -> list[Measurement]:
             )
             rules = Rules(min=_MIN_NODES, max=_MAX_NODES, target=busy / 2, out_after=3, in_after=5, pause=3)
 
-            def tell(text: str) -> None:
+            def report(text: str) -> None:
                 console.print(f"   {monotonic() - begun:5.0f} s  {text}", highlight=False)
 
-            steps = Controller(rules, watch, _DemoProvider(stage), clock=monotonic, tell=tell, linger=_LINGER_SECONDS)
+            steps = Controller(
+                rules, watch, _DemoProvider(stage), clock=monotonic, report=report, linger=_LINGER_SECONDS
+            )
             _run_until(_MAX_NODES, steps, traffic)
             grown = monotonic() - begun
-            tell(f"[green]{_MAX_NODES} nodes[/] share the work; now the traffic falls")
+            report(f"[green]{_MAX_NODES} nodes[/] share the work; now the traffic falls")
             traffic.rate = _CALM_RATE
             _run_until(_MIN_NODES, steps, traffic)
-            tell(f"[green]{_MIN_NODES} nodes[/] again\n")
+            report(f"[green]{_MIN_NODES} nodes[/] again\n")
             shrunk = monotonic() - begun - grown
         check(traffic.failure is None, f"no operation fails (got: {traffic.failure})")
         with stage.cluster_client() as client:

@@ -16,9 +16,9 @@ def pause(name: NameArgument, folder: FolderOption, output: OutputOption = Outpu
         place = ClusterFolder(folder)
         node = _running(place, name)
         resume = f"kvbus resume {name} --dir {shell_word(folder)}"
-        told = f"{name} is already paused" if node.is_paused() else f"paused {name}; resume it with: {resume}"
+        message = f"{name} is already paused" if node.is_paused() else f"paused {name}; resume it with: {resume}"
         node.pause()
-        print_node_result(place, name, told, output)
+        print_node_result(place, name, message, output)
 
 
 def resume(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
@@ -26,9 +26,9 @@ def resume(name: NameArgument, folder: FolderOption, output: OutputOption = Outp
     with report_errors(output):
         place = ClusterFolder(folder)
         node = _running(place, name)
-        told = f"resumed {name}" if node.is_paused() else f"{name} was not paused"
+        message = f"resumed {name}" if node.is_paused() else f"{name} was not paused"
         node.resume()
-        print_node_result(place, name, told, output)
+        print_node_result(place, name, message, output)
 
 
 def _running(place: ClusterFolder, name: str) -> LocalNode:

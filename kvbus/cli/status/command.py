@@ -63,8 +63,10 @@ def _draw_nodes(found: Survey) -> None:
     )
     headings = ["node", "state", "records", "Raft groups led", "dc", "rack", "weight", "epoch", "client"]
     rows = [_row(node, state, found.reports[node.name]) for node, state in zip(found.members, states, strict=True)]
-    told = [i for i, heading in enumerate(headings) if _is_informative(heading, {str(row[i]) for row in rows} - {""})]
-    table([headings[i] for i in told], [[row[i] for i in told] for row in rows], wrapped=["client"])
+    columns = [
+        i for i, heading in enumerate(headings) if _is_informative(heading, {str(row[i]) for row in rows} - {""})
+    ]
+    table([headings[i] for i in columns], [[row[i] for i in columns] for row in rows], wrapped=["client"])
 
 
 def _state(node: NodeView, account: NodeReport) -> str:

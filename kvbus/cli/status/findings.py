@@ -144,7 +144,7 @@ def replica_set(row: Sequence[int], nodes: Sequence[Mapping[str, object]]) -> Re
 def _missing_replicas(found: Survey) -> Iterator[Finding]:
     for node in found.members:
         hints = f"ap_pending_hints_for_{node.name}"
-        keepers = {name: count for name, told in found.reports.items() if (count := told.stats.get(hints, 0))}
+        keepers = {name: count for name, report in found.reports.items() if (count := report.stats.get(hints, 0))}
         if keepers:
             count = sum(keepers.values())
             keys = "a key" if count == 1 else f"up to {count:,} keys"
@@ -155,7 +155,7 @@ def _missing_replicas(found: Survey) -> Iterator[Finding]:
                 yield Finding(about, node.name, f"{node.name} {said}")
     nodes = cast("Sequence[Mapping[str, object]]", found.topology["nodes"])
     moves = moving_replicas(found.topology)
-    made_anew = Counter(taker for _, giver, taker in moves if giver is None or nodes[giver]["status"] == "gone")
-    for taker, count in made_anew.items():
-        name = str(nodes[taker]["name"])
+    made_anew = Counter(target for _, source, target in moves if source is None or nodes[source]["status"] == "gone")
+    for target, count in made_anew.items():
+        name = str(nodes[target]["name"])
         yield Finding("copies", name, f"{name} has yet to receive {count} new partition replicas")

@@ -30,7 +30,7 @@ def ring(folder: FolderOption = None, connect: ConnectOption = None, output: Out
     names = [[nodes[index].name for index in row] for row in owners]
     if output is Output.JSON:
         shared = {"raft_groups": groups} if groups else {}
-        moving = [{"from": giver, "to": taker, "replicas": count} for (giver, taker), count in counts.items()]
+        moving = [{"from": source, "to": target, "replicas": count} for (source, target), count in counts.items()]
         print_json(
             {"epoch": epoch, "partitions": len(owners), "nodes": loads, "owners": names, "moving": moving, **shared}
         )
@@ -51,13 +51,13 @@ def ring(folder: FolderOption = None, connect: ConnectOption = None, output: Out
 
 def moves(nodes: Sequence[NodeView], moving: Sequence[tuple[int, int | None, int]]) -> dict[tuple[str, str], int]:
     """Count the moving replicas by (source, target). The source is "" for an additional replica."""
-    pairs = [("" if giver is None else nodes[giver].name, nodes[taker].name) for _, giver, taker in moving]
+    pairs = [("" if source is None else nodes[source].name, nodes[target].name) for _, source, target in moving]
     return dict(sorted(Counter(pairs).items()))
 
 
 def move_lines(counts: Mapping[tuple[str, str], int]) -> list[str]:
     """Format the result of :func:`moves` for display."""
-    return [f"  {giver or 'new replicas'} → {taker}: {count}" for (giver, taker), count in counts.items()]
+    return [f"  {source or 'new replicas'} → {target}: {count}" for (source, target), count in counts.items()]
 
 
 def _loads(link: Connection, nodes: Sequence[NodeView], owners: Sequence[Sequence[int]]) -> list[dict[str, object]]:
@@ -118,12 +118,12 @@ def _draw(loads: Sequence[Mapping[str, object]]) -> None:
     holders = [load for load in loads if load["replicas"] or load["bound"]]
     fullest = max(cast("int", load[count]) for load in holders for count in ("bound", "replicas"))
     rows = [_row(load, fullest) for load in holders]
-    told = [
+    columns = [
         i
         for i, heading in enumerate(headings)
         if heading not in _HIDDEN_IF_UNIFORM or len({row[i] for row in rows}) > 1
     ]
-    table([headings[i] for i in told], [[row[i] for i in told] for row in rows], wrapped=_EXPLAINED)
+    table([headings[i] for i in columns], [[row[i] for i in columns] for row in rows], wrapped=_EXPLAINED)
     if any(_ROOM in row[-1] for row in rows):
         say(f"\n{_ROOM} shows room for more replicas, up to the node's limit")
 

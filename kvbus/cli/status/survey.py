@@ -61,8 +61,8 @@ def survey(link: Connection, deadline_ms: int) -> Survey:
     accounts: dict[str, NodeReport] = {}
     with ThreadPoolExecutor(_MAX_THREADS) as pool:
         while unknown := [node for node in newest.members if node.name not in accounts]:
-            told = pool.map(partial(_query_node, deadline_ms=deadline_ms), map(link.target, unknown))
-            accounts |= zip((node.name for node in unknown), told, strict=True)
+            replies = pool.map(partial(_query_node, deadline_ms=deadline_ms), map(link.target, unknown))
+            accounts |= zip((node.name for node in unknown), replies, strict=True)
             newest = max(
                 [newest, *accounts.values()], key=lambda account: cast("int", account.topology.get("epoch", 0))
             )

@@ -60,33 +60,33 @@ def entries(
 def _entries(lines: Iterator[Line], columns: Columns, note: Note) -> Iterator[Entry]:
     """Choose a parser based on the first two non-empty lines."""
     head: list[Line] = []
-    told: list[str] = []
+    first_lines: list[str] = []
     for line in lines:
         head.append(line)
         if text := line[1].strip():
-            told.append(text)
-            if len(told) == 2:
+            first_lines.append(text)
+            if len(first_lines) == 2:
                 break
-    if not told:
+    if not first_lines:
         return iter(())
     lines = chain(head, lines)
-    if told[0][0] not in "[{":
+    if first_lines[0][0] not in "[{":
         return _table(lines, columns, note)
     if columns != _ANY_TABLE:
         raise ConfigError("the file is JSON, but --key, --value and --skip-others apply only to CSV; omit them")
-    if told[0][0] == "[" or _is_single_document(told):
+    if first_lines[0][0] == "[" or _is_single_document(first_lines):
         return _document("".join(text for _, text in lines), note)
     return _json_lines(lines, note)
 
 
-def _is_single_document(told: Sequence[str]) -> bool:
+def _is_single_document(first_lines: Sequence[str]) -> bool:
     """Return True if the file's first JSON object is its only object, or if that object spans several lines."""
-    if len(told) == 1:
+    if len(first_lines) == 1:
         return True
     try:
-        decoder.decode(told[0])
+        decoder.decode(first_lines[0])
     except ValueError:
-        return told[1][0] != "{"
+        return first_lines[1][0] != "{"
     return False
 
 

@@ -260,8 +260,8 @@ class WatchState:
         wanted, keyspace = set(partitions), self.terms.keyspace
         return {key for key in self._tokens if key_partition(keyspace, placement, key, self._shift) in wanted}
 
-    def record(self, key: bytes, reply: GetReply, *, tells: bool, may_be_older: bool) -> bool:
-        """Record the state of a key. If the state is new and ``tells`` is true, queue a change for the caller.
+    def record(self, key: bytes, reply: GetReply, *, delivers: bool, may_be_older: bool) -> bool:
+        """Record the state of a key. If the state is new and ``delivers`` is true, queue a change for the caller.
 
         Return False if the reply is older than the recorded state. This happens if the responding nodes missed a write
         while they were down, or if the nodes that have the write are down now. The age is checked only if
@@ -284,7 +284,7 @@ class WatchState:
             self._tokens[key] = token
         else:
             del self._tokens[key]
-        if tells:
+        if delivers:
             self.pending.append(Change(key, reply.values, reply.ctx, reply.rev))
         return True
 
@@ -311,14 +311,14 @@ class NodeWatch:
 
     def __init__(
         self,
-        told: WatchState,
+        state: WatchState,
         source: Source,
         make: OperationFactory[Operation],
         clock: Callable[[], float],
         *,
         tells_first: bool,
     ) -> None:
-        self._state = told
+        self._state = state
         self._source = source
         self._make = make
         self._clock = clock
@@ -384,12 +384,12 @@ class NodeWatch:
     def _request(
         self, name: str, value: object, wait_ms: int = 0
     ) -> Generator[Sequence[Operation], Sequence[Outcome], Fields]:
-        told, fields = self._state, (("prefix", self._state.prefix), ("partitions", self._source.partitions))
-        asked = {"deadline_ms": wait_ms + _POLL_MARGIN_MS if name == "position" else told.terms.deadline_ms}
+        state, fields = self._state, (("prefix", self._state.prefix), ("partitions", self._source.partitions))
+        asked = {"deadline_ms": wait_ms + _POLL_MARGIN_MS if name == "position" else state.terms.deadline_ms}
         given = cast("Options", ((name, value), ("wait_ms", wait_ms), *fields))
         if self._source.placement != "keys":
             given += (("placement", self._source.placement),)
-        (outcome,) = yield [requests.node_request(self._make, told.terms, "watch", given, asked)]
+        (outcome,) = yield [requests.node_request(self._make, state.terms, "watch", given, asked)]
         if isinstance(outcome, ClientError):
             raise outcome
         if not isinstance(outcome, Mapping):
@@ -428,7 +428,7 @@ class NodeWatch:
                     self._schedule_reread(key, min(lives) / 1000)
                 if self._state.lagged_at >= written_since:
                     self._state.record_if_missed(key, reply)
-                if not self._state.record(key, reply, tells=self._delivers, may_be_older=self._may_be_older):
+                if not self._state.record(key, reply, delivers=self._delivers, may_be_older=self._may_be_older):
                     self._schedule_reread(key, _REREAD_SECONDS)
             if len(self._state.pending) > count:
                 self._changed_at = self._clock()

@@ -86,7 +86,10 @@ class Handshakes:
             greeting.due = 0.0
             self.is_due = True
         is_alone = len(self._verified) == 1
-        found = {address: self._mismatch(address, told, is_alone=is_alone) for address, told in self._verified.items()}
+        found = {
+            address: self._mismatch(address, identity, is_alone=is_alone)
+            for address, identity in self._verified.items()
+        }
         return self._restart({address: objection for address, objection in found.items() if objection})
 
     def names(self) -> dict[str, str]:
@@ -126,11 +129,11 @@ class Handshakes:
         if isinstance(error, Mapping) and cast("Fields", error).get("code") == Overloaded.code:
             self._greetings[address].pause = _FIRST_PAUSE_SECONDS
             return "it is overloaded"
-        told = MemberId.from_fields(reply.get("cluster"), reply.get("node"), reply.get("node_id"))
-        objection = self._mismatch(address, told, is_alone=is_alone)
+        identity = MemberId.from_fields(reply.get("cluster"), reply.get("node"), reply.get("node_id"))
+        objection = self._mismatch(address, identity, is_alone=is_alone)
         if not objection:
             del self._greetings[address]
-            self._verified[address] = told
+            self._verified[address] = identity
             self._learn_limits(reply)
         return objection
 
@@ -140,7 +143,7 @@ class Handshakes:
         Return the reason for rejection for each address whose node belongs to another cluster.
         """
         self.cluster = meant = self._verified[address].cluster
-        others = {other: told.cluster for other, told in self._verified.items() if told.cluster != meant}
+        others = {other: identity.cluster for other, identity in self._verified.items() if identity.cluster != meant}
         return self._restart({other: _other_cluster(cluster, meant) for other, cluster in others.items()})
 
     def _restart(self, objections: dict[str, str]) -> dict[str, str]:
@@ -149,19 +152,24 @@ class Handshakes:
             self.connected(address)
         return objections
 
-    def _mismatch(self, address: str, told: MemberId, *, is_alone: bool) -> str:
+    def _mismatch(self, address: str, identity: MemberId, *, is_alone: bool) -> str:
         is_seed = address in self._seeds
         meant = self._expected.get(address) or (MemberId() if is_seed else self._members.get(address, MemberId()))
         cluster = self.cluster or meant.cluster
-        if cluster and told.cluster != cluster:
-            return _other_cluster(told.cluster, cluster)
-        if meant.name and told.name != meant.name:
-            return f"{told.name or 'something else'} answers there, not {meant.name}"
-        if self._node_ids and told.name not in self._node_ids:
-            return f"{told.name or 'something else'} answers there, but is not a member of cluster {cluster!r}"
-        node_id = meant.node_id or self._node_ids.get(told.name)
-        if node_id and told.node_id and told.node_id != node_id and not (is_seed and is_alone and not meant.node_id):
-            return f"a different node called {told.name} answers there, from another cluster {told.cluster!r}"
+        if cluster and identity.cluster != cluster:
+            return _other_cluster(identity.cluster, cluster)
+        if meant.name and identity.name != meant.name:
+            return f"{identity.name or 'something else'} answers there, not {meant.name}"
+        if self._node_ids and identity.name not in self._node_ids:
+            return f"{identity.name or 'something else'} answers there, but is not a member of cluster {cluster!r}"
+        node_id = meant.node_id or self._node_ids.get(identity.name)
+        if (
+            node_id
+            and identity.node_id
+            and identity.node_id != node_id
+            and not (is_seed and is_alone and not meant.node_id)
+        ):
+            return f"a different node called {identity.name} answers there, from another cluster {identity.cluster!r}"
         return ""
 
     def _learn_limits(self, reply: Fields) -> None:
@@ -172,6 +180,6 @@ class Handshakes:
                 self.batch_keys = min(self._frame_keys, batch_keys)
 
 
-def _other_cluster(told: str, meant: str) -> str:
-    who = f"a node of cluster {told!r}" if told else "a server that reports no cluster name"
+def _other_cluster(actual: str, meant: str) -> str:
+    who = f"a node of cluster {actual!r}" if actual else "a server that reports no cluster name"
     return f"{who} answers there, not one of {meant!r}"

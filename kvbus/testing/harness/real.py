@@ -222,5 +222,5 @@ class RealCluster(Cluster):
 
     def _digests(self, name: str, keyspace: str) -> dict[int, str]:
         with self._processes.client(name, keyspace=keyspace, deadline_ms=_ADMIN_DEADLINE_MS) as client:
-            told = cast("Mapping[str, str]", client.admin("digests")["digests"])
-        return {int(partition): digest for partition, digest in told.items()}
+            reported = cast("Mapping[str, str]", client.admin("digests")["digests"])
+        return {int(partition): digest for partition, digest in reported.items()}

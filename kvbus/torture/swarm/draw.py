@@ -147,8 +147,8 @@ class SwarmNemesis(Nemesis):
     def lost_log_tails(self) -> Iterator[Fault]:
         """Cut bytes that were already fsynced off the end of a write-ahead log."""
         for at in self._some_instants(2):
-            told = {"node": self._rng.choice(self._names), "bytes": self._rng.choice((1, 40, 300, 6000))}
-            yield Fault(at, "lose_log_tail", told)
+            params = {"node": self._rng.choice(self._names), "bytes": self._rng.choice((1, 40, 300, 6000))}
+            yield Fault(at, "lose_log_tail", params)
 
     def joins(self) -> Iterator[Fault]:
         """Add the nodes that were not initial members."""
@@ -225,13 +225,13 @@ class SwarmNemesis(Nemesis):
             yield Fault(rounded(max(0.0, instants[1] - 0.3)), "kill", {"node": name})
             yield Fault(rounded(instants[:3][-1] + 1.0), "start", {"node": name})
 
-    def _command(self, at: float, kind: str, **told: object) -> Iterator[Fault]:
+    def _command(self, at: float, kind: str, **params: object) -> Iterator[Fault]:
         """Send an admin command through a random node. Sometimes a second node receives a command at the same time."""
         rng = self._rng
-        yield Fault(at, kind, {**told, "via": rng.choice(self._names)})
+        yield Fault(at, kind, {**params, "via": rng.choice(self._names)})
         draw = rng.random()
         if draw < 0.1:
-            yield Fault(at, kind, {**told, "via": rng.choice(self._names)})
+            yield Fault(at, kind, {**params, "via": rng.choice(self._names)})
         elif draw < 0.2:
             other = rng.choice(("leave", "join", "force_remove"))
             yield Fault(at, other, {"node": rng.choice(self._names), "via": rng.choice(self._names)})

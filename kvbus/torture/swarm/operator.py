@@ -63,12 +63,12 @@ class Operator:
 
     def apply(self, fault: Fault) -> None:
         """Apply one fault. A fault that concerns a node that is not a member has no effect."""
-        kind, told = fault.kind, fault.params
-        name, via = str(told.get("node", "")), str(told.get("via", ""))
+        kind, params = fault.kind, fault.params
+        name, via = str(params.get("node", "")), str(params.get("via", ""))
         if kind in ("add_keyspace", "set_keyspace"):
-            self._change_keyspace(kind, told, via)
+            self._change_keyspace(kind, params, via)
         elif kind == "raise_replicas":
-            self._raise_replicas(cast("int", told["by"]), via, [ks for ks in self.modes if self.modes[ks][0] == "ap"])
+            self._raise_replicas(cast("int", params["by"]), via, [ks for ks in self.modes if self.modes[ks][0] == "ap"])
         elif kind == "join":
             if name not in self._world.members() and not self._removals[name]:
                 self._join(name, via)
@@ -81,7 +81,7 @@ class Operator:
         elif kind == "cancel_leave":
             self._world.change_members("admin.leave", {"name": name, "cancel": True}, via=via)
         elif kind == "weigh":
-            self._world.change_members("admin.weigh", {"name": name, "weight": told["weight"]}, via=via)
+            self._world.change_members("admin.weigh", {"name": name, "weight": params["weight"]}, via=via)
         elif kind == "force_remove":
             self._defer(partial(self._force_remove, name, via))
         elif kind == "copy_disk":
@@ -89,9 +89,9 @@ class Operator:
         elif kind in ("replace_disk", "restore_disk"):
             self._defer(partial(self._replace, name, restores=kind == "restore_disk"))
         elif kind == "corrupt_table":
-            self._defer(partial(self._corrupt, name, cast("float", told["position"])))
+            self._defer(partial(self._corrupt, name, cast("float", params["position"])))
         elif kind == "lose_log_tail":
-            self._defer(partial(self._begin_truncation, name, cast("int", told["bytes"])))
+            self._defer(partial(self._begin_truncation, name, cast("int", params["bytes"])))
         elif name not in self._truncating:
             self.injector.apply(fault)
 
@@ -153,13 +153,15 @@ class Operator:
                 self.losses.weak_writes_after = self._world.timeline.now
             self._world.kill(name)
 
-    def _change_keyspace(self, kind: str, told: Mapping[str, object], via: str) -> None:
-        name = str(told["keyspace"])
+    def _change_keyspace(self, kind: str, params: Mapping[str, object], via: str) -> None:
+        name = str(params["keyspace"])
         if kind == "set_keyspace":
             if name in self.modes:
-                self._world.change_members("admin.keyspace", {"name": name, "r": told["r"], "w": told["w"]}, via=via)
+                self._world.change_members(
+                    "admin.keyspace", {"name": name, "r": params["r"], "w": params["w"]}, via=via
+                )
             return
-        mode = str(told["mode"])
+        mode = str(params["mode"])
 
         def added(reply: Mapping[str, object]) -> None:
             if name not in self.modes:

@@ -143,12 +143,12 @@ class SetClient:
         pages = Scan(self._terms, b"", True, _PAGE_KEYS, demand)
         met: dict[str, list[bytes]] = {}
         while not pages.finished:
-            told = yield pages.next_page(ScriptOperation)
-            if told is None or isinstance(told, ClientError):
+            result = yield pages.next_page(ScriptOperation)
+            if result is None or isinstance(result, ClientError):
                 for number in numbers.values():
-                    self._fail(number, told)
+                    self._fail(number, result)
                 return
-            met.update((entry.key.decode(), entry.values) for entry in pages.on_page(cast("Fields", told)))
+            met.update((entry.key.decode(), entry.values) for entry in pages.on_page(cast("Fields", result)))
         for key, number in numbers.items():
             self._recorder.end(number, self._timeline.now, "ok", found=elements_of(met.get(key, [])))
 
@@ -186,20 +186,20 @@ class SetClient:
     def _add_to(self, key: str, seen: list[bytes], ctx: bytes | None) -> Script:
         element = self._new_element()
         value = _SEPARATOR.join(sorted({*_split(seen), element.encode()}))
-        told = yield from self._put(key, element, value, ctx)
-        if told is not None:
-            self._last[key] = (value, told.ctx)
+        result = yield from self._put(key, element, value, ctx)
+        if result is not None:
+            self._last[key] = (value, result.ctx)
             self._ledger.record_replaced(key, seen)
 
     def _put_own(self) -> Script:
         element = self._new_element()
         key = f"{OWN_KEYS}{element}"
-        told = yield from self._put(key, element, element.encode(), b"")
+        result = yield from self._put(key, element, element.encode(), b"")
         is_alone = self._habits.doubled or self._rng.random() < 0.5
-        if is_alone or told is None:
+        if is_alone or result is None:
             self._own.append(OwnedKey(key, element, None))
             return
-        self._own.append(OwnedKey(key, element, told.ctx))
+        self._own.append(OwnedKey(key, element, result.ctx))
         yield from self._put(key, stranger := self._new_element(), stranger.encode(), b"")
 
     def _delete_own(self, own: OwnedKey) -> Script:
@@ -213,8 +213,8 @@ class SetClient:
                 return
             ctx, elements = found.ctx, elements_of(found.values)
         number = self._begin("remove", key, element=element)
-        told = yield requests.delete(ScriptOperation, self._terms, key.encode(), ctx, {})
-        self._record_write(number, told, found=elements)
+        result = yield requests.delete(ScriptOperation, self._terms, key.encode(), ctx, {})
+        self._record_write(number, result, found=elements)
 
     def _replace_own(self) -> Script:
         """Replace or delete an element without a context.
@@ -228,27 +228,29 @@ class SetClient:
             numbers.append(self._begin("remove", key, element=last))
         demand, name = self._strict_quorum(key, "w"), key.encode()
         if element is None:
-            told = yield requests.delete(ScriptOperation, self._terms, name, None, demand)
+            result = yield requests.delete(ScriptOperation, self._terms, name, None, demand)
         else:
-            told = yield requests.put(ScriptOperation, self._terms, name, element.encode(), None, demand)
+            result = yield requests.put(ScriptOperation, self._terms, name, element.encode(), None, demand)
         for number in numbers:
-            self._record_write(number, told)
-        if isinstance(told, PutReply):
+            self._record_write(number, result)
+        if isinstance(result, PutReply):
             self._replaced.append((key, element))
-        elif isinstance(told, ClientError) and told.definite:
+        elif isinstance(result, ClientError) and result.definite:
             self._replaced.append((key, last))
 
     def _put(self, key: str, element: str, value: bytes, ctx: bytes | None) -> Writing:
         number = self._begin("add", key, element=element)
-        told = yield requests.put(ScriptOperation, self._terms, key.encode(), value, ctx, self._strict_quorum(key, "w"))
-        self._record_write(number, told)
-        return told if isinstance(told, PutReply) else None
+        result = yield requests.put(
+            ScriptOperation, self._terms, key.encode(), value, ctx, self._strict_quorum(key, "w")
+        )
+        self._record_write(number, result)
+        return result if isinstance(result, PutReply) else None
 
-    def _record_write(self, number: int, told: Outcome | None, found: tuple[str, ...] | None = None) -> None:
-        if isinstance(told, PutReply):
-            self._recorder.end(number, self._timeline.now, "ok", degraded=told.degraded, found=found)
+    def _record_write(self, number: int, result: Outcome | None, found: tuple[str, ...] | None = None) -> None:
+        if isinstance(result, PutReply):
+            self._recorder.end(number, self._timeline.now, "ok", degraded=result.degraded, found=found)
         else:
-            self._fail(number, told, found=found)
+            self._fail(number, result, found=found)
 
     def _strict_quorum(self, key: str, which: str) -> dict[str, int]:
         return {which: self._firm[which]} if key.startswith(STRICT_KEYS) else {}
@@ -261,10 +263,10 @@ class SetClient:
         now = self._timeline.now
         return self._recorder.begin(now, self._number, op, key, element=element, node=self._node, final=final)
 
-    def _fail(self, number: int, told: Outcome | None, found: tuple[str, ...] | None = None) -> None:
-        definite = isinstance(told, ClientError) and told.definite
+    def _fail(self, number: int, result: Outcome | None, found: tuple[str, ...] | None = None) -> None:
+        definite = isinstance(result, ClientError) and result.definite
         outcome: Told = "failed" if definite else "unknown"
-        self._recorder.end(number, self._timeline.now, outcome, error=_code(told), found=found)
+        self._recorder.end(number, self._timeline.now, outcome, error=_code(result), found=found)
 
 
 def elements_of(values: list[bytes]) -> tuple[str, ...]:
@@ -276,5 +278,5 @@ def _split(values: list[bytes]) -> set[bytes]:
     return {element for value in values for element in value.split(_SEPARATOR)}
 
 
-def _code(told: Outcome | None) -> str | None:
-    return told.code if isinstance(told, ClientError) else None
+def _code(result: Outcome | None) -> str | None:
+    return result.code if isinstance(result, ClientError) else None

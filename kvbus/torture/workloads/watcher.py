@@ -66,23 +66,23 @@ class Watcher:
                     Runner(self._world.timeline, shell, self._follow(self._told, source))
             yield _PAUSE_SECONDS
 
-    def _follow(self, told: WatchState, source: Source) -> Script:
+    def _follow(self, state: WatchState, source: Source) -> Script:
         """Receive changes from one node until it fails."""
-        steps = NodeWatch(told, source, ScriptOperation, lambda: self._world.timeline.now, tells_first=True).steps(
+        steps = NodeWatch(state, source, ScriptOperation, lambda: self._world.timeline.now, tells_first=True).steps(
             _BEAT_SECONDS
         )
         try:
             operations = next(steps)
             while True:
-                self._apply_changes(told)
+                self._apply_changes(state)
                 outcomes: object = (yield list(operations)) if operations else []
                 operations = steps.send(cast("list[Outcome]", outcomes))
         except ClientError:
             self._failed_addresses.append(source.address)
             del self._followed[source]
 
-    def _apply_changes(self, told: WatchState) -> None:
-        for change in told.pending:
+    def _apply_changes(self, state: WatchState) -> None:
+        for change in state.pending:
             key = cast("bytes", change.key)
             before = self._known.get(key)
             # A deletion has no context once all nodes have garbage-collected its tombstone.
@@ -90,7 +90,7 @@ class Watcher:
                 self._older = self._older or f"{key!r}: {change.values} arrived after the newer {before.values}"
             self._known[key] = change
             self._count += 1
-        told.pending.clear()
+        state.pending.clear()
 
     def _is_regression(self, before: Change, change: Change) -> bool:
         if change.rev is not None:

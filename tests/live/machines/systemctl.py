@@ -32,18 +32,18 @@ def start() -> None:
     files = [str(path) for path in Path("/etc/kvbus").iterdir()]
     reading = ["setpriv", f"--reuid={user}", "--clear-groups", "cat", *files]
     subprocess.run(reading, stdout=subprocess.DEVNULL, check=True)
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as told, LOG.open("ab") as log:
-        told.bind("")  # The kernel chooses an abstract address.
-        told.settimeout(0.1)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify_socket, LOG.open("ab") as log:
+        notify_socket.bind("")  # The kernel chooses an abstract address.
+        notify_socket.settimeout(0.1)
         process = subprocess.Popen(
             shlex.split(service["ExecStart"]),
-            env={**os.environ, "NOTIFY_SOCKET": told.getsockname().decode().replace("\0", "@", 1)},
+            env={**os.environ, "NOTIFY_SOCKET": notify_socket.getsockname().decode().replace("\0", "@", 1)},
             stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
         )  # fmt: skip
         PID.write_text(str(process.pid), encoding="utf-8")
         while process.poll() is None:
             try:
-                if told.recv(100) == b"READY=1":
+                if notify_socket.recv(100) == b"READY=1":
                     return
             except TimeoutError:
                 continue

@@ -29,17 +29,17 @@ def grown() -> Topology:
 
 def test_target_does_not_count_until_it_has_the_previous_owners_data() -> None:
     topology = grown()
-    taker, partition = Ownership(N4, topology), partitions_to_copy(topology.state, N4)[0]
+    target, partition = Ownership(N4, topology), partitions_to_copy(topology.state, N4)[0]
     topology.renew(transfer_ownership(topology.state, N4, [partition]))
-    giver = topology.state.moves[partition].source
-    taker.renew()
-    assert taker.pending_takeovers == {partition: giver}
-    assert taker.refuses_any([partition], topology.epoch)
-    taker.finish_takeover(partition)
-    assert not taker.refuses_any([partition], topology.epoch)
+    source = topology.state.moves[partition].source
+    target.renew()
+    assert target.pending_takeovers == {partition: source}
+    assert target.refuses_any([partition], topology.epoch)
+    target.finish_takeover(partition)
+    assert not target.refuses_any([partition], topology.epoch)
     topology.renew(finish_moves(topology.state, N4, [partition]))
-    taker.renew()
-    assert not taker.refuses_any([partition], topology.epoch)
+    target.renew()
+    assert not target.refuses_any([partition], topology.epoch)
 
 
 def test_only_unmoved_replicas_count_for_requests_from_before_a_move() -> None:
@@ -47,12 +47,12 @@ def test_only_unmoved_replicas_count_for_requests_from_before_a_move() -> None:
     nodes = [Ownership(NodeIndex(i), topology) for i in range(4)]
     before, partition = topology.epoch, partitions_to_copy(topology.state, N4)[0]
     topology.renew(transfer_ownership(topology.state, N4, [partition]))
-    giver = topology.state.moves[partition].source
+    source = topology.state.moves[partition].source
     for node in nodes:
         node.renew()
     nodes[N4].finish_takeover(partition)
     refusing = [i for i, node in enumerate(nodes) if node.refuses_any([partition], before)]
-    assert refusing == [giver, N4]
+    assert refusing == [source, N4]
     other = next(each for each in range(16) if each != partition)
     assert not nodes[0].refuses_any([other], before)
 

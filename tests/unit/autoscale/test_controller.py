@@ -152,8 +152,8 @@ def by_folder(world: World, patch: pytest.MonkeyPatch) -> Callable[[], Provider]
 def controller(
     world: World, provider: Provider, said: list[str] | None = None, *, is_dry: bool = False, rules: Rules = RULES
 ) -> Controller:
-    told = list[str]() if said is None else said
-    return Controller(rules, world, provider, clock=lambda: world.now, tell=told.append, is_dry=is_dry)
+    messages = list[str]() if said is None else said
+    return Controller(rules, world, provider, clock=lambda: world.now, report=messages.append, is_dry=is_dry)
 
 
 PROVIDERS = pytest.mark.parametrize("make", [by_command, by_kubernetes, by_folder])

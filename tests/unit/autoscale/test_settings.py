@@ -172,5 +172,5 @@ def test_metrics_report_decisions_and_their_causes() -> None:
     assert (value("nodes"), value("load"), value("target")) == (3, 0.7, 0.6)
     assert value("decisions_total", step="out", cause="above target") == 1
     assert value("decisions_total", step="none", cause="failed") == 1
-    told = {sample.name for family in metrics.registry.collect() for sample in family.samples}
-    assert set() < metrics_asked_for(of_autoscale=True) <= told
+    exported = {sample.name for family in metrics.registry.collect() for sample in family.samples}
+    assert set() < metrics_asked_for(of_autoscale=True) <= exported

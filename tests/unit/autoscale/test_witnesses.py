@@ -33,7 +33,7 @@ def cluster(monkeypatch, **dcs):
 def test_a_witness_counts_neither_as_a_node_nor_in_the_load(monkeypatch):
     watch = cluster(monkeypatch, n1="east", n2="west", witness="north")
     rules = Rules(min=2, max=4, in_after=0, pause=0)
-    controller = Controller(rules, watch, CommandProvider("true", "true"), clock=float, tell=print, is_dry=True)
+    controller = Controller(rules, watch, CommandProvider("true", "true"), clock=float, report=print, is_dry=True)
     assert controller.reconcile().cause == "at min"
     assert (controller.last.nodes, controller.last.load, controller.last.disk) == (2, 0.1, 0.1)
 

@@ -56,17 +56,17 @@ def test_the_exit_code_says_whether_the_history_passes(history: History, model: 
 def test_undecided_history_fails_even_if_revisions_grow() -> None:
     busy = legal_history(Load(operations=20, values=2, kinds=("put", "get"), unknown=0), seed=1)
     assert check(busy, "--model", "register").exit_code == 0
-    told = as_json(busy, "--model", "register", "--budget", "1")
-    assert [verdict["ok"] for verdict in told["verdicts"]] == [None, True, True]
-    assert told["passes"] is False
+    report = as_json(busy, "--model", "register", "--budget", "1")
+    assert [verdict["ok"] for verdict in report["verdicts"]] == [None, True, True]
+    assert report["passes"] is False
     assert check(busy, "--model", "register", "--budget", "1").exit_code == 1
 
 
 def test_availability_does_not_affect_the_result() -> None:
     history = drawn_history("  1 put a@1      [--]\n  2 get a@1           [--]\n  3 get a            [--?")
-    told = as_json(history, "--model", "register")
-    assert told["passes"] is True
-    assert [(v["checker"], v["ok"], v["decides"]) for v in told["verdicts"]] == [
+    report = as_json(history, "--model", "register")
+    assert report["passes"] is True
+    assert [(v["checker"], v["ok"], v["decides"]) for v in report["verdicts"]] == [
         ("linearizable", True, True),
         ("revisions grow", True, True),
         ("availability", False, False),
@@ -75,17 +75,17 @@ def test_availability_does_not_affect_the_result() -> None:
 
 
 def test_json_has_the_documented_fields() -> None:
-    told = as_json(History(KEPT.operations, {"seed": 7}), "--model", "set")
-    assert list(told) == ["model", "header", "operations", "keys", "not_judged", "passes", "verdicts"]
-    assert (told["model"], told["header"], told["operations"], told["keys"]) == ("set", {"seed": 7}, 3, 1)
-    for verdict in told["verdicts"]:
+    report = as_json(History(KEPT.operations, {"seed": 7}), "--model", "set")
+    assert list(report) == ["model", "header", "operations", "keys", "not_judged", "passes", "verdicts"]
+    assert (report["model"], report["header"], report["operations"], report["keys"]) == ("set", {"seed": 7}, 3, 1)
+    for verdict in report["verdicts"]:
         assert list(verdict) == ["checker", "ok", "decides", "reason", "judged", "counters", "details"]
-    assert [verdict["checker"] for verdict in told["verdicts"]] == ["lost writes", "convergence", "availability"]
+    assert [verdict["checker"] for verdict in report["verdicts"]] == ["lost writes", "convergence", "availability"]
 
 
 def test_checker_without_applicable_operations_does_not_decide() -> None:
-    told = as_json(STALE, "--model", "register")
-    assert [(v["ok"], v["decides"]) for v in told["verdicts"][:2]] == [(False, True), (None, False)]
+    report = as_json(STALE, "--model", "register")
+    assert [(v["ok"], v["decides"]) for v in report["verdicts"][:2]] == [(False, True), (None, False)]
 
 
 def test_failure_is_printed_in_full_below_the_table() -> None:
@@ -95,7 +95,7 @@ def test_failure_is_printed_in_full_below_the_table() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "message"),
     [
         ("nonsense", "standard input: line 1: not JSON"),
         ('{"client": 1}', "standard input: the header is missing"),
@@ -103,11 +103,11 @@ def test_failure_is_printed_in_full_below_the_table() -> None:
         (_TEXT, "standard input: the history has no operation of type put, get, delete, cas; try --model set"),
     ],
 )
-def test_invalid_history_exits_with_status_2(text: str, told: str) -> None:
+def test_invalid_history_exits_with_status_2(text: str, message: str) -> None:
     done = check(text, "--model", "register")
     assert (done.exit_code, done.stdout) == (2, "")
-    assert done.stderr.startswith(f"kvbus: {told}")
-    assert as_json(text, "--model", "register")["error"]["message"].startswith(told)
+    assert done.stderr.startswith(f"kvbus: {message}")
+    assert as_json(text, "--model", "register")["error"]["message"].startswith(message)
 
 
 def test_unreadable_file_exits_with_status_2(tmp_path: Path) -> None:

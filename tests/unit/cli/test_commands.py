@@ -44,8 +44,8 @@ def test_command_from_another_system_suggests_the_kvbus_equivalent(typed: str, m
 
 
 def test_help_shows_the_defaults() -> None:
-    told = shown("cluster", "up", "--help")
-    assert re.findall(r"\[default: (\w+)\]", told) == ["3", "ap", "7400", "table"]
+    output = shown("cluster", "up", "--help")
+    assert re.findall(r"\[default: (\w+)\]", output) == ["3", "ap", "7400", "table"]
 
 
 def commands(group: Any, *before: str) -> Iterator[list[str]]:
@@ -64,15 +64,15 @@ def test_help_shows_no_python_types_and_fits_80_columns(
     assert ["cluster", "up"] in known
     for words in known:
         kvbus.main([*words, "--help"], "kvbus", standalone_mode=False)
-        told = capsys.readouterr().out
-        assert "Show this message" in told, words
-        assert re.findall(r"<(?:bool|str|path|int|float)\b.*?>", told) == [], words
-        assert [line for line in told.splitlines() if len(line) > 80 or line.endswith("…")] == [], words
+        output = capsys.readouterr().out
+        assert "Show this message" in output, words
+        assert re.findall(r"<(?:bool|str|path|int|float)\b.*?>", output) == [], words
+        assert [line for line in output.splitlines() if len(line) > 80 or line.endswith("…")] == [], words
 
 
 def test_help_paragraphs_wrap_at_the_terminal_width() -> None:
-    told = CliRunner().invoke(app, ["cluster", "up", "--help"], env={"COLUMNS": "200"}).output
-    assert "The cluster keeps its data, and it keeps every setting that you do not override with an option." in told
+    output = CliRunner().invoke(app, ["cluster", "up", "--help"], env={"COLUMNS": "200"}).output
+    assert "The cluster keeps its data, and it keeps every setting that you do not override with an option." in output
 
 
 def test_bash_completes_commands_and_options() -> None:
@@ -80,8 +80,8 @@ def test_bash_completes_commands_and_options() -> None:
     script = f"""eval "$({kvbus} --show-completion bash)"
         COMP_WORDS=(kvbus stat) COMP_CWORD=1; _kvbus_completion {kvbus}; echo "${{COMPREPLY[@]}}"
         COMP_WORDS=(kvbus status --dead) COMP_CWORD=2; _kvbus_completion {kvbus}; echo "${{COMPREPLY[@]}}\""""
-    told = subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=True).stdout
-    assert told.splitlines() == ["status", "--deadline-ms"]
+    output = subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=True).stdout
+    assert output.splitlines() == ["status", "--deadline-ms"]
 
 
 @pytest.mark.parametrize(
@@ -95,9 +95,9 @@ def test_bash_completes_commands_and_options() -> None:
 def test_each_error_is_one_line(error: Exception, line: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="1"), one_line_for_each_error():
         raise error
-    told = capsys.readouterr().err
-    assert told.startswith(line)
-    assert told.count("\n") == 1
+    message = capsys.readouterr().err
+    assert message.startswith(line)
+    assert message.count("\n") == 1
 
 
 def test_ctrl_c_exits_silently(capsys: pytest.CaptureFixture[str]) -> None:
@@ -107,7 +107,7 @@ def test_ctrl_c_exits_silently(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "told"),
+    ("arguments", "message"),
     [
         (["--role", "read"], "give the client's name"),
         (["--ks", "cart"], "give the client's name"),
@@ -115,9 +115,9 @@ def test_ctrl_c_exits_silently(capsys: pytest.CaptureFixture[str]) -> None:
         (["shop", "--drop-old", "--ks", "cart"], "shop keeps its role and keyspaces"),
     ],
 )
-def test_keygen_rejects_a_role_that_it_would_ignore(arguments: list[str], told: str, tmp_path: Path) -> None:
+def test_keygen_rejects_a_role_that_it_would_ignore(arguments: list[str], message: str, tmp_path: Path) -> None:
     make_cluster(tmp_path)
     add_client(tmp_path, "shop", "write", [])
     before = {path: path.read_bytes() for path in tmp_path.iterdir()}
-    assert told in shown("keygen", "--keys", str(tmp_path), *arguments)
+    assert message in shown("keygen", "--keys", str(tmp_path), *arguments)
     assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before

@@ -38,7 +38,9 @@ def account(
     return NodeReport({"node": name}, topology, stats or {"answered_total": 0}, node_views(topology, "tcp://h:1"))
 
 
-def told(keyspaces: Mapping[str, Mapping[str, object]], members: list[NodeView], *accounts: NodeReport) -> list[str]:
+def findings_for(
+    keyspaces: Mapping[str, Mapping[str, object]], members: list[NodeView], *accounts: NodeReport
+) -> list[str]:
     """Return the messages of the findings. Members without an account count as not responding."""
     given = {str(each.hello["node"]): each for each in accounts}
     all_accounts = {name: given.get(name, NodeReport()) for name in NAMES}
@@ -74,14 +76,14 @@ def test_lost_link_is_reported_once_at_the_most_affected_node() -> None:
 
 def test_a_healthy_cluster_has_no_findings() -> None:
     keyspaces = {"default": AP, "bank": {"mode": "cp", "n": 3}, "strict": AP | {"w": 3, "availability": "quorum"}}
-    assert told(keyspaces, [view(name) for name in NAMES], *map(account, NAMES)) == []
+    assert findings_for(keyspaces, [view(name) for name in NAMES], *map(account, NAMES)) == []
 
 
 def test_isolated_nodes_view_does_not_affect_other_members() -> None:
     members = [view("n1", "down", ("n2", "n3")), view("n2"), view("n3")]
     accounts = [account("n1", ("n1",), (None, None)), account("n2", ("n2", "n3")), account("n3", ("n2", "n3"))]
     keyspaces = {"default": AP, "bank": {"mode": "cp", "n": 3}, "strict": AP | {"w": 3, "availability": "quorum"}}
-    assert told(keyspaces, members, *accounts) == [
+    assert findings_for(keyspaces, members, *accounts) == [
         "n1 is down: it answers here, but n2 and n3 cannot reach it",
         "keyspace strict rejects writes of all keys: too few of their replicas are reachable",
     ]
@@ -89,7 +91,7 @@ def test_isolated_nodes_view_does_not_affect_other_members() -> None:
 
 def test_leaderless_partitions_are_reported_as_unavailable_keys() -> None:
     members = [view("n1"), view("n2", "suspect", ("n1",)), view("n3")]
-    assert told({"default": AP, "bank": {"mode": "cp", "n": 3}}, members, account("n1", leaders=(0, None))) == [
+    assert findings_for({"default": AP, "bank": {"mode": "cp", "n": 3}}, members, account("n1", leaders=(0, None))) == [
         "n2 is suspect: it does not answer, and n1 cannot reach it",
         "n3 does not answer",
         "keyspace bank rejects reads and writes of some keys: no majority of their replicas has a leader",
@@ -99,7 +101,7 @@ def test_leaderless_partitions_are_reported_as_unavailable_keys() -> None:
 def test_missing_replicas_are_reported_by_the_node_that_lacks_them() -> None:
     keeper = account("n1", stats={"ap_pending_hints_for_n3": 1200})
     filled = replace(account("n2"), stats={"ap_filling": 1})
-    assert told({"default": AP}, [view(name) for name in NAMES], keeper, filled, account("n3")) == [
+    assert findings_for({"default": AP}, [view(name) for name in NAMES], keeper, filled, account("n3")) == [
         "n2 had its data directory emptied or restored; it is rebuilding from all other owners of its keys",
         "n3 lacks up to 1,200 keys, which n1 will send it",
     ]

@@ -36,7 +36,7 @@ def files(folder: Path) -> dict[Path, bytes]:
 
 
 def test_each_machine_has_its_own_config_with_shared_members_and_keys(tmp_path: Path) -> None:
-    told = init(tmp_path / "prod", THREE)
+    result = init(tmp_path / "prod", THREE)
     found = [config(tmp_path / "prod", name) for name in ("n1", "n2", "n3")]
     assert [each.listen.client for each in found] == [f"tcp://10.0.0.{number}:7400" for number in (1, 2, 3)]
     assert {(each.cluster, each.data_dir, each.raft_groups, each.members) for each in found} == {
@@ -45,7 +45,7 @@ def test_each_machine_has_its_own_config_with_shared_members_and_keys(tmp_path: 
     assert [member.client for member in found[0].members] == [each.listen.client for each in found]
     assert len({cluster_keys(Path(each.keys)) for each in found}) == 1
     for number in (1, 2, 3):
-        assert f"scp {tmp_path}/prod/n{number}/* root@10.0.0.{number}:/etc/kvbus/\n" in told
+        assert f"scp {tmp_path}/prod/n{number}/* root@10.0.0.{number}:/etc/kvbus/\n" in result
 
 
 def test_clients_added_later_appear_in_each_machines_folder(tmp_path: Path) -> None:
@@ -80,12 +80,12 @@ def test_machines_added_later_join_with_the_existing_settings(tmp_path: Path) ->
         with (folder / name / "kvbus.toml").open("a", encoding="utf-8") as file:
             file.write('[storage]\nmemory_budget = "512MiB"\n')
     (folder / "n3").rename(tmp_path / "lost")
-    told = init(folder, "n3@east=10.0.0.9,n4@west=db4")
+    result = init(folder, "n3@east=10.0.0.9,n4@west=db4")
     replaced, fourth = (config(folder, name) for name in ("n3", "n4"))
     assert replaced.join == fourth.join == ("tcp://10.0.0.1:7400", "tcp://10.0.0.2:7400")
     assert (replaced.cluster, replaced.storage.memory_bytes) == ("prod", 512 << 20)
     assert [(member.dc, member.client) for member in fourth.members] == [("west", "tcp://db4:7400")]
-    assert "KVBUS_CONNECT=10.0.0.1:7400,10.0.0.2:7400,10.0.0.9:7400,db4:7400\n" in told
+    assert "KVBUS_CONNECT=10.0.0.1:7400,10.0.0.2:7400,10.0.0.9:7400,db4:7400\n" in result
     before = files(folder)
     assert "new nodes inherit its security settings; omit --insecure" in init(folder, "n5@east=10.0.0.5", "--insecure")
     assert "n5 has no data centre, but other machines do; write n5@DC=ADDRESS" in init(folder, "n5=10.0.0.5")
@@ -144,10 +144,10 @@ def test_nothing_is_overwritten(tmp_path: Path, there: str) -> None:
     ],
 )
 def test_bad_input_gets_one_line_with_the_fix_and_leaves_no_folder(tmp_path: Path, members: str, fix: str) -> None:
-    told = init(tmp_path / "prod", members)
-    assert told.startswith("kvbus: --members")
-    assert fix in told
-    assert told.count("\n") == 1
+    result = init(tmp_path / "prod", members)
+    assert result.startswith("kvbus: --members")
+    assert fix in result
+    assert result.count("\n") == 1
     assert not (tmp_path / "prod").exists()
 
 

@@ -50,9 +50,9 @@ def lines(result: Result) -> list[str]:
 
 
 def test_log_is_listed_record_by_record(data_dir: Path) -> None:
-    told = kvbus("inspect", data_dir / LOG)
-    assert told.exit_code == 0
-    said = lines(told)
+    result = kvbus("inspect", data_dir / LOG)
+    assert result.exit_code == 0
+    said = lines(result)
     assert said[0] == "log-00000004: log segment, version 1, 472 bytes"
     assert "newest LSN before 6" in said
     assert "ends at byte 472, with a seal, at the end of the file" in said
@@ -68,9 +68,9 @@ def test_log_is_listed_record_by_record(data_dir: Path) -> None:
 def test_blank_file_for_the_next_segment_is_not_corruption(data_dir: Path) -> None:
     blank = data_dir / "log-00000005"
     blank.write_bytes(bytes(4096))
-    told = kvbus("inspect", blank)
-    assert told.exit_code == 0
-    assert "holds only zeros, which is normal for the last log file" in lines(told)
+    result = kvbus("inspect", blank)
+    assert result.exit_code == 0
+    assert "holds only zeros, which is normal for the last log file" in lines(result)
     assert "1 leftover" in kvbus("verify", data_dir).stdout
     (data_dir / LOG).unlink()
     (missing,) = (file for file in as_json("verify", data_dir)["files"] if file["name"] == LOG)
@@ -80,8 +80,8 @@ def test_blank_file_for_the_next_segment_is_not_corruption(data_dir: Path) -> No
 
 
 def test_table_is_listed_block_by_block(data_dir: Path) -> None:
-    told = kvbus("inspect", data_dir / TABLE)
-    said = lines(told)
+    result = kvbus("inspect", data_dir / TABLE)
+    said = lines(result)
     assert "entries 20" in said
     assert "removed keys 1" in said
     assert "first key 00000001/2/key 020" in said
@@ -97,8 +97,8 @@ def test_table_is_listed_block_by_block(data_dir: Path) -> None:
 
 
 def test_manifest_lists_its_edits_and_then_the_live_tables(data_dir: Path) -> None:
-    told = kvbus("inspect", data_dir / MANIFEST)
-    text = " ".join(told.stdout.split())
+    result = kvbus("inspect", data_dir / MANIFEST)
+    text = " ".join(result.stdout.split())
     assert "table 6 is in level 0, run 7: 20 entries in 803 bytes, 00000001/2/key 020 to" in text
     assert "table 1 is removed" in text
     assert "the log starts at segment 4; flushed up to LSN 6" in text
@@ -107,8 +107,8 @@ def test_manifest_lists_its_edits_and_then_the_live_tables(data_dir: Path) -> No
 
 
 def test_several_files_are_listed_in_order(data_dir: Path) -> None:
-    told = kvbus("inspect", data_dir / TABLE, data_dir / MANIFEST)
-    heads = [line for line in lines(told) if ", version 1, " in line]
+    result = kvbus("inspect", data_dir / TABLE, data_dir / MANIFEST)
+    heads = [line for line in lines(result) if ", version 1, " in line]
     assert [head.partition(":")[0] for head in heads] == [TABLE, MANIFEST]
     flip(data_dir / TABLE, 100)
     assert kvbus("inspect", data_dir / TABLE, data_dir / MANIFEST).exit_code == 1
@@ -128,16 +128,16 @@ def test_limited_listing_shows_the_total_count(data_dir: Path) -> None:
 @pytest.mark.parametrize("name", [LOG, MANIFEST, TABLE, "table-00000005"])
 def test_nothing_is_wider_than_the_terminal(data_dir: Path, name: str) -> None:
     flip(data_dir / name, 50)
-    for told in (kvbus("inspect", data_dir / name, "--keys"), kvbus("verify", data_dir)):
-        assert told.exit_code == 1
-        assert max(map(len, told.stdout.splitlines())) <= 80
+    for result in (kvbus("inspect", data_dir / name, "--keys"), kvbus("verify", data_dir)):
+        assert result.exit_code == 1
+        assert max(map(len, result.stdout.splitlines())) <= 80
 
 
 def test_corruption_does_not_hide_the_rest_of_a_file(data_dir: Path) -> None:
     flip(data_dir / LOG, 160)
-    told = kvbus("inspect", data_dir / LOG)
-    assert told.exit_code == 1
-    said = lines(told)
+    result = kvbus("inspect", data_dir / LOG)
+    assert result.exit_code == 1
+    said = lines(result)
     assert "ends at byte 157, at a damaged record" in said
     assert "records: 2" in said
     assert "records after the end: 3" in said
@@ -171,26 +171,26 @@ def test_empty_or_corrupt_file_is_reported_without_a_traceback(tmp_path: Path) -
         zeros = [b"\0", bytes(500)] if name != LOG else []
         for data in (b"", b"KVBUS", b"\xff" * 500, *zeros):
             (tmp_path / name).write_bytes(data)
-            told = kvbus("inspect", tmp_path / name)
-            assert told.exit_code == 1, told.output
-            assert "damage:" in told.stdout
+            result = kvbus("inspect", tmp_path / name)
+            assert result.exit_code == 1, result.output
+            assert "damage:" in result.stdout
 
 
 def test_non_engine_file_is_rejected_with_a_hint(data_dir: Path) -> None:
     for path in (data_dir / "node.json", data_dir / "nothing", data_dir):
-        told = kvbus("inspect", path)
-        assert told.exit_code == 2
-        assert "name a" in told.stderr or "name one" in told.stderr
-    told = kvbus("inspect", data_dir / LOG, "--engine", "rose")
-    assert told.exit_code == 2
-    assert "'rose'" in told.stderr
+        result = kvbus("inspect", path)
+        assert result.exit_code == 2
+        assert "name a" in result.stderr or "name one" in result.stderr
+    result = kvbus("inspect", data_dir / LOG, "--engine", "rose")
+    assert result.exit_code == 2
+    assert "'rose'" in result.stderr
 
 
 def test_intact_directory_passes_and_is_not_modified(data_dir: Path) -> None:
     before = {path.name: (path.read_bytes(), path.stat().st_mtime_ns) for path in data_dir.iterdir()}
-    told = kvbus("verify", data_dir)
-    assert told.exit_code == 0
-    said = lines(told)
+    result = kvbus("verify", data_dir)
+    assert result.exit_code == 0
+    said = lines(result)
     assert said[0] == "ok manifest-00000001 534 5 edits: 2 tables, log from segment 4"
     assert said[3] == "ok log-00000004 472 6 records, LSN 7 to 11, sealed"
     assert "4 ok, 0 damaged, 0 leftover; 2,799 bytes" in said
@@ -201,23 +201,23 @@ def test_intact_directory_passes_and_is_not_modified(data_dir: Path) -> None:
 def test_corruption_is_reported_with_its_offset_and_the_fix(data_dir: Path) -> None:
     flip(data_dir / TABLE, 0)
     (data_dir / "table-00000099").write_bytes(b"half")
-    told = kvbus("verify", data_dir)
-    assert told.exit_code == 1
-    said = lines(told)
+    result = kvbus("verify", data_dir)
+    assert result.exit_code == 1
+    said = lines(result)
     at = said.index("damaged table-00000006 803 level 0, 20 entries in 8 blocks")
     assert said[at + 1] == "byte 0: block 0 fails its check"
     assert "leftover table-00000099 4 no manifest names it" in said
     assert "3 ok, 1 damaged, 1 leftover; 2,803 bytes" in said
-    assert "Start the node with an empty data directory" in told.stdout
+    assert "Start the node with an empty data directory" in result.stdout
     found = as_json("verify", data_dir)
     assert (found["passes"], found["files"][2]["damage"]) == (False, [{"offset": 0, "what": "block 0 fails its check"}])
 
 
 def test_directory_locked_by_a_node_is_rejected(data_dir: Path) -> None:
     holder = OsDisk(data_dir)
-    told = kvbus("verify", data_dir)
-    assert told.exit_code == 2
-    assert "stop the node first" in told.stderr
+    result = kvbus("verify", data_dir)
+    assert result.exit_code == 2
+    assert "stop the node first" in result.stderr
     holder.close()
     assert kvbus("verify", data_dir).exit_code == 0
 
@@ -241,8 +241,8 @@ def test_verify_does_not_create_a_missing_lock_file(tmp_path: Path) -> None:
 def test_unrelated_directory_is_rejected_and_a_new_nodes_passes(tmp_path: Path) -> None:
     (tmp_path / "letter.txt").write_text("dear")
     for path in (tmp_path, tmp_path / "nothing", tmp_path / "letter.txt"):
-        told = kvbus("verify", path)
-        assert told.exit_code == 2
-        assert "data_dir" in told.stderr
+        result = kvbus("verify", path)
+        assert result.exit_code == 2
+        assert "data_dir" in result.stderr
     (tmp_path / "node.json").write_text("{}")
     assert kvbus("verify", tmp_path).exit_code == 0

@@ -18,7 +18,7 @@ def view(name: str, status: str = "up", witnesses: tuple[str, ...] = ()) -> Node
     return NodeView(name, "tcp://h:1", "dc1", "r1", 1.0, status, witnesses, status)
 
 
-def told(*samples: dict[str, int]) -> StatsWindow:
+def stats_window(*samples: dict[str, int]) -> StatsWindow:
     """Return the figures of a node that answered each second."""
     figures = StatsWindow()
     for second, stats in enumerate(samples):
@@ -38,31 +38,35 @@ def test_rates_and_latencies_cover_the_last_seconds() -> None:
     before = metrics.answered()
     metrics.requests("get", "ap", "ok").observe(0.002, 98)
     metrics.requests("put", "ap", "ok").observe(0.2, 2)
-    figures = told(before, before, before, before, metrics.answered())
+    figures = stats_window(before, before, before, before, metrics.answered())
     assert figures.per_second("answered_total") == pytest.approx(100 / 3)
     assert figures.latency_ms(0.5) == pytest.approx(1 + 1.5 * 50 / 98)
     assert figures.latency_ms(0.99) == pytest.approx(100 + 150 * 1 / 2)
 
 
 def test_restarted_node_has_no_negative_rate() -> None:
-    assert told({"answered_total": 500}, {"answered_total": 3}).per_second("answered_total") is None
+    assert stats_window({"answered_total": 500}, {"answered_total": 3}).per_second("answered_total") is None
 
 
 def test_a_row_says_how_busy_the_event_loop_is() -> None:
-    busy = told(*({"loop_busy_ms_total": 250 * second} for second in range(5)))
+    busy = stats_window(*({"loop_busy_ms_total": 250 * second} for second in range(5)))
     assert " 25% " in drawn([view("n1")], {"n1": busy})
 
 
 def test_a_frame_names_a_node_whose_disk_is_nearly_full() -> None:
-    full = told({"engine_table_bytes": 900 << 20, "disk_free_mib": 300})
-    text = drawn([view("n1"), view("n2")], {"n1": full, "n2": told({"engine_table_bytes": 9, "disk_free_mib": 300})})
+    full = stats_window({"engine_table_bytes": 900 << 20, "disk_free_mib": 300})
+    text = drawn(
+        [view("n1"), view("n2")], {"n1": full, "n2": stats_window({"engine_table_bytes": 9, "disk_free_mib": 300})}
+    )
     assert "n1 uses 75% of its available disk space." in text
     assert "n2 uses" not in text
 
 
 def test_frame_names_the_down_node_and_the_holders_of_its_hints() -> None:
-    keeper = told({"ap_pending_hints_for_n2": 1200, "ap_pending_hints": 1200})
-    text = drawn([view("n1"), view("n2", "down", ("n1", "n3")), view("n3")], {"n1": keeper, "n2": told(), "n3": keeper})
+    keeper = stats_window({"ap_pending_hints_for_n2": 1200, "ap_pending_hints": 1200})
+    text = drawn(
+        [view("n1"), view("n2", "down", ("n1", "n3")), view("n3")], {"n1": keeper, "n2": stats_window(), "n3": keeper}
+    )
     assert "2 of 3 nodes up" in text
     assert "n2 is down: it does not answer, and n1 and n3 cannot reach it." in text
     assert "Up to 2,400 keys wait for n2; n1 and n3 will send them when it is back." in text
@@ -70,14 +74,14 @@ def test_frame_names_the_down_node_and_the_holders_of_its_hints() -> None:
 
 def test_isolated_node_is_down_even_if_it_responds_to_top() -> None:
     nodes = [view("n1", "down", ("n2", "n3")), view("n2"), view("n3")]
-    text = drawn(nodes, dict.fromkeys(("n1", "n2", "n3"), told({})))
+    text = drawn(nodes, dict.fromkeys(("n1", "n2", "n3"), stats_window({})))
     assert "2 of 3 nodes up" in text
     assert "n1 is down: it answers here, but n2 and n3 cannot reach it." in text
 
 
 def test_a_frame_names_the_node_that_is_being_repaired() -> None:
-    sender = told({"ap_pending_hints_for_n2": 7}, {"ap_repaired_keys_total": 7})
-    text = drawn([view("n1"), view("n2")], {"n1": sender, "n2": told({}, {"ap_repaired_keys_total": 1})})
+    sender = stats_window({"ap_pending_hints_for_n2": 7}, {"ap_repaired_keys_total": 7})
+    text = drawn([view("n1"), view("n2")], {"n1": sender, "n2": stats_window({}, {"ap_repaired_keys_total": 1})})
     assert "2 of 2 nodes up" in text
     assert "Repairing n2: n1 sent 7 missing records in the last 10 s." in text
 
@@ -93,7 +97,7 @@ def test_a_node_of_an_earlier_version_has_no_rates() -> None:
 def test_a_frame_says_who_is_leaving_and_how_much_is_still_to_move() -> None:
     nodes = [view("n1"), replace(view("n2"), is_leaving=True)]
     shown = StringIO()
-    figures = dict.fromkeys(("n1", "n2"), told({}))
+    figures = dict.fromkeys(("n1", "n2"), stats_window({}))
     Console(width=80, file=shown).print(frame("demo", nodes, figures, progress=Progress(37, 192)))
     assert "n2 is leaving; 37 of 192 replicas are still to move.\n" in shown.getvalue()
 
@@ -101,8 +105,8 @@ def test_a_frame_says_who_is_leaving_and_how_much_is_still_to_move() -> None:
 def test_frame_shows_the_remaining_time_of_the_slowest_target() -> None:
     shown = StringIO()
     figures = {
-        "n1": told({"copied_replicas": 3, "copying_seconds_left": 20}),
-        "n2": told({"copied_replicas": 2, "copying_seconds_left": 290}),
+        "n1": stats_window({"copied_replicas": 3, "copying_seconds_left": 20}),
+        "n2": stats_window({"copied_replicas": 2, "copying_seconds_left": 290}),
     }
     Console(width=100, file=shown).print(frame("demo", [view("n1"), view("n2")], figures, progress=Progress(37, 192)))
     assert "37 of 192 replicas are still to move, 5 of them copied already; about 5 min left.\n" in shown.getvalue()
@@ -112,6 +116,6 @@ def test_frame_reports_a_single_broken_link() -> None:
     nodes = [view("n1"), view("n2"), view("n3")]
     views = {"n1": [view("n1"), view("n2", "down"), view("n3")], "n2": nodes, "n3": nodes}
     shown = StringIO()
-    Console(width=80, file=shown).print(frame("demo", nodes, dict.fromkeys(views, told({})), views))
+    Console(width=80, file=shown).print(frame("demo", nodes, dict.fromkeys(views, stats_window({})), views))
     assert "n1 has no link to n2.\n" in shown.getvalue()
     assert "3 of 3 nodes up" in shown.getvalue()

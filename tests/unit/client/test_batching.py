@@ -92,8 +92,8 @@ def test_a_frame_has_at_most_256_operations_and_about_a_mebibyte() -> None:
 def test_submit_signals_a_full_frame_for_each_replica_set() -> None:
     for owners, groups in (([(0, 1, 2)], 1), ([(0, 1), (1, 2)], 2)):
         machine = introduced(owners)
-        told = [machine.submit(get(b"%d" % number)) for number in range(groups * FRAME_KEYS)]
-        assert told == [False] * (groups * FRAME_KEYS - 1) + [True]
+        submitted = [machine.submit(get(b"%d" % number)) for number in range(groups * FRAME_KEYS)]
+        assert submitted == [False] * (groups * FRAME_KEYS - 1) + [True]
         machine.flush(0.0)
         assert not machine.submit(get(b"next"))
     stuck = ClientMachine([A], routing="direct")

@@ -27,9 +27,9 @@ def tunnelled(node_id: str = "") -> ClientMachine:
     machine = ClientMachine([A])
     connected(machine, A, OURS, "server", node_id)
     (asked,) = machine.flush(0.0)
-    told = topology([(0,)], [B])
-    told["nodes"] = [{"name": "server", "client": B, "node_id": node_id or None}]
-    answer(machine, asked, **told)
+    reply = topology([(0,)], [B])
+    reply["nodes"] = [{"name": "server", "client": B, "node_id": node_id or None}]
+    answer(machine, asked, **reply)
     return machine
 
 
@@ -93,17 +93,17 @@ def test_client_stays_with_the_cluster_that_it_used_first() -> None:
 def test_new_node_id_is_accepted_once_the_topology_has_it() -> None:
     machine = ClientMachine([A])
     connected(machine, A, OURS, "n1", "1")
-    told = topology([(0,), (1,)], [A, B])
+    reply = topology([(0,), (1,)], [A, B])
 
-    def tell(node_id: str, now: float) -> None:
-        told["nodes"] = [{"name": "n1", "client": A, "node_id": "1"}, {"name": "n2", "client": B, "node_id": node_id}]
+    def answer_as(node_id: str, now: float) -> None:
+        reply["nodes"] = [{"name": "n1", "client": A, "node_id": "1"}, {"name": "n2", "client": B, "node_id": node_id}]
         (asked,) = [send for send in machine.flush(now) if body(send)["op"] == "topology"]
-        answer(machine, asked, **told)
+        answer(machine, asked, **reply)
 
-    tell("2", 0.0)
+    answer_as("2", 0.0)
     connected(machine, B, OURS, "n2", "3")
     assert not machine.links.is_up(B)
-    tell("3", 2.0)
+    answer_as("3", 2.0)
     assert [(send.address, body(send)["op"]) for send in machine.flush(2.0)] == [(B, "hello")]
     greeted(machine, B, cluster=OURS, node="n2", node_id="3")
     assert machine.links.is_up(B)
@@ -139,11 +139,11 @@ def test_direct_routing_skips_a_node_that_does_not_answer_the_hello() -> None:
 
 
 def test_node_with_a_wildcard_address_is_reached_at_the_given_address() -> None:
-    for told in (None, "tcp://0.0.0.0:7400", "tcp://[::]:7400", "tcp://*:7400"):
+    for advertised in (None, "tcp://0.0.0.0:7400", "tcp://[::]:7400", "tcp://*:7400"):
         machine = ClientMachine([A])
         connected(machine, A, OURS, "n1")
         (asked,) = machine.flush(0.0)
-        answer(machine, asked, **{**topology([(0,)], [A]), "nodes": [{"name": "n1", "client": told}]})
+        answer(machine, asked, **{**topology([(0,)], [A]), "nodes": [{"name": "n1", "client": advertised}]})
         assert machine.links.addresses == [A]
         assert [send.address for send in sent(machine, put(b"k"))] == [A]
 
@@ -158,9 +158,9 @@ def test_only_the_first_of_two_clusters_with_the_same_name_is_used() -> None:
     (asked,) = machine.flush(0.0)
     assert [send.address for send in sent(machine, get(b"k"))] == [asked.address]
     stranger = B if asked.address == A else A
-    told = topology([(0,), (1,)], [A, B])
+    reply = topology([(0,), (1,)], [A, B])
     ids = {asked.address: "1" if asked.address == A else "of another cluster", stranger: "3"}
-    told["nodes"] = [{"name": name, "client": each, "node_id": ids[each]} for name, each in (("n1", A), ("n2", B))]
-    answer(machine, asked, **told)
+    reply["nodes"] = [{"name": name, "client": each, "node_id": ids[each]} for name, each in (("n1", A), ("n2", B))]
+    answer(machine, asked, **reply)
     requests = sent(machine, *(get(b"%d" % number) for number in range(20)))
     assert {send.address for send in requests if body(send)["op"] != "hello"} == {asked.address}

@@ -93,10 +93,10 @@ def test_asyncio_future_functions_accept_an_operation(run: Run) -> None:
         done, pending = await asyncio.wait([future, answered(), asyncio.create_task(answered())])
         assert (len(done), pending) == (3, set())
         assert future in done
-        told: list[object] = []
-        answered(at_once=True).add_done_callback(told.append)
+        results: list[object] = []
+        answered(at_once=True).add_done_callback(results.append)
         await asyncio.sleep(0)
-        assert len(told) == 1
+        assert len(results) == 1
 
     run(work())
 

@@ -186,11 +186,11 @@ def test_fault_requests_are_passed_to_the_driver_even_during_shutdown(op: str) -
 
 def test_every_mode_is_notified_of_a_silent_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = node("ap", "primary")
-    told: list[bool] = []
+    results: list[bool] = []
     for mode in machine.modes.values():
-        monkeypatch.setattr(mode, "step", lambda tick, out: told.append(tick.fell_silent))
+        monkeypatch.setattr(mode, "step", lambda tick, out: results.append(tick.fell_silent))
     machine.links.set(NodeIndex(1), True)
     machine.links.sent(NodeIndex(1), 1.0)
     for now in (1.4, 1.6, 1.7):
         machine.step(Tick(now, 0), Effects())
-    assert told == [False, False, True, True, False, False]
+    assert results == [False, False, True, True, False, False]

@@ -37,16 +37,16 @@ def test_leftover_data_are_removed_incrementally_without_rescanning(monkeypatch:
 
     monkeypatch.setattr(type(engine), "iterate", counted)
     snapshots = Snapshots(engine, {}, [keyspace], topology)
-    giving = TransferSource(
+    source = TransferSource(
         NodeIndex(0), topology, engine, {}, snapshots, lambda number, place: GroupLog(engine.raft_log, number, 1, place)
     )
-    giving.left_over[GROUP] = None
+    source.left_over[GROUP] = None
     turns = 0
-    while giving.left_over:
-        giving.remove_some(giving.due_at(), Effects())
+    while source.left_over:
+        source.remove_some(source.due_at(), Effects())
         engine.commit()
         turns += 1
     assert turns > 3
     assert starts == sorted(set(starts))
     assert not snapshots.has_records(GROUP)
-    assert GROUP in giving.absent
+    assert GROUP in source.absent

@@ -14,7 +14,7 @@ from kvbus_modes.cp.rebalancing.frames import FINAL, LOST_VOTES, MORE, Entries
 from kvbus_modes.cp.rebalancing.target import IncomingReplica, TransferTarget
 from kvbus_storage import EngineOptions, open_engine
 
-GIVER, TAKER = NodeIndex(0), NodeIndex(1)
+SOURCE, TARGET = NodeIndex(0), NodeIndex(1)
 GROUP, PLACE = 4, 3
 
 
@@ -25,8 +25,8 @@ class Desk:
         members = [Member(name=name, client=name, peer=name, gossip=name) for name in ("n1", "n2")]
         topology = Topology.first(members=members, partitions=8, replicas=1)
         self.engine = open_engine(MemoryDisk(), EngineOptions(memory_bytes=1 << 20))
-        links = Links(TAKER, 2)
-        links.set(GIVER, True)
+        links = Links(TARGET, 2)
+        links.set(SOURCE, True)
         spaces = [Keyspace(name="default", mode="cp", n=1, r=1, w=1)]
         snapshots = Snapshots(self.engine, {}, spaces, topology)
         self.taking = TransferTarget(self.engine, links, snapshots, self.store, lambda: Epoch(PLACE))
@@ -40,10 +40,10 @@ class Desk:
 
     def look(self) -> list[int]:
         self.engine.commit()
-        return self.taking.poll({GROUP: (GIVER,)}, 0.0, Effects())
+        return self.taking.poll({GROUP: (SOURCE,)}, 0.0, Effects())
 
-    def take(self, told: Entries) -> None:
-        self.taking.handle_response(GIVER, GROUP, told.encode(), 0.0, Effects())
+    def take(self, reply: Entries) -> None:
+        self.taking.handle_response(SOURCE, GROUP, reply.encode(), 0.0, Effects())
 
     def restarted(self) -> GroupLog:
         return GroupLog(self.engine.raft_log, GROUP, 2, PLACE)

@@ -97,14 +97,14 @@ def test_the_autoscaler_may_only_scale_its_statefulset_and_write_its_config_map(
 
 def test_controller_is_started_with_valid_options() -> None:
     container = of_kind("Deployment")["spec"]["template"]["spec"]["containers"][0]
-    told = subprocess.run(
+    result = subprocess.run(
         [*container["command"], *container["args"], "--help"],
         env={**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.defpath}"},
         capture_output=True,
         text=True,
         check=False,
     )
-    assert told.returncode == 0, told.stderr
+    assert result.returncode == 0, result.stderr
 
 
 def test_clients_are_given_names_that_resolve_in_every_namespace() -> None:

@@ -178,9 +178,9 @@ def test_a_new_cluster_whose_file_is_wrong_leaves_no_folder(tmp_path: Path) -> N
 def test_full_disk_error_names_the_file(tmp_path: Path) -> None:
     (tmp_path / "c/n1").mkdir(parents=True)
     (tmp_path / "c/n1/config.toml.new").symlink_to("/dev/full")
-    with pytest.raises(OSError, match="No space left on device") as told:
+    with pytest.raises(OSError, match="No space left on device") as caught:
         make(tmp_path / "c")
-    assert told.value.filename == str(tmp_path / "c/n1/config.toml.new")
+    assert caught.value.filename == str(tmp_path / "c/n1/config.toml.new")
 
 
 def test_concurrent_changes_to_a_cluster_are_serialised(tmp_path: Path) -> None:

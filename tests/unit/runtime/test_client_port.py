@@ -208,7 +208,7 @@ def outcomes_of_a_burst(count: int, body: dict[str, object], *, delimited: bool 
         port = ClientPort(router, intake, 4 * MIB, Metrics(), Connections())
         for number in range(count):
             dealer.send_multipart([*([b""] if delimited else []), dumps({"id": number, **body})])
-        told: list[object] = ["taken"] * count
+        outcomes: list[object] = ["taken"] * count
         taken = 0
         more = True
         while more:
@@ -220,10 +220,10 @@ def outcomes_of_a_burst(count: int, body: dict[str, object], *, delimited: bool 
         while dealer.poll(0):
             reply = decode_map(dealer.recv_multipart()[-1])
             error = cast("dict[str, object]", reply["error"])
-            told[cast("int", reply["id"])] = error["code"]
+            outcomes[cast("int", reply["id"])] = error["code"]
             assert error["definite"] is True
-        assert told.count("taken") == taken
-        return told
+        assert outcomes.count("taken") == taken
+        return outcomes
     finally:
         context.destroy(0)
 
@@ -251,12 +251,12 @@ def test_requests_beyond_the_queue_limit_are_rejected_and_none_is_lost(
     monkeypatch.setattr("kvbus.runtime.transport.client_port._HOLDING_SECONDS", 60.0)
     assert outcomes_of_a_burst(5000, {"op": "ping"}, delimited=delimited) == ["taken"] * 5000
     monkeypatch.setattr("kvbus.runtime.transport.held_requests.ROOM_REQUESTS", 100)
-    told = outcomes_of_a_burst(1000, {"op": "ping"}, delimited=delimited)
-    assert told == ["taken"] * 612 + ["overloaded"] * 388
+    outcomes = outcomes_of_a_burst(1000, {"op": "ping"}, delimited=delimited)
+    assert outcomes == ["taken"] * 612 + ["overloaded"] * 388
 
 
 def test_few_large_requests_also_fill_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvbus.runtime.transport.client_port._HOLDING_SECONDS", 60.0)
     monkeypatch.setattr("kvbus.runtime.transport.held_requests.ROOM_BYTES", 3 * MIB)
-    told = outcomes_of_a_burst(20, {"op": "ping", "client": bytes(MIB - 100)})
-    assert told == ["bad_request"] * 12 + ["overloaded"] * 8
+    outcomes = outcomes_of_a_burst(20, {"op": "ping", "client": bytes(MIB - 100)})
+    assert outcomes == ["bad_request"] * 12 + ["overloaded"] * 8

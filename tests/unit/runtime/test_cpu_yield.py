@@ -33,7 +33,7 @@ class Processor:
 
 
 @pytest.fixture
-def processor(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], Processor]:
+def cpu(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], Processor]:
     def make(taken_s: float) -> Processor:
         found = Processor(taken_s)
         monkeypatch.setattr(cpu_yield, "perf_counter", found.clock)
@@ -43,32 +43,32 @@ def processor(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], Processor]:
     return make
 
 
-def work(processor: Processor) -> float:
+def work(cpu: Processor) -> float:
     """Run a job of many 1 ms parts and return its duration in seconds."""
     give_way = CpuYield()
-    begun = processor.now_s
+    begun = cpu.now_s
     for _ in range(_PARTS):
-        processor.now_s += 0.001
+        cpu.now_s += 0.001
         give_way()
-    return processor.now_s - begun
+    return cpu.now_s - begun
 
 
-def test_job_always_yields_on_an_idle_cpu(processor: Callable[[float], Processor]) -> None:
-    idle = processor(0.0001)
+def test_job_always_yields_on_an_idle_cpu(cpu: Callable[[float], Processor]) -> None:
+    idle = cpu(0.0001)
     work(idle)
     assert idle.yields == _PARTS
 
 
-def test_job_does_not_starve_on_a_busy_cpu(processor: Callable[[float], Processor]) -> None:
+def test_job_does_not_starve_on_a_busy_cpu(cpu: Callable[[float], Processor]) -> None:
     """The job yields a quarter of its time and works for the rest."""
-    crowded = processor(0.01)
+    crowded = cpu(0.01)
     taken_s = work(crowded)
     assert crowded.yields > 10
     assert taken_s == pytest.approx(_PARTS * 0.001 / 0.75, rel=0.02)
 
 
-def test_copied_cpu_yield_still_yields(processor: Callable[[float], Processor]) -> None:
-    idle = processor(0.0)
+def test_copied_cpu_yield_still_yields(cpu: Callable[[float], Processor]) -> None:
+    idle = cpu(0.0)
     sent = copy(CpuYield())
     sent()
     assert idle.yields == 1

@@ -34,8 +34,8 @@ class Node(LinkFaults):
 
     def ask(self, operation: str, now: float = 0.0, **fields: Any) -> list[tuple[str, str, str, str]]:
         """Perform an operation and return the active rules as (from, to, kind, end)."""
-        told: Any = self.handle_request(f"admin.{operation}", fields, now)["rules"]
-        return [(rule["from"], rule["to"], rule["kind"], rule["at"]) for rule in told]
+        rules: Any = self.handle_request(f"admin.{operation}", fields, now)["rules"]
+        return [(rule["from"], rule["to"], rule["kind"], rule["at"]) for rule in rules]
 
 
 def test_network_partition_is_applied_at_both_ends_of_each_direction() -> None:
@@ -74,8 +74,8 @@ def test_rules_show_their_sides_lost_frames_and_held_bytes() -> None:
     node.ask("partition", ways=[["n3", "n1"]])
     node.apply_rules(node.outgoing, N2, [bytes(100)], 0.0)
     node.apply_rules(node.incoming, N3, [b"a", b"b"], 0.0)
-    told: Any = node.handle_request("admin.faults", {}, 0.0)["rules"]
-    assert [(rule["sides"], rule["lost"], rule["held_bytes"]) for rule in told] == [
+    rules: Any = node.handle_request("admin.faults", {}, 0.0)["rules"]
+    assert [(rule["sides"], rule["lost"], rule["held_bytes"]) for rule in rules] == [
         ("n1 -> n2", 0, 164),
         ("n3 -> n1", 2, 0),
     ]

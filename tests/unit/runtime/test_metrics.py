@@ -51,7 +51,7 @@ def world() -> World:
 
 
 def test_counters_and_gauges_are_exported_under_their_names(world: World) -> None:
-    told = {name: value for (name, labels), value in scraped(world).items() if not labels}
+    samples = {name: value for (name, labels), value in scraped(world).items() if not labels}
     expected = {
         "kvbus_shed_total": 7,
         "kvbus_peer_protocol_errors_total": 11,
@@ -66,14 +66,14 @@ def test_counters_and_gauges_are_exported_under_their_names(world: World) -> Non
         "kvbus_wal_fsync_seconds_count": 3,
         "kvbus_wal_fsync_seconds_sum": pytest.approx(20.0014),
     }
-    assert {name: told[name] for name in expected} == expected
+    assert {name: samples[name] for name in expected} == expected
 
 
 def test_histograms_and_failures_are_exported_per_label(world: World) -> None:
-    told = scraped(world)
+    samples = scraped(world)
 
     def sample(name: str, **labels: str) -> float | None:
-        return told.get((name, tuple(sorted(labels.items()))))
+        return samples.get((name, tuple(sorted(labels.items()))))
 
     assert sample("kvbus_request_seconds_count", op="get", mode="ap", outcome="ok") == 19
     assert sample("kvbus_request_seconds_sum", op="get", mode="ap", outcome="ok") == pytest.approx(0.038)
@@ -85,12 +85,16 @@ def test_histograms_and_failures_are_exported_per_label(world: World) -> None:
 
 
 def test_histogram_buckets_are_cumulative(world: World) -> None:
-    told = scraped(world)
+    samples = scraped(world)
     fsyncs = {
-        dict(labels)["le"]: value for (name, labels), value in told.items() if name == "kvbus_wal_fsync_seconds_bucket"
+        dict(labels)["le"]: value
+        for (name, labels), value in samples.items()
+        if name == "kvbus_wal_fsync_seconds_bucket"
     }
     assert (fsyncs["0.0005"], fsyncs["0.001"], fsyncs["10.0"], fsyncs["+Inf"]) == (0, 2, 2, 3)
-    siblings = {dict(labels)["le"]: value for (name, labels), value in told.items() if name == "kvbus_siblings_bucket"}
+    siblings = {
+        dict(labels)["le"]: value for (name, labels), value in samples.items() if name == "kvbus_siblings_bucket"
+    }
     assert (siblings["1.0"], siblings["25.0"], siblings["50.0"], siblings["+Inf"]) == (31, 31, 32, 32)
 
 

@@ -36,15 +36,15 @@ def test_runs_missed_while_the_loop_was_blocked_are_counted() -> None:
         nonlocal seconds
         scheduler = Scheduler(jobs, lambda event, fields: None, lambda: seconds)
         scheduler.start()
-        told: list[int] = []
+        missed_totals: list[int] = []
         for later in (2.5, 7.0):
             seconds += later
             scheduler.run_now("b")  # APScheduler now checks all jobs, as it does when one is due.
-            while len(runs) < 2 * (len(told) + 1):
+            while len(runs) < 2 * (len(missed_totals) + 1):
                 await asyncio.sleep(0)
-            told.append(scheduler.missed_total)
+            missed_totals.append(scheduler.missed_total)
         scheduler.stop()
-        return told
+        return missed_totals
 
     # Job a is due at 2, and then at 4, 6 and 8. The first run of each group is late, and the others are missed.
     assert asyncio.run(held_up()) == [0, 2]

@@ -159,7 +159,7 @@ def test_windows_encodings_and_line_endings_are_read(keys: Path, encoding: str) 
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "message"),
     [
         ('[shop]\nkey = "KEY"\n', r"\[shop\] role must be one of read, write, admin"),
         ('[shop]\nrole = "read"\n', r"\[shop\] key must be a key of 40 characters"),
@@ -173,9 +173,9 @@ def test_windows_encodings_and_line_endings_are_read(keys: Path, encoding: str) 
         ("[shop\n", "cannot be read"),
     ],
 )
-def test_invalid_client_list_is_rejected_with_the_fix(keys: Path, text: str, told: str) -> None:
+def test_invalid_client_list_is_rejected_with_the_fix(keys: Path, text: str, message: str) -> None:
     (keys / "clients.toml").write_text(text.replace("KEY", client_key(keys / "shop.key").own.public.decode()))
-    with pytest.raises(ConfigError, match=told):
+    with pytest.raises(ConfigError, match=message):
         client_grants(keys)
 
 

@@ -105,11 +105,11 @@ def test_one_way_partition_blocks_only_its_own_direction() -> None:
 
 
 def test_only_a_pause_longer_than_the_timeout_closes_the_connection() -> None:
-    for seconds, told in ((1.0, [True]), (3.0, [True, False])):
+    for seconds, expected in ((1.0, [True]), (3.0, [True, False])):
         pair = Pair()
         pair.network.pause(1)
         pair.timeline.run(seconds)
-        assert pair.told == told
+        assert pair.told == expected
         pair.network.resume(1)
         pair.timeline.run(1.0)
         assert pair.told[-1]

@@ -30,11 +30,11 @@ def records_of(letter: str, count: int = 200) -> dict[bytes, bytes]:
 
 
 def ingested(engine: LsmEngine, worker: HandWorker, *names: str) -> Exception | None:
-    told: list[Exception | None] = []
-    engine.ingest(names, told.append)
+    results: list[Exception | None] = []
+    engine.ingest(names, results.append)
     while worker.work():
         pass
-    (outcome,) = told
+    (outcome,) = results
     return outcome
 
 
@@ -79,13 +79,13 @@ def test_key_written_during_ingestion_wins(worker: HandWorker) -> None:
     disk = MemoryDisk()
     engine = open_lsm(disk, EngineOptions(), worker)
     deliver(disk, "incoming", records_of("a"))
-    told: list[Exception | None] = []
-    engine.ingest(["incoming"], told.append)
+    results: list[Exception | None] = []
+    engine.ingest(["incoming"], results.append)
     engine.apply([b"a007"], [b"newer"])
     engine.flush()
     while worker.work():
         engine.flush_due()
-    assert told == [None]
+    assert results == [None]
     assert (engine.get(b"a007"), engine.get(b"a008")) == (b"newer", b"8" * 9)
     assert open_lsm(disk.kill(), EngineOptions(), worker).get(b"a007") == b"newer"
 
@@ -131,11 +131,11 @@ def test_input_files_are_removed_before_completion_is_reported(worker: HandWorke
     disk = MemoryDisk()
     engine = open_lsm(disk, EngineOptions(), worker)
     deliver(disk, "one", records_of("a"))
-    told: list[bool] = []
-    engine.ingest(["one"], lambda outcome: told.append(outcome is None and "one" not in disk.list()))
+    results: list[bool] = []
+    engine.ingest(["one"], lambda outcome: results.append(outcome is None and "one" not in disk.list()))
     while worker.work():
         pass
-    assert told == [True]
+    assert results == [True]
 
 
 @pytest.mark.parametrize("is_flushed", [False, True])
@@ -165,13 +165,13 @@ def test_key_removed_while_ingestion_is_queued_does_not_hide_ingested_data(worke
     engine.apply([b"z"], [b"1"])
     engine.flush()
     engine.apply([b"a007"], [b"old"])
-    told: list[Exception | None] = []
-    engine.ingest(["incoming"], told.append)
+    results: list[Exception | None] = []
+    engine.ingest(["incoming"], results.append)
     engine.purge([b"a007"])
     engine.commit()
     while worker.work() or engine.compact_due() or worker.work():
         pass
-    assert told == [None]
+    assert results == [None]
     assert engine.get(b"a007") == b"7" * 9
 
 
@@ -180,14 +180,14 @@ def test_tombstones_in_other_ranges_do_not_delay_ingestion(worker: HandWorker) -
     engine = open_lsm(disk, EngineOptions(), worker)
     deliver(disk, "incoming", records_of("a"))
     engine.purge([b"z"])
-    told: list[Exception | None] = []
-    engine.ingest(["incoming"], told.append)
+    results: list[Exception | None] = []
+    engine.ingest(["incoming"], results.append)
     for _ in range(3):
         engine.purge([b"z"])
         engine.commit()
         worker.work()
         engine.compact_due()
-    assert told == [None]
+    assert results == [None]
     assert engine.stats()["flushes"] == 0
 
 
@@ -195,13 +195,13 @@ def test_range_dropped_during_ingestion_stays_dropped(worker: HandWorker) -> Non
     disk = MemoryDisk()
     engine = open_lsm(disk, EngineOptions(), worker)
     deliver(disk, "incoming", records_of("a"))
-    told: list[Exception | None] = []
-    engine.ingest(["incoming"], told.append)
+    results: list[Exception | None] = []
+    engine.ingest(["incoming"], results.append)
     engine.drop_range(b"a050", b"b")
     for _ in range(2):
         while worker.work():
             pass
-        assert told == [None]
+        assert results == [None]
         assert (
             len(list(engine.scan(LOWEST, HIGHEST)))
             == len(list(open_lsm(disk.kill(), EngineOptions(), worker).scan(b"", b"z")))

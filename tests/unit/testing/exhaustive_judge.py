@@ -75,10 +75,10 @@ def is_legal(order: Sequence[Operation]) -> bool:
 
 
 def _revisions_grow(stages: Sequence[Stage]) -> bool:
-    told = [stage.told for stage in stages if stage.told]
-    if any(len(revisions) > 1 for revisions in told) or any(stage.told & stage.denied for stage in stages):
+    revision_sets = [stage.told for stage in stages if stage.told]
+    if any(len(revisions) > 1 for revisions in revision_sets) or any(stage.told & stage.denied for stage in stages):
         return False
-    line = [min(revisions) for revisions in told]
+    line = [min(revisions) for revisions in revision_sets]
     return all(earlier < later for earlier, later in pairwise(line))
 
 

@@ -59,8 +59,8 @@ def legal_history(load: Load, seed: int) -> History:
             value, last = asked.value, last + 1
             rev = last if value is not None else 0
         if not is_unknown:
-            told = last if op == "delete" else rev
-            asked = _answered(asked, value, told if load.revisions else None, conflicts)
+            reported_rev = last if op == "delete" else rev
+            asked = _answered(asked, value, reported_rev if load.revisions else None, conflicts)
         operations.append(asked)
     operations.sort(key=lambda operation: operation.start)
     return History(tuple(operations))

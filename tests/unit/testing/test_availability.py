@@ -7,7 +7,9 @@ import pytest
 from kvbus.testing import History, Operation, Outcome, availability, refusal
 
 
-def told(start: float, outcome: Outcome, *, lasts: float | None = 0.5, node: str = "n1", error: str = "") -> Operation:
+def operation(
+    start: float, outcome: Outcome, *, lasts: float | None = 0.5, node: str = "n1", error: str = ""
+) -> Operation:
     """Return a delete that starts at ``start`` and has this outcome after ``lasts`` seconds."""
     end = None if lasts is None else start + lasts
     return Operation(
@@ -16,7 +18,7 @@ def told(start: float, outcome: Outcome, *, lasts: float | None = 0.5, node: str
 
 
 def answered(count: int, of: int) -> History:
-    return History(tuple(told(n, "ok" if n < count else "unknown") for n in range(of)))
+    return History(tuple(operation(n, "ok" if n < count else "unknown") for n in range(of)))
 
 
 @pytest.mark.parametrize(("count", "ok"), [(1000, True), (999, True), (998, False), (0, False)])
@@ -43,11 +45,11 @@ def test_conflict_counts_as_an_answer_and_not_a_rejection() -> None:
 def test_only_the_given_window_and_nodes_are_checked() -> None:
     history = History(
         (
-            told(1, "unknown"),
-            told(2, "ok"),
-            told(3, "ok", node="n2"),
-            told(3.5, "failed", node="n3"),
-            told(4, "unknown"),
+            operation(1, "unknown"),
+            operation(2, "ok"),
+            operation(3, "ok", node="n2"),
+            operation(3.5, "failed", node="n3"),
+            operation(4, "unknown"),
         )
     )
     assert availability(history).ok is False
@@ -58,14 +60,14 @@ def test_only_the_given_window_and_nodes_are_checked() -> None:
 
 
 def test_timely_failures_and_timeouts_count_as_rejections() -> None:
-    history = History((told(0, "failed", error="no_quorum"), told(1, "unknown", error="timeout")))
+    history = History((operation(0, "failed", error="no_quorum"), operation(1, "unknown", error="timeout")))
     verdict = refusal(history, deadline_s=0.5)
     assert verdict.ok is True
     assert verdict.reason == "all of 2 operations refused within 0.5 s"
 
 
 def test_missing_and_late_replies_are_not_rejections() -> None:
-    history = History((told(0, "failed"), told(1, "unknown", lasts=None), told(2, "failed", lasts=3)))
+    history = History((operation(0, "failed"), operation(1, "unknown", lasts=None), operation(2, "failed", lasts=3)))
     verdict = refusal(history, deadline_s=1)
     assert verdict.ok is False
     assert verdict.counters == {"answered": 0, "late": 2}
@@ -73,7 +75,7 @@ def test_missing_and_late_replies_are_not_rejections() -> None:
 
 
 def test_one_success_fails_the_rejection_check_and_is_reported() -> None:
-    verdict = refusal(History((told(0, "failed"), told(1, "ok"))), deadline_s=1)
+    verdict = refusal(History((operation(0, "failed"), operation(1, "ok"))), deadline_s=1)
     assert verdict.reason == "of 2 operations that should be refused within 1 s, 1 succeeded and 0 got no reply in time"
     assert verdict.details == ('key "k": client 1 delete at n1: ok, 1 to 1.5 s',)
 

@@ -58,7 +58,7 @@ def test_integer_may_be_written_as_a_float() -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "told"),
+    ("line", "message"),
     [
         ("nonsense", "line 3: not JSON (Expecting value: line 1 column 1 (char 0)); write one object per line"),
         ("[" * 100_000, "line 3: not JSON"),
@@ -91,11 +91,11 @@ def test_integer_may_be_written_as_a_float() -> None:
         ('{"client": 1, "op": "put", "key": "k", "start": 0}', "line 3: a put needs value; record what the client s"),
     ],
 )
-def test_invalid_line_is_reported_with_the_fix(line: str, told: str) -> None:
+def test_invalid_line_is_reported_with_the_fix(line: str, message: str) -> None:
     good = '{"client": 1, "op": "get", "key": "k", "start": 0}'
     with pytest.raises(HistoryError) as refused:
         parsed_history(f"{HEADER}\n{good}\n{line}\n{good}\n")
-    assert told in str(refused.value)
+    assert message in str(refused.value)
 
 
 def test_invalid_array_element_is_reported_by_its_position() -> None:

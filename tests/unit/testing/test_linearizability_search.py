@@ -130,12 +130,14 @@ def test_empty_history_is_undecided() -> None:
 
 
 def test_violation_is_explained_with_the_longest_legal_prefix() -> None:
-    def told(client: int, op: str, start: float, end: float, value: str) -> Operation:
+    def completed(client: int, op: str, start: float, end: float, value: str) -> Operation:
         if op == "put":
             return Operation(client=client, op="put", key="k", start=start, end=end, outcome="ok", value=value)
         return Operation(client=client, op="get", key="k", start=start, end=end, outcome="ok", found=(value,))
 
-    history = History((told(1, "put", 0, 1, "a"), told(1, "put", 2, 3, "b"), told(2, "get", 3.5, 4.25, "a")))
+    history = History(
+        (completed(1, "put", 0, 1, "a"), completed(1, "put", 2, 3, "b"), completed(2, "get", 3.5, 4.25, "a"))
+    )
     verdict = linearizability(history)
     assert verdict.reason == ('key "k": linearizable until 3 s; does not fit: client 2 get found "a", 3.5 to 4.25 s')
     assert verdict.details == (

@@ -101,13 +101,13 @@ def test_history_without_revisions_is_undecided() -> None:
 
 
 def test_a_linearizable_history_has_growing_revisions() -> None:
-    told = 0
+    violations = 0
     for seed in range(2_000):
         history = small_history(Random(seed))
         if growing_revisions(history).ok is False:
-            told += 1
+            violations += 1
             assert linearizability(history).ok is False, f"seed {seed}"
-    assert told > 100
+    assert violations > 100
 
 
 def test_ten_thousand_operations_are_checked_by_revisions_alone() -> None:

@@ -182,8 +182,8 @@ def test_shed_request_is_answered_with_its_id_at_any_position() -> None:
     collector = intake()
     for body in (dumps({"id": 7, "op": "ping"}), dumps({"op": "ping", "id": 8}), b"\xff"):
         collector.shed(ORIGIN, body)
-    told = [(call.id, call.error and call.error.code) for call in collector.drain_into(Tick(0.0, 0))]
-    assert told == [(7, "overloaded"), (8, "overloaded"), (None, "overloaded")]
+    results = [(call.id, call.error and call.error.code) for call in collector.drain_into(Tick(0.0, 0))]
+    assert results == [(7, "overloaded"), (8, "overloaded"), (None, "overloaded")]
 
 
 def test_queue_time_reduces_the_deadline_in_steps_so_columns_stay_shared() -> None:

@@ -35,11 +35,11 @@ def _run_and_report(stage: LabCluster, output: Output) -> None:
     from kvbus.cli.faults.lab.scenario import run_scenario
 
     names = stage.network.names
-    tell = say if output is Output.TABLE else _discard
-    tell(f"{len(names)} nodes, each in its own network namespace; N=3 R=2 W=2\n")
+    announce = say if output is Output.TABLE else _discard
+    announce(f"{len(names)} nodes, each in its own network namespace; N=3 R=2 W=2\n")
     report = Report()
     try:
-        run_scenario(stage, report, tell)
+        run_scenario(stage, report, announce)
     except LabFailed:
         if output is Output.TABLE:
             report.show(names, output)

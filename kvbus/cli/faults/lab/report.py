@@ -99,10 +99,10 @@ def answer_text(outcome: Outcome) -> str:
     if isinstance(outcome, ClientError):
         fate = "nothing was done" if outcome.definite else "the outcome is unknown"
         return f"{outcome.code}: {fate}"
-    told = verdict(outcome)
+    verdict_text = verdict(outcome)
     if outcome.degraded:
-        told += f", {outcome.acks} copy" if outcome.acks == 1 else f", {outcome.acks} copies"
+        verdict_text += f", {outcome.acks} copy" if outcome.acks == 1 else f", {outcome.acks} copies"
     if isinstance(outcome, GetReply):
         values = " ".join(readable(value) for value in sorted(outcome.values))
-        told += f": {values}" if len(outcome.values) < 2 else f": {values} (siblings)"
-    return told
+        verdict_text += f": {values}" if len(outcome.values) < 2 else f": {values} (siblings)"
+    return verdict_text

@@ -20,15 +20,15 @@ _BEFORE_DETECTION_MS = 600
 _ALL_REPLICAS = 3
 
 
-def run_scenario(stage: LabCluster, report: Report, tell: Callable[[str], None]) -> None:
-    """Run the scenario on a started cluster. Results go to ``report``, and each step's headline goes to ``tell``.
+def run_scenario(stage: LabCluster, report: Report, announce: Callable[[str], None]) -> None:
+    """Run the scenario on a started cluster. Results go to ``report``, and each step's headline goes to ``announce``.
 
     Raises:
         LabFailed: A check failed.
     """
     lone = stage.network.names[0]
     with Observer(stage, report, _key_on(stage, lone, "cart"), _key_on(stage, lone, "demand")) as witness:
-        _Scenario(stage, witness, tell).run()
+        _Scenario(stage, witness, announce).run()
 
 
 class _Scenario:
@@ -37,10 +37,10 @@ class _Scenario:
     ``lone`` is the isolated node, and ``far`` and ``third`` are the key's other owners.
     """
 
-    def __init__(self, stage: LabCluster, witness: Observer, tell: Callable[[str], None]) -> None:
+    def __init__(self, stage: LabCluster, witness: Observer, announce: Callable[[str], None]) -> None:
         self._network = stage.network
         self._observer = witness
-        self._announce = tell
+        self._announce = announce
         names = stage.network.names
         self._lone = names[0]
         self._far, self._third = sorted(name for name in stage.replicas(witness.key) if name != self._lone)

@@ -43,10 +43,10 @@ def frame(
     for heading in ("node", "state", "ops/s", "p50 ms", "p99 ms", "busy", "records", "hints", "repairs/s"):
         table.add_column(heading, justify="left" if heading in ("node", "state") else "right", no_wrap=True)
     for node in nodes:
-        told = figures[node.name]
+        window = figures[node.name]
         state, style = states[node.name]
         table.add_row(
-            Text(node.name, style if style == _BAD else ""), Text(state, style), *_cells(told, node.is_witness)
+            Text(node.name, style if style == _BAD else ""), Text(state, style), *_cells(window, node.is_witness)
         )
     # The notes come first, so that a short terminal does not hide them.
     notes = [*_lost_link_notes(nodes, views or {}), *_notes(nodes, figures)]
@@ -57,26 +57,26 @@ def frame(
     return Group(head, "", *notes, *([""] if notes else []), table)
 
 
-def _state(node: NodeView, told: StatsWindow) -> tuple[str, str]:
+def _state(node: NodeView, window: StatsWindow) -> tuple[str, str]:
     if node.status == "down":
         return node.status, _BAD
-    if not told.stats:
+    if not window.stats:
         return "no answer", _BAD
     if node.status == "suspect":
         return node.status, _BUSY
-    return ("rebuilding", _BUSY) if told.stats.get("ap_filling") else (node.status, _GOOD)
+    return ("rebuilding", _BUSY) if window.stats.get("ap_filling") else (node.status, _GOOD)
 
 
-def _cells(told: StatsWindow, is_witness: bool) -> list[str]:
-    stats = told.stats
+def _cells(window: StatsWindow, is_witness: bool) -> list[str]:
+    stats = window.stats
     return [
-        _number(told.per_second("answered_total")),
-        _milliseconds(told.latency_ms(0.5)),
-        _milliseconds(told.latency_ms(0.99)),
-        _share(told.per_second("loop_busy_ms_total")),
+        _number(window.per_second("answered_total")),
+        _milliseconds(window.latency_ms(0.5)),
+        _milliseconds(window.latency_ms(0.99)),
+        _share(window.per_second("loop_busy_ms_total")),
         "witness" if is_witness else _number(stats.get("engine_keys")),
         _number(stats.get("ap_pending_hints")),
-        _number(told.per_second(_SENT)),
+        _number(window.per_second(_SENT)),
     ]
 
 
@@ -96,15 +96,17 @@ def _notes(nodes: Sequence[NodeView], figures: Mapping[str, StatsWindow]) -> lis
             notes.append(Text(f"{said}.", _BAD))
         if (disk := disk_utilisation(mine.stats)) >= _FULL:
             notes.append(Text(f"{node.name} uses {disk:.0%} of its available disk space.", _BUSY))
-        keepers = {name: count for name, told in figures.items() if (count := told.stats.get(hints, 0))}
+        keepers = {name: count for name, window in figures.items() if (count := window.stats.get(hints, 0))}
         if keepers:
             waiting = f"Up to {sum(keepers.values()):,} keys wait for {node.name}"
             notes.append(Text(f"{waiting}; {names(list(keepers))} will send them when it is back.", _BUSY))
         if mine.stats.get("ap_filling"):
             notes.append(Text(f"{node.name} has a new data directory and is rebuilding from the other owners.", _BUSY))
-        if mine.was_nonzero("ap_filling") or (mine.stats and any(told.was_nonzero(hints) for told in figures.values())):
+        if mine.was_nonzero("ap_filling") or (
+            mine.stats and any(window.was_nonzero(hints) for window in figures.values())
+        ):
             repaired.append(node.name)
-    sent = {name: count for name, told in figures.items() if [name] != repaired and (count := told.increase(_SENT))}
+    sent = {name: count for name, window in figures.items() if [name] != repaired and (count := window.increase(_SENT))}
     if sent:
         whom = f"Repairing {names(repaired)}" if repaired else "Repairing"
         records = f"{sum(sent.values()):,} missing records in the last {WINDOW_SECONDS:.0f} s"
