@@ -114,7 +114,10 @@ def test_ordered_scans_and_transactions_show_no_unsynced_record(mode):
     replies = [slow_disks.ask(world, name, **each) for name in world.names for each in reads]
     assert not any(reply["ok"] for reply in written)
     assert not any(reply.get("keys") or any(reply.get("values", ())) for each in replies for reply in each)
-    assert not any(reply.get("error", {}).get("code") == "bad_request" for each in replies for reply in each)
+    slow_disks.recover(world, *world.names)
+    world.timeline.run(1)
+    for each in (written, *replies):
+        assert [reply["ok"] for reply in each] == [True], each
 
 
 def test_dropping_a_large_partition_asks_for_blocking_commits(monkeypatch):

@@ -7,6 +7,7 @@ import pytest
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.ports.engine import EngineSettings
+from kvbus.ports.mode import Limits
 from kvbus.sim.world import World
 from kvbus_modes.ap.mode import ApMode
 
@@ -113,7 +114,7 @@ def test_a_put_is_neither_acknowledged_nor_shown_before_it_is_durable(mode):
     recover(world, *world.names)
     world.timeline.run(0.1)
     assert put[0]["ok"]
-    assert all(gets)
+    assert all(replies and replies[0]["ok"] for replies in gets), gets
 
 
 @pytest.mark.parametrize("working", ["n1", "n2", "n3"])
@@ -217,13 +218,13 @@ def test_a_mode_that_does_not_opt_in_is_never_stepped_during_a_commit(monkeypatc
 
 
 def test_a_node_stops_taking_input_when_too_much_data_waits_for_its_disk():
-    world = started("ap", nodes=1)
+    world = started("ap", nodes=1, limits=Limits(value_bytes=100_000))
     stall(world, "n1")
     puts = [ask(world, "n1", op="put", key=b"%d" % number, value=bytes(100_000)) for number in range(12)]
     assert world.processes["n1"].engine.stats()["queued_batches"] < 8
     recover(world, "n1")
     world.timeline.run(1)
-    assert all(puts)
+    assert all(replies and replies[0]["ok"] for replies in puts), puts
 
 
 def test_a_backup_does_not_export_ap_records_before_they_are_durable():
