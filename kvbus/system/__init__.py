@@ -1,1 +1,1 @@
-"""Operating system facilities that several layers use: child processes, DNS, shell quoting and text files."""
+"""Shared operating system facilities: child processes, DNS, durable directories, shell quoting and text files."""

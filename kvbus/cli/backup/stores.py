@@ -9,6 +9,7 @@ from tempfile import mkstemp
 from typing import Protocol
 
 from kvbus.errors import ConfigError
+from kvbus.system.folders import make_folder, sync_folder
 
 PARTIAL_SUFFIX = ".partial"
 """The suffix of a file that is being written, or that an interrupted backup has left behind."""
@@ -50,7 +51,7 @@ class DirectoryStore:
 
     def write(self, folder: str, name: str, data: bytes) -> None:
         directory = self._root / folder
-        _make_directory(directory)
+        make_folder(directory)
         descriptor, partial = mkstemp(PARTIAL_SUFFIX, ".", directory)
         try:
             with open(descriptor, "wb") as file:
@@ -65,7 +66,7 @@ class DirectoryStore:
 
     def sync(self, folder: str) -> None:
         if (self._root / folder).is_dir():
-            _sync_directory(self._root / folder)
+            sync_folder(self._root / folder)
 
     def read(self, folder: str, name: str) -> bytes:
         return (self._root / folder / name).read_bytes()
@@ -108,18 +109,3 @@ def _check_directory(path: Path) -> None:
         raise ConfigError(f"{path} is a file; name a directory for backups, or use kvbus load to read a dump")
     if (path / "node.json").exists() and (path / "STAMP").exists():
         raise ConfigError(f"{path} is the data directory of a node; name a separate directory for backups")
-
-
-def _make_directory(directory: Path) -> None:
-    if not directory.is_dir():
-        _make_directory(directory.parent)
-        directory.mkdir(exist_ok=True)
-        _sync_directory(directory.parent)
-
-
-def _sync_directory(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

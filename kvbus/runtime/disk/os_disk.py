@@ -16,6 +16,7 @@ from kvbus.runtime.disk.read_files import OsReadFile, ReadFiles
 from kvbus.runtime.disk.stamp_file import STAMP_NAME, recreate_stamp_file, stamp_of
 from kvbus.runtime.disk.writeback import start_writeback
 from kvbus.runtime.open_files import max_read_files
+from kvbus.system.folders import make_folder, sync_folder
 
 _LOCK_NAME = "LOCK"
 _LOCK_TRIES, _LOCK_PAUSE_SECONDS = 10, 0.05
@@ -102,7 +103,7 @@ class OsFolder:
         finally:
             os.close(descriptor)
         temporary.replace(target)
-        _sync_folder(target.parent)
+        sync_folder(target.parent)
 
     def sync(self, path: str) -> None:
         """Make the file's contents durable, regardless of which process wrote them."""
@@ -114,7 +115,7 @@ class OsFolder:
 
     def sync_folder(self, folder: str = "") -> None:
         """Make the directory entries of ``folder`` durable."""
-        _sync_folder(self._path(folder))
+        sync_folder(self._path(folder))
 
     def remove(self, path: str) -> None:
         """Remove the file. See :meth:`kvbus.ports.disk.Disk.remove`."""
@@ -129,7 +130,7 @@ class OsFolder:
     def _make_parent(self, target: Path) -> None:
         # Never create the root. If it was moved or deleted, a new root would receive files that belong in the old one.
         if target.parent != self._root:
-            _make_folder(target.parent)
+            make_folder(target.parent)
 
     def _path(self, path: str) -> Path:
         parts = path.split("/") if path else []
@@ -150,7 +151,7 @@ class OsDisk(OsFolder):
 
     def __init__(self, root: str | os.PathLike[str]) -> None:
         super().__init__(root)
-        _make_folder(self._root)
+        make_folder(self._root)
         self._stamp_path = str(self._root / STAMP_NAME)
         self._lock = os.open(self._root / _LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
@@ -339,20 +340,3 @@ def _truncate_in_steps(descriptor: int, size_bytes: int, wanted_bytes: int) -> N
         # Align to whole steps, because a partially truncated block would have to be rewritten.
         size_bytes = max((size_bytes - 1) // _TRUNCATE_STEP_BYTES * _TRUNCATE_STEP_BYTES, wanted_bytes)
         os.ftruncate(descriptor, size_bytes)
-
-
-def _make_folder(folder: Path) -> None:
-    """Create ``folder`` and its missing parents, and fsync the parent of each new directory."""
-    if folder.is_dir():
-        return
-    _make_folder(folder.parent)
-    folder.mkdir(exist_ok=True)
-    _sync_folder(folder.parent)
-
-
-def _sync_folder(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
