@@ -16,6 +16,7 @@ from kvbus.core.keyspace import Keyspace, space_of
 from kvbus.core.membership.addresses import is_wildcard
 from kvbus.core.placement.table import load_bounds
 from kvbus.core.topology import Member
+from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.errors import ConfigError
 from kvbus.plugins import engine_plugin, mode_capabilities
 from kvbus.ports.engine import EngineSettings
@@ -212,7 +213,7 @@ class _Checker:
         return groups if groups < self._settings.cluster.partitions else None
 
     def _keyspaces(self, replicas: int | dict[str, int], n: int) -> dict[str, Keyspace]:
-        asked = replicas if isinstance(replicas, int) else sum(replicas.values())
+        asked = total_replicas(replicas)
         keyspaces: dict[str, Keyspace] = {}
         numbers: dict[int, str] = {}
         for name, section in self._settings.keyspaces.items():

@@ -11,6 +11,7 @@ from kvbus.config.schema import ClusterSection
 from kvbus.core.membership.addresses import is_wildcard
 from kvbus.core.placement.shared_hosts import host_of, shared_host_warnings
 from kvbus.core.topology import Topology
+from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.plugins import mode_capabilities
 
 _PURPOSES = ("client", "peer", "gossip")
@@ -71,7 +72,7 @@ def _is_numeric(host: str) -> bool:
 
 
 def _replicas(config: NodeConfig) -> list[str]:
-    asked = config.replicas if isinstance(config.replicas, int) else sum(config.replicas.values())
+    asked = total_replicas(config.replicas)
     there, members = replication_factor(config.replicas, config.members), len(config.members)
     # Most users start with a single node, which should not warn about the default replication factor.
     if there == asked or (members == 1 and config.replicas == ClusterSection().replicas):

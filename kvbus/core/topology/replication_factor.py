@@ -60,7 +60,8 @@ def replicas_text(replicas: ReplicationFactor) -> str:
     return str(replicas) if isinstance(replicas, int) else ",".join(f"{dc}={count}" for dc, count in replicas.items())
 
 
-def _total(replicas: ReplicationFactor) -> int:
+def total_replicas(replicas: ReplicationFactor) -> int:
+    """Return the number of replicas of each key in all data centres together."""
     return replicas if isinstance(replicas, int) else sum(replicas.values())
 
 
@@ -70,7 +71,7 @@ def _reject_lowering(document: Document, replicas: ReplicationFactor) -> None:
         for dc, count in (_most_replicas_by_dc(document) if isinstance(before, int) else before).items():
             if replicas.get(dc, 0) < count:
                 raise BadRequest(f"{dc} has {count} replicas, so include {dc}={count} or more: {_NO_LOWERING}")
-    if _total(replicas) < _total(before):
+    if total_replicas(replicas) < total_replicas(before):
         raise BadRequest(f"the cluster has replicas = {replicas_text(before)}, and {_NO_LOWERING}")
 
 
@@ -89,14 +90,14 @@ def _require_overlap(keyspace: Keyspace, before: ReplicationFactor, after: Repli
         if not isinstance(after, int) and len(after) > 1:
             command += " (or local_quorum for both, to wait only for the local data centre)"
         raise BadRequest(
-            f"keyspace {keyspace.name} has r = {keyspace.r} and w = {keyspace.w}, so with {_total(after)} replicas a "
-            f"read could miss an acknowledged write; first run: {command}"
+            f"keyspace {keyspace.name} has r = {keyspace.r} and w = {keyspace.w}, so with {total_replicas(after)} "
+            f"replicas a read could miss an acknowledged write; first run: {command}"
         )
 
 
 def _quorums_overlap(keyspace: Keyspace, replicas: ReplicationFactor) -> bool:
     """Return whether every read quorum intersects every write quorum of a coordinator in the same data centre."""
-    nodes = tuple(map(NodeIndex, range(_total(replicas))))
+    nodes = tuple(map(NodeIndex, range(total_replicas(replicas))))
     dc_masks: dict[str, int] = {}
     first = 0
     for dc, count in ({"": replicas} if isinstance(replicas, int) else replicas).items():

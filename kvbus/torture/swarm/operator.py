@@ -15,6 +15,7 @@ from copy import deepcopy
 from functools import partial
 from typing import NamedTuple, cast
 
+from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.core.types import NodeIndex
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
@@ -182,7 +183,7 @@ class Operator:
         after = before + by if isinstance(before, int) else {**before, min(before): before[min(before)] + by}
 
         def raised(reply: Mapping[str, object]) -> None:
-            self.replicas = max(self.replicas, after if isinstance(after, int) else sum(after.values()))
+            self.replicas = max(self.replicas, total_replicas(after))
 
         world.change_members("admin.replicas", {"replicas": after}, raised, via=via)
 

@@ -10,6 +10,7 @@ from random import Random
 from kvbus.config.node_config import replication_factor
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.core.topology.changes import pending_moves
+from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.sim.plain_client import PlainClient
 from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
@@ -310,7 +311,7 @@ class SwarmScenario:
         """Check that every partition has as many owners as the replication factor, unless there are too few members."""
         topology = self._world.topology
         replicas, flaws = topology.replicas, list[str]()
-        if (replicas if isinstance(replicas, int) else sum(replicas.values())) < self._operator.replicas:
+        if total_replicas(replicas) < self._operator.replicas:
             flaws.append(f"the topology has {replicas} replicas, but {self._operator.replicas} were confirmed")
         wanted = replication_factor(replicas, [topology.members[node] for node in topology.state.living()])
         flaws += [f"a partition has {len(row)} owners, not {wanted}" for row in topology.owners if len(row) != wanted]

@@ -16,6 +16,7 @@ from kvbus.core.backup.page import Page
 from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace
 from kvbus.core.quorum import Requirement, target_clauses
 from kvbus.core.tick import Effects
+from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.core.types import Epoch, NodeIndex
 from kvbus.errors import CorruptionError, Unsupported
 from kvbus.ports.export import PinRequest, Prepared
@@ -164,7 +165,7 @@ class ApExporter:
     def _unreplaced_members(self, owner_count: int) -> int:
         """Return how many owners a partition with ``owner_count`` owners may have lost without a replacement."""
         state = self._topology.state
-        factor = state.replicas if isinstance(state.replicas, int) else sum(state.replicas.values())
+        factor = total_replicas(state.replicas)
         return min(max(0, factor - owner_count), len(state.entries) - len(state.living()))
 
     def _owners(self, partition: int) -> int:
