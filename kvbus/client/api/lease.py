@@ -14,9 +14,8 @@ from math import ceil, inf
 from typing import Any, NamedTuple
 
 from kvbus.client.api import requests
-from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import NODE_OPTIONS, resolve_params, to_bytes
-from kvbus.client.api.procedures import Caller, Pause, Procedure
+from kvbus.client.api.procedures import Caller, Pause, Procedure, reply_to
 from kvbus.client.api.requests import Text
 from kvbus.client.failures import LockLost, LockTimeout
 from kvbus.errors import (
@@ -254,7 +253,7 @@ class Lease:
         make, defaults, key = self._caller.make, self._caller.defaults, self._settings.key
         options = {**self._options(end), "rev": self._rev}
         try:
-            reply = yield from _outcome(requests.touch(make, defaults, key, self._settings.ttl_ms, options))
+            reply = yield from reply_to(requests.touch(make, defaults, key, self._settings.ttl_ms, options))
         except (UnknownOp, Unsupported):
             # A member's version is too old for this touch. Write the value again, which changes only the revision and
             # the TTL. The fencing token stays the same.
@@ -266,11 +265,11 @@ class Lease:
         return reply.get("touched") is True
 
     def _get(self, end: float) -> Procedure[Any]:
-        return _outcome(requests.get(self._caller.make, self._caller.defaults, self._settings.key, self._options(end)))
+        return reply_to(requests.get(self._caller.make, self._caller.defaults, self._settings.key, self._options(end)))
 
     def _cas(self, value: bytes | None, rev: int, end: float) -> Procedure[Any]:
         options = {**self._options(end), "ttl_ms": None if value is None else self._settings.ttl_ms}
-        return _outcome(requests.cas(self._caller.make, self._caller.defaults, self._settings.key, value, rev, options))
+        return reply_to(requests.cas(self._caller.make, self._caller.defaults, self._settings.key, value, rev, options))
 
     def _options(self, end: float) -> dict[str, object]:
         left_ms = min(self._caller.defaults.deadline_ms, (end - self._clock()) * 1000)
@@ -313,10 +312,3 @@ class LockState:
             raise RuntimeError("this lock object is in use and is not reentrant; call client.lock() for each holder")
         self._is_in_use, self._lease = True, Lease(self._caller, self._settings)
         return self._lease
-
-
-def _outcome(operation: Operation) -> Procedure[Any]:
-    (outcome,) = yield [operation]
-    if isinstance(outcome, ClientError):
-        raise outcome
-    return outcome

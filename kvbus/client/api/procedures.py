@@ -146,12 +146,18 @@ def admin(caller: Caller, operation: str, fields: Fields | None, options: Caller
     return _node_request(caller, f"admin.{operation}", tuple((fields or {}).items()), options)
 
 
+def reply_to(operation: Operation) -> Procedure[Any]:
+    """Run one operation, and return its reply or raise its error."""
+    (outcome,) = yield [operation]
+    if isinstance(outcome, ClientError):
+        raise outcome
+    return outcome
+
+
 def _batch(caller: Caller, operations: Sequence[Operation], raise_on_error: bool | None) -> Procedure[list[Any]]:
     return caller.unread.settle((yield operations), raise_on_error)
 
 
 def _node_request(caller: Caller, kind: str, fields: Options, options: CallerOptions) -> Procedure[Fields]:
-    (outcome,) = yield [requests.node_request(caller.make, caller.defaults, kind, fields, options)]
-    if isinstance(outcome, ClientError):
-        raise outcome
-    return cast("Fields", outcome)
+    reply: Fields = yield from reply_to(requests.node_request(caller.make, caller.defaults, kind, fields, options))
+    return reply

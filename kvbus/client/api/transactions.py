@@ -7,7 +7,7 @@ from typing import cast
 
 from kvbus.client.api import requests
 from kvbus.client.api.options import NO_OPTIONS, TRANSACT_OPTIONS, RequestParams, resolve_params, to_bytes
-from kvbus.client.api.procedures import Caller, Pause, Procedure
+from kvbus.client.api.procedures import Caller, Pause, Procedure, reply_to
 from kvbus.client.api.requests import CallerOptions, Text
 from kvbus.client.replies import GetReply, TxnConflict, TxnReply
 from kvbus.errors import ClientError, Unsupported
@@ -51,12 +51,10 @@ class Attempt:
             write = self.writes[key]
             return None if write is None else write[0]
         if key not in self.reads:
-            (outcome,) = yield [self._caller.make("get", self.params, key, None, None)]
-            if isinstance(outcome, ClientError):
-                raise outcome
-            if outcome.rev is None:
+            reply = yield from reply_to(self._caller.make("get", self.params, key, None, None))
+            if reply.rev is None:
                 raise Unsupported(f"transact needs a keyspace of mode cp, which {self.params.keyspace} is not")
-            self.reads.setdefault(key, outcome)
+            self.reads.setdefault(key, reply)
         return self.reads[key].value
 
 
