@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from struct import pack
-
 from kvbus.core.engine_ranges import iterate
 from kvbus.core.keyspace import AFTER_ALL, AFTER_KEYS, ENGINE_HEAD_BYTES, after_partition
 from kvbus.errors import Corrupt, CorruptionError
@@ -11,8 +9,8 @@ from kvbus.ports.engine import Engine
 from kvbus_modes.cp.frames import MAX_SCAN_PARTITIONS, WITH_TTL, Answer, GroupRequest
 from kvbus_modes.cp.raft.entries import expiry_of, read_record
 from kvbus_modes.cp.requests.ranges import DIRECTIONS, read_range
+from kvbus_modes.cp.requests.scans import PAGE_BYTES, remaining_ttl
 
-_SCAN_BYTES = 1 << 20
 _CORRUPT_ADVICE = (
     "the replica is rebuilt automatically if another one is intact and all members are up, so retry later; "
     "if no replica is intact, restore a backup"
@@ -35,7 +33,7 @@ def read_local(engine: Engine, request: GroupRequest, wall_ms: int) -> tuple[lis
             if request.values[0] == WITH_TTL:
                 for record, (_, values) in zip(records, found, strict=True):
                     if record and values:
-                        values.append(_remaining_ttl(record, wall_ms))
+                        values.append(remaining_ttl(record, wall_ms))
             return [*found], expired
         if (request.expected[0] or b"").startswith(DIRECTIONS):
             return [read_range(engine, request, wall_ms, expired)], expired
@@ -62,13 +60,8 @@ def _scan(engine: Engine, request: GroupRequest, wall_ms: int, expired: list[byt
             if not values:
                 expired.append(key)
                 continue
-            if len(found) == 3 * limit or size > _SCAN_BYTES:
+            if len(found) == 3 * limit or size > PAGE_BYTES:
                 return exhausted, found
-            found += [key, values[0], _remaining_ttl(record, wall_ms)]
+            found += [key, values[0], remaining_ttl(record, wall_ms)]
             size += len(key) + len(values[0])
     return partitions, found
-
-
-def _remaining_ttl(record: bytes, wall_ms: int) -> bytes:
-    expiry = expiry_of(record)
-    return pack("<Q", expiry - wall_ms) if expiry else b""

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from struct import pack
 from typing import cast
 
 from kvbus.core.engine_ranges import iterate
@@ -19,12 +18,11 @@ from kvbus.core.tick import Effects
 from kvbus.errors import ClientError
 from kvbus.ports.engine import Engine
 from kvbus_modes.cp.frames import Answer, Found, GroupRequest, NotLeader
-from kvbus_modes.cp.raft.entries import expiry_of, read_record
-from kvbus_modes.cp.requests.scans import CompleteScan, ReadLocal, SendToLeader
+from kvbus_modes.cp.raft.entries import read_record
+from kvbus_modes.cp.requests.scans import PAGE_BYTES, CompleteScan, ReadLocal, SendToLeader, remaining_ttl
 
 _FORWARDS, _BACKWARDS = b">", b"<"
 DIRECTIONS = (_FORWARDS, _BACKWARDS)
-_PAGE_BYTES = 1 << 20
 _MAX_EXPIRED_KEYS = 4096
 """A page ends after this many expired records, which take time to read and produce no results."""
 
@@ -83,15 +81,14 @@ def read_range(engine: Engine, request: GroupRequest, wall_ms: int, expired: lis
     found: list[bytes] = []
     size = 0
     for key, record in iterate(engine, request.keys[0], request.values[0] or b"", reverse=reverse):
-        if len(found) == 3 * limit or size > _PAGE_BYTES or len(expired) == _MAX_EXPIRED_KEYS:
+        if len(found) == 3 * limit or size > PAGE_BYTES or len(expired) == _MAX_EXPIRED_KEYS:
             # Resume directly after the last key of this page, and not at ``key``. Otherwise the next page would miss a
             # key that is later written between the two.
             last = [*found[-3:-2], *expired[-1:]]
             return 0, [min(last) if reverse else max(last) + b"\0", *found]
         _, values = read_record(record, wall_ms)
         if values:
-            expiry = expiry_of(record)
-            found += [key, values[0], pack("<Q", expiry - wall_ms) if expiry else b""]
+            found += [key, values[0], remaining_ttl(record, wall_ms)]
             size += len(key) + len(values[0])
         else:
             expired.append(key)

@@ -20,11 +20,13 @@ from kvbus.core.request import ScanRequest
 from kvbus.core.tick import Effects
 from kvbus.errors import BadRequest, ClientError
 from kvbus_modes.cp.frames import MAX_SCAN_PARTITIONS, Answer, Found, GroupRequest, NotLeader
+from kvbus_modes.cp.raft.entries import expiry_of
 from kvbus_modes.cp.requests.local_reads import OnConfirmed, ReadIndex
 
 _PAGE_SHARE = 0.5
 """The fraction of a request's deadline after which the page is returned with the keys found so far."""
-_PAGE_BYTES = 1 << 20
+PAGE_BYTES = 1 << 20
+"""A page ends once its size exceeds this limit."""
 
 SendToLeader = Callable[
     [GroupRequest, Callable[[Sequence[Answer] | NotLeader, int, float, Effects], None], float, Effects], None
@@ -191,7 +193,7 @@ class Scans:
     def _is_complete(self, page: Page, place: ScanPosition, now: float) -> bool:
         is_late = now - page.begun > page.request.options.deadline_ms / 1000 * _PAGE_SHARE
         size = sum(len(value[0]) for value in page.values)
-        is_full = len(page.keys) >= page.request.limit or size > _PAGE_BYTES
+        is_full = len(page.keys) >= page.request.limit or size > PAGE_BYTES
         return place.partition >= self._partitions or is_late or is_full
 
     def _finish(self, page: Page, place: ScanPosition, now: float, out: Effects) -> None:
@@ -203,3 +205,9 @@ class Scans:
         fields["cursor"] = None if place.partition >= self._partitions else pack(">H", place.partition) + place.after
         page.request.call.fields = fields
         self._end(page.request, None, page.begun, now, out)
+
+
+def remaining_ttl(record: bytes, wall_ms: int) -> bytes:
+    """Encode a record's remaining TTL in ms as a u64. The result is empty if the value never expires."""
+    expiry = expiry_of(record)
+    return pack("<Q", expiry - wall_ms) if expiry else b""
