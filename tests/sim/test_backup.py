@@ -13,13 +13,13 @@ from kvbus.core.backup.page import Page
 from kvbus.core.backup.pins import PAGE_RECORDS
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import Conflict, Corrupt, NoQuorum, Unsupported
-from kvbus.node import assembly
 from kvbus.sim.world import World
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
 from kvbus.torture.swarm.backups import Backups, ChainWrite, TakenBackup, backup_flaw
 from kvbus.torture.swarm.session import Session
 from kvbus_modes.cp.export import PAUSE_SECONDS
 from tests.sim.flushed import KEYS, damage, flushed, value_of
+from tests.sim.old_members import run_old_version
 from tests.sim.test_members import ask, refusal
 
 NOW_MS = 1_800_000_000_000
@@ -251,12 +251,7 @@ def test_other_ap_owners_replace_a_corrupt_one():
 
 
 def test_member_without_the_features_blocks_pins_and_rev_base(monkeypatch):
-    hello = assembly._hello
-    monkeypatch.setattr(
-        assembly,
-        "_hello",
-        lambda config, *rest: replace(hello(config, *rest), **({"features": ()} if config.name == "n3" else {})),
-    )
+    run_old_version(monkeypatch, "n3")
     world = cluster()
     assert "not supported by n3" in refusal(ask(world, "n1", "admin.pin", pin=b"p", partitions=[0]))[1]
     assert "upgrade kvbus on n3" in refusal(ask(world, "n1", "admin.keyspace", name="bank", rev_base=5))[1]

@@ -1,24 +1,12 @@
 """``admin.leave`` with ``cancel``."""
 
-from dataclasses import replace
-
 import pytest
 
 from kvbus.core.topology import changes
-from kvbus.node import assembly
 from kvbus.sim.world import World
+from tests.sim.old_members import run_old_version
 from tests.sim.rebalancing import VALUES, assert_replicas_have, cluster, finish, leave, roles, wait_for
 from tests.sim.test_members import ask, refusal
-
-
-def run_old_version(monkeypatch, name):
-    """Make a node announce no features from its next start."""
-    hello = assembly._hello
-    monkeypatch.setattr(
-        assembly,
-        "_hello",
-        lambda config, *rest: replace(hello(config, *rest), **({"features": ()} if config.name == name else {})),
-    )
 
 
 def test_an_immediate_cancel_moves_nothing():

@@ -1,17 +1,16 @@
 """Operations and keyspace settings that some members do not support."""
 
 import json
-from dataclasses import replace
 from zlib import crc32
 
 import pytest
 
 from kvbus.core.membership.features import FEATURES, Feature
 from kvbus.core.topology.document import decode_document
-from kvbus.node import assembly
 from kvbus.sim.world import World
 from kvbus.wire.cbor import decode_map, dumps
 from kvbus.wire.peer_frames import HELLO, Hello, decode_hello
+from tests.sim.old_members import run_old_version
 from tests.sim.test_members import ask, refusal
 
 JOIN = {"name": "n4", "client": "c", "peer": "p", "gossip": "g", "voter": "v"}
@@ -20,14 +19,8 @@ JOIN = {"name": "n4", "client": "c", "peer": "p", "gossip": "g", "voter": "v"}
 @pytest.fixture
 def old(monkeypatch):
     """Return the set of nodes that announce no features at their next start. ``conflicts`` acts as a new setting."""
-    names, hello = set(), assembly._hello
     monkeypatch.setitem(FEATURES, "newest", Feature(settings={"conflicts": ("siblings", "newest")}))
-    monkeypatch.setattr(
-        assembly,
-        "_hello",
-        lambda config, *rest: replace(hello(config, *rest), **({"features": ()} if config.name in names else {})),
-    )
-    return names
+    return run_old_version(monkeypatch)
 
 
 def cluster():

@@ -1,15 +1,13 @@
 """Keyspaces whose keys are placed by hash tag or in a single partition."""
 
-from dataclasses import replace
-
 import pytest
 
 from kvbus.client.machine.routing import RoutingTable
 from kvbus.core.keyspace import Keyspace, partition_of_key
 from kvbus.core.locator import Locator
 from kvbus.core.placement.tags import prefix_tag, tag_of
-from kvbus.node import assembly
 from kvbus.sim.world import World
+from tests.sim.old_members import run_old_version
 from tests.sim.test_members import ask, refusal
 
 TAGS = {
@@ -46,12 +44,7 @@ def test_client_and_node_compute_the_same_partition(mode, placement):
 
 
 def test_placement_needs_every_member_and_is_permanent(monkeypatch):
-    old, hello = {"n3"}, assembly._hello
-    monkeypatch.setattr(
-        assembly,
-        "_hello",
-        lambda config, *rest: replace(hello(config, *rest), **({"features": ()} if config.name in old else {})),
-    )
+    old = run_old_version(monkeypatch, "n3")
     world = World(3, seed=1, partitions=4)
     world.settle()
     assert ask(world, "n1", "admin.keyspace", name="plain", placement="keys")["ok"]

@@ -1,13 +1,10 @@
 """``touch`` runs on the node and creates no version, and ``modify`` keeps the expiry time exactly."""
 
-from dataclasses import replace
-
 import pytest
 
 from kvbus.client import Siblings
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import BadRequest, NoQuorum, UnknownOp, Unsupported
-from kvbus.node import assembly
 from kvbus.sim.network import BadLine
 from kvbus.sim.world import World
 from kvbus.testing.harness.simulated import SimulatedCluster
@@ -15,6 +12,7 @@ from kvbus.wire.client_requests import Intake
 from kvbus_modes.ap.coordinator import dispatch
 from kvbus_modes.cp.raft.snapshots import Snapshots
 from kvbus_modes.cp.requests import calls
+from tests.sim.old_members import run_old_version
 from tests.sim.test_members import ask, refusal
 from tests.sim.test_watch import Watcher
 
@@ -41,15 +39,7 @@ def five():
 @pytest.fixture
 def old(monkeypatch):
     """Return the set of nodes that announce the features of the previous release at their next start."""
-    names, hello = set(), assembly._hello
-    monkeypatch.setattr(
-        assembly,
-        "_hello",
-        lambda config, *rest: replace(
-            hello(config, *rest), **({"features": ("incr",)} if config.name in names else {})
-        ),
-    )
-    return names
+    return run_old_version(monkeypatch, features=("incr",))
 
 
 def restart(world, *names):

@@ -2,7 +2,6 @@
 
 import json
 from contextlib import nullcontext
-from dataclasses import replace
 from io import StringIO
 from types import SimpleNamespace
 
@@ -15,9 +14,9 @@ from kvbus.cli.data import txn as txn_command
 from kvbus.cli.demo.transfer import transfer_twice
 from kvbus.cli.main import app
 from kvbus.core.keyspace import Keyspace
-from kvbus.node import assembly
 from kvbus.sim.world import World
 from kvbus.testing.harness.simulated import SimulatedCluster
+from tests.sim.old_members import run_old_version
 from tests.sim.test_touch import concurrently, restart
 from tests.sim.test_watch import Watcher
 
@@ -242,8 +241,7 @@ def test_a_watcher_sees_the_puts_and_deletes_of_a_transaction():
 
 def test_a_member_without_the_feature_blocks_transactions(monkeypatch):
     world = cluster({"default": Keyspace(name="default", mode="cp")})
-    hello = assembly._hello
-    monkeypatch.setattr(assembly, "_hello", lambda *arguments: replace(hello(*arguments), features=("incr",)))
+    run_old_version(monkeypatch, "n3", features=("incr",))
     restart(world, "n3")
     with pytest.raises(Unsupported, match="txn is not supported by n3"):
         world.client("n1").txn(put={"k": "v"})

@@ -1,0 +1,17 @@
+"""Simulated members that run an earlier release."""
+
+from dataclasses import replace
+
+from kvbus.node import assembly
+
+
+def run_old_version(monkeypatch, *names, features=()):
+    """Make nodes announce only ``features`` from their next start. Return their names as a set that a test may edit."""
+    old, hello = set(names), assembly._hello
+
+    def old_hello(config, *rest):
+        current = hello(config, *rest)
+        return replace(current, features=features) if config.name in old else current
+
+    monkeypatch.setattr(assembly, "_hello", old_hello)
+    return old
