@@ -17,6 +17,8 @@ from kvbus.errors import BadRequest, ClientError, Conflict, NoQuorum, TooLarge, 
 MARKER_KEY = b"\0kvbus-restore"
 """The key that exists in a keyspace while a restore into it is unfinished."""
 _PAUSES_SECONDS = (0.1, 0.5, 1.0, 2.0, 4.0, 8.0)
+# UnknownKeyspace is retried, because a new keyspace takes time to reach every node. The restore waits for the members
+# that respond to its survey, but a member that was unreachable then may not know a new AP keyspace yet.
 _PERMANENT = (BadRequest, TooLarge, Unauthorized, Unsupported)
 
 Reply = TypeVar("Reply", GetReply, PutReply)
