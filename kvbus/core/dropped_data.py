@@ -20,19 +20,22 @@ class DroppedData:
     """Removes the records at start-up, after each topology change, and periodically.
 
     The periodic check finds late writes from members that had not learnt of the drop.
+
+    Attributes:
+        check_at: The time at which the next check is due.
     """
 
     def __init__(self, engine: Engine, topology: Topology) -> None:
         self._engine = engine
         self._topology = topology
-        self._check_at = -inf
+        self.check_at = -inf
 
     def step(self, tick: Tick, out: Effects) -> None:
-        """Remove the records if a check is due. In each step of the node, call this before the modes write anything."""
+        """Remove the records. Call this before the modes write anything, if a check is due or ``tick.is_renewed``."""
         engine = self._engine
         if tick.is_renewed:
-            self._check_at = tick.now
-        if tick.now < self._check_at or engine.read_only:
+            self.check_at = tick.now
+        if engine.read_only:
             return
         # Check first whether any records are left, because ``may_drop_range`` can switch the node to slower, blocking
         # commits.
@@ -40,7 +43,7 @@ class DroppedData:
         if left and not may_drop_range(engine):
             out.wake(tick.now + _RETRY_SECONDS)
             return
-        self._check_at = tick.now + _CHECK_SECONDS
+        self.check_at = tick.now + _CHECK_SECONDS
         for dropped in left:
             try:
                 engine.drop_range(*key_range(dropped.space))

@@ -30,6 +30,9 @@ class GroupCommit:
         # Whether the next tick must report a commit even if the durable LSN has not changed.
         self._is_report_due = False
         self._rollback: Rollback | None = None
+        # Modes are added but never removed or replaced, so their count shows whether the cached flag is current.
+        self._mode_count = 0
+        self._has_blocking_mode = False
 
     def report(self, tick: Tick) -> str:
         """Add the results of finished commits to ``tick``. Call this before every step.
@@ -61,8 +64,13 @@ class GroupCommit:
         """Whether a requested commit needs :meth:`commit` instead of :meth:`begin`."""
         if self._background is None or self._background.needs_blocking_commit:
             return True
-        # A mode that does not inherit from the ``Mode`` protocol may lack the attribute.
-        return not all(getattr(mode, "steps_during_commits", False) for mode in self._modes.values())
+        if len(self._modes) != self._mode_count:
+            self._mode_count = len(self._modes)
+            # A mode that does not inherit from the ``Mode`` protocol may lack the attribute.
+            self._has_blocking_mode = not all(
+                getattr(mode, "steps_during_commits", False) for mode in self._modes.values()
+            )
+        return self._has_blocking_mode
 
     def commit(self) -> None:
         """Commit all queued batches, and block until they are durable or rolled back."""

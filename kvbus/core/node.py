@@ -212,7 +212,7 @@ class Node:
             for member in range(count, len(self.topology.members)):
                 # Treat a new member as alive now, so that it is not suspected before it could send a heartbeat.
                 self.gossip.record_link_up(NodeIndex(member))
-        if self.topology.dropped_spaces:
+        if self.topology.dropped_spaces and (tick.is_renewed or tick.now >= self._dropped_data.check_at):
             self._dropped_data.step(tick, out)
         tick.fell_silent = self.links.look_ahead(tick.now)
         if tick.jobs or tick.gossip:

@@ -192,7 +192,7 @@ class Mode(Protocol):
         """Whether the mode can run steps while an fsync is in flight. If not, every commit blocks the node.
 
         Such a step can read batches that are not durable, and ``Tick.persisted`` may be lower than the LSN of the
-        latest batch.
+        latest batch. The node caches the value.
         """
         return False
 
