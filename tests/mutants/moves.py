@@ -25,7 +25,7 @@ def taker_counts_at_once() -> None:
     replace_method(Ownership, "_refuses", refuses)
 
 
-def giver_goes_on_counting() -> None:
+def previous_owner_goes_on_counting() -> None:
     """After a move, the source node still responds to coordinators with the old topology, as does the new owner."""
     original = Ownership.renew
 
@@ -57,7 +57,8 @@ MUTANTS = [
         test=f"{_OWNERSHIP}::test_target_does_not_count_until_it_has_the_previous_owners_data",
     ),
     Mutant(
-        "giver-goes-on-counting", "the previous owner still counts towards quorums", giver_goes_on_counting,
+        "previous-owner-goes-on-counting", "the previous owner still counts towards quorums",
+        previous_owner_goes_on_counting,
         test=f"{_OWNERSHIP}::test_only_unmoved_replicas_count_for_requests_from_before_a_move",
     ),
     Mutant(

@@ -42,13 +42,13 @@ class IncomingReplica:
 
     Attributes:
         place: The topology epoch of the move, or 0 until the topology names this node as the owner.
-        giver: The node that the replica moves away from.
+        previous_owner: The node that the replica moves away from.
         source: The node that is currently being asked for data.
         is_moving: True if the replica moves from another node. False if it is an additional replica, in which case the
             source keeps its own replica.
         is_inherited: True if this node reported the copy as complete before its last restart. The replica may then
             have taken part in the group before that restart.
-        is_substituted: True if an owner other than ``giver`` has supplied all committed entries.
+        is_substituted: True if an owner other than ``previous_owner`` has supplied all committed entries.
         is_corrupt: The local data is unreadable and must be copied again.
         empty_sources: A bitmask of the nodes whose last response was that they cannot supply the data.
     """
@@ -58,7 +58,6 @@ class IncomingReplica:
         "commit",
         "done_at",
         "empty_sources",
-        "giver",
         "is_corrupt",
         "is_final",
         "is_forgetful",
@@ -70,6 +69,7 @@ class IncomingReplica:
         "log",
         "parts",
         "place",
+        "previous_owner",
         "snapshot",
         "source",
     )
@@ -77,7 +77,7 @@ class IncomingReplica:
     def __init__(self, log: GroupLog, place: int, *, is_moving: bool, is_inherited: bool = False) -> None:
         self.log, self.place, self.is_moving, self.is_inherited = log, place, is_moving, is_inherited
         self.source: NodeIndex | None = None
-        self.giver: NodeIndex | None = None
+        self.previous_owner: NodeIndex | None = None
         self.is_corrupt = self.is_substituted = False
         self.commit = log.applied
         self.ask_at = 0.0
@@ -147,9 +147,9 @@ class TransferTarget:
     def _choose_source(self, copy: IncomingReplica, sources: Sequence[NodeIndex], now: float) -> None:
         """Choose the node to fetch from: the previous owner, or another owner if the current source has no data."""
         reachable = [peer for peer in sources if self._links.reachable() >> peer & 1]
-        copy.giver = sources[0] if copy.is_moving else None
+        copy.previous_owner = sources[0] if copy.is_moving else None
         if copy.source is None or copy.source not in reachable:
-            copy.switch_to(next((peer for peer in reachable if copy.giver in (None, peer)), None))
+            copy.switch_to(next((peer for peer in reachable if copy.previous_owner in (None, peer)), None))
             copy.ask_at = now
         elif copy.is_source_empty:
             copy.switch_to(reachable[reachable.index(copy.source) - 1])
@@ -226,7 +226,7 @@ class TransferTarget:
         copy.ask_at = now
         if reply.previous > log.last or (reply.entries and reply.previous < log.applied):
             return
-        is_substitute = copy.giver not in (None, copy.source)
+        is_substitute = copy.previous_owner not in (None, copy.source)
         if is_substitute and reply.commit < reply.previous + len(reply.entries):
             # Take only committed entries from another owner. Uncommitted entries must come from the node that the
             # replica moves from.
@@ -244,7 +244,7 @@ class TransferTarget:
         if is_substitute:
             if has_all and not copy.is_source_empty:
                 copy.is_substituted = True
-                copy.switch_to(copy.giver)
+                copy.switch_to(copy.previous_owner)
             return
         has_data = has_all and (copy.is_substituted or not copy.is_source_empty)
         copy.is_near = has_data and not reply.flags & LEADS * copy.is_moving
