@@ -87,6 +87,15 @@ class GroupRequest(NamedTuple):
     ttl_ms: int = 0
     """The TTL of the written values, or 0 if they never expire."""
 
+    @property
+    def scan_partitions(self) -> int:
+        """The number of consecutive partitions that a scan may read, including the first."""
+        return 1 + self.ttl_ms
+
+    def with_scan_partitions(self, count: int) -> GroupRequest:
+        """Return a copy of a scan that may read ``count`` consecutive partitions."""
+        return self._replace(ttl_ms=count - 1)
+
     def encode(self, deadline_ms: int, relays: bool) -> bytes:
         """Return the payload of a FORWARD with ``deadline_ms`` as the remaining time."""
         return dumps({"_": [*self[:6], deadline_ms, relays, self.ttl_ms]})

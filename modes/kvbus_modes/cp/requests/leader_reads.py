@@ -48,7 +48,7 @@ def _scan(engine: Engine, request: GroupRequest, wall_ms: int, expired: list[byt
     A TTL is the remaining time in ms as a u64, or empty if the value never expires.
     """
     start, prefix, limit = request.keys[0], request.values[0] or b"", int(request.expected[0] or b"1")
-    head, partitions = start[:ENGINE_HEAD_BYTES], min(1 + request.ttl_ms, MAX_SCAN_PARTITIONS)
+    head, partitions = start[:ENGINE_HEAD_BYTES], min(request.scan_partitions, MAX_SCAN_PARTITIONS)
     found: list[bytes] = []
     size = 0
     for exhausted in range(partitions):

@@ -158,7 +158,8 @@ class Scans:
         limit = b"%d" % (request.limit - len(page.keys))
         left_ms = max(1, int(request.options.deadline_ms * 0.9 - (now - page.begun) * 1000))
         space, group = page.keyspace.space, self._group_of[place.partition]
-        return GroupRequest("scan", space, group, [start], [request.prefix], [limit], left_ms, ttl_ms=partitions - 1)
+        scan = GroupRequest("scan", space, group, [start], [request.prefix], [limit], left_ms)
+        return scan.with_scan_partitions(partitions)
 
     def _handle_response(
         self,
