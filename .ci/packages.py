@@ -28,7 +28,7 @@ def needed(lock: dict[str, str], pyproject: str, selection: str = "run") -> list
     runtime = [*project["build-system"]["requires"], *project["project"]["dependencies"], *extras["speed"], "editables"]
     requirements = {
         "run": runtime,
-        "all": [*runtime, *extras["rocks"], *extras["s3"], *groups["dev"]],
+        "all": [*runtime, *extras["gateway"], *extras["rocks"], *extras["s3"], *groups["dev"]],
         "kubernetes": groups["kubernetes"],
     }[selection]
     found = {re.split(r"[^\w.-]", each)[0] for each in requirements}

@@ -76,6 +76,12 @@ def key_for(folder: Path | None, connect: str | None) -> str | Path | None:
     return ClusterFolder(folder).client_key(os.environ) if folder is not None and connect is None else None
 
 
+def expected_members(folder: Path | None, connect: str | None) -> Expected:
+    """Return the identity of the node that must respond at each address. It is known only for a local cluster."""
+    folder, connect = cluster_location(folder, connect)
+    return ClusterFolder(folder).member_ids() if folder is not None and connect is None else ANY_MEMBER
+
+
 class Target(NamedTuple):
     """A node to connect to: its client address, its expected identity and the credentials file to use."""
 
@@ -327,7 +333,7 @@ def connected(
 
     tried = addresses(folder, connect)
     folder, connect = cluster_location(folder, connect)
-    expected = ClusterFolder(folder).member_ids() if folder is not None and connect is None else ANY_MEMBER
+    expected = expected_members(folder, connect)
     for number, address in enumerate(tried):
         if listens(address):
             with _opened(tried[number:], expected, keyspace, routing, key_for(folder, connect)) as link:

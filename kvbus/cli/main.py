@@ -21,6 +21,7 @@ from kvbus.cli.error_handling import one_line_for_each_error, open_closed_stream
 from kvbus.cli.faults import check_history, link_faults, partition, pause, torture
 from kvbus.cli.faults.lab import command as lab
 from kvbus.cli.help_format import use_plain_help
+from kvbus.cli.serve.gateway import gateway
 from kvbus.cli.status import check, ring
 from kvbus.cli.status import command as status
 from kvbus.cli.status.top.command import top
@@ -92,6 +93,7 @@ _add_panel(
     {
         "init": (init, "Generate the files for a multi-machine cluster."),
         "node": (node.node, "Run one node in the foreground."),
+        "gateway": (gateway, "Serve Redis clients and an HTTP API."),
         "check-config": (node.check_config, "Validate a node's configuration file."),
         "keygen": (keygen.keygen, "Create or rotate credentials."),
         "leave": (members.leave, "Decommission or force-remove a node."),

@@ -56,7 +56,7 @@ def cluster_keys(folder: Path) -> tuple[KeyPair, ...]:
         ConfigError: The file cannot be used. The message says how to fix it.
     """
     path = folder / CLUSTER_FILE
-    return tuple(_pair(path, secret) for secret in _keys(path, _read_secret(path), "secret"))
+    return tuple(_pair(path, secret) for secret in _keys(path, read_secret(path), "secret"))
 
 
 def client_grants(folder: Path, name: str = CLIENTS_FILE) -> dict[bytes, Grant]:
@@ -89,7 +89,7 @@ def client_key(path: Path) -> ClientKey:
     Raises:
         ConfigError: The file cannot be used. The message says how to fix it.
     """
-    table = _read_secret(path)
+    table = read_secret(path)
     if "server" not in table:
         raise ConfigError(f"{path} is not a client's credentials file; kvbus keygen NAME creates one")
     return ClientKey(tuple(_keys(path, table, "server")), _pair(path, _keys(path, table, "secret")[0]))
@@ -132,7 +132,12 @@ def _grant(path: Path, name: str, table: Mapping[str, object]) -> Grant:
     return Grant(name, role, tuple(cast("list[str]", keyspaces)))
 
 
-def _read_secret(path: Path) -> Mapping[str, object]:
+def read_secret(path: Path) -> Mapping[str, object]:
+    """Read a TOML file that contains a secret.
+
+    Raises:
+        ConfigError: The file cannot be read or parsed, or other users can read it.
+    """
     table = read_table(path)
     found = path.stat()
     if found.st_mode & (_FORBIDDEN_BITS if found.st_uid or not os.geteuid() else _FORBIDDEN_BITS_IF_ROOT_OWNED):

@@ -1,0 +1,1 @@
+"""Commands that serve a cluster to other programs."""

@@ -1,0 +1,85 @@
+"""``kvbus gateway``: serve the Redis protocol and HTTP."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from kvbus.cli.connection import addresses, expected_members, key_for
+from kvbus.cli.options import ConnectOption, FolderOption
+from kvbus.cli.output import Output, report_errors, say
+
+if TYPE_CHECKING:
+    from asyncio import Event
+
+_SECURITY = "Security"
+
+
+def gateway(
+    redis: Annotated[
+        str | None, typer.Option(metavar="HOST:PORT", help="Serve Redis clients, for example at 127.0.0.1:6379.")
+    ] = None,
+    http: Annotated[
+        str | None, typer.Option(metavar="HOST:PORT", help="Serve HTTP and metrics, for example at 127.0.0.1:8080.")
+    ] = None,
+    db: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NUMBER=KEYSPACE", help="Keyspace of a Redis database (repeatable). 0 is default."),
+    ] = None,
+    users: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="TOML file that maps passwords to credentials.", rich_help_panel=_SECURITY),
+    ] = None,
+    tls_cert: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Certificate chain (PEM) for both listeners.", rich_help_panel=_SECURITY),
+    ] = None,
+    tls_key: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Private key (PEM) of the certificate.", rich_help_panel=_SECURITY),
+    ] = None,
+    insecure: Annotated[
+        bool,
+        typer.Option(
+            "--insecure", help="Allow a non-loopback address without TLS or passwords.", rich_help_panel=_SECURITY
+        ),
+    ] = False,
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+) -> None:
+    """Serve a cluster to Redis clients and over HTTP.
+
+    The gateway stores nothing, so you can run one next to each application. It runs until SIGTERM or Ctrl-C.
+    """
+    from kvbus.gateway.server import run_until_signal, running
+    from kvbus.gateway.settings import Address, Settings, parse_databases
+    from kvbus.runtime.logs import configure_logs
+    from kvbus.runtime.open_files import raise_open_files_limit
+
+    if db and redis is None:
+        raise typer.BadParameter("--db applies only to Redis clients; add --redis 127.0.0.1:6379, or leave it out")
+
+    async def serve(stop: Event) -> None:
+        async with running(settings) as listeners:
+            for protocol, address in listeners.items():
+                say(f"Listening on {protocol}{'s' if tls_cert else ''}://{address}")
+            await stop.wait()
+
+    with report_errors(Output.TABLE):
+        settings = Settings(
+            nodes=addresses(folder, connect),
+            redis=None if redis is None else Address.parse(redis, "--redis"),
+            http=None if http is None else Address.parse(http, "--http"),
+            databases=parse_databases(db or ()),
+            key=key_for(folder, connect),
+            users=users,
+            tls_cert=tls_cert,
+            tls_key=tls_key,
+            insecure=insecure,
+            expected=expected_members(folder, connect),
+        )
+        raise_open_files_limit()
+        configure_logs("gateway")
+        run_until_signal(serve)

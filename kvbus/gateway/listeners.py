@@ -1,0 +1,66 @@
+"""Listening sockets and their TLS context."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from pathlib import Path
+
+from kvbus.errors import ConfigError
+from kvbus.gateway.settings import Address
+
+BACKLOG = 1024
+
+
+def listen(address: Address, option: str) -> socket.socket:
+    """Open a listening socket.
+
+    Raises:
+        ConfigError: The address is in use or does not belong to this machine. The message names ``option``.
+    """
+    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+    # asyncio disables Nagle's algorithm only on sockets that state their protocol.
+    listener = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+    try:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.bind(address)
+        listener.listen(BACKLOG)
+    except (OSError, TypeError) as error:
+        listener.close()
+        reason = error.strerror if isinstance(error, OSError) else "the host name is invalid"
+        raise ConfigError(f"{option} {address} cannot be bound ({reason}); choose another address or port") from error
+    return listener
+
+
+def bound_address(listener: socket.socket) -> Address:
+    """Return the address of a listening socket, with the port that the system has chosen."""
+    host, port, *_ = listener.getsockname()
+    return Address(host, port)
+
+
+def tls_context(certificate: Path | None, key: Path | None) -> ssl.SSLContext | None:
+    """Return the server's TLS context, or None without a certificate. The certificate's file may contain the key.
+
+    Raises:
+        ConfigError: The files cannot be used.
+    """
+    if certificate is None:
+        return None
+    for path in (certificate, key or certificate):
+        try:
+            path.open("rb").close()
+        except OSError as error:
+            raise ConfigError(f"{path} cannot be read ({error.strerror}); check --tls-cert and --tls-key") from error
+
+    def refuse_passphrase() -> str:
+        raise ConfigError(f"{key or certificate} has a passphrase; remove it with: openssl pkey -in FILE -out NEW")
+
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    try:
+        context.load_cert_chain(certificate, key, refuse_passphrase)
+    except ssl.SSLError as error:
+        raise ConfigError(
+            f"--tls-cert {certificate} and --tls-key {key or '(not given)'} are not a certificate and its private key; "
+            "give both as PEM files in ASCII"
+        ) from error
+    return context

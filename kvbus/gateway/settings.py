@@ -1,0 +1,109 @@
+"""The gateway's settings, and the rule that only loopback addresses may be served without TLS and passwords."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from ipaddress import ip_address
+from pathlib import Path
+from typing import NamedTuple
+
+from kvbus.client.api.member_id import ANY_MEMBER, Expected
+from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.errors import ConfigError
+
+LOOPBACK = "127.0.0.1"
+_HIGHEST_PORT = 65_535
+_HIGHEST_DATABASE = 1023
+
+
+class Address(NamedTuple):
+    """An address to listen on. The port 0 selects a free port."""
+
+    host: str
+    port: int
+
+    @classmethod
+    def parse(cls, text: str, option: str) -> Address:
+        """Parse ``HOST:PORT``. A port without a host means the loopback address.
+
+        Raises:
+            ConfigError: The text is not an address. The message names ``option``.
+        """
+        host, _, port = text.strip().rpartition(":")
+        number = _number(port, _HIGHEST_PORT)
+        if number is None or "/" in host or (":" in host and not host.startswith("[")):
+            raise ConfigError(f"{option} {text!r} is not an address; write it as 127.0.0.1:PORT or [::1]:PORT")
+        host = host.strip("[]").lower()
+        return cls({"": LOOPBACK, "localhost": LOOPBACK, "*": "0.0.0.0"}.get(host, host), number)
+
+    @property
+    def is_loopback(self) -> bool:
+        """Whether only this machine can connect. A host name does not count, because it could resolve to anything."""
+        try:
+            return ip_address(self.host).is_loopback
+        except ValueError:
+            return False
+
+    def __str__(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """The validated options of ``kvbus gateway``.
+
+    Raises:
+        ConfigError: The options are incomplete, or they would expose the cluster without ``insecure``.
+    """
+
+    nodes: Sequence[str]
+    """The client addresses of some nodes."""
+    redis: Address | None = None
+    http: Address | None = None
+    databases: Mapping[int, str] = field(default_factory=lambda: {0: DEFAULT_KEYSPACE})
+    """The keyspace of each Redis database number."""
+    key: str | Path | None = None
+    """The credentials file that is used if there is no users file."""
+    users: Path | None = None
+    tls_cert: Path | None = None
+    tls_key: Path | None = None
+    insecure: bool = False
+    expected: Expected = field(default_factory=lambda: ANY_MEMBER)
+
+    def __post_init__(self) -> None:
+        if self.redis is None and self.http is None:
+            raise ConfigError("the gateway has no listener; give --redis 127.0.0.1:6379, --http 127.0.0.1:8080 or both")
+        if self.tls_key is not None and self.tls_cert is None:
+            raise ConfigError("--tls-key needs a certificate; give --tls-cert as well")
+        missing = [name for name, given in (("--tls-cert", self.tls_cert), ("--users", self.users)) if given is None]
+        for option, address in (("--redis", self.redis), ("--http", self.http)):
+            if address is not None and not address.is_loopback and missing and not self.insecure:
+                raise ConfigError(
+                    f"{option} {address} is reachable from other machines, which requires TLS and passwords; "
+                    f"add {' and '.join(missing)}, or accept the risk with --insecure"
+                )
+
+
+def parse_databases(given: Sequence[str]) -> dict[int, str]:
+    """Parse the values of ``--db``. Database 0 is the default keyspace unless it is given.
+
+    Raises:
+        ConfigError: A value is not ``NUMBER=KEYSPACE``, or a number is given twice.
+    """
+    databases: dict[int, str] = {}
+    for text in given:
+        digits, _, keyspace = (part.strip() for part in text.partition("="))
+        number = _number(digits, _HIGHEST_DATABASE)
+        if number is None or not keyspace or not keyspace.isprintable():
+            raise ConfigError(
+                f"--db {text!r} must be a number from 0 to {_HIGHEST_DATABASE} and a keyspace, such as --db 0=sessions"
+            )
+        if databases.setdefault(number, keyspace) != keyspace:
+            raise ConfigError(f"--db gives database {number} two keyspaces; use another number for {keyspace}")
+    return {0: DEFAULT_KEYSPACE, **databases}
+
+
+def _number(text: str, highest: int) -> int | None:
+    is_number = text.isascii() and text.isdigit() and len(text) <= len(str(highest))
+    return int(text) if is_number and int(text) <= highest else None

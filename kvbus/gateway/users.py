@@ -1,0 +1,154 @@
+"""The gateway's users: which password selects which kvbus credentials, and the client that a user's requests share.
+
+Source: docs/GATEWAY.md, "Security".
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable, Mapping
+from hashlib import sha256
+from pathlib import Path
+from time import monotonic
+from typing import NamedTuple, cast
+
+from kvbus.client.aio.client import AsyncClient
+from kvbus.client.replies import Fields
+from kvbus.errors import ClientError, ConfigError, UnknownKeyspace
+from kvbus.security.key_files import read_secret
+
+DEFAULT_USER = "default"
+_FIELDS = ("password", "key")
+_SHORTEST_PASSWORD = 16
+# A password must fit into an HTTP header unchanged.
+_PASSWORD = re.compile(rf"[!-~]{{{_SHORTEST_PASSWORD},512}}")
+_FRESH_SECONDS = 5.0
+_HELLO_DEADLINE_MS = 1500
+
+Connect = Callable[[str | Path | None], AsyncClient]
+"""Opens a client with the given credentials file."""
+
+
+class Description(NamedTuple):
+    """The keyspaces and the size limits that a node has reported in its ``hello`` reply."""
+
+    keyspaces: Mapping[str, Fields]
+    limits: Mapping[str, int]
+
+
+class User:
+    """One set of kvbus credentials. All connections of a user share its client, so their requests are batched."""
+
+    def __init__(self, name: str, client: AsyncClient) -> None:
+        self.name = name
+        self.client = client
+        self._description: Description | None = None
+        self._asked_at = 0.0
+        self._refresh: asyncio.Task[Description | ClientError] | None = None
+
+    async def describe(self, *, fresh: bool = False) -> Description:
+        """Return the cluster's description. Without ``fresh``, an old one is returned and renewed in the background.
+
+        Raises:
+            ClientError: No node has responded.
+        """
+        known = None if fresh else self._description
+        if known is not None and monotonic() - self._asked_at < _FRESH_SECONDS:
+            return known
+        if self._refresh is None or self._refresh.done():
+            self._asked_at = monotonic()
+            self._refresh = asyncio.create_task(self._ask())
+        outcome = known or await asyncio.shield(self._refresh)
+        if isinstance(outcome, ClientError):
+            raise outcome
+        return outcome
+
+    async def keyspace(self, name: str) -> Fields:
+        """Return the settings of a keyspace, such as ``mode``, ``conflicts`` and ``placement``.
+
+        Raises:
+            UnknownKeyspace: The keyspace does not exist.
+            ClientError: No node has responded.
+        """
+        keyspaces = (await self.describe()).keyspaces
+        if name not in keyspaces:
+            keyspaces = (await self.describe(fresh=True)).keyspaces
+        if name not in keyspaces:
+            raise UnknownKeyspace(f"no keyspace {name!r}; there are: {', '.join(sorted(keyspaces))}")
+        return keyspaces[name]
+
+    async def close(self) -> None:
+        """Close the user's client."""
+        if self._refresh is not None:
+            self._refresh.cancel()
+        await self.client.close()
+
+    async def _ask(self) -> Description | ClientError:
+        try:
+            hello = await self.client.hello(deadline_ms=_HELLO_DEADLINE_MS)
+        except ClientError as error:
+            return error
+        self._description = Description(
+            cast("Mapping[str, Fields]", hello["keyspaces"]), cast("Mapping[str, int]", hello["limits"])
+        )
+        return self._description
+
+
+class Users:
+    """All users of a gateway. ``anonymous`` serves requests without a password, and is None if one is required."""
+
+    def __init__(self, by_password: Mapping[str, User], anonymous: User | None = None) -> None:
+        # The time that a look-up by digest takes reveals nothing about a password.
+        self._by_digest = {sha256(password.encode()).digest(): user for password, user in by_password.items()}
+        self.anonymous = anonymous
+        self.all = [*by_password.values(), *([anonymous] if anonymous else [])]
+
+    @classmethod
+    def load(cls, path: Path | None, own_key: str | Path | None, connect: Connect) -> Users:
+        """Read a users file. Without one, every request uses the credentials file ``own_key``.
+
+        Raises:
+            ConfigError: The users file or a credentials file cannot be used.
+        """
+        if path is None:
+            return cls({}, User(DEFAULT_USER, connect(own_key)))
+        return cls({password: User(name, connect(key)) for password, (name, key) in _read_users(path).items()})
+
+    def authenticate(self, password: bytes, name: bytes | None = None) -> User | None:
+        """Return the user with this password, or None. A ``name`` other than ``default`` must be that user's name."""
+        user = self._by_digest.get(sha256(password).digest())
+        is_named = user is not None and name in (None, DEFAULT_USER.encode(), user.name.encode())
+        return user if is_named else None
+
+    async def close(self) -> None:
+        """Close the clients of all users."""
+        for user in self.all:
+            await user.close()
+
+
+def _read_users(path: Path) -> dict[str, tuple[str, Path | str]]:
+    """Return each password's user name and credentials file. An empty string means no credentials."""
+    if not path.exists():
+        raise ConfigError(f'there is no users file {path}; create it with a table such as [shop] password = "…"')
+    users: dict[str, tuple[str, Path | str]] = {}
+    for name, entry in read_secret(path).items():
+        if not isinstance(entry, Mapping):
+            raise ConfigError(f"{path}: {name} is outside a table; start with a user's name, such as [shop]")
+        table = cast("Mapping[str, object]", entry)
+        if unknown := [each for each in table if each not in _FIELDS]:
+            raise ConfigError(f"{path}: [{name}] {unknown[0]} is unknown; valid fields: {', '.join(_FIELDS)}")
+        password, key = table.get("password"), table.get("key", "")
+        if not isinstance(password, str) or not _PASSWORD.fullmatch(password):
+            raise ConfigError(
+                f"{path}: [{name}] password must have {_SHORTEST_PASSWORD} to 512 ASCII characters and no spaces; "
+                "generate one with: openssl rand -hex 16"
+            )
+        if not isinstance(key, str) or "\0" in key:
+            raise ConfigError(f'{path}: [{name}] key must be the path of a credentials file, such as "{name}.key"')
+        if password in users:
+            raise ConfigError(f"{path}: [{users[password][0]}] and [{name}] have the same password; change one")
+        users[password] = (name, path.parent / key if key else "")
+    if not users:
+        raise ConfigError(f'{path} names no user; add a table such as [shop] password = "…"')
+    return users
