@@ -117,3 +117,23 @@ def test_a_force_removed_node_that_keeps_running_cannot_write_to_the_members():
         )
     world.timeline.run(5)
     assert client.get("key", r=3).values == []
+
+
+@pytest.mark.parametrize("force", [False, True])
+@pytest.mark.parametrize(("nodes", "removed"), [(2, "n1"), (3, "n1,n2")])
+def test_a_node_does_not_remove_itself_while_no_remaining_member_can_learn_of_it(nodes, removed, force):
+    world, last = World(nodes, seed=1, partitions=2), f"n{nodes}"
+    world.settle()
+    order(world, "n1", "keyspace", name="first")
+    world.partition(last)
+    world.timeline.run(2)
+    code, message = refusal(ask(world, "n1", "admin.leave", name=removed, lost=True, force=force))
+    assert code == "no_quorum"
+    assert f"{last} cannot be reached" in message
+    world.heal()
+    world.settle()
+    order(world, "n1", "leave", name=removed, lost=True, force=force)
+    world.timeline.run(0.1)
+    for name in removed.split(","):
+        world.kill(name)
+    order(world, last, "keyspace", name="second")

@@ -108,7 +108,7 @@ class ChangeRequests:
             if fields.get("lost") or fields.get("force"):
                 raise BadRequest("a force-removal cannot be cancelled; omit lost and force")
             return partial(self._gated, CANCEL_LEAVE, partial(changes.cancel_decommission, name=name))
-        return partial(changes.force_remove_members if fields.get("lost") is True else changes.decommission, name=name)
+        return partial(self._force_remove if fields.get("lost") is True else changes.decommission, name=name)
 
     def with_served_modes(self, document: Document) -> Document:
         """Return ``document`` with mode cp for every keyspace that this node serves in that mode."""
@@ -158,6 +158,23 @@ class ChangeRequests:
             if known.voter != voter or addresses[0] != addresses[1]:
                 raise BadRequest(f"{member.name!r} is already a running member; give the new node another name")
         return changes.add_member(document, member, voter)
+
+    def _force_remove(self, document: Document, name: str) -> Document:
+        """Force-remove members, unless they include this node and no remaining member would learn of the removal.
+
+        The removed members may be a majority of the voters. If they were switched off before any other member had the
+        new document, the remaining members could never decide another change.
+        """
+        after = changes.force_remove_members(document, name)
+        remaining, reachable = after.living(), self._links.reachable()
+        if after is not document and not any(reachable >> node & 1 for node in remaining):
+            names = ", ".join(after.entries[node].member.name for node in remaining)
+            raise NoQuorum(
+                f"a remaining member must learn of the removal, and {names} cannot be reached from this node; start or "
+                "reconnect one of them, then try again; nothing was changed",
+                details={"required": 1, "alive": 0},
+            )
+        return after
 
     def _keyspaces_in(self, document: Document) -> dict[str, Keyspace]:
         """Return all keyspaces of ``document``, including those that only the configuration defines."""
