@@ -16,6 +16,7 @@ from kvbus.core.backup.page import Page
 from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace
 from kvbus.core.quorum import Requirement, target_clauses
 from kvbus.core.tick import Effects
+from kvbus.core.topology.document import FIRST_EPOCH
 from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.core.types import Epoch, NodeIndex
 from kvbus.errors import CorruptionError, Unsupported
@@ -154,12 +155,20 @@ class ApExporter:
         Two quorum sizes are checked: the keyspace's W and a majority. Checking W alone is not enough, because W may
         have been raised since the write, and a client may choose its own quorum. A removed member that has no
         replacement may have been part of the quorum, so each such member lowers the number of owners that is needed.
+
+        If the partitions have gained replicas, the quorums of one owner fewer are checked too. A write of the earlier
+        topology may have arrived after the new owner had read the others, if its coordinator failed to store it. That
+        takes at least three earlier owners.
         """
         replicas = self._topology.groups[self._topology.group_of[partition]]
         data_centres = dict.fromkeys(self._topology.members[node].dc for node in self._topology.state.living())
-        quorums = [target_clauses(size, replicas, dc) for size in (keyspace.w, "quorum") for dc in data_centres]
+        sizes = (keyspace.w, "quorum")
+        quorums = [target_clauses(size, replicas, dc) for size in sizes for dc in data_centres]
         removed = self._unreplaced_members(len(replicas.nodes))
         lowered = [tuple((mask, max(1, needed - removed)) for mask, needed in clauses) for clauses in quorums]
+        if self._topology.state.grown > FIRST_EPOCH and len(replicas.nodes) > 3:
+            earlier = map(replicas.without, replicas.nodes)
+            lowered += [target_clauses(size, each, dc) for each in earlier for size in sizes for dc in data_centres]
         return any(Requirement(clauses, True).met_by(replicas.mask & ~reconciled) for clauses in lowered)
 
     def _unreplaced_members(self, owner_count: int) -> int:
