@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterator, Mapping
-from typing import cast
+from typing import NamedTuple, cast
 
 from kvbus.client.api.options import READ_OPTIONS, Options, RequestParams, resolve_params, to_bytes
 from kvbus.client.api.requests import OperationFactory, Request
@@ -13,12 +13,27 @@ from kvbus.errors import Internal
 _PAGE_KEYS = 1000
 
 
+class ScanPage(NamedTuple):
+    """One page of a scan.
+
+    Attributes:
+        entries: The keys of this page. A page may be empty although more keys follow.
+        cursor: The position of the next page, or None after the last page.
+        degraded: Whether the page may be incomplete because too few replicas responded.
+    """
+
+    entries: list[ScanEntry]
+    cursor: bytes | None
+    degraded: bool
+
+
 class Scan:
     """The state of a prefix scan. Partitions are scanned one after another, each in key order.
 
     The deadline applies to each page separately.
 
     Attributes:
+        cursor: The position of the next page. It is None before the first page and after the last one.
         finished: Whether the last page has been fetched.
         degraded: Whether any page may be incomplete because too few replicas responded.
         receipt: The receipt of the most recent page.
@@ -53,13 +68,13 @@ class Scan:
             raise ValueError(f"limit must be an integer above 0, not {limit!r}")
         self._page_keys, self._keys_left = page_keys, limit
         self._fixed: Options = tuple(fixed.items())
-        self._cursor: bytes | None = None
+        self.cursor: bytes | None = None
         self.finished = self.degraded = False
         self.receipt: Fields | None = None
 
     def next_page(self, make: OperationFactory[Request]) -> Request:
         """Return the request for the next page."""
-        cursor: Options = () if self._cursor is None else (("cursor", self._cursor),)
+        cursor: Options = () if self.cursor is None else (("cursor", self.cursor),)
         count = self._page_keys
         if self._keys_left is not None:
             count = min(self._keys_left, _PAGE_KEYS if count is None else count)
@@ -75,7 +90,7 @@ class Scan:
         keys, values, cursor = reply.get("keys"), reply.get("values"), reply.get("cursor")
         if type(keys) is not list or not (cursor is None or type(cursor) is bytes):
             raise Internal("a node sent a scan page that breaks the protocol", definite=True)
-        self._cursor = cursor
+        self.cursor = cursor
         self.finished = cursor is None
         self.receipt = cast("Fields | None", reply.get("receipt"))
         degraded = reply.get("degraded") is True
