@@ -10,7 +10,7 @@
     ├── HistoryError                    a recorded history is malformed (docs/HISTORIES.md)
     ├── LockTimeout, LockLost           a lock was not acquired in time, or was lost (kvbus.client)
     └── ClientError                     an operation failed (code, definite, details)
-        ├── BadRequest, TooLarge, UnknownOp, UnknownKeyspace, Unsupported, Unauthorized
+        ├── BadRequest, TooLarge, UnknownOp, UnknownKeyspace, Unsupported, Unauthorized, WrongType
         ├── NoQuorum                    required, alive
         ├── RequestTimeout              cause; never definite
         ├── Conflict                    TxnConflict is its subclass for transactions (kvbus.client)
@@ -134,6 +134,12 @@ class Unauthorized(ClientError):
     """The client has no valid credentials, or its role does not allow this operation."""
 
     code = "unauthorized"
+
+
+class WrongType(ClientError):
+    """The key holds another type than the operation needs. ``details["type"]`` names the type that it holds."""
+
+    code = "wrong_type"
 
 
 class NoQuorum(ClientError):

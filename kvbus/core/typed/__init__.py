@@ -1,0 +1,1 @@
+"""Typed keyspaces: the values and the writes that the clients, the wire protocol and both modes share."""

@@ -1,0 +1,183 @@
+"""Turns the writes on one key of a typed keyspace into one new version, and repeats their removals.
+
+A removal applies only to the entries and increments that its coordinator holds. Replicas that hold more report their
+records in their acknowledgements, and :func:`repeat_removals` then removes those too. An add or an increment is never
+repeated. The state is defined in :mod:`typed`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+from typing import NamedTuple
+
+from kvbus.core.typed.values import TypedValue
+from kvbus.core.typed.writes import Draft, Edit, Increment, Result, Touch, Write
+from kvbus.errors import ClientError
+from kvbus_modes.ap.versions.context import Dot
+from kvbus_modes.ap.versions.record import decode_record
+from kvbus_modes.ap.versions.siblings import EpochLease, merge
+from kvbus_modes.ap.versions.typed import FIELD, MEMBER, VALUE, Entry, Share, State, decode, fold, write
+
+
+class WriteContext(NamedTuple):
+    """The properties that the writes of one batch share. ``expiry_ms`` is None if they set no TTL."""
+
+    lease: EpochLease
+    timestamp: int
+    wall_ms: int
+    expiry_ms: int | None = None
+
+
+def apply_writes(
+    record: bytes | None, writes: Sequence[Write], context: WriteContext
+) -> tuple[bytes | None, list[Result | ClientError]]:
+    """Apply ``writes`` in order. Return the new record, or None if all of them failed, and the result of each.
+
+    Raises:
+        ValueError: ``record`` is malformed.
+    """
+    state = fold(record, context.wall_ms)
+    draft = Draft(state.typed_value())
+    # The new value of each name that the writes change, or None if they remove it.
+    changed: dict[bytes, bytes | None] = {}
+    by: int | None = None
+    results: list[Result | ClientError] = []
+    for each in writes:
+        existed = draft.exists
+        try:
+            results.append(draft.apply(each))
+        except ClientError as error:
+            results.append(error.as_answer())
+            continue
+        if isinstance(each, Increment):
+            by = (by or 0) + each.by
+        elif isinstance(each, Edit):
+            changed |= _edited(each)
+        elif isinstance(each, TypedValue):
+            state.clear()
+            changed, by, existed = _names(each), None, False
+        if not existed or (context.expiry_ms is not None and not isinstance(each, Increment)):
+            state.expiry_ms = inf if context.expiry_ms is None else context.expiry_ms
+    if all(isinstance(result, ClientError) for result in results):
+        return None, results
+    if changed:
+        state.entries = {key: entry for key, entry in state.entries.items() if key[0] not in changed}
+    new = {name: _entry(name, value, context) for name, value in changed.items() if value is not None}
+    return write(record, state, new, by, context.lease, context.timestamp, context.wall_ms), results
+
+
+def needs_repeat(each: Write) -> bool:
+    """Return whether a write must also apply to the versions that its coordinator lacks."""
+    if isinstance(each, Edit):
+        return each.is_map or None in each.items.values()
+    return not isinstance(each, Increment)
+
+
+def needs_record(each: Write) -> bool:
+    """Return whether a write would be silently lost on a node that knows nothing about the key."""
+    if isinstance(each, Edit):
+        return None in each.items.values()
+    return isinstance(each, Touch) or (isinstance(each, TypedValue) and not each)
+
+
+def repeat_removals(
+    present: bytes,
+    reported: bytes,
+    first: bytes,
+    writes: Sequence[Write],
+    results: Sequence[Result],
+    context: WriteContext,
+) -> tuple[bytes | None, list[Result]]:
+    """Apply the removals and the TTL of ``writes`` to the state that replicas have reported.
+
+    Only reported entries and increments are removed, so writes that this node has coordinated in the meantime survive.
+    If a removed entry has a replacement in the first version, that replacement is written again. Otherwise two
+    concurrent writes of one field would remove each other's entries and leave nothing.
+
+    Args:
+        present: The coordinator's current record.
+        reported: The merged records of the replicas, with their values.
+        first: The record that :func:`apply_writes` returned.
+        writes: The successful writes in that record.
+        results: Their results.
+        context: The context of the repeat, with the expiry of the first write.
+
+    Returns:
+        The new record, or None if there is nothing to repeat, and the corrected results.
+
+    Raises:
+        ValueError: A record is malformed.
+    """
+    (sibling,) = decode_record(first)
+    dot, written = sibling.dot, decode(sibling)
+    record = merge(present, reported)
+    state, theirs = fold(record, context.wall_ms), fold(reported, context.wall_ms)
+    own = {name: entry.value for (name, each), entry in written.entries.items() if each == dot}
+    surviving = {name: value for name, value in own.items() if (name, dot) in state.entries}
+    missed = [key for key in theirs.entries if key[1] != dot and key in state.entries]
+    results = [_corrected(*pair, missed, state) for pair in zip(writes, results, strict=True)]
+    if any(isinstance(each, TypedValue) for each in writes):
+        if own and not surviving:
+            # A newer write has replaced the put.
+            return None, results
+        if not (_raise_floors(state, theirs, dot) or missed):
+            return None, results
+        rewritten = surviving if missed else {}
+        # The TTL of the removed state must not apply to the state that remains.
+        local = written if own else fold(present, context.wall_ms)
+        if local.exists:
+            state.expiry_ms = local.expiry_ms
+    else:
+        names = {name: None for each in writes if isinstance(each, Edit) for name in _edited(each)}
+        missed = [key for key in missed if key[0] in names and (key[0] in surviving or key[0] not in own)]
+        rewritten = {name: surviving[name] for name, _ in missed if name in surviving}
+        is_touched = state.exists and any(isinstance(each, Touch) for each in writes)
+        if not (missed or is_touched):
+            return None, results
+        if context.expiry_ms is not None:
+            state.expiry_ms = context.expiry_ms
+    for key in (*missed, *[(name, dot) for name in rewritten]):
+        del state.entries[key]
+    new = {name: _entry(name, value, context) for name, value in rewritten.items()}
+    return write(record, state, new, None, context.lease, context.timestamp, context.wall_ms), results
+
+
+def _raise_floors(state: State, theirs: State, dot: Dot) -> bool:
+    """Delete the increments in ``theirs`` from ``state``, and return whether there were any.
+
+    The coordinator knew all increments of its own actor, so those that remain are newer than the delete.
+    """
+    raised = {
+        actor: Share(share.latest, theirs.shares[actor].latest)
+        for actor, share in state.shares.items()
+        if actor != dot[0] and actor in theirs.shares and theirs.shares[actor].latest > share.floor
+    }
+    state.shares |= raised
+    return bool(raised)
+
+
+def _corrected(each: Write, result: Result, missed: Sequence[tuple[bytes, Dot]], state: State) -> Result:
+    """Return a better estimate of a write's result, given the entries that its coordinator had missed."""
+    if isinstance(each, Touch):
+        return Result(int(result.number or state.exists))
+    if not isinstance(each, Edit):
+        return result
+    known, edited = {name: None for name, _ in missed}, _edited(each).items()
+    added = sum(value is not None and name not in known for name, value in edited)
+    removed = sum(value is None and name in known for name, value in edited)
+    return Result(0, min(result.added, added), max(result.removed, removed))
+
+
+def _edited(edit: Edit) -> dict[bytes, bytes | None]:
+    kind = FIELD if edit.is_map else MEMBER
+    return {kind + name: value for name, value in edit.items.items()}
+
+
+def _names(typed: TypedValue) -> dict[bytes, bytes | None]:
+    members = {MEMBER + member: b"" for member in sorted(typed.members)}
+    return {VALUE: typed.value, **members, **{FIELD + name: value for name, value in typed.fields.items()}}
+
+
+def _entry(name: bytes, value: bytes, context: WriteContext) -> Entry:
+    return Entry(0 if name[:1] == MEMBER else context.timestamp, value)

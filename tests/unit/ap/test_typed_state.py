@@ -1,0 +1,248 @@
+"""The state of typed keys: concurrent writes, removals, TTLs, the size limit and the codec."""
+
+from functools import reduce
+from itertools import count
+from math import inf
+
+import pytest
+
+from kvbus.core.typed.values import ABSENT, TypedValue, decode_value, encode_value
+from kvbus.core.typed.writes import Edit, Increment, Result, Touch, decode_write
+from kvbus.errors import BadRequest, TooLarge, WrongType
+from kvbus_modes.ap.versions.expiry import dead_since
+from kvbus_modes.ap.versions.record import decode_record, encode_record
+from kvbus_modes.ap.versions.siblings import EpochLease, merge
+from kvbus_modes.ap.versions.typed import fold
+from kvbus_modes.ap.versions.typed_writes import WriteContext, apply_writes, repeat_removals
+
+NOW = 1000
+TICKS = count(NOW << 16)
+
+
+def add(*members):
+    return Edit(False, dict.fromkeys(members, b""))
+
+
+def remove(*members):
+    return Edit(False, dict.fromkeys(members))
+
+
+def set_field(name, value):
+    return Edit(True, {name: value})
+
+
+class Replica:
+    def __init__(self, server):
+        self.lease, self.record = EpochLease(server, 1, 1000), None
+
+    def write(self, *writes, now=NOW, expiry_ms=None):
+        self.context = WriteContext(self.lease, next(TICKS), now, expiry_ms)
+        record, results = apply_writes(self.record, writes, self.context)
+        self.record = record or self.record
+        self.last = record, writes, results
+        return results
+
+    def repeat(self, other, last=None):
+        first, writes, results = last or self.last
+        context = self.context._replace(timestamp=next(TICKS))
+        record, results = repeat_removals(self.record, merge(first, other), first, writes, results, context)
+        self.record = record or self.record
+        return results
+
+    def read(self, now=NOW):
+        return fold(self.record, now).typed_value()
+
+
+def sync(*replicas):
+    record = reduce(merge, [each.record for each in replicas if each.record])
+    for each in replicas:
+        each.record = record
+
+
+@pytest.fixture
+def a():
+    return Replica(1)
+
+
+@pytest.fixture
+def b():
+    return Replica(2)
+
+
+def test_concurrent_increments_add_up(a, b):
+    assert a.write(Increment(2), Increment(3)) == [Result(2), Result(5)]
+    b.write(Increment(-1))
+    sync(a, b)
+    assert a.write(Increment(10)) == [Result(14)]
+
+
+def test_writes_of_one_batch_form_one_version(a):
+    a.write(*[Increment(1)] * 64)
+    assert [sibling.dot for sibling in decode_record(a.record)] == [((1, 1), 1)]
+    assert a.read().value == b"64"
+
+
+def test_new_epoch_has_its_own_share(a):
+    a.write(Increment(1))
+    old = a.record
+    a.write(Increment(10))
+    lost, a.record = a.record, old
+    a.lease.end()
+    a.write(Increment(100))
+    assert fold(merge(a.record, lost), NOW).number == 111
+
+
+def test_delete_removes_only_observed_increments(a, b):
+    b.write(Increment(100))
+    sync(a, b)
+    a.write(ABSENT)
+    b.write(Increment(1))
+    assert not a.read()
+    assert dead_since(a.record) == NOW
+    sync(a, b)
+    assert a.read().value == b"1"
+
+
+def test_removed_member_stays_removed_and_concurrent_add_wins(a, b):
+    assert a.write(add(b"x", b"y"), add(b"y")) == [Result(added=2), Result()]
+    sync(a, b)
+    assert a.write(remove(b"x", b"y", b"absent")) == [Result(removed=2)]
+    assert decode_record(a.record)[0].value is None
+    b.write(add(b"y", b"z"))
+    sync(a, b)
+    assert a.read().members == {b"y", b"z"}
+
+
+def test_last_write_of_a_field_wins(a, b):
+    b.write(Edit(True, {b"city": b"Rome", b"zip": b"1"}))
+    a.write(set_field(b"city", b"Oslo"))
+    sync(a, b)
+    assert a.read().fields == {b"city": b"Oslo", b"zip": b"1"}
+
+
+def test_concurrent_puts_of_a_number_do_not_add_up(a, b):
+    a.write(TypedValue(b"10"))
+    b.write(TypedValue(b"10"))
+    sync(a, b)
+    assert a.write(Increment(1)) == [Result(11)]
+
+
+def test_concurrent_writes_of_different_types_lose_nothing(a, b):
+    a.write(Increment(1))
+    b.write(add(b"x"))
+    sync(a, b)
+    assert a.read() == TypedValue(b"1", frozenset([b"x"]))
+    assert a.read().type == "mixed"
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "error"),
+    [
+        (add(b"x"), Increment(1), WrongType),
+        (add(b"x"), set_field(b"f", None), WrongType),
+        (Increment(1), remove(b"x"), WrongType),
+        (TypedValue(b"text"), Increment(1), BadRequest),
+        (Increment(2**63 - 1), Increment(1), BadRequest),
+        (add(b"x"), add(b"y", bytes(10_240)), TooLarge),
+    ],
+)
+def test_rejected_write_changes_nothing(a, first, second, error):
+    a.write(first)
+    before = a.record
+    assert [type(result) for result in a.write(second)] == [error]
+    assert a.record == before
+
+
+def test_full_sets_merge_and_still_accept_removals(a, b):
+    for replica, prefix in ((a, b"a"), (b, b"b")):
+        replica.write(add(*[b"%b%015d" % (prefix, number) for number in range(320)]))
+        assert type(replica.write(add(b"x"))[0]) is TooLarge
+    sync(a, b)
+    assert a.write(remove(b"b%015d" % 0), add(b"a%015d" % 0)) == [Result(removed=1), Result()]
+    assert len(a.read().members) == 639
+
+
+def test_write_without_ttl_keeps_the_ttl_and_put_drops_it(a):
+    a.write(add(b"x"), expiry_ms=2000)
+    a.write(add(b"y"))
+    assert fold(a.record, NOW).expiry_ms == 2000
+    assert not a.read(2000)
+    a.write(TypedValue(b"v"))
+    assert fold(a.record, NOW).expiry_ms == inf
+
+
+def test_increment_sets_a_ttl_only_on_a_new_counter(a):
+    a.write(Increment(1), expiry_ms=2000)
+    a.write(Increment(1), expiry_ms=3000)
+    assert a.write(Increment(1), now=2000) == [Result(1)]
+    assert a.read(9000).value == b"1"
+
+
+def test_removal_in_an_expired_sibling_applies(a, b):
+    a.write(add(b"x", b"y"))
+    sync(a, b)
+    a.write(remove(b"x"), expiry_ms=2000)
+    b.write(add(b"z"))
+    sync(a, b)
+    assert a.read(3000).members == {b"y", b"z"}
+
+
+def test_repeat_removes_what_the_coordinator_missed(a, b):
+    b.write(add(b"x", b"y"))
+    assert a.write(remove(b"x")) == [Result()]
+    assert a.repeat(b.record) == [Result(removed=1)]
+    sync(a, b)
+    assert b.read().members == {b"y"}
+
+
+def test_repeated_put_keeps_later_increments(a, b):
+    b.write(Increment(500))
+    a.write(TypedValue(b"10"))
+    put = a.last
+    a.write(Increment(1))
+    a.repeat(b.record, put)
+    sync(a, b)
+    assert b.read().value == b"11"
+
+
+def test_repeated_touch_reaches_the_missed_state(a, b):
+    b.write(add(b"x"))
+    assert a.write(Touch(), expiry_ms=2000) == [Result(0)]
+    assert a.repeat(b.record) == [Result(1)]
+    sync(a, b)
+    assert b.read(1999)
+    assert not b.read(2000)
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        (set_field(b"f", b"1"), set_field(b"f", b"2")),
+        (TypedValue(b"1"), TypedValue(b"2")),
+        (TypedValue(b"1"), TypedValue(members=frozenset([b"x"]))),
+    ],
+)
+def test_concurrent_repeats_do_not_remove_each_other(a, b, one, other):
+    a.write(one)
+    b.write(other)
+    records = a.record, b.record
+    a.repeat(records[1])
+    b.repeat(records[0])
+    sync(a, b)
+    assert a.read()
+
+
+@pytest.mark.parametrize("value", [b"", b"\x02", b"\x01", b"\x01\x80", b"\x01\x85\x80\x81\x01\x80\x80\xf6"])
+def test_malformed_state_is_rejected(a, value):
+    a.write(add(b"x"))
+    record = encode_record([decode_record(a.record)[0]._replace(value=value)])
+    with pytest.raises(ValueError, match=r"typed state|unpack"):
+        fold(record, NOW)
+
+
+def test_values_and_edits_survive_their_encoding():
+    mixed = TypedValue(b"", frozenset([b"", b"x"]), {b"f": b""})
+    for typed in (mixed, TypedValue(encode_value(mixed)), ABSENT):
+        assert decode_value(encode_value(typed)) == typed == decode_write(encode_value(typed))
+    for edit in (add(b"x"), remove(b"x"), Edit(True, {b"a": None, b"b": b""})):
+        assert decode_write(edit.encode()) == edit
