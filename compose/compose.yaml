@@ -69,6 +69,20 @@ services:
     ports: ["127.0.0.1:7430:7400", "127.0.0.1:7433:7403"]
     volumes: ["n4:/data"]
 
+  # Serves Redis clients and HTTP without TLS or passwords, so its ports are published only on the loopback interface.
+  gateway:
+    <<: *node
+    profiles: [gateway]
+    depends_on:
+      n1: { condition: service_healthy }
+    environment: { KVBUS_CONNECT: "n1:7400,n2:7400,n3:7400" }
+    command: [gateway, --redis, "0.0.0.0:6379", --http, "0.0.0.0:8080", --allow-host, gateway, --insecure]
+    healthcheck:
+      test: [CMD, python, -c, "from urllib.request import *; build_opener(ProxyHandler({})).open('http://127.0.0.1:8080/healthz', timeout=4)"]
+      interval: 5s
+      start_period: 30s
+    ports: ["127.0.0.1:6379:6379", "127.0.0.1:8080:8080"]
+
   # Generates on the order of a hundred reads and writes per second, so that the dashboards have data to show.
   traffic:
     <<: *node

@@ -17,6 +17,7 @@ services:
   n2: *locked
   n3: *locked
   n4: *locked
+  gateway: *locked
   traffic: *locked
 
 volumes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import ip_address
@@ -13,6 +14,7 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
 
 LOOPBACK = "127.0.0.1"
+_HOST_NAME = re.compile(r"[a-z0-9_.-]+")
 _HIGHEST_PORT = 65_535
 _HIGHEST_DATABASE = 1023
 
@@ -69,6 +71,8 @@ class Settings:
     tls_cert: Path | None = None
     tls_key: Path | None = None
     insecure: bool = False
+    hosts: Sequence[str] = ()
+    """The host names, in lower case, that HTTP requests without a password may use besides ``localhost``."""
     expected: Expected = field(default_factory=lambda: ANY_MEMBER)
 
     def __post_init__(self) -> None:
@@ -76,6 +80,9 @@ class Settings:
             raise ConfigError("the gateway has no listener; give --redis 127.0.0.1:6379, --http 127.0.0.1:8080 or both")
         if self.tls_key is not None and self.tls_cert is None:
             raise ConfigError("--tls-key needs a certificate; give --tls-cert as well")
+        for host in self.hosts:
+            if not _HOST_NAME.fullmatch(host):
+                raise ConfigError(f"--allow-host {host!r} is not a host name; give one name, without scheme or port")
         missing = [name for name, given in (("--tls-cert", self.tls_cert), ("--users", self.users)) if given is None]
         for option, address in (("--redis", self.redis), ("--http", self.http)):
             if address is not None and not address.is_loopback and missing and not self.insecure:

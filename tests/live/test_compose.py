@@ -160,7 +160,7 @@ def test_up_wait_has_a_health_check_to_wait_for() -> None:
 def test_the_image_is_built_once_and_selinux_lets_containers_read_the_checkout() -> None:
     services = YAML(typ="safe").load(FOLDER / "compose.yaml")["services"]
     assert [name for name, service in services.items() if "build" in service] == ["n1"]
-    mounts = [mount for service in services.values() for mount in service["volumes"] if mount.startswith(".")]
+    mounts = [mount for service in services.values() for mount in service.get("volumes", ()) if mount.startswith(".")]
     assert mounts
     assert all(mount.endswith(":ro,z") for mount in mounts)
 

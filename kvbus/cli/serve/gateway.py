@@ -40,6 +40,12 @@ def gateway(
         Path | None,
         typer.Option(metavar="FILE", help="Private key (PEM) of the certificate.", rich_help_panel=_SECURITY),
     ] = None,
+    allow_host: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME", help="Host name that HTTP clients may use without --users.", rich_help_panel=_SECURITY
+        ),
+    ] = None,
     insecure: Annotated[
         bool,
         typer.Option(
@@ -78,6 +84,7 @@ def gateway(
             tls_cert=tls_cert,
             tls_key=tls_key,
             insecure=insecure,
+            hosts=[name.strip().lower().removesuffix(".") for name in allow_host or ()],
             expected=expected_members(folder, connect),
         )
         raise_open_files_limit()

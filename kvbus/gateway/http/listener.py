@@ -3,12 +3,49 @@
 from __future__ import annotations
 
 import socket
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from functools import partial
 
-from kvbus.errors import ConfigError
+from prometheus_client import generate_latest
+from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
+from starlette.responses import JSONResponse, Response
+
+from kvbus import __version__
 from kvbus.gateway.context import Gateway
+from kvbus.gateway.http import keys
+from kvbus.gateway.http.access import authenticate
+from kvbus.gateway.http.app import App
+from kvbus.gateway.http.connection import serving
+from kvbus.gateway.http.listing import LIST
+from kvbus.gateway.http.openapi import describe
+from kvbus.gateway.http.status import STATUS
+from kvbus.gateway.http.watches import Watches
+
+_DESCRIPTION_PATH = "/v1/openapi.json"
 
 
-def serve_http(gateway: Gateway, listener: socket.socket) -> AbstractAsyncContextManager[None]:
+@asynccontextmanager
+async def serve_http(gateway: Gateway, listener: socket.socket) -> AsyncGenerator[None]:
     """Serve HTTP clients on a listening socket during the block, with TLS if the gateway has a context for it."""
-    raise ConfigError("this version of kvbus does not serve HTTP; leave out --http")
+    watches, needs_password = Watches(), gateway.users.anonymous is None
+    operations = (*keys.OPERATIONS, LIST, watches.operation, STATUS)
+    app = App(
+        operations,
+        pages={
+            "/": lambda: JSONResponse({"name": "kvbus gateway", "version": __version__, "openapi": _DESCRIPTION_PATH}),
+            "/healthz": lambda: JSONResponse({"status": "ok"}),
+            "/metrics": lambda: Response(
+                generate_latest(gateway.metrics.registry), media_type=CONTENT_TYPE_PLAIN_0_0_4
+            ),
+            _DESCRIPTION_PATH: lambda: JSONResponse(describe(operations, needs_password=needs_password)),
+        },
+        identify=partial(authenticate, users=gateway.users),
+        hosts=None if needs_password else gateway.settings.hosts,
+        metrics=gateway.metrics,
+    )
+    async with serving(app, listener, gateway.tls):
+        try:
+            yield
+        finally:
+            await watches.close()

@@ -1,0 +1,76 @@
+"""The checks that decide who may send a request: the bearer token, and the rules against foreign web pages.
+
+Source: docs/GATEWAY.md, "Security".
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from ipaddress import ip_address
+
+from starlette.requests import Request
+
+from kvbus.gateway.http.responses import Refused
+from kvbus.gateway.users import User, Users
+
+_AUTHORITY = re.compile(r"(?:\[([0-9a-f:.]+)\]|([\w.-]+?)\.?)(?::[0-9]*)?", re.ASCII)
+
+
+def check_host(request: Request, names: Collection[str]) -> None:
+    """Reject a host name other than ``localhost`` and ``names``.
+
+    With DNS rebinding, a web page makes its own name resolve to this machine, and the browser then treats the gateway
+    as the page's origin. Such a request still carries the page's name. An IP address cannot be rebound.
+
+    Raises:
+        Refused: The request is for another host.
+    """
+    # HTTP/1.0 has no Host header, but every browser sends one.
+    found = _AUTHORITY.fullmatch(request.headers.get("host", "localhost").lower())
+    host = (found[1] or found[2]) if found else ""
+    if host == "localhost" or host in names:
+        return
+    try:
+        ip_address(host)
+    except ValueError:
+        advice = "use the gateway's IP address, or start it with --allow-host NAME"
+        raise Refused(403, "wrong_host", f"the gateway does not serve the host {host[:80]!r}; {advice}") from None
+
+
+def check_origin(request: Request) -> None:
+    """Reject a request that a browser has sent for a page of another origin.
+
+    Raises:
+        Refused: The request comes from such a page.
+    """
+    headers = request.headers
+    host = headers.get("host", "").lower()
+    # Both schemes are accepted, because a proxy may terminate TLS.
+    is_own = all(origin.lower() in (f"http://{host}", f"https://{host}") for origin in headers.getlist("origin"))
+    # Browsers send no Origin for images, scripts and links.
+    if not is_own or headers.get("sec-fetch-site", "none") not in ("none", "same-origin"):
+        raise Refused(403, "cross_origin", "web pages of other origins may not use kvbus; call it from your server")
+
+
+def bearer_token(request: Request) -> bytes:
+    """Return the token in the Authorization header, which is empty if there is none."""
+    scheme, _, token = request.headers.get("authorization", "").partition(" ")
+    return token.strip().encode("latin-1") if scheme.lower() == "bearer" else b""
+
+
+def unauthenticated(message: str) -> Refused:
+    """Return the error for a missing or wrong token."""
+    return Refused(401, "unauthenticated", message, {"www-authenticate": "Bearer"})
+
+
+def authenticate(request: Request, users: Users) -> User:
+    """Return the user who has sent a request.
+
+    Raises:
+        Refused: The gateway requires a password, and the request has none or a wrong one.
+    """
+    user = users.anonymous or users.authenticate(bearer_token(request))
+    if user is None:
+        raise unauthenticated("send a password from the gateway's users file as Authorization: Bearer PASSWORD")
+    return user

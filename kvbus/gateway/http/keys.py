@@ -1,0 +1,207 @@
+"""The operations on one key. An entity tag carries a revision (CP) or a causal context (AP).
+
+Source: docs/GATEWAY.md, "HTTP".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from typing import NamedTuple
+
+from starlette.responses import JSONResponse, Response
+
+from kvbus.client.replies import PutReply
+from kvbus.core.quorum import LEVELS
+from kvbus.core.request import MAX_DEADLINE_MS
+from kvbus.errors import BadRequest, Conflict, TooLarge, Unsupported
+from kvbus.gateway.http.operation import FLAG, NAME, Call, Operation, Parameter, Reply, byte_string, integer, matching
+from kvbus.gateway.http.responses import Refused, json_bytes
+
+MAX_KEY_BYTES = 1024
+RAW = "application/octet-stream"
+JSON = "application/json"
+_TAG = r'"(?:rev-[0-9]{1,19}|ctx-(?:[0-9a-f]{2})*)"'
+_REPLICAS = integer(1, 255)
+
+KEYSPACE = Parameter("keyspace", "path", NAME, "The keyspace, for example default.", is_required=True)
+KEY = Parameter("key", "path", byte_string(1, MAX_KEY_BYTES), "The percent-encoded key.", is_required=True)
+_DEADLINE = Parameter("deadline_ms", "query", integer(1, MAX_DEADLINE_MS), "The timeout. The default is 5000.")
+_TTL = Parameter("ttl_ms", "query", integer(1, 1 << 46), "The TTL in milliseconds.")
+_LEVEL = Parameter(
+    "cl", "query", matching("|".join(LEVELS), f"one of {', '.join(LEVELS)}"), "A consistency level (AP)."
+)
+READ_OPTIONS = (
+    Parameter("r", "query", _REPLICAS, "The number of replicas that must respond (AP)."),
+    Parameter("pr", "query", _REPLICAS, "The number of the key's owners that must respond (AP)."),
+    _LEVEL,
+    Parameter("stale", "query", FLAG, "Whether any replica may respond from its local data (CP)."),
+    _DEADLINE,
+)
+_WRITE_OPTIONS = (
+    Parameter("w", "query", _REPLICAS, "The number of replicas that must store the write (AP)."),
+    Parameter("pw", "query", _REPLICAS, "The number of the key's owners that must store the write (AP)."),
+    _LEVEL,
+    _DEADLINE,
+)
+_IF_MATCH = Parameter(
+    "If-Match",
+    "header",
+    matching(_TAG, "one ETag from an earlier response, with its quotes"),
+    "An ETag of this key. CP: write only at that revision. AP: replace only the versions that it covers.",
+)
+_IF_ABSENT = Parameter(
+    "If-None-Match", "header", matching(r"\*", "* in a write"), "With *, write only if the key does not exist (CP)."
+)
+_BY = Parameter("by", "query", integer(-(1 << 63), (1 << 63) - 1), "The amount to add. The default is 1.")
+_ID = Parameter("id", "query", byte_string(1, 64), "An idempotency key, which makes a retry safe for an hour (CP).")
+
+
+class Condition(NamedTuple):
+    """The revision that a write requires, or the causal context that it replaces."""
+
+    rev: int | None = None
+    ctx: bytes | None = None
+
+
+async def uses_contexts(call: Call) -> bool:
+    """Return whether writes to the call's keyspace take a causal context into account."""
+    return (await call.user.keyspace(call.arguments["keyspace"])).get("conflicts") != "newest"
+
+
+def entity_tag(rev: int | None, ctx: bytes | None) -> str | None:
+    """Return the ETag of a version, or None if it has neither a revision nor a context."""
+    if rev is not None:
+        return f'"rev-{rev}"'
+    return None if ctx is None else f'"ctx-{ctx.hex()}"'
+
+
+async def _version_headers(call: Call, rev: int | None, ctx: bytes | None, is_degraded: bool) -> dict[str, str]:
+    tag = entity_tag(rev, ctx if await uses_contexts(call) else None)
+    return ({"etag": tag} if tag else {}) | ({"kvbus-degraded": "true"} if is_degraded else {})
+
+
+async def get(call: Call) -> Response:
+    """Respond with a key's value, with its siblings, or with 404."""
+    key = call.arguments["key"]
+    await call.user.keyspace(call.arguments["keyspace"])
+    reply = await call.user.client.get(key, with_ttl=True, **call.options(*READ_OPTIONS))
+    headers = await _version_headers(call, reply.rev, reply.ctx, reply.degraded)
+    if not reply.values:
+        raise Refused(404, "not_found", "the key does not exist", headers)
+    if len(reply.values) > 1:
+        return JSONResponse({"values": [*map(json_bytes, reply.values)], "ttls_ms": reply.ttls_ms}, 300, headers)
+    if reply.ttl_ms is not None:
+        headers["kvbus-ttl-ms"] = str(reply.ttl_ms)
+    return Response(reply.value, headers=headers, media_type=RAW)
+
+
+async def put(call: Call) -> Response:
+    """Store the request's body."""
+    (rev, ctx), key, options = await _condition(call), call.arguments["key"], call.options(_TTL, *_WRITE_OPTIONS)
+    value, client = await _body(call), call.user.client
+    write = client.put(key, value, ctx=ctx, **options) if rev is None else client.cas(key, value, rev=rev, **options)
+    return await _written(call, write)
+
+
+async def delete(call: Call) -> Response:
+    """Delete a key. Deleting a key that does not exist succeeds."""
+    (rev, ctx), key, options = await _condition(call), call.arguments["key"], call.options(*_WRITE_OPTIONS)
+    client = call.user.client
+    write = client.delete(key, ctx=ctx, **options) if rev is None else client.cas(key, None, rev=rev, **options)
+    return await _written(call, write)
+
+
+async def incr(call: Call) -> Response:
+    """Add to a counter and respond with the new number."""
+    given = call.arguments
+    number = await call.user.client.incr(given["key"], given.get("by", 1), **call.options(_ID, _TTL, _DEADLINE))
+    return JSONResponse(number)
+
+
+async def _condition(call: Call) -> Condition:
+    keyspace, tag = call.arguments["keyspace"], call.arguments.get(_IF_MATCH.name)
+    settings = await call.user.keyspace(keyspace)
+    if _IF_ABSENT.name in call.arguments:
+        if tag is not None:
+            raise BadRequest("If-Match and If-None-Match exclude each other; send only one of them")
+        tag = entity_tag(0, None)
+    if tag is None:
+        return Condition()
+    kind, _, text = tag.strip('"').partition("-")
+    if kind == "ctx":
+        if not await uses_contexts(call):
+            raise Unsupported(f"keyspace {keyspace} resolves concurrent writes itself; leave out If-Match")
+        return Condition(ctx=bytes.fromhex(text))
+    if settings["mode"] == "ap":
+        raise Unsupported(f"keyspace {keyspace} is AP and cannot check a condition; use a CP keyspace")
+    if quorums := [each.name for each in _WRITE_OPTIONS if each is not _DEADLINE and each.name in call.arguments]:
+        raise Unsupported(f"a conditional write always needs a majority; leave out {quorums[0]}")
+    return Condition(rev=int(text))
+
+
+async def _body(call: Call) -> bytes:
+    limit = (await call.user.describe()).limits["value_bytes"]
+    message = f"a value may have at most {limit} bytes; raise [limits] value_bytes on the nodes, or store less"
+    if int(call.request.headers.get("content-length", 0)) > limit:
+        raise TooLarge(message)
+    body = bytearray()
+    async for chunk in call.request.stream():
+        body += chunk
+        if len(body) > limit:
+            raise TooLarge(message)
+    return bytes(body)
+
+
+async def _written(call: Call, write: Awaitable[PutReply]) -> Response:
+    try:
+        reply = await write
+    except Conflict as error:
+        current = error.details.get("rev")
+        tag = entity_tag(current, None) if isinstance(current, int) else None
+        raise Refused(412, error.code, error.message, {"etag": tag} if tag else None) from None
+    return Response(status_code=204, headers=await _version_headers(call, reply.rev, reply.ctx, reply.degraded))
+
+
+_PATH = "/v1/kv/{keyspace}/{key}"
+_VERSION = ("ETag", "Kvbus-Degraded")
+_WRITE_REPLIES = (
+    Reply(204, "The write is acknowledged.", headers=_VERSION),
+    Reply(412, "The key is at another revision. Nothing was written.", JSON, "Error", ["ETag"]),
+)
+OPERATIONS = (
+    Operation(
+        "get",
+        "GET",
+        _PATH,
+        get,
+        "Read a key",
+        (KEYSPACE, KEY, *READ_OPTIONS),
+        (
+            Reply(200, "The value.", RAW, headers=(*_VERSION, "Kvbus-TTL-Ms")),
+            Reply(300, "The key has siblings. Merge them, and PUT with this ETag.", JSON, "Siblings", _VERSION),
+            Reply(404, "The key or the keyspace does not exist.", JSON, "Error", _VERSION),
+        ),
+    ),
+    Operation(
+        "put",
+        "PUT",
+        _PATH,
+        put,
+        "Write a key",
+        (KEYSPACE, KEY, _TTL, *_WRITE_OPTIONS, _IF_MATCH, _IF_ABSENT),
+        _WRITE_REPLIES,
+        has_body=True,
+    ),
+    Operation(
+        "delete", "DELETE", _PATH, delete, "Delete a key", (KEYSPACE, KEY, *_WRITE_OPTIONS, _IF_MATCH), _WRITE_REPLIES
+    ),
+    Operation(
+        "incr",
+        "POST",
+        "/v1/incr/{keyspace}/{key}",
+        incr,
+        "Add to a counter",
+        (KEYSPACE, KEY, _BY, _ID, _TTL._replace(description="The TTL if the increment creates the key."), _DEADLINE),
+        (Reply(200, "The new number.", JSON, "Number"),),
+    ),
+)

@@ -1,0 +1,58 @@
+"""The operation that lists keys by prefix, one page per request."""
+
+from __future__ import annotations
+
+from starlette.responses import JSONResponse, Response
+
+from kvbus.client.replies import ScanEntry
+from kvbus.gateway.http.keys import JSON, KEYSPACE, MAX_KEY_BYTES, READ_OPTIONS
+from kvbus.gateway.http.operation import FLAG, Call, Operation, Parameter, Reply, byte_string, integer, matching
+from kvbus.gateway.http.responses import json_bytes
+
+PREFIX = Parameter("prefix", "query", byte_string(0, MAX_KEY_BYTES), "The prefix of the keys. The default is all keys.")
+_BOUND = byte_string(0, MAX_KEY_BYTES + 1)
+_CURSOR = matching("(?:[0-9a-f]{2})*", "the cursor of the previous page", bytes.fromhex)
+_RANGE = (
+    Parameter("start", "query", _BOUND, "The lowest key (ordered scans only)."),
+    Parameter("end", "query", _BOUND, "The exclusive upper bound of the keys (ordered scans only)."),
+    Parameter("reverse", "query", FLAG, "Whether to list in descending order (ordered scans only)."),
+)
+
+
+async def _list(call: Call) -> Response:
+    given = call.arguments
+    with_values = given.get("with_values", False)
+    page = await call.user.client.scan_page(
+        given.get("prefix", b""),
+        cursor=given.get("cursor") or None,
+        page_keys=given.get("limit"),
+        with_values=with_values,
+        with_ttl=with_values,
+        **call.options(*_RANGE, *READ_OPTIONS),
+    )
+    entries = [_entry(each) if with_values else {"key": json_bytes(each.key)} for each in page.entries]
+    cursor = None if page.cursor is None else page.cursor.hex()
+    return JSONResponse({"entries": entries, "cursor": cursor, "degraded": page.degraded})
+
+
+def _entry(entry: ScanEntry) -> dict[str, object]:
+    return {"key": json_bytes(entry.key), "values": [*map(json_bytes, entry.values)], "ttls_ms": entry.ttls_ms}
+
+
+LIST = Operation(
+    "list",
+    "GET",
+    "/v1/kv/{keyspace}",
+    _list,
+    "List keys by prefix",
+    (
+        KEYSPACE,
+        PREFIX,
+        Parameter("limit", "query", integer(1, 1000), "The maximum number of keys in the page. The default is 1000."),
+        Parameter("cursor", "query", _CURSOR, "The cursor of the previous page. Repeat the other parameters."),
+        Parameter("with_values", "query", FLAG, "Whether to include the values and their TTLs."),
+        *_RANGE,
+        *READ_OPTIONS,
+    ),
+    (Reply(200, "One page. Only a null cursor marks the end, because a page may be empty.", JSON, "Page"),),
+)

@@ -1,0 +1,163 @@
+"""The declaration of an HTTP operation. Routing, argument checks and the OpenAPI description all follow from it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal, NamedTuple
+from urllib.parse import unquote_to_bytes
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvbus.errors import BadRequest
+from kvbus.gateway.users import User
+
+Schema = Mapping[str, object]
+"""A JSON Schema."""
+_INTEGER = re.compile(rb"-?[0-9]{1,20}")
+_CONDITIONS = ("If-Match", "If-None-Match", "If-Unmodified-Since")
+_FLAGS = {b"true": True, b"1": True, b"": True, b"false": False, b"0": False}
+
+
+class Kind(NamedTuple):
+    """The type of a parameter. ``parse`` returns None for a value that is not what ``expected`` describes."""
+
+    parse: Callable[[bytes], object]
+    expected: str
+    schema: Schema
+
+
+def integer(lowest: int, highest: int) -> Kind:
+    """Return the type of decimal numbers in a range."""
+
+    def parse(text: bytes) -> int | None:
+        return int(text) if _INTEGER.fullmatch(text) and lowest <= int(text) <= highest else None
+
+    schema = {"type": "integer", "minimum": lowest, "maximum": highest}
+    return Kind(parse, f"an integer from {lowest} to {highest}", schema)
+
+
+def matching(pattern: str, expected: str, convert: Callable[[str], object] = str) -> Kind:
+    """Return the type of ASCII texts that match a regular expression."""
+    compiled = re.compile(pattern.encode())
+
+    def parse(text: bytes) -> object:
+        return convert(text.decode()) if compiled.fullmatch(text) else None
+
+    return Kind(parse, expected, {"type": "string", "pattern": f"^(?:{pattern})$"})
+
+
+def byte_string(shortest: int, longest: int) -> Kind:
+    """Return the type of byte strings with a bounded length."""
+    return Kind(
+        lambda text: text if shortest <= len(text) <= longest else None,
+        f"{shortest} to {longest} bytes long",
+        {"type": "string", "minLength": shortest, "maxLength": longest},
+    )
+
+
+FLAG = Kind(lambda text: _FLAGS.get(text.lower()), "true or false", {"type": "boolean"})
+NAME = Kind(lambda text: text.decode(errors="replace") or None, "a name", {"type": "string", "minLength": 1})
+
+
+class Parameter(NamedTuple):
+    """One argument of an operation. ``place`` has the meaning of ``in`` in OpenAPI."""
+
+    name: str
+    place: Literal["path", "query", "header"]
+    kind: Kind
+    description: str
+    is_required: bool = False
+
+
+class Call(NamedTuple):
+    """A request whose user and arguments have been checked. ``arguments`` has only the parameters that were given."""
+
+    request: Request
+    user: User
+    arguments: Mapping[str, Any]
+
+    def options(self, *parameters: Parameter) -> dict[str, Any]:
+        """Return the keyspace and the given ``parameters`` as options of a client call."""
+        names = ("keyspace", *(parameter.name for parameter in parameters))
+        return {name: self.arguments[name] for name in names if name in self.arguments}
+
+
+class Reply(NamedTuple):
+    """One documented response. ``schema`` names a JSON schema of the description."""
+
+    status: int
+    description: str
+    media_type: str = ""
+    schema: str = ""
+    headers: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Operation:
+    """An operation of the API. A parameter ``{key}`` at the end of ``path`` may contain slashes."""
+
+    name: str
+    method: str
+    path: str
+    handle: Callable[[Call], Awaitable[Response]]
+    summary: str
+    parameters: Sequence[Parameter] = ()
+    replies: Sequence[Reply] = ()
+    has_body: bool = False
+
+    def match(self, raw_path: bytes) -> dict[str, bytes] | None:
+        """Return the path's parameters, or None if the path belongs to another operation."""
+        template = self.path.split("/")
+        # Split before decoding, because a name or a key may contain an encoded slash.
+        segments = raw_path.split(b"/", len(template) - 1 if template[-1] == "{key}" else -1)
+        if len(segments) != len(template):
+            return None
+        found: dict[str, bytes] = {}
+        for expected, segment in zip(template, segments, strict=True):
+            if expected.startswith("{"):
+                found[expected[1:-1]] = unquote_to_bytes(segment)
+            elif expected.encode() != segment:
+                return None
+        return found
+
+    def parse(self, request: Request, path: Mapping[str, bytes]) -> dict[str, object]:
+        """Return the arguments of a request.
+
+        Raises:
+            BadRequest: A parameter is unknown, repeated, missing or invalid, or the request has an unexpected body.
+        """
+        query = self._query(request.scope["query_string"])
+        arguments: dict[str, object] = {}
+        for name, place, kind, _, is_required in self.parameters:
+            if place == "header":
+                lines = request.headers.getlist(name)
+                text = ", ".join(lines).encode("latin-1") if lines else None
+            else:
+                text = (path if place == "path" else query).get(name)
+            if text is None and not is_required:
+                continue
+            arguments[name] = None if text is None else kind.parse(text)
+            if arguments[name] is None:
+                raise BadRequest(f"{name} must be {kind.expected}")
+        for name in _CONDITIONS if self.method != "GET" else ():
+            if name in request.headers and name not in arguments:
+                raise BadRequest(f"{self.method} {self.path} cannot check {name}; leave the header out")
+        if not self.has_body and int(request.headers.get("content-length", 0)):
+            raise BadRequest(f"{self.method} {self.path} takes no body; give its parameters in the query string")
+        return arguments
+
+    def _query(self, query_string: bytes) -> dict[str, bytes]:
+        known = [parameter.name for parameter in self.parameters if parameter.place == "query"]
+        found: dict[str, bytes] = {}
+        for pair in filter(None, query_string.replace(b"+", b" ").split(b"&")):
+            raw_name, _, value = pair.partition(b"=")
+            name = unquote_to_bytes(raw_name).decode(errors="replace")
+            if name not in known:
+                raise BadRequest(f"the parameter {name[:40]!r} is unknown here; valid: {', '.join(known) or 'none'}")
+            if name in found:
+                raise BadRequest(f"the parameter {name} is repeated; give it once")
+            found[name] = unquote_to_bytes(value)
+        return found
