@@ -75,6 +75,13 @@ def readable(data: bytes) -> str:
     return text if text.isprintable() else "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
 
 
+def size_text(size_bytes: int) -> str:
+    """Return a size for display."""
+    from rich.filesize import decimal
+
+    return decimal(size_bytes)
+
+
 def no_match_message(prefix: bytes, keyspace: str, ways: str) -> str:
     """Return the message for a prefix that matches no key. ``ways`` suggests what the user may have meant."""
     if b"*" in prefix:

@@ -1,4 +1,4 @@
-"""The node's HTTP endpoints: ``/metrics``, ``/healthz`` and ``/readyz``."""
+"""The node's HTTP endpoints: ``/``, ``/metrics``, ``/healthz`` and ``/readyz``."""
 
 from __future__ import annotations
 
@@ -6,25 +6,50 @@ import asyncio
 import socket
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
+from html import escape
 
 import uvicorn
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from starlette.applications import Starlette
 from starlette.requests import Request
-from starlette.responses import JSONResponse, Response
+from starlette.responses import HTMLResponse, JSONResponse, Response
 from starlette.routing import Route
 
+from kvbus import __version__
 from kvbus.errors import ConfigError
 
 _DATE_SECONDS = 1.0
 """The interval at which the ``Date`` header of responses is refreshed."""
 
+# The links are relative, so that they also work behind a proxy that adds a path prefix.
+_INDEX = """<!doctype html>
+<html lang="en">
+<meta charset="utf-8">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<meta name="color-scheme" content="light dark">
+<title>kvbus node {node}</title>
+<body style="font: 1rem/1.6 system-ui, sans-serif; margin: 2rem">
+<h1>kvbus node {node}</h1>
+<p>This node belongs to the cluster <b>{cluster}</b> and runs kvbus {version}.</p>
+<ul>
+<li><a href="metrics">/metrics</a>: metrics for Prometheus</li>
+<li><a href="readyz">/readyz</a>: whether the node can serve clients</li>
+<li><a href="healthz">/healthz</a>: whether the process is running</li>
+</ul>
+</body>
+</html>
+"""
+
 Ready = Callable[[], tuple[bool, dict[str, object]]]
 
 
-def http_app(registry: CollectorRegistry, ready: Ready) -> Starlette:
+def http_app(registry: CollectorRegistry, ready: Ready, *, node: str, cluster: str) -> Starlette:
     """Build the ASGI app. ``ready`` returns whether the node should receive clients, and the details to report."""
+    page = _INDEX.format(node=escape(node), cluster=escape(cluster), version=__version__)
+
+    async def index(_: Request) -> Response:
+        return HTMLResponse(page)
 
     async def metrics(_: Request) -> Response:
         return Response(generate_latest(registry), media_type=CONTENT_TYPE_PLAIN_0_0_4)
@@ -36,7 +61,9 @@ def http_app(registry: CollectorRegistry, ready: Ready) -> Starlette:
         is_ready, details = ready()
         return JSONResponse({"ready": is_ready, **details}, status_code=200 if is_ready else 503)
 
-    return Starlette(routes=[Route("/metrics", metrics), Route("/healthz", healthz), Route("/readyz", readyz)])
+    return Starlette(
+        routes=[Route("/", index), Route("/metrics", metrics), Route("/healthz", healthz), Route("/readyz", readyz)]
+    )
 
 
 def listen_http(address: str) -> socket.socket:

@@ -169,7 +169,8 @@ class Server:
             return counters
 
         registry = registry_for(NodeCollector(node, world, monotonic, transport.refused_connections))
-        http = HttpServer(http_app(registry, lambda: _readiness(config, node, transport)))
+        ready = partial(_readiness, config, node, transport)
+        http = HttpServer(http_app(registry, ready, node=config.name, cluster=config.cluster))
         serving = asyncio.create_task(http.serve(sockets=[listener]))
         self._watch_signals()
         gc.collect()

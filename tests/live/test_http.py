@@ -204,7 +204,7 @@ def test_health_and_readiness_return_json(cluster: LocalCluster) -> None:
 
 
 def test_other_paths_and_methods_are_refused(cluster: LocalCluster) -> None:
-    for path in ("/", "/nothing", "/metrics/nothing", "/metrics/../etc/passwd", "/%00"):
+    for path in ("/nothing", "/metrics/nothing", "/metrics/../etc/passwd", "/%00"):
         assert cluster.http("n1", path)[0] == 404, path
     for method in ("POST", "PUT", "DELETE", "PATCH"):
         assert cluster.http("n1", "/metrics", method=method)[0] == 405
@@ -228,3 +228,10 @@ def test_asterisk_listens_on_all_addresses() -> None:
         ["unshare", "--net", sys.executable, "-c", bound], capture_output=True, text=True, check=False
     )
     assert done.stdout == "('::', 7403)\n", done.stderr
+
+
+def test_the_index_page_names_the_node_and_its_cluster(cluster: LocalCluster) -> None:
+    status, content_type, page = cluster.http("n2", "/")
+    assert (status, content_type) == (200, "text/html; charset=utf-8")
+    assert "kvbus node n2" in page
+    assert f"<b>{cluster.folder.name}</b>" in page

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvbus.cli.backup.listing import LocationArgument, describe, size_text
+from kvbus.cli.backup.listing import LocationArgument, describe
 from kvbus.cli.connection import Connection, connected
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
-from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say, waiting
+from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say, size_text, waiting
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError
 

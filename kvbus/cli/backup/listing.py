@@ -7,7 +7,17 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from kvbus.cli.options import OutputOption
-from kvbus.cli.output import EXIT_ERROR, EXIT_NOT_FOUND, Output, print_json, print_stderr, report_errors, table, waiting
+from kvbus.cli.output import (
+    EXIT_ERROR,
+    EXIT_NOT_FOUND,
+    Output,
+    print_json,
+    print_stderr,
+    report_errors,
+    size_text,
+    table,
+    waiting,
+)
 
 if TYPE_CHECKING:
     from kvbus.backup.manifest import Manifest
@@ -60,13 +70,6 @@ def describe(manifest: Manifest) -> dict[str, Any]:
         "point_in_time": manifest.is_point_in_time,
         "degraded": bool(manifest.degraded),
     }
-
-
-def size_text(size_bytes: int) -> str:
-    """Return a size for display."""
-    from rich.filesize import decimal
-
-    return decimal(size_bytes)
 
 
 def _inspect(repository: Repository, name: str, *, verify: bool) -> dict[str, Any]:

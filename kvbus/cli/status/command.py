@@ -14,7 +14,7 @@ from kvbus.cli.options import (
     FolderOption,
     OutputOption,
 )
-from kvbus.cli.output import Output, print_json, print_styled, report_errors, table
+from kvbus.cli.output import Output, print_json, print_styled, report_errors, size_text, table
 from kvbus.cli.status.findings import findings, names, replica_set
 from kvbus.cli.status.guarantees import guarantees, known_settings
 from kvbus.cli.status.survey import NodeReport, Survey, skewed_clocks, survey
@@ -36,7 +36,7 @@ def status(
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Show each node's state and record count, and each keyspace's consistency guarantees.
+    """Show each node's state, record count, disk use and version, and each keyspace's consistency guarantees.
 
     The record count is not the number of keys. It includes tombstones until they are garbage-collected. It also
     includes overwritten or moved records until a compaction removes them. Use "kvbus scan" to list keys.
@@ -61,7 +61,19 @@ def _draw_nodes(found: Survey) -> None:
         f"cluster {found.hello['cluster']}: {up} of {len(states)} nodes up\n",
         "bold green" if up == len(states) else "bold red",
     )
-    headings = ["node", "state", "records", "Raft groups led", "dc", "rack", "weight", "epoch", "client"]
+    headings = [
+        "node",
+        "state",
+        "records",
+        "disk",
+        "Raft groups led",
+        "dc",
+        "rack",
+        "weight",
+        "epoch",
+        "version",
+        "client",
+    ]
     rows = [_row(node, state, found.reports[node.name]) for node, state in zip(found.members, states, strict=True)]
     columns = [
         i for i, heading in enumerate(headings) if _is_informative(heading, {str(row[i]) for row in rows} - {""})
@@ -83,11 +95,13 @@ def _row(node: NodeView, state: str, account: NodeReport) -> list[str | Text]:
         f"{node.name} (witness)" if node.is_witness else node.name,
         Text(state, _COLOURS.get(state, "")),
         "" if node.is_witness else records,
+        "" if account.disk_used_bytes is None else size_text(account.disk_used_bytes),
         leads,
         node.dc,
         node.rack,
         f"{node.weight:g}",
         epoch,
+        account.version or "",
         node.client.removeprefix("tcp://"),
     ]
 
@@ -183,7 +197,9 @@ def _node_map(node: NodeView, account: NodeReport) -> dict[str, object]:
         "reachable": bool(stats),
         "keys": stats.get("engine_keys"),
         "epoch": stats.get("topology_epoch"),
-        "version": account.hello.get("version"),
+        "version": account.version,
+        "disk_used_bytes": account.disk_used_bytes,
+        "disk_free_bytes": account.disk_free_bytes,
         "read_only": stats.get("engine_read_only") == 1 if stats else None,
         "damaged_tables": stats.get("engine_damaged_tables", 0) if stats else None,
         "filling": stats.get("ap_filling") == 1 if stats else None,

@@ -33,6 +33,22 @@ class NodeReport:
     clock_ahead: float = 0.0
     """How many seconds, at least, the node's clock is ahead of this machine's. It is negative if the node is behind."""
 
+    @property
+    def version(self) -> str | None:
+        """The node's kvbus version, or None if it reported none."""
+        return str(self.hello["version"]) if "version" in self.hello else None
+
+    @property
+    def disk_used_bytes(self) -> int | None:
+        """The size of the node's commit log and tables, or None if it reported neither."""
+        sizes = [self.stats[name] for name in ("engine_log_bytes", "engine_table_bytes") if name in self.stats]
+        return sum(sizes) if sizes else None
+
+    @property
+    def disk_free_bytes(self) -> int | None:
+        """The free space on the node's data disk, rounded down to a MiB, or None if it reported none."""
+        return self.stats["disk_free_mib"] << 20 if "disk_free_mib" in self.stats else None
+
 
 class Survey(NamedTuple):
     """The state of a cluster as reported by its members.

@@ -1,0 +1,34 @@
+"""The version and disk use of each node in ``kvbus status``."""
+
+from kvbus.cli.status.command import _draw_nodes, _report
+from kvbus.cli.status.survey import NodeReport, Survey
+from tests.unit.cli.test_findings import view
+
+SIZES = {"engine_log_bytes": 200_000, "engine_table_bytes": 3_000_000, "disk_free_mib": 2}
+SURVEY = Survey(
+    "n1",
+    {"cluster": "kv", "keyspaces": {}},
+    {"epoch": 1, "owners": []},
+    [view("n1"), view("n2"), view("n3")],
+    {
+        "n1": NodeReport({"version": "0.1.0"}, stats=SIZES),
+        "n2": NodeReport({"node": "n2"}, stats={"answered_total": 0}),
+        "n3": NodeReport(),
+    },
+)
+
+
+def test_json_has_null_for_what_a_node_does_not_report():
+    nodes = _report(SURVEY)["nodes"]
+    assert [(node["version"], node["disk_used_bytes"], node["disk_free_bytes"]) for node in nodes] == [
+        ("0.1.0", 3_200_000, 2 << 20),
+        (None, None, None),
+        (None, None, None),
+    ]
+
+
+def test_the_table_shows_disk_use_and_version(capsys):
+    _draw_nodes(SURVEY)
+    lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
+    assert lines[2] == "node state disk version client"
+    assert lines[4:] == ["n1 up 3.2 MB 0.1.0 h:1", "n2 up h:1", "n3 no answer h:1"]
