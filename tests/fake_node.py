@@ -22,7 +22,7 @@ from kvbus.wire.client_requests import Intake, ServedKeyspace
 
 PARTITIONS = 8
 _OPERATIONS = {
-    "get": frozenset({"r", "pr", "cl"}),
+    "get": frozenset({"r", "pr", "cl", "with_ttl"}),
     "put": frozenset({"w", "pw", "cl", "ttl_ms", "ctx"}),
     "delete": frozenset({"w", "pw", "cl", "ctx"}),
     "scan": frozenset({"r", "pr", "cl"}),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 
@@ -14,7 +15,11 @@ def main() -> None:
         # The default signal actions do not stop PID 1 in a container.
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda number, frame: os._exit(128 + number))
+    # Imports create many objects and almost no garbage. Frozen objects are also skipped by the collection at exit.
+    gc.disable()
     from kvbus.cli.main import main as run
 
+    gc.freeze()
+    gc.enable()
     signal.signal(signal.SIGINT, signal.default_int_handler)
     run()

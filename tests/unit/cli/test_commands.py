@@ -52,7 +52,7 @@ def commands(group: Any, *before: str) -> Iterator[list[str]]:
     """Yield the words of every command and command group under ``group``."""
     yield [*before]
     for name, command in getattr(group, "commands", {}).items():
-        yield from commands(command, *before, name)
+        yield from commands(command if before else group.load(name), *before, name)
 
 
 def test_help_shows_no_python_types_and_fits_80_columns(
