@@ -12,8 +12,8 @@ WORKERS ?= $(shell cores=$$(nproc); echo $$((cores < 7 ? cores + 1 : 8)))
 PARALLEL := --numprocesses $(WORKERS) --dist loadfile
 MINUTES ?= 10
 PYTHON ?= python3
-# This code succeeds on a Python that can create environments and for which all dependencies have wheels.
-is_supported = 'import ensurepip, sys, venv; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14))'
+# This code succeeds on a Python that can create environments and is supported (docs/COMPATIBILITY.md, "Platforms").
+is_supported = 'import ensurepip, sys, venv; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 15))'
 export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 # Hundreds of processes import the same modules. Without bytecode files, each process would compile them again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -82,7 +82,8 @@ bench-storage: $(TOOLS)
 	@$(BIN)/python -m benchmarks.storage
 
 # The lock covers the runtime, its extras and the development tools, for every platform and Python version.
-# The tests run only on Python 3.11, so this target checks that newer versions have wheels and pass the type check.
+# CI runs only Python 3.11, so this target checks that newer versions have wheels and pass the type check.
+# Python 3.15 is left out because lz4 and rocksdict have no wheels for it.
 lock: $(TOOLS)
 	@$(PIP) install uv
 	@$(BIN)/uv pip compile --quiet --upgrade --universal --generate-hashes --no-header --no-emit-index-url \
@@ -108,7 +109,7 @@ $(TOOLS): $(RUNTIME)
 $(RUNTIME): requirements.lock pyproject.toml
 	@set -e; \
 	if ! $(BIN)/python -c $(is_supported) 2>/dev/null; then \
-	  "$(PYTHON)" -c $(is_supported) 2>/dev/null || { echo "kvbus needs Python 3.11 to 3.14 with venv, which $(PYTHON) is not." \
+	  "$(PYTHON)" -c $(is_supported) 2>/dev/null || { echo "kvbus needs Python 3.11 to 3.15 with venv, which $(PYTHON) is not." \
 	    "Install python3 and python3-venv (Debian, Ubuntu), or name another interpreter: make PYTHON=python3.12"; exit 1; }; \
 	  echo "Building .venv with $$("$(PYTHON)" --version); this takes a minute, once."; \
 	  "$(PYTHON)" -m venv --clear .venv; \

@@ -26,9 +26,11 @@ def needed(lock: dict[str, str], pyproject: str, selection: str = "run") -> list
     project = tomllib.loads(pyproject)
     extras, groups = project["project"]["optional-dependencies"], project["dependency-groups"]
     runtime = [*project["build-system"]["requires"], *project["project"]["dependencies"], *extras["speed"], "editables"]
+    # On Python 3.15, rocksdict has no wheel, and building it needs Rust. Its tests are skipped there.
+    rocks = extras["rocks"] if sys.version_info < (3, 15) else []
     requirements = {
         "run": runtime,
-        "all": [*runtime, *extras["gateway"], *extras["rocks"], *extras["s3"], *groups["dev"]],
+        "all": [*runtime, *extras["gateway"], *rocks, *extras["s3"], *groups["dev"]],
         "kubernetes": groups["kubernetes"],
     }[selection]
     found = {re.split(r"[^\w.-]", each)[0] for each in requirements}

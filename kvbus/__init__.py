@@ -56,7 +56,7 @@ if TYPE_CHECKING:
         Unsupported,
     )
 
-__version__ = "0.1.0.dev0"
+__version__ = "0.1.0"
 
 __all__ = [
     "AsyncClient",

@@ -61,17 +61,17 @@ def test_documented_commands_install_upgrade_and_replace_machines(tmp_path: Path
     page = (CHECKOUT / "docs" / "DEPLOYING.md").read_text(encoding="utf-8")
     before, after = page.split("## Replacing a machine\n")
     # An operator's machine may have an Internet proxy configured.
-    start = "set -euxo pipefail\nexport http_proxy=http://127.0.0.1:9\n"
+    start = "set -euxo pipefail\nexport http_proxy=http://127.0.0.1:9\npackage=kvbus-package\n"
     script = f"{start}{commands(before)}{_CANNOT_START}{_LOST}{commands(after)}{_SEEN}"
     (tmp_path / "page.sh").write_text(script, encoding="utf-8")
     (tmp_path / "stage").mkdir()
-    (tmp_path / "grafana").symlink_to(CHECKOUT / "grafana")
     enter = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
     done = subprocess.run(
         [*enter, str(MACHINES / "stage.sh"), str(tmp_path / "stage"), str(tmp_path / "page.sh"), sys.executable],
         cwd=tmp_path, env=environment(), capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
+    assert '"10.0.0.4:7403"' in (tmp_path / "prod" / "monitoring" / "targets.yml").read_text(encoding="utf-8")
     *_, seen = done.stdout.partition("beer\n5\n1\n4\n1\n1\n1\n")
     assert [(node["name"], node["status"]) for node in json.loads(seen)["nodes"]] == [
         ("a", "up"), ("b", "up"), ("c", "up"),

@@ -7,6 +7,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvbus.cli.cluster.init.staging import check_absent, staging
+from kvbus.cli.cluster.init.templates import (
+    KUBERNETES,
+    MONITORING,
+    TARGETS_FILE,
+    has_own_targets,
+    write_kubernetes,
+    write_monitoring,
+)
 from kvbus.cli.output import Output, report_errors, say
 from kvbus.system.shell_quoting import shell_word
 
@@ -17,17 +26,17 @@ _CONFIG_DIR = "/etc/kvbus"
 
 
 def init(
+    folder: Annotated[
+        Path, typer.Option("--dir", help="Output directory. Its name becomes the cluster's name.", show_default=False)
+    ],
     members: Annotated[
-        str,
+        str | None,
         typer.Option(
             metavar="NAME=ADDRESS,…",
             help="Name and address of each machine. Use NAME@DC=ADDRESS to set a data centre.",
             show_default=False,
         ),
-    ],
-    folder: Annotated[
-        Path, typer.Option("--dir", help="Output directory. Its name becomes the cluster's name.", show_default=False)
-    ],
+    ] = None,
     insecure: Annotated[bool, typer.Option("--insecure", help="Disable encryption and authentication.")] = False,
     expect_nodes: Annotated[
         int | None,
@@ -45,12 +54,42 @@ def init(
             "Each machine is treated as a rack, so replicas are spread over different machines.",
         ),
     ] = None,
+    monitoring: Annotated[
+        bool,
+        typer.Option(
+            "--monitoring",
+            help="Write only the Prometheus and Grafana files, for the nodes in the directory. "
+            "With --members, they are always written.",
+        ),
+    ] = False,
+    kubernetes: Annotated[
+        bool, typer.Option("--kubernetes", help="Write Kubernetes manifests instead of files for machines.")
+    ] = False,
+    image: Annotated[
+        str | None, typer.Option(metavar="NAME", help="The container image that the Kubernetes manifests run.")
+    ] = None,
 ) -> None:
     """Generate the files for a multi-machine cluster and print the deployment steps.
+
+    The files include the Prometheus configuration, the alert rules and the Grafana dashboards.
 
     If the directory already contains the files of a cluster, the new machines are configured to join that cluster.
     If it contains only saved credentials, the new cluster uses them.
     """
+    if image is not None and not kubernetes:
+        raise typer.BadParameter("requires --kubernetes", param_hint="--image")
+    if members is None:
+        if not (monitoring or kubernetes):
+            raise typer.BadParameter(
+                "is required, unless you pass --kubernetes or --monitoring", param_hint="--members"
+            )
+        if insecure or expect_nodes or nodes_per_machine:
+            raise typer.BadParameter("--insecure, --expect-nodes and --nodes-per-machine require --members")
+        with report_errors(Output.TABLE):
+            _write_templates(folder, image, monitoring=monitoring, kubernetes=kubernetes)
+        return
+    if kubernetes:
+        raise typer.BadParameter("cannot be combined with --members", param_hint="--kubernetes")
     from kvbus.cli.cluster.init.machines import machines
     from kvbus.cli.cluster.init.plan import KEYS, plan
 
@@ -67,6 +106,35 @@ def init(
         if reuses_keys:
             say(f"The new cluster uses the existing credentials in {shell_word(folder / KEYS)}.")
         _print_steps(folder, made)
+        _print_monitoring(folder)
+
+
+def _write_templates(folder: Path, image: str | None, *, monitoring: bool, kubernetes: bool) -> None:
+    from kvbus.cli.cluster.init.scrape_targets import scrape_targets
+
+    check_absent(folder, [name for name, wanted in ((MONITORING, monitoring), (KUBERNETES, kubernetes)) if wanted])
+    with staging(folder) as place:
+        if monitoring:
+            write_monitoring(place / MONITORING, scrape_targets(folder))
+        if kubernetes:
+            write_kubernetes(place / KUBERNETES, image)
+    if kubernetes:
+        where = shell_word(folder / KUBERNETES)
+        say(
+            f"{where} has the manifests and a Dockerfile. Put the kvbus wheel there, build and push the image, and run:"
+        )
+        say("  kvbus keygen && kubectl create secret generic kvbus-keys --from-file=keys")
+        say(f"  {where}/apply.sh")
+    if monitoring:
+        _print_monitoring(folder)
+
+
+def _print_monitoring(folder: Path) -> None:
+    where = shell_word(folder / MONITORING)
+    if has_own_targets(folder / MONITORING):
+        say(f"{where} has the files for Prometheus and Grafana. {TARGETS_FILE} lists the nodes to scrape.")
+    else:
+        say(f"{where} was left unchanged. For new monitoring files, run: kvbus init --monitoring --dir ANOTHER_DIR")
 
 
 def _print_steps(folder: Path, made: Plan) -> None:

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from importlib.resources import files
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import cast
 
 from kvbus.cli.cluster.init.machines import Machine, Node, check_data_centres, nodes_on
+from kvbus.cli.cluster.init.scrape_targets import scrape_targets
+from kvbus.cli.cluster.init.staging import check_absent, staging
+from kvbus.cli.cluster.init.templates import MONITORING, has_own_targets, write_monitoring, write_targets
 from kvbus.config.loader import load_config
 from kvbus.config.schema import read_toml
 from kvbus.errors import ConfigError
@@ -70,7 +71,7 @@ class Plan:
         return self.is_secured and not self.join_addresses and (folder / KEYS / CLUSTER_FILE).exists()
 
     def write(self, folder: Path) -> None:
-        """Write either all files or none of them.
+        """Write either all files or none of them. Of existing monitoring files, only the list of targets changes.
 
         Raises:
             ConfigError: A target path already exists, or the cluster's credentials are missing or unusable.
@@ -86,28 +87,22 @@ class Plan:
             raise ConfigError(
                 f"--members: the name {KEYS} is reserved for the credentials directory; choose another name"
             )
-        for name in [*names, KEYS] if makes_keys else names:
-            if (folder / name).exists():
-                raise ConfigError(f"{folder / name} already exists; move it, or choose another --dir")
+        check_absent(folder, [*names, KEYS] if makes_keys else names)
         if self.is_secured and self.join_addresses and not (folder / KEYS / CLUSTER_FILE).exists():
             raise ConfigError(
                 f"{folder / KEYS} has no {CLUSTER_FILE}; restore the cluster's credentials to that directory"
             )
-        is_new = not folder.exists()
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        try:
-            with TemporaryDirectory(dir=folder, prefix=".new-") as place:
-                if makes_keys:
-                    make_cluster(Path(place, KEYS))
-                for machine in self.machines:
-                    self._write_machine(Path(place, machine.name), machine)
-                for made in sorted(Path(place).iterdir()):
-                    made.rename(folder / made.name)
-        except BaseException:
-            if is_new:
-                with suppress(OSError):
-                    folder.rmdir()
-            raise
+        monitoring = folder / MONITORING
+        with staging(folder) as place:
+            if makes_keys:
+                make_cluster(place / KEYS)
+            for machine in self.machines:
+                self._write_machine(place / machine.name, machine)
+            targets = [*scrape_targets(folder), *scrape_targets(place)]
+            if MONITORING not in names and not monitoring.exists():
+                write_monitoring(place / MONITORING, targets)
+        if has_own_targets(monitoring):
+            write_targets(monitoring, targets)
 
     def _write_machine(self, place: Path, machine: Machine) -> None:
         place.mkdir()

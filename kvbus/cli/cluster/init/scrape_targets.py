@@ -1,0 +1,36 @@
+"""The addresses at which Prometheus reaches the nodes that a directory describes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from kvbus.cli.cluster.init.machines import HTTP_PORT
+from kvbus.config.schema import read_toml
+from kvbus.core.membership.addresses import is_wildcard
+from kvbus.local.folder import ClusterFolder
+
+
+def _config_files(machine: Path) -> list[Path]:
+    return [*machine.glob("kvbus.toml"), *sorted(machine.glob("kvbus-[1-9]*.toml"))]
+
+
+def scrape_targets(folder: Path) -> list[str]:
+    """Return the HTTP address of each node in the directory of ``kvbus init`` or of a local cluster.
+
+    Raises:
+        ConfigError: A node's configuration cannot be read.
+    """
+    if (folder / "cluster.json").exists():
+        return [node.http for node in ClusterFolder(folder).nodes()]
+    return [_http_address(read_toml(path)) for machine in sorted(folder.glob("*")) for path in _config_files(machine)]
+
+
+def _http_address(config: Any) -> str:
+    address = str(config.get("listen", {}).get("http", f"127.0.0.1:{HTTP_PORT}"))
+    if not is_wildcard(f"tcp://{address}"):
+        return address
+    node, members = config.get("node", {}), config.get("cluster", {}).get("initial_members", ())
+    own = next((each["client"] for each in members if each["name"] == node.get("name")), "")
+    host = node.get("host") or own.removeprefix("tcp://").rpartition(":")[0] or node.get("name")
+    return f"{host}:{address.rpartition(':')[2]}"

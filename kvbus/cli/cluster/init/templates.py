@@ -1,0 +1,71 @@
+"""The files for Prometheus, Grafana and Kubernetes that ship with kvbus, and their copies for one cluster."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from pathlib import Path
+
+from kvbus.errors import ConfigError
+
+MONITORING, KUBERNETES = "monitoring", "kubernetes"
+TARGETS_FILE = "targets.yml"
+_PACKAGE = Path(__file__).resolve().parents[3]
+_MONITORING_FILES = (
+    "prometheus.yml",
+    TARGETS_FILE,
+    "rules/*.yml",
+    "dashboards/*.json",
+    "provisioning/*/*.yaml",
+)
+_TARGETS_HEADING = "# The HTTP addresses of the nodes."
+_IMAGE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:/@-]*")
+
+
+def write_monitoring(place: Path, targets: Sequence[str]) -> None:
+    """Create ``place`` with the files for Prometheus and Grafana. Without targets, the default ones remain."""
+    _copy("grafana", _MONITORING_FILES, place)
+    if targets:
+        write_targets(place, targets)
+
+
+def has_own_targets(place: Path) -> bool:
+    """Return whether ``place`` has a list of targets that kvbus wrote, and may therefore rewrite."""
+    path = place / TARGETS_FILE
+    return path.is_file() and _TARGETS_HEADING.encode() in path.read_bytes()
+
+
+def write_targets(place: Path, targets: Sequence[str]) -> None:
+    """Replace the list of addresses that Prometheus scrapes."""
+    heading = f"{_TARGETS_HEADING} kvbus init rewrites this file when it adds or replaces a machine.\n"
+    (place / TARGETS_FILE).write_text(f"{heading}- targets: {json.dumps(targets)}\n", encoding="utf-8")
+
+
+def write_kubernetes(place: Path, image: str | None) -> None:
+    """Create ``place`` with the manifests, which then run ``image`` if it is given.
+
+    Raises:
+        ConfigError: ``image`` is not the name of an image.
+    """
+    if image is not None and _IMAGE.fullmatch(image) is None:
+        raise ConfigError(f"--image: {image!r} is not the name of an image; write REGISTRY/kvbus:TAG")
+    _copy("kubernetes", ("*.yaml", "apply.sh", "Dockerfile"), place)
+    (place / "apply.sh").chmod(0o755)
+    for manifest in place.glob("*.yaml") if image is not None else ():
+        text = manifest.read_text(encoding="utf-8")
+        manifest.write_text(text.replace(" image: kvbus\n", f' image: "{image}"\n'), encoding="utf-8")
+
+
+def _copy(name: str, patterns: Sequence[str], place: Path) -> None:
+    # The wheel has these directories inside the package (hatch_build.py), and a checkout has them next to it.
+    packaged = _PACKAGE / "deployment"
+    source = (packaged if packaged.is_dir() else _PACKAGE.parent) / name
+    for pattern in patterns:
+        paths = sorted(source.glob(pattern))
+        if not paths:
+            raise ConfigError(f"{source / pattern} is missing from this installation; install kvbus again")
+        for path in paths:
+            copy = place / path.relative_to(source)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            copy.write_bytes(path.read_bytes())
