@@ -17,7 +17,7 @@ from random import Random
 from typing import cast
 from uuid import uuid4
 
-from kvbus.core.topology.document import Document, decode_document
+from kvbus.core.topology.document import Document, decode_document, json_with_documents
 from kvbus.core.topology.paxos import NO_BALLOT, Ballot, PaxosState
 from kvbus.errors import CorruptionError
 from kvbus.ports.disk import HeldDisk
@@ -93,15 +93,8 @@ class TopologyFile:
         Raises:
             OSError: The disk is full or failing. The file is unchanged.
         """
-        fields = {
-            "format": _FORMAT,
-            "voter": kept.voter,
-            "promised": kept.promised,
-            "accepted": kept.accepted,
-            "value": None if kept.value is None else json.loads(kept.value.encode()),
-            "document": json.loads(kept.document.encode()),
-        }
-        self._disk.replace(_PATH, json.dumps(fields).encode())
+        fields = {"format": _FORMAT, "voter": kept.voter, "promised": kept.promised, "accepted": kept.accepted}
+        self._disk.replace(_PATH, json_with_documents(fields, value=kept.value, document=kept.document))
         self._kept = kept
 
 

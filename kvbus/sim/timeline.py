@@ -27,7 +27,7 @@ class Timeline:
             act: The callback.
         """
         self._planned += 1
-        heapq.heappush(self._acts, (max(instant, self.now), self._planned, act))
+        heapq.heappush(self._acts, (instant if instant >= self.now else self.now, self._planned, act))
 
     def run(self, seconds: float, until: Callable[[], bool] | None = None) -> None:
         """Advance virtual time and run the events that become due.

@@ -29,8 +29,7 @@ from dataclasses import replace
 
 from kvbus.core.keyspace import DroppedKeyspace, Keyspace
 from kvbus.core.membership.features import DROP_KEYSPACE, needed_by
-from kvbus.core.placement.copysets import place_copysets
-from kvbus.core.placement.grouped import place_grouped
+from kvbus.core.placement.strategy import place_replicas
 from kvbus.core.topology.document import Document, Entry, Move, Rows
 from kvbus.core.topology.member import Member
 from kvbus.core.types import Epoch, NodeIndex
@@ -365,8 +364,8 @@ def _goal(document: Document, entries: Sequence[Entry]) -> Rows:
         raise BadRequest("it is the only member; to delete the cluster, stop the node and delete its data directory")
     before = tuple(tuple(entries[node].member.name for node in row) for row in document.goal)
     members = [entries[node].member for node in staying.values()]
-    place = place_copysets if document.copysets else place_grouped
-    table = place(
-        before, members, partitions=len(document.goal), replicas=document.replicas, raft_groups=document.raft_groups
-    )
+    table = place_replicas(
+        before, members, partitions=len(document.goal), replicas=document.replicas, raft_groups=document.raft_groups,
+        copysets=document.copysets,
+    )  # fmt: skip
     return tuple(tuple(staying[name] for name in row) for row in table)

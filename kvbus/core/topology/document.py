@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from typing import Any, NamedTuple, cast
 from zlib import crc32
 
@@ -103,6 +104,7 @@ class Document:
 
     The list is never shortened, because a member that was down may return with their records at any time.
     """
+    _encoded: bytes = field(default=b"", init=False, repr=False, compare=False)
 
     @property
     def copysets(self) -> bool:
@@ -195,7 +197,12 @@ class Document:
         return (*self.entries[:node], entry, *self.entries[node + 1 :])
 
     def encode(self) -> bytes:
-        """Encode the document for storage and for other nodes."""
+        """Encode the document for storage and for other nodes. The result is computed only once."""
+        if not self._encoded:
+            object.__setattr__(self, "_encoded", self._encode())
+        return self._encoded
+
+    def _encode(self) -> bytes:
         fields = {
             "format": FORMAT_WITH_FEATURES if self.features else FORMAT,
             "epoch": self.epoch,
@@ -224,8 +231,17 @@ class Document:
         return json.dumps({**fields, "check": _checksum(fields)}).encode()
 
 
+def json_with_documents(fields: Mapping[str, object], **documents: Document | None) -> bytes:
+    """Encode a JSON object of the non-empty ``fields`` and then ``documents``, whose encodings are reused."""
+    parts = [b', "%b": %b' % (name.encode(), each.encode() if each else b"null") for name, each in documents.items()]
+    return b"".join([json.dumps(fields).encode()[:-1], *parts, b"}"])
+
+
+@lru_cache(maxsize=4)
 def decode_document(data: bytes) -> Document:
     """Decode the output of :meth:`Document.encode`.
+
+    The latest results are cached, because a node receives each document from every peer.
 
     Raises:
         ValueError: The data is corrupt, or has a format, feature or keyspace setting of a later version.

@@ -9,10 +9,9 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.membership.addresses import in_domain, is_wildcard
 from kvbus.core.membership.failure_detector import Verdict
 from kvbus.core.membership.features import COPYSETS
-from kvbus.core.placement.copysets import place_copysets
-from kvbus.core.placement.grouped import place_grouped
 from kvbus.core.placement.preference import balance_first_replicas
 from kvbus.core.placement.ring import partition_shift
+from kvbus.core.placement.strategy import place_replicas
 from kvbus.core.placement.table import Table
 from kvbus.core.quorum import ReplicaSet, mask_of
 from kvbus.core.topology.changes import pending_moves
@@ -94,8 +93,9 @@ class Topology:
         """
         ordered = sorted(members, key=lambda member: member.name)
         holders = [member for member in ordered if not member.witness]
-        place = place_copysets if copysets else place_grouped
-        table = place(None, holders, partitions=partitions, replicas=replicas, raft_groups=raft_groups)
+        table = place_replicas(
+            None, holders, partitions=partitions, replicas=replicas, raft_groups=raft_groups, copysets=copysets
+        )
         return cls(
             epoch=Epoch(1),
             members=ordered,

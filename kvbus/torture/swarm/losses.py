@@ -40,10 +40,13 @@ class Losses:
         """Record which members are currently affected by a fault, and forget the losses that have been repaired."""
         for name in self._world.members():
             process = self._world.processes.get(name)
+            if self._injector.is_undisturbed(name):
+                # The node is ready, which implies that it lacks no data.
+                self._lacks_data[name] = False
+                continue
+            self._disturbed_at[name] = self._world.timeline.now
             if process is not None and process.is_up and not process.node.starting:
                 self._lacks_data[name] = process.node.lacks_data()
-            if not self._injector.is_undisturbed(name):
-                self._disturbed_at[name] = self._world.timeline.now
         self._pending = {name: is_repaired for name, is_repaired in self._pending.items() if not is_repaired()}
 
     def is_pending(self, name: str) -> bool:
