@@ -28,7 +28,9 @@ if TYPE_CHECKING:
         Transaction,
         TxnConflict,
         TxnReply,
+        TypedValue,
         Unreachable,
+        UpdateReply,
         lock_value,
     )
     from kvbus.errors import (
@@ -54,6 +56,7 @@ if TYPE_CHECKING:
         UnknownKeyspace,
         UnknownOp,
         Unsupported,
+        WrongType,
     )
 
 __version__ = "0.1.0"
@@ -90,11 +93,14 @@ __all__ = [
     "Transaction",
     "TxnConflict",
     "TxnReply",
+    "TypedValue",
     "Unauthorized",
     "UnknownKeyspace",
     "UnknownOp",
     "Unreachable",
     "Unsupported",
+    "UpdateReply",
+    "WrongType",
     "__version__",
     "lock_value",
 ]
@@ -115,7 +121,9 @@ _CLIENT = frozenset(
         "Transaction",
         "TxnConflict",
         "TxnReply",
+        "TypedValue",
         "Unreachable",
+        "UpdateReply",
     }
 )
 

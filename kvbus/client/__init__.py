@@ -20,9 +20,10 @@ if TYPE_CHECKING:
     from kvbus.client.api.lease import lock_value
     from kvbus.client.api.transactions import AsyncTransaction, Transaction
     from kvbus.client.failures import LockLost, LockTimeout, Siblings, Unreachable
-    from kvbus.client.replies import GetReply, PutReply, ScanEntry, TxnConflict, TxnReply
+    from kvbus.client.replies import GetReply, PutReply, ScanEntry, TxnConflict, TxnReply, UpdateReply
     from kvbus.client.sync.client import Client
     from kvbus.client.sync.lock import Lock
+    from kvbus.core.typed.values import TypedValue
 
 __all__ = [
     "AsyncClient",
@@ -39,7 +40,9 @@ __all__ = [
     "Transaction",
     "TxnConflict",
     "TxnReply",
+    "TypedValue",
     "Unreachable",
+    "UpdateReply",
     "lock_value",
 ]
 
@@ -59,7 +62,9 @@ _HOMES = {
     "Transaction": "kvbus.client.api.transactions",
     "TxnConflict": "kvbus.client.replies",
     "TxnReply": "kvbus.client.replies",
+    "TypedValue": "kvbus.core.typed.values",
     "Unreachable": "kvbus.client.failures",
+    "UpdateReply": "kvbus.client.replies",
 }
 
 

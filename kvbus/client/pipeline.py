@@ -10,9 +10,17 @@ from weakref import ref
 from kvbus.client.api import requests
 from kvbus.client.api.batch_errors import TrackedReplies, UnreadErrors
 from kvbus.client.api.operation import Operation
-from kvbus.client.api.options import CasOptions, GetOptions, IncrementOptions, RequestParams, TxnOptions, WriteOptions
-from kvbus.client.api.requests import Puts, Revisions, Text
-from kvbus.client.replies import GetReply, Outcome, PutReply, TxnReply
+from kvbus.client.api.options import (
+    CasOptions,
+    GetOptions,
+    IncrementOptions,
+    ReadOptions,
+    RequestParams,
+    TxnOptions,
+    WriteOptions,
+)
+from kvbus.client.api.requests import FieldChanges, Puts, Revisions, Text, Value
+from kvbus.client.replies import GetReply, Outcome, PutReply, TxnReply, UpdateReply
 from kvbus.errors import ClientError
 
 R = TypeVar("R")
@@ -74,13 +82,13 @@ class Pipeline:
         self._replies = TrackedReplies()
 
     def put(
-        self, key: Text, value: Text, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]
+        self, key: Text, value: Value, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]
     ) -> Ticket[PutReply]:
         """Queue a write. See :meth:`Client.put`.
 
         Args:
             key: The key. A ``str`` is encoded as UTF-8.
-            value: The value. A ``str`` is encoded as UTF-8.
+            value: The value. A ``str`` is encoded as UTF-8. A typed keyspace also accepts a ``TypedValue``.
             ctx: The causal context from an earlier reply. The put replaces only the versions that this context records,
                 and concurrent writes remain as siblings. None replaces all versions. ``b""`` keeps all current values.
             **options: See :class:`~kvbus.client.api.options.WriteOptions`.
@@ -116,7 +124,7 @@ class Pipeline:
         """
         return self._add(requests.delete(_Piped, self._terms, key, ctx, options))
 
-    def cas(self, key: Text, value: Text | None, *, rev: int, **options: Unpack[CasOptions]) -> Ticket[PutReply]:
+    def cas(self, key: Text, value: Value | None, *, rev: int, **options: Unpack[CasOptions]) -> Ticket[PutReply]:
         """Queue a compare-and-swap. See :meth:`Client.cas`.
 
         Args:
@@ -139,13 +147,79 @@ class Pipeline:
             key: The key. A missing key counts as 0.
             by: The amount to add.
             id: An idempotency key of at most 64 bytes. If you repeat the call with the same ``id`` within an hour, the
-                increment is applied only once.
+                increment is applied only once. Only CP keyspaces support it.
             **options: See :class:`~kvbus.client.api.options.IncrementOptions`.
 
         Returns:
             A ticket for the new number.
         """
         return self._add(requests.incr(_Piped, self._terms, key, by, id, options))
+
+    def add(self, key: Text, *members: Text, **options: Unpack[WriteOptions]) -> Ticket[UpdateReply]:
+        """Queue an addition to a set. See :meth:`Client.add`.
+
+        Args:
+            key: The key. A missing key counts as an empty set.
+            *members: The members to add. In an AP keyspace, an add wins over a concurrent removal.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`. Without ``ttl_ms``, the key keeps its TTL.
+
+        Returns:
+            A ticket for the acknowledgement, whose ``added`` counts the new members.
+        """
+        return self._add(requests.edit_members(_Piped, self._terms, "add", key, members, options))
+
+    def remove(self, key: Text, *members: Text, **options: Unpack[WriteOptions]) -> Ticket[UpdateReply]:
+        """Queue a removal from a set. See :meth:`Client.remove`.
+
+        Args:
+            key: The key. It is deleted when its last member is removed.
+            *members: The members to remove.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`. Without ``ttl_ms``, the key keeps its TTL.
+
+        Returns:
+            A ticket for the acknowledgement, whose ``removed`` counts the members that existed.
+        """
+        return self._add(requests.edit_members(_Piped, self._terms, "remove", key, members, options))
+
+    def members(self, key: Text, **options: Unpack[ReadOptions]) -> Ticket[set[bytes]]:
+        """Queue a read of a set. See :meth:`Client.members`.
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            **options: See :class:`~kvbus.client.api.options.ReadOptions`. For ``receipt``, ``explain``, the TTL or the
+                revision, use ``get`` with ``any_type=True``.
+
+        Returns:
+            A ticket for the members. The set is empty if the key does not exist.
+        """
+        return self._add(requests.read_part(_Piped, self._terms, "members", key, options))
+
+    def set_fields(self, key: Text, fields: FieldChanges, **options: Unpack[WriteOptions]) -> Ticket[UpdateReply]:
+        """Queue a change to a map. See :meth:`Client.set_fields`.
+
+        Args:
+            key: The key. It is deleted when its last field is removed.
+            fields: The new value of each field, or None to remove it. Other fields keep their values. In an AP
+                keyspace, the last of several concurrent writes to a field wins.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`. Without ``ttl_ms``, the key keeps its TTL.
+
+        Returns:
+            A ticket for the acknowledgement, which counts the fields that were added and removed.
+        """
+        return self._add(requests.set_fields(_Piped, self._terms, key, fields, options))
+
+    def fields(self, key: Text, **options: Unpack[ReadOptions]) -> Ticket[dict[bytes, bytes]]:
+        """Queue a read of a map. See :meth:`Client.fields`.
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            **options: See :class:`~kvbus.client.api.options.ReadOptions`. For ``receipt``, ``explain``, the TTL or the
+                revision, use ``get`` with ``any_type=True``.
+
+        Returns:
+            A ticket for the fields. The dict is empty if the key does not exist.
+        """
+        return self._add(requests.read_part(_Piped, self._terms, "fields", key, options))
 
     def txn(
         self,

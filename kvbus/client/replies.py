@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import repeat
-from typing import NamedTuple, cast
+from typing import NamedTuple, TypeVar, cast
 
 from kvbus.client.failures import Siblings
 from kvbus.core.operations import OPERATIONS
-from kvbus.errors import ClientError, Conflict, Overloaded, error_from_map
+from kvbus.core.typed.values import TypedValue, wrong_type
+from kvbus.errors import BadRequest, ClientError, Conflict, Overloaded, error_from_map
+from kvbus.wire.typed_fields import from_collection
 
 Fields = Mapping[str, object]
 _DEFAULT_RETRY_MS = 20
@@ -35,6 +37,29 @@ class PutReply(NamedTuple):
     def rev(self) -> int | None:
         """The revision that the write created in a CP keyspace, or None in an AP keyspace."""
         return getattr(self, "revision", None)
+
+
+class UpdateReply(NamedTuple):
+    """The acknowledgement of ``add``, ``remove`` or ``set_fields``.
+
+    The counts are exact in a CP keyspace. In an AP keyspace, they reflect the versions that the coordinator knows.
+
+    Attributes:
+        added: The number of members or fields that did not exist before.
+        removed: The number of members or fields that existed and were removed.
+        degraded: Whether fewer replicas than the configured W acknowledged the write.
+        acks: The number of replicas that acknowledged a degraded write.
+        receipt: The reply's consistency guarantee, if it was requested.
+        rev: The key's new revision in a CP keyspace. It is None if the update changed nothing or emptied the key, or if
+            a later update shares the revision.
+    """
+
+    added: int
+    removed: int
+    degraded: bool = False
+    acks: int | None = None
+    receipt: Fields | None = None
+    rev: int | None = None
 
 
 class GetReply(NamedTuple):
@@ -86,6 +111,11 @@ class GetReply(NamedTuple):
             raise Siblings(self.values, self.ctx)
         return self.values[0] if self.values else None
 
+    @property
+    def typed_value(self) -> TypedValue:
+        """The key's value of any type. It is false if the key does not exist. Sets and maps need ``any_type=True``."""
+        return TypedValue(self.value)
+
 
 class RevisedPut(PutReply):
     """A write reply from a CP keyspace.
@@ -113,6 +143,41 @@ class ExpiringGet(GetReply):
 
     lives: list[int | None]
     expires_at_ms: int | None = None
+
+
+class HoldsCollection:
+    """A mixin for the read of a key with members or fields. ``values`` holds only the key's plain value, if any."""
+
+    collection: TypedValue
+
+    @property
+    def typed_value(self) -> TypedValue:
+        """The key's members and fields."""
+        return self.collection
+
+    @property
+    def value(self) -> bytes | None:
+        """The key's plain value.
+
+        Raises:
+            WrongType: The key has only members or fields.
+        """
+        if self.collection.value is None:
+            raise wrong_type(self.collection)
+        return self.collection.value
+
+    @property
+    def ttl_ms(self) -> int | None:
+        """The key's remaining TTL in ms. It is None if there is no TTL, or ``with_ttl`` was not set."""
+        ttls: list[int | None] = getattr(self, "lives", None) or [None]
+        return ttls[0]
+
+    def __repr__(self) -> str:
+        return f"{super().__repr__()[:-1]}, typed_value={self.collection})"
+
+
+class CollectionGet(HoldsCollection, GetReply):
+    """A read reply for a set or a map."""
 
 
 class ScanEntry(NamedTuple):
@@ -152,6 +217,15 @@ class ScanEntry(NamedTuple):
             raise Siblings(self.values, None)
         return self.values[0] if self.values else None
 
+    @property
+    def typed_value(self) -> TypedValue:
+        """The key's value of any type. It is false if ``with_values`` was not set."""
+        return TypedValue(self.value)
+
+
+class CollectionEntry(HoldsCollection, ScanEntry):
+    """A scan entry for a set or a map."""
+
 
 class ExpiringEntry(ScanEntry):
     """A scan entry with remaining TTLs, which are stored outside the tuple as in :class:`RevisedPut`."""
@@ -187,7 +261,8 @@ class TxnConflict(Conflict):
         return {key: _revised_get(values, revision) for key, revision, values in rows}
 
 
-Outcome = PutReply | GetReply | TxnReply | int | Fields | ClientError
+Outcome = PutReply | GetReply | UpdateReply | TxnReply | int | set[bytes] | dict[bytes, bytes] | Fields | ClientError
+_Plain = TypeVar("_Plain", GetReply, ScanEntry)
 
 
 # Call tuple.__new__ directly. A named tuple's constructor wraps it in Python and takes twice as long.
@@ -233,13 +308,48 @@ def outcomes(kind: str, count: int, packed: bool, reply: Fields) -> list[Outcome
     if shape in ("values", "version"):
         found = _read_outcomes(count, packed, reply) if shape == "values" else _write_outcomes(count, packed, reply)
         found = _with_revisions(found, packed, reply) if "rev" in reply or "revs" in reply else found
-        return _with_ttls(found, packed, reply) if "ttls_ms" in reply else found
+        found = _with_ttls(found, packed, reply) if "ttls_ms" in reply else found
+        if "any_type" in reply:
+            return [with_collection(each, CollectionGet) if isinstance(each, GetReply) else each for each in found]
+        return found
+    if shape in ("counts", "set", "map"):
+        return [_typed_outcome(shape, reply)]
     if shape == "number":
         number = reply.get("number")
         if type(number) is not int:
             raise MalformedReply("number is not an integer")
         return [number]
     return [{name: value for name, value in reply.items() if name not in ("id", "ok")}]
+
+
+def with_collection(read: _Plain, holder: type[CollectionGet] | type[CollectionEntry]) -> _Plain:
+    """Return ``read``, or a ``holder`` in its place if the value that the node sent is a collection.
+
+    Raises:
+        MalformedReply: The collection is malformed.
+    """
+    sent = cast("object", read.values[0]) if read.values else None
+    if type(sent) is not dict:
+        return read
+    try:
+        collection = from_collection(cast("dict[object, object]", sent))
+    except BadRequest as error:
+        raise MalformedReply(error.message) from error
+    result = holder._make(read._replace(values=[] if collection.value is None else [collection.value]))
+    vars(result).update(getattr(read, "__dict__", {}), collection=collection)
+    return cast("_Plain", result)
+
+
+def _typed_outcome(shape: str, reply: Fields) -> Outcome:
+    try:
+        if shape == "set":
+            return set(cast("list[bytes]", reply["members"]))
+        if shape == "map":
+            return dict(cast("list[tuple[bytes, bytes]]", reply["fields"]))
+        added, removed = cast("tuple[int, int]", (reply["added"], reply["removed"]))
+    except (KeyError, TypeError, ValueError) as error:
+        raise MalformedReply(f"the reply has no valid {shape}") from error
+    return UpdateReply(added, removed, *_consistency_fields(reply), cast("int | None", reply.get("rev")))
 
 
 def _transaction_outcome(reply: Fields) -> Outcome:
@@ -258,7 +368,7 @@ def _transaction_outcome(reply: Fields) -> Outcome:
 def _revised_get(values: list[bytes], revision: int) -> GetReply:
     reply = RevisedGet(values, None)
     reply.revision = revision
-    return reply
+    return with_collection(reply, CollectionGet)
 
 
 def _with_revisions(found: list[Outcome], packed: bool, reply: Fields) -> list[Outcome]:

@@ -235,6 +235,7 @@ class _Checker:
                 availability=section.availability,
                 conflicts=section.conflicts,
                 placement=section.placement,
+                typed=section.typed,
             )
         return keyspaces
 
@@ -257,6 +258,12 @@ class _Checker:
         if section.placement != "keys" and not capabilities.supports_placement:
             problem = f"mode {section.mode} supports only placement keys; remove this setting"
             raise self._origin.error(("keyspaces", name, "placement"), problem)
+        if section.typed and not capabilities.supports_typed:
+            problem = f"mode {section.mode} has no typed keyspaces; remove this setting"
+            raise self._origin.error(("keyspaces", name, "typed"), problem)
+        if section.typed and section.conflicts != "siblings":
+            problem = "a typed keyspace merges concurrent writes by their type; remove this setting"
+            raise self._origin.error(("keyspaces", name, "conflicts"), problem)
         for other in earlier.values() if capabilities.uses_raft_groups else ():
             if other.mode != section.mode and mode_capabilities(other.mode).uses_raft_groups:
                 problem = f"a cluster can have only one mode with Raft groups; use mode {other.mode}"

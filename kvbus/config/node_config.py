@@ -106,7 +106,7 @@ class NodeConfig:
         """Return the digest (SHA-256, hex) of the settings that all members must share.
 
         These are the initial members and replicas, the partitions, the Raft groups, copysets, and the keyspaces'
-        names, modes and placements.
+        names, modes, placements and ``typed`` settings.
         """
         founders, keyspaces = self.founders or self.members, self.configured or self.keyspaces
         replicas = self.founding_replicas or self.replicas
@@ -117,7 +117,8 @@ class NodeConfig:
             "partitions": self.partitions,
             "replicas": replicas if isinstance(replicas, int) else dict(replicas),
             "keyspaces": sorted(
-                [each.name, each.mode, *[each.placement] * (each.placement != "keys")] for each in keyspaces.values()
+                [each.name, each.mode, *[each.placement] * (each.placement != "keys"), *["typed"] * each.typed]
+                for each in keyspaces.values()
             ),
             **({"raft_groups": self.raft_groups} if self.raft_groups else {}),
             **({"copysets": True} if self.copysets else {}),
@@ -152,6 +153,7 @@ class NodeConfig:
                 name: {
                     "mode": space.mode,
                     "placement": space.placement,
+                    **({"typed": True} if space.typed else {}),
                     **{key: getattr(space, key) for key in mode_capabilities(space.mode).settings},
                 }
                 for name, space in self.keyspaces.items()

@@ -102,6 +102,7 @@ class KeyspaceSection(Section):
 
     mode: Annotated[Name, AfterValidator(mode_name)] = "ap"
     placement: Literal["keys", "tags", "one"] = "keys"
+    typed: bool = False
     r: Quorum | None = None
     w: Quorum | None = None
     availability: Literal["always", "quorum"] = "always"

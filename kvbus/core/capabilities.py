@@ -29,6 +29,8 @@ class Capabilities:
         drops_keyspaces: Whether the mode implements ``Mode.drop`` and can run without any keyspace.
         supports_placement: Whether the mode follows ``Keyspace.placement`` and the ranges of ``ScanRequest``.
             Otherwise, its keyspaces must have the placement ``"keys"``.
+        supports_typed: Whether the mode serves typed keyspaces. Its plug-in then lists the requests of such keyspaces
+            in ``typed_operations``, and the mode handles the encodings of :mod:`kvbus.core.typed`.
         keeps_siblings: Whether a put with an empty ``ctx`` adds a sibling, unless ``conflicts`` is ``"newest"``.
         uses_raft_groups: Whether keys are placed in Raft groups. Such a mode implements ``Mode.leaders`` and
             ``Mode.replica_states``. A cluster can use only one such mode.
@@ -47,6 +49,7 @@ class Capabilities:
     opens_keyspaces: bool = False
     drops_keyspaces: bool = False
     supports_placement: bool = False
+    supports_typed: bool = False
     keeps_siblings: bool = False
     uses_raft_groups: bool = False
     uses_quorums: bool = False
@@ -88,6 +91,7 @@ BUILT_IN: Mapping[str, Capabilities] = {
         opens_keyspaces=True,
         drops_keyspaces=True,
         supports_placement=True,
+        supports_typed=True,
         keeps_siblings=True,
         uses_quorums=True,
         supports_backup=True,
@@ -98,6 +102,7 @@ BUILT_IN: Mapping[str, Capabilities] = {
         opens_keyspaces=True,
         drops_keyspaces=True,
         supports_placement=True,
+        supports_typed=True,
         uses_raft_groups=True,
         read_quorum="majority",
         write_quorum="majority",

@@ -82,6 +82,7 @@ class Keyspace:
         conflicts: With ``"siblings"``, clients receive all concurrent versions. With ``"newest"``, the last write wins.
         placement: The part of a key that selects its partition: the whole key (``"keys"``), its ``{tag}``
             (``"tags"``) or nothing (``"one"``). It never changes. See :mod:`kvbus.core.placement.tags`.
+        typed: Whether keys can hold counters, sets and maps. It never changes. See :mod:`kvbus.core.typed`.
         generation: The number of earlier keyspaces of this name that were dropped.
         rev_base: The number that is added to the revisions that clients see. A restore raises it.
     """
@@ -94,6 +95,7 @@ class Keyspace:
     availability: str = "always"
     conflicts: str = "siblings"
     placement: str = "keys"
+    typed: bool = False
     generation: int = 0
     rev_base: int = 0
     space: int = field(init=False)
@@ -116,11 +118,11 @@ class Keyspace:
 
     @property
     def layout(self) -> str:
-        """The mode, followed by the placement if that is not the default.
+        """The mode, followed by the placement if that is not the default, and by ``typed`` in a typed keyspace.
 
         A joining node must have the same value as the cluster.
         """
-        return self.mode if self.placement == "keys" else f"{self.mode} {self.placement}"
+        return " ".join([self.mode, *[self.placement] * (self.placement != "keys"), *["typed"] * self.typed])
 
     def with_copies(self, copies: int) -> Keyspace:
         """Return this keyspace with the replication factor ``copies``, and with ``r`` and ``w`` capped at it."""

@@ -250,15 +250,17 @@ class Node:
 
     def _update_keyspaces(self, tick: Tick, out: Effects) -> None:
         """Apply the keyspaces that were dropped, added or reconfigured after the cluster was created."""
+        before = {name: (keyspace.mode, keyspace.typed) for name, keyspace in self.keyspaces.items()}
         for dropped in self.topology.state.dropped:
             if self._drop is not None:
                 out.new_jobs |= self._drop(dropped)
         for keyspace in self.topology.state.keyspaces:
             if self.keyspaces.get(keyspace.name) != keyspace and self._open is not None:
                 out.new_jobs |= self._open(keyspace)
-        before, self._mode_of = self._mode_of, {name: keyspace.mode for name, keyspace in self.keyspaces.items()}
+        self._mode_of = {name: keyspace.mode for name, keyspace in self.keyspaces.items()}
         self._single_mode = next(iter(self.modes.values())) if len(self.modes) == 1 else None
-        if gone := {name for name, mode in before.items() if self._mode_of.get(name) != mode}:
+        after = {name: (keyspace.mode, keyspace.typed) for name, keyspace in self.keyspaces.items()}
+        if gone := {name for name, kind in before.items() if after.get(name) != kind}:
             tick.requests, self._held_requests = map(
                 partial(self._reject_dropped, out), (tick.requests, self._held_requests)
             )
@@ -270,12 +272,15 @@ class Node:
     def _reject_dropped(self, out: Effects, requests: list[RequestColumns]) -> list[RequestColumns]:
         """Reject the operations that were parsed for a keyspace that no longer exists, and return the others.
 
-        If a new keyspace has the same name and mode, the operations are kept and apply to the new keyspace.
+        If a new keyspace has the same name, mode and ``typed`` setting, the operations apply to the new keyspace.
         """
         kept: list[RequestColumns] = []
         for columns in requests:
             mode = self.modes.get(self._mode_of.get(columns.keyspace, ""))
-            if mode is not None and all(call.token_name == mode.token_name for call in columns.calls):
+            if mode is not None and all(
+                call.token_name == mode.token_name and (call.view is not None) == self.keyspaces[columns.keyspace].typed
+                for call in columns.calls
+            ):
                 kept.append(columns)
             else:
                 _reject_columns(columns, keyspace_dropped(columns.keyspace), out)

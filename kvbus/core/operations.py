@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
-Scope = Literal["key", "batch", "range", "node", "membership", "fault", "backup", "reserved"]
+Scope = Literal["key", "batch", "range", "node", "membership", "fault", "backup"]
 Role = Literal["any", "read", "write", "admin"]
-ReplyShape = Literal["values", "version", "number", "transaction", "fields"]
-Overlap = Literal["never", "equal_options", "always"]
+ReplyShape = Literal["values", "version", "number", "transaction", "counts", "set", "map", "fields"]
+Overlap = Literal["never", "equal_options", "equal_action", "always"]
 
 
 class OperationSpec(NamedTuple):
@@ -20,16 +20,19 @@ class OperationSpec(NamedTuple):
 
     Attributes:
         scope: What the operation addresses. A mode serves ``key``, ``batch`` and ``range`` operations, and the node
-            serves ``node``, ``membership``, ``fault`` and ``backup`` operations. Every mode rejects a ``reserved`` one.
+            serves ``node``, ``membership``, ``fault`` and ``backup`` operations.
         role: The lowest role that permits the operation. ``any`` also ignores a client's keyspace restrictions.
         arguments: The request fields that are not options. Every operation also accepts ``COMMON_FIELDS``.
         options: The other request fields. Each mode declares which of them it supports.
         write_fields: The fields that make a request a write. A request with none of them needs only the role ``read``.
         is_write: Whether the operation changes keys. A client never resends a write that may have reached a node.
         reply: The shape of the reply: values with a version token, only a version token, the integer ``number``, the
-            result of a transaction, or a map that the client returns without decoding it.
+            result of a transaction, the counts of an update, the members of a set, the fields of a map, or a reply that
+            the client returns without decoding it.
         overlap: Whether a client may have several consecutive operations of this kind in flight on one key.
+            ``equal_action`` allows several adds, or several removals, with equal options.
         batch_of: For a batch, the operation that it applies to each key.
+        served_as: The operation that a mode performs instead. The reply encoder derives the reply from its result.
         feature: The feature that the other members must support first. Set it for every new ``key`` operation.
         unsupported_hint: The advice in the error for a keyspace whose mode does not serve the operation.
     """
@@ -43,16 +46,20 @@ class OperationSpec(NamedTuple):
     reply: ReplyShape = "fields"
     overlap: Overlap = "never"
     batch_of: str | None = None
+    served_as: str | None = None
     feature: str | None = None
     unsupported_hint: str = ""
 
 
+TYPED_HINT = "use a keyspace from kvbus keyspace add NAME --typed"
 COMMON_FIELDS = ("id", "op", "ks", "deadline_ms")
 _READ = ("r", "pr", "cl", "stale", "receipt")
 _WRITE = ("w", "pw", "cl", "session", "seq", "rev", "receipt")
 
 OPERATIONS: Mapping[str, OperationSpec] = {
-    "get": OperationSpec("key", "read", ("key",), (*_READ, "explain", "with_ttl"), reply="values", overlap="always"),
+    "get": OperationSpec(
+        "key", "read", ("key",), (*_READ, "explain", "with_ttl", "any_type"), reply="values", overlap="always"
+    ),
     "put": OperationSpec(
         "key", "write", ("key", "value"), (*_WRITE, "ctx", "ttl_ms", "expires_at_ms"), is_write=True, reply="version"
     ),
@@ -78,7 +85,7 @@ OPERATIONS: Mapping[str, OperationSpec] = {
         reply="number",
         overlap="always",
         feature="incr",
-        unsupported_hint="concurrent increments would conflict; use a CP keyspace",
+        unsupported_hint="concurrent increments would conflict; use a CP keyspace or a typed keyspace",
     ),
     "touch": OperationSpec("key", "write", ("key",), (*_WRITE, "ttl_ms"), is_write=True, feature="touch"),
     "txn": OperationSpec(
@@ -92,7 +99,7 @@ OPERATIONS: Mapping[str, OperationSpec] = {
         feature="txn",
         unsupported_hint="use a keyspace from kvbus keyspace add NAME --mode cp --placement tags",
     ),
-    "mget": OperationSpec("batch", "read", ("keys",), (*_READ, "with_ttl"), reply="values", batch_of="get"),
+    "mget": OperationSpec("batch", "read", ("keys",), (*_READ, "with_ttl", "any_type"), reply="values", batch_of="get"),
     "mput": OperationSpec(
         "batch",
         "write",
@@ -105,9 +112,23 @@ OPERATIONS: Mapping[str, OperationSpec] = {
     "scan": OperationSpec(
         "range", "read", ("prefix", "limit", "cursor", "with_values", "start", "end", "reverse"), (*_READ, "with_ttl")
     ),
-    "update": OperationSpec("reserved", "write"),
+    "update": OperationSpec(
+        "key",
+        "write",
+        ("key", "add", "remove", "fields"),
+        (*_WRITE, "ttl_ms"),
+        is_write=True,
+        reply="counts",
+        overlap="equal_action",
+        feature="typed",
+        unsupported_hint=f"sets and maps need a typed keyspace; {TYPED_HINT}",
+    ),
+    "members": OperationSpec("key", "read", ("key",), _READ, reply="set", overlap="always", served_as="get"),
+    "fields": OperationSpec("key", "read", ("key",), _READ, reply="map", overlap="always", served_as="get"),
     "watch": OperationSpec(
-        "node", "read", ("prefix", "partitions", "cursor", "position", "wait_ms", "member", "keys", "placement")
+        "node",
+        "read",
+        ("prefix", "partitions", "cursor", "position", "wait_ms", "member", "keys", "placement", "any_type"),
     ),
     # Any role may use the next operations. Every client starts with the handshake and the topology, and kvbus status
     # needs the list of active faults.
@@ -150,12 +171,14 @@ def in_scope(*scopes: Scope) -> tuple[str, ...]:
     return tuple(name for name, spec in OPERATIONS.items() if spec.scope in scopes)
 
 
-KIND_OF = {name: OPERATIONS[name].batch_of or name for name in in_scope("key", "batch", "range")}
+KIND_OF = {
+    name: OPERATIONS[name].batch_of or OPERATIONS[name].served_as or name for name in in_scope("key", "batch", "range")
+}
 """Maps each operation that a mode serves to its *kind*. For example, ``put`` and ``mput`` have the kind ``put``.
 
 Modes, metrics and per-key ordering see only the kind.
 """
-KEY_KINDS = frozenset(in_scope("key"))
+KEY_KINDS = frozenset(KIND_OF[name] for name in in_scope("key"))
 WRITES = frozenset(kind for kind in KIND_OF.values() if OPERATIONS[kind].is_write)
 READS = frozenset(KIND_OF.values()) - WRITES
 BATCH_FOR = {spec.batch_of: name for name, spec in OPERATIONS.items() if spec.batch_of}

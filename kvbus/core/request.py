@@ -11,6 +11,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import Enum
 from typing import NamedTuple, cast
 
 from kvbus.core.authorization import Grant
@@ -67,6 +68,13 @@ class Receipt(NamedTuple):
         return {name: value for name, value in self._asdict().items() if value is not None}
 
 
+class View(Enum):
+    """The values that a call in a typed keyspace asks for: only plain ones, or sets and maps too."""
+
+    PLAIN = "plain"
+    ANY_TYPE = "any_type"
+
+
 class ClientOrigin(NamedTuple):
     """The client connection that a call came from.
 
@@ -103,6 +111,7 @@ class Call:
         keys: The keys on which this call has operations in flight in ``order``.
         is_divided: Whether some operations had to wait. They can then reach the mode in any order, interleaved with the
             operations of other calls.
+        view: How the reply presents the values of a typed keyspace. It is None in other keyspaces, and for a peer.
     """
 
     __slots__ = (
@@ -125,6 +134,7 @@ class Call:
         "token_name",
         "tokens",
         "values",
+        "view",
     )
 
     def __init__(
@@ -136,7 +146,9 @@ class Call:
         count: int,
         packed: bool,
         token_name: str = "ctx",
+        view: View | None = None,
     ) -> None:
+        self.view = view
         self.origin = origin
         self.id = id
         self.op = op

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from kvbus.core.request import Call, ClientOrigin, PeerOrigin
+from kvbus.core.request import Call, ClientOrigin, PeerOrigin, View
 
 TXN = "txn"
 MAX_KEYS = 1024
@@ -44,7 +44,12 @@ class TransactionCall(Call):
     __slots__ = ("transaction",)
 
     def __init__(
-        self, origin: ClientOrigin | PeerOrigin, id: int | bytes, token_name: str, transaction: Transaction
+        self,
+        origin: ClientOrigin | PeerOrigin,
+        id: int | bytes,
+        token_name: str,
+        transaction: Transaction,
+        view: View | None = None,
     ) -> None:
-        super().__init__(origin, id, TXN, TXN, 1, False, token_name)
+        super().__init__(origin, id, TXN, TXN, 1, False, token_name, view)
         self.transaction = transaction

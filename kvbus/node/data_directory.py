@@ -134,7 +134,7 @@ class DataDirectory:
             self._log("peers_not_remembered", {"reason": str(error)})
 
     def record_modes(self, modes: Mapping[str, str], has_keys: Callable[[str], bool]) -> None:
-        """Record the keyspaces' modes and placements in the data directory. See :meth:`IdentityFile.record_modes`."""
+        """Record the keyspaces' permanent settings in the data directory. See :meth:`IdentityFile.record_modes`."""
         first = {name: mode for name, mode in modes.items() if not self.topology.state.generation_of(name)}
         self.identity = self._identity_file.record_modes(self.identity, first, has_keys)
         # The topology document overrides the configuration file, so an edit cannot affect the keyspaces in it.
@@ -143,6 +143,8 @@ class DataDirectory:
             name: each.placement for name, each in self.config.keyspaces.items() if name in first and name not in agreed
         }
         self.identity = self._identity_file.record_placements(self.identity, placements, has_keys)
+        typed = {name: self.config.keyspaces[name].typed for name in placements}
+        self.identity = self._identity_file.record_typed(self.identity, typed, has_keys)
 
     def save_lease(self, assembly: Assembly) -> None:
         """Save the epoch lease for the next start. This is allowed only during a clean shutdown."""

@@ -88,6 +88,8 @@ class NodeIdentity:
     """The ids of this cluster's data directories that have been replaced."""
     modes: Mapping[str, str] = field(default_factory=dict[str, str])
     """The consistency mode of each keyspace whose mode is not ``ap``."""
+    typed: tuple[str, ...] = ()
+    """The configured keyspaces that are typed."""
     placements: Mapping[str, str] = field(default_factory=dict[str, str])
     """The placement of each keyspace in the configuration file whose placement is not ``keys``."""
     has_topology: bool = False
@@ -239,6 +241,27 @@ class IdentityFile:
             self.save(replace(identity, hold_floor=None))
         return identity
 
+    def record_typed(
+        self, identity: NodeIdentity, typed: Mapping[str, bool], has_keys: Callable[[str], bool]
+    ) -> NodeIdentity:
+        """Record which keyspaces are ``typed``. ``has_keys`` returns whether a keyspace has data on this node.
+
+        Raises:
+            ConfigError: The setting of a keyspace with data has changed.
+        """
+        for name, is_typed in typed.items():
+            if is_typed != (name in identity.typed) and has_keys(name):
+                had = "false" if is_typed else "true"
+                raise ConfigError(
+                    f"keyspace {name} has data that was written with typed = {had}; restore that setting, and copy "
+                    "the data with kvbus dump and load into a new keyspace"
+                )
+        kept = tuple(sorted(name for name, each in {**dict.fromkeys(identity.typed, True), **typed}.items() if each))
+        if kept != identity.typed:
+            identity = replace(identity, typed=kept)
+            self.save(replace(identity, hold_floor=None))
+        return identity
+
     def _new_identity(self, cluster: str, name: str, layout: str, wall_ms: int) -> NodeIdentity:
         """Return the identity as it was before the directory's first start."""
         return NodeIdentity(
@@ -281,6 +304,7 @@ class IdentityFile:
             **({"former_ids": list(identity.former_ids)} if identity.former_ids else {}),
             **({"modes": dict(identity.modes)} if identity.modes else {}),
             **({"placements": dict(identity.placements)} if identity.placements else {}),
+            **({"typed": list(identity.typed)} if identity.typed else {}),
             **({"file_settings": dict(identity.file_settings)} if identity.file_settings else {}),
         }
         self._disk.replace(_PATH, json.dumps({**fields, "check": _checksum(fields)}, indent=2).encode())
@@ -317,6 +341,7 @@ class IdentityFile:
                 has_topology=fields["format"] == _FORMAT_WITH_TOPOLOGY,
                 modes={str(name): str(mode) for name, mode in cast("dict[str, str]", fields.get("modes", {})).items()},
                 placements=dict(cast("dict[str, str]", fields.get("placements", {}))),
+                typed=tuple(cast("list[str]", fields.get("typed", ()))),
                 file_settings=dict(cast("dict[str, str]", fields.get("file_settings", {}))),
             )
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:

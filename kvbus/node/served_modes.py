@@ -110,4 +110,7 @@ class ServedModes:
 
     def _serve(self, keyspace: Keyspace) -> None:
         mode = self.modes[keyspace.mode]
-        self.served[keyspace.name] = ServedKeyspace(keyspace.mode, mode.token_name, self.operations[keyspace.mode])
+        operations = self.operations[keyspace.mode]
+        if keyspace.typed:
+            operations = getattr(self._find_mode(keyspace.mode), "typed_operations", operations)
+        self.served[keyspace.name] = ServedKeyspace(keyspace.mode, mode.token_name, operations, keyspace.typed)

@@ -165,4 +165,5 @@ def _keyspace(name: str, said: object, n: int) -> Keyspace:
         availability=section.availability,
         conflicts=section.conflicts,
         placement=section.placement,
+        typed=section.typed,
     )

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from itertools import chain
 
-from kvbus.core.operations import KEY_KINDS
+from kvbus.core.operations import KEY_KINDS, WRITES
 from kvbus.core.request import Call
-from kvbus.errors import ClientError, TooLarge
+from kvbus.errors import ClientError, Corrupt, TooLarge
 from kvbus.wire.cbor import BYTES, NUMBER, dumps, head, with_lists_of_one
+from kvbus.wire.typed_replies import convert_reply
 
 _ITEM_OVERHEAD_BYTES = 16
 _ERROR_BYTES = 160
@@ -36,15 +37,25 @@ def encode_reply(call: Call, reply_bytes: int) -> bytes:
     If the values of a batch exceed ``reply_bytes``, each key that does not fit gets a ``too_large`` error.
     """
     if call.error is not None:
-        return dumps({"id": call.id, "ok": False, "error": error_map(call.error)})
+        return dumps(_failure(call, call.error))
+    if call.view is not None:
+        return dumps(_typed_reply(call, reply_bytes))
     tells_more = call.packed or call.errors or call.fields or call.degraded or call.receipt or call.explain is not None
     if not tells_more and (plain := _plain_reply(call)):
         return plain
+    reply = _reply_map(call, reply_bytes)
+    if call.packed and call.kind == "get":
+        return with_lists_of_one(reply, "values", call.values)
+    return dumps(reply)
+
+
+def _reply_map(call: Call, reply_bytes: int) -> dict[str, object]:
+    """Return the reply to a call, except for the values of a batch."""
     reply: dict[str, object] = {"id": call.id, "ok": True}
     if call.packed:
         _fill_batch(reply, call, reply_bytes)
     elif call.errors:
-        return dumps({"id": call.id, "ok": False, "error": error_map(call.errors[0][1])})
+        return _failure(call, call.errors[0][1])
     elif call.kind in KEY_KINDS:
         if call.kind == "get":
             reply["values"] = call.values[0]
@@ -59,9 +70,25 @@ def encode_reply(call: Call, reply_bytes: int) -> bytes:
         reply["receipt"] = call.receipt.as_map()
     if call.explain is not None:
         reply["explain"] = call.explain
-    if call.packed and call.kind == "get":
-        return with_lists_of_one(reply, "values", call.values)
-    return dumps(reply)
+    return reply
+
+
+def _failure(call: Call, error: ClientError) -> dict[str, object]:
+    return {"id": call.id, "ok": False, "error": error_map(error)}
+
+
+def _typed_reply(call: Call, reply_bytes: int) -> dict[str, object]:
+    reply = _reply_map(call, reply_bytes)
+    try:
+        wrong_types = convert_reply(call, reply)
+    except ValueError as cause:
+        return _failure(call, Corrupt(f"a typed value is malformed: {cause}", definite=call.kind not in WRITES))
+    if wrong_types and not call.packed:
+        return _failure(call, wrong_types[0][1])
+    if wrong_types:
+        errors = sorted([*call.errors, *wrong_types], key=_index_of)
+        reply["errors"] = [[index, error_map(error)] for index, error in errors]
+    return reply
 
 
 def _plain_reply(call: Call) -> bytes | None:

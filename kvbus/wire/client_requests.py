@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import cast
 
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
-from kvbus.core.operations import KIND_OF, OPERATIONS, READS, in_scope
+from kvbus.core.operations import KIND_OF, OPERATIONS, READS, TYPED_HINT, in_scope
 from kvbus.core.ordering.held_operations import HeldOperations
 from kvbus.core.request import (
     DEADLINE_SHARE,
@@ -26,9 +26,11 @@ from kvbus.core.request import (
     PeerOrigin,
     RequestColumns,
     ScanRequest,
+    View,
 )
 from kvbus.core.tick import Tick
 from kvbus.core.transaction import TXN, TransactionCall
+from kvbus.core.typed.writes import INCREMENT
 from kvbus.core.watch.handler import WATCH
 from kvbus.errors import BadRequest, ClientError, Overloaded, TooLarge, UnknownKeyspace, UnknownOp, Unsupported
 from kvbus.ports.mode import Limits
@@ -45,8 +47,9 @@ RETRY_AFTER_MS = 100
 _WAIT_STEP_MS = 50
 # When load is shed, a body longer than this is not decoded to find its id.
 _DECODED_SHED_BYTES = 1 << 18
-_RESERVED = frozenset(in_scope("reserved"))
-_KEY_ONLY_READS = frozenset(op for op in READS if OPERATIONS[op].arguments == ("key",))
+_KEY_ONLY_READS = frozenset(
+    op for op, kind in KIND_OF.items() if kind in READS and OPERATIONS[op].arguments == ("key",)
+)
 
 
 class Intake:
@@ -110,7 +113,7 @@ class Intake:
             op = named if type(named) is str else request_fields.text(fields, "op")
             parser = self._parsers.get(op)
             if parser is None:
-                raise self._unknown(op, fields)
+                raise _unknown(op)
             if type(origin) is ClientOrigin and origin.grant is not None:
                 origin.grant.check(op, fields)
             if waited_ms >= _WAIT_STEP_MS:
@@ -124,9 +127,9 @@ class Intake:
     def _add_plain(
         self, origin: ClientOrigin | PeerOrigin, request_id: int, op: str, name: str, key: bytes, value: bytes | None
     ) -> bool:
-        """Accept a get or put without options. Return False if it is invalid, so that the full parser reports why."""
+        """Accept a get or put without options. Return False if it needs the full parser, which also reports errors."""
         keyspace, limits = self._keyspaces.get(name), self._limits
-        if keyspace is None or op not in keyspace.operations:
+        if keyspace is None or keyspace.typed or op not in keyspace.operations:
             return False
         if len(key) > limits.key_bytes or (value is not None and len(value) > limits.value_bytes):
             return False
@@ -178,33 +181,25 @@ class Intake:
         call.fail(error)
         self.refused.append(call)
 
-    def _unknown(self, op: str, fields: dict[str, object]) -> ClientError:
-        if op in _RESERVED:
-            name = request_fields.text(fields, "ks", DEFAULT_KEYSPACE)
-            keyspace = self._keyspaces.get(name)
-            if keyspace is None:
-                return UnknownKeyspace(
-                    f"no keyspace {request_fields.clipped(name)}; there are: {', '.join(self._keyspaces)}"
-                )
-            return Unsupported(f"{op} is not served by keyspaces of mode {keyspace.mode}")
-        if op.startswith("admin."):
-            return Unsupported(f"{request_fields.clipped(op)} is not served by this version")
-        return UnknownOp(f"no operation {request_fields.clipped(op)}")
-
     def _single(self, origin: ClientOrigin | PeerOrigin, request_id: int | bytes, fields: dict[str, object]) -> None:
         op = cast("str", fields["op"])
         keyspace = self._keyspace(fields, op)
         name = cast("str", fields.get("ks", DEFAULT_KEYSPACE))
         options = options_of(fields, op, keyspace)
         key = request_fields.key(fields.get("key"), self._limits)
-        call = Call(origin, request_id, op, op, 1, False, keyspace.token_name)
+        call = Call(origin, request_id, op, KIND_OF[op], 1, False, keyspace.token_name, _view(origin, keyspace, fields))
         if op in _KEY_ONLY_READS:
             columns = self._column_for(call, name, options, [key])
         elif op == "incr":
             by, once = request_fields.increment(fields)
             columns = self._column_for(call, name, options, [key])
-            columns.values.append(by)
+            columns.values.append(INCREMENT + by if keyspace.typed else by)
             columns.contexts.append(once)
+        elif op == "update":
+            edit = request_fields.edit(fields)
+            columns = self._column_for(call, name, options, [key])
+            columns.values.append(edit)
+            columns.contexts.append(None)
         elif op == "touch":
             if options.ttl_ms is None:
                 raise BadRequest("touch needs ttl_ms: the new TTL in milliseconds, counted from now")
@@ -214,7 +209,8 @@ class Intake:
             columns.contexts.append(revision)
         else:
             is_delete = op == "delete" or (op == "cas" and fields.get("value") is None)
-            value = None if is_delete else request_fields.value(fields.get("value"), self._limits)
+            read_value = request_fields.typed_value if keyspace.typed else request_fields.value
+            value = None if is_delete else read_value(fields.get("value"), self._limits)
             context = request_fields.revision(fields) if op == "cas" else request_fields.context(fields.get("ctx"))
             columns = self._column_for(call, name, options, [key])
             columns.values.append(value)
@@ -226,8 +222,8 @@ class Intake:
     ) -> None:
         keyspace = self._keyspace(fields, TXN)
         options = options_of(fields, TXN, keyspace)
-        transaction = read_transaction(fields, options.ttl_ms, self._limits)
-        call = TransactionCall(origin, request_id, keyspace.token_name, transaction)
+        transaction = read_transaction(fields, options.ttl_ms, self._limits, typed=keyspace.typed)
+        call = TransactionCall(origin, request_id, keyspace.token_name, transaction, _view(origin, keyspace, fields))
         columns = self._column_for(call, cast("str", fields.get("ks", DEFAULT_KEYSPACE)), options, transaction.keys)
         self._add_one(columns, call, transaction.keys[0])
 
@@ -246,13 +242,14 @@ class Intake:
         options = options_of(fields, op, keyspace)
         keys = request_fields.keys(fields.get("keys"), self._limits)
         count = len(keys)
-        call = Call(origin, request_id, op, KIND_OF[op], count, True, keyspace.token_name)
+        call = Call(
+            origin, request_id, op, KIND_OF[op], count, True, keyspace.token_name, _view(origin, keyspace, fields)
+        )
         if op == "mget":
             columns = self._column_for(call, name, options, keys)
         else:
-            values = request_fields.values(
-                fields.get("values"), count, self._limits, from_peer=isinstance(origin, PeerOrigin)
-            )
+            read_values = request_fields.typed_values if keyspace.typed else request_fields.values
+            values = read_values(fields.get("values"), count, self._limits, from_peer=isinstance(origin, PeerOrigin))
             contexts = request_fields.contexts(fields.get("ctxs"), count)
             room = self._limits.reply_bytes // 2
             if sum(map(len, filter(None, contexts))) > room:
@@ -283,7 +280,7 @@ class Intake:
         with_values, with_ttl = (request_fields.flag(fields, name) for name in ("with_values", "with_ttl"))
         if with_ttl and not with_values:
             raise BadRequest("with_ttl requires with_values in a scan; set both")
-        call = Call(origin, request_id, "scan", "scan", 1, False)
+        call = Call(origin, request_id, "scan", "scan", 1, False, view=_view(origin, keyspace, fields))
         name = cast("str", fields.get("ks", DEFAULT_KEYSPACE))
         start, end = (request_fields.bound(fields, bound, self._limits) for bound in ("start", "end"))
         reverse = request_fields.flag(fields, "reverse")
@@ -349,7 +346,21 @@ class Intake:
             hint = OPERATIONS[op].unsupported_hint
             instead = f": {hint}" if hint else ""
             raise Unsupported(f"{op} is not served by keyspaces of mode {keyspace.mode}{instead}")
+        if not keyspace.typed and op in ("members", "fields"):
+            raise Unsupported(f"{op} needs a typed keyspace; {TYPED_HINT}")
         return keyspace
+
+
+def _unknown(op: str) -> ClientError:
+    if op.startswith("admin."):
+        return Unsupported(f"{request_fields.clipped(op)} is not served by this version")
+    return UnknownOp(f"no operation {request_fields.clipped(op)}")
+
+
+def _view(origin: ClientOrigin | PeerOrigin, keyspace: ServedKeyspace, fields: dict[str, object]) -> View | None:
+    if not keyspace.typed or type(origin) is PeerOrigin:
+        return None
+    return View.ANY_TYPE if request_fields.flag(fields, "any_type") else View.PLAIN
 
 
 def _reduce_deadline(fields: dict[str, object], waited_ms: int) -> None:

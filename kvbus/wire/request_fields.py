@@ -11,8 +11,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import cast
 
+from kvbus.core.operations import TYPED_HINT
+from kvbus.core.typed.values import PLAIN, encode_value
+from kvbus.core.typed.writes import MAX_ENCODED_BYTES
 from kvbus.errors import BadRequest, TooLarge
 from kvbus.ports.mode import Limits
+from kvbus.wire.typed_fields import from_collection, read_edit
 
 MAX_ID = 1 << 53
 MAX_ID_BYTES = 16
@@ -108,10 +112,38 @@ def keys(found: object, limits: Limits) -> list[bytes]:
 def value(found: object, limits: Limits) -> bytes:
     """Return the value of one put."""
     if type(found) is not bytes:
-        raise BadRequest("value must be bytes")
+        advice = f"; to store a set or a map, {TYPED_HINT}" if type(found) is dict else ""
+        raise BadRequest(f"value must be bytes{advice}")
     if len(found) > limits.value_bytes:
         raise TooLarge(f"a value may have {limits.value_bytes} bytes ([limits] value_bytes), this one has {len(found)}")
     return found
+
+
+def typed_value(found: object, limits: Limits) -> bytes:
+    """Return the encoded value of one put in a typed keyspace, which is a plain value or a collection."""
+    if type(found) is not dict:
+        return PLAIN + value(found, limits)
+    typed = from_collection(cast("dict[object, object]", found))
+    return _within_limit(encode_value(typed), len(value(typed.value or b"", limits)), "a set or a map")
+
+
+def edit(fields: Mapping[str, object]) -> bytes:
+    """Return the encoded edit of an ``update``."""
+    return _within_limit(read_edit(fields).encode(), 0, "an update")
+
+
+def _within_limit(encoded: bytes, plain_bytes: int, name: str) -> bytes:
+    if (size := len(encoded) - plain_bytes) > MAX_ENCODED_BYTES:
+        raise TooLarge(f"{name} may have {MAX_ENCODED_BYTES} bytes, this one has {size}; send fewer members or fields")
+    return encoded
+
+
+def typed_values(found: object, count: int, limits: Limits, *, from_peer: bool) -> list[bytes | None]:
+    """Return the encoded values of a batch in a typed keyspace. A peer sends encoded writes, or null for a delete."""
+    items = cast("list[bytes | None]", found) if type(found) is list else []
+    if len(items) != count or (from_peer and not set(map(type, items)) <= _BYTES_OR_NONE):
+        raise BadRequest(f"values must be an array of {count} values, one for each key")
+    return items if from_peer else [typed_value(item, limits) for item in items]
 
 
 def values(found: object, count: int, limits: Limits, *, from_peer: bool) -> list[bytes | None]:

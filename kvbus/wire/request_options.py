@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from kvbus.core.membership.features import gated_settings
-from kvbus.core.operations import COMMON_FIELDS, KIND_OF, OPERATIONS
+from kvbus.core.operations import COMMON_FIELDS, KIND_OF, OPERATIONS, TYPED_HINT
 from kvbus.core.request import (
     DEFAULT_OPTIONS,
     MAX_DEADLINE_MS,
@@ -19,8 +19,8 @@ MAX_TTL_MS = 1 << 46
 _MAX_EXPIRY_MS = 1 << 48
 _FIELDS = {op: frozenset((*COMMON_FIELDS, *spec.arguments, *spec.options)) for op, spec in OPERATIONS.items()}
 _FIELDS["admin.keyspace"] |= frozenset(gated_settings())
-_PLAIN = {op: frozenset(("id", "op", "ks", *OPERATIONS[op].arguments)) for op in KIND_OF}
-"""Maps each operation to its fields that set no options in any mode."""
+_PLAIN = {op: frozenset(("id", "op", "ks", *OPERATIONS[op].arguments)) - {"once"} for op in KIND_OF}
+"""Maps each operation to its fields that set no options, and that every mode with the operation supports."""
 _WITH_CONTEXT = {op: names | _FIELDS[op] & {"ctx", "ctxs"} for op, names in _PLAIN.items()}
 _MODE_INDEPENDENT_FIELDS = frozenset(
     {"id", "op", "ks", "key", "value", "keys", "values", "prefix", "limit", "cursor", "with_values", "with_ttl"}
@@ -34,6 +34,7 @@ class ServedKeyspace(NamedTuple):
     mode: str
     token_name: str
     operations: Mapping[str, frozenset[str]]
+    typed: bool = False
 
 
 def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> Options:
@@ -56,9 +57,7 @@ def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> 
                 # If touch is unsupported, a client falls back to rewriting the value. Naming the field shows the client
                 # that only this field is unsupported, so it does not fall back.
                 details = {"field": name} if op == "touch" else {}
-                raise Unsupported(
-                    f"{op} has no {name} in keyspaces of mode {keyspace.mode}; omit the field", details=details
-                )
+                raise Unsupported(_unsupported_option(op, name, keyspace), details=details)
     if not fields.keys() <= _FIELDS[op]:
         check_names(fields, op)
     if plain and "with_ttl" not in fields:
@@ -81,6 +80,17 @@ def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> 
         expires_at_ms=request_fields.uint(fields, "expires_at_ms", 1, _MAX_EXPIRY_MS),
         keep_ttl=request_fields.flag(fields, "keep_ttl"),
     )
+
+
+def _unsupported_option(op: str, name: str, keyspace: ServedKeyspace) -> str:
+    if name == "any_type":
+        return f"only typed keyspaces have any_type; omit the field, or {TYPED_HINT}"
+    if keyspace.typed and name in ("ctx", "ctxs") and keyspace.token_name == "ctx":
+        return (
+            "a typed keyspace merges concurrent writes itself, so it has no ctx or modify; use incr, add or set_fields"
+        )
+    kind = "typed keyspaces" if keyspace.typed else "keyspaces"
+    return f"{op} has no {name} in {kind} of mode {keyspace.mode}; omit the field"
 
 
 def check_names(fields: Mapping[str, object], op: str) -> None:

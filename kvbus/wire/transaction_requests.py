@@ -14,14 +14,14 @@ from kvbus.wire.request_options import MAX_TTL_MS
 _SPLIT_ADVICE = "split it into smaller transactions"
 
 
-def read_transaction(fields: Mapping[str, object], ttl_ms: int | None, limits: Limits) -> Transaction:
+def read_transaction(fields: Mapping[str, object], ttl_ms: int | None, limits: Limits, *, typed: bool) -> Transaction:
     """Parse a transaction. ``ttl_ms`` applies to the puts that have no TTL of their own.
 
     Raises:
         ClientError: The transaction is malformed or too large.
     """
     conditions = [_condition(item, limits) for item in _array(fields, "expect")]
-    writes = [_put(item, ttl_ms, limits) for item in _array(fields, "put")]
+    writes = [_put(item, ttl_ms, limits, typed) for item in _array(fields, "put")]
     writes += [(request_fields.key(item, limits), Write(None)) for item in _array(fields, "delete")]
     reads = [request_fields.key(item, limits) for item in _array(fields, "get")]
     expected, written = dict(conditions), dict(writes)
@@ -66,10 +66,11 @@ def _condition(item: object, limits: Limits) -> tuple[bytes, int]:
     return request_fields.key(pair[0], limits), revision
 
 
-def _put(item: object, ttl_ms: int | None, limits: Limits) -> tuple[bytes, Write]:
+def _put(item: object, ttl_ms: int | None, limits: Limits, typed: bool) -> tuple[bytes, Write]:
     parts = cast("list[object]", item) if type(item) is list else []
     if len(parts) not in (2, 3):
         raise BadRequest("an item of put must be [key, value] or [key, value, ttl_ms]")
     if len(parts) == 3:
         ttl_ms = request_fields.uint({"ttl_ms": parts[2]}, "ttl_ms", 1, MAX_TTL_MS)
-    return request_fields.key(parts[0], limits), Write(request_fields.value(parts[1], limits), ttl_ms or 0)
+    read_value = request_fields.typed_value if typed else request_fields.value
+    return request_fields.key(parts[0], limits), Write(read_value(parts[1], limits), ttl_ms or 0)

@@ -48,6 +48,12 @@ def add(
             'or "one" (all in one partition). Scans are sorted only within a partition. Cannot be changed later.'
         ),
     ] = "keys",
+    typed: Annotated[
+        bool,
+        typer.Option(
+            "--typed", help="Allow counters, sets and maps, which merge automatically. Cannot be changed later."
+        ),
+    ] = False,
     r: ReadOption = None,
     w: WriteOption = None,
     availability: AvailabilityOption = None,
@@ -62,9 +68,17 @@ def add(
     """
     # Older nodes accept only lower case.
     mode = match_mode(mode, BUILT_IN)
-    given = {"mode": mode, "r": _quorum(r), "w": _quorum(w), "availability": availability, "conflicts": conflicts}
+    given: dict[str, object] = {
+        "mode": mode,
+        "r": _quorum(r),
+        "w": _quorum(w),
+        "availability": availability,
+        "conflicts": conflicts,
+    }
     if placement != "keys":  # Older nodes reject the field.
         given["placement"] = placement
+    if typed:
+        given["typed"] = True
     _request_change(name, given, folder, connect, output, is_new=True)
 
 

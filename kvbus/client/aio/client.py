@@ -47,13 +47,13 @@ from kvbus.client.api.options import (
     default_params,
 )
 from kvbus.client.api.procedures import Caller, Pause, Procedure, Turn
-from kvbus.client.api.requests import Items, Puts, Revisions, Text
+from kvbus.client.api.requests import FieldChanges, Items, Puts, Revisions, Text, Value
 from kvbus.client.api.scan import AsyncEntries, Scan, ScanPage
 from kvbus.client.api.transactions import AsyncTransaction, TransactLoop
 from kvbus.client.api.watch import Watch
 from kvbus.client.machine.batching import FRAME_KEYS
 from kvbus.client.machine.state_machine import ClientMachine, Routing
-from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply
+from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
 from kvbus.client.transport.connection import Connection
 from kvbus.client.transport.credentials import Credentials
 from kvbus.client.transport.sockets import SocketPool
@@ -190,7 +190,7 @@ class AsyncClient:
             self._caller.unread.raise_error()
 
     def put(
-        self, key: Text, value: Text, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]
+        self, key: Text, value: Value, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]
     ) -> ReplyFuture[PutReply]:
         """Store ``value`` under ``key``.
 
@@ -198,7 +198,7 @@ class AsyncClient:
 
         Args:
             key: The key. A ``str`` is encoded as UTF-8.
-            value: The value. A ``str`` is encoded as UTF-8.
+            value: The value. A ``str`` is encoded as UTF-8. A typed keyspace also accepts a ``TypedValue``.
             ctx: The causal context from an earlier reply. The put replaces only the versions that this context records,
                 and concurrent writes remain as siblings. None replaces all versions. ``b""`` keeps all current values.
             **options: See :class:`~kvbus.client.api.options.WriteOptions`.
@@ -249,7 +249,7 @@ class AsyncClient:
         """
         return self._start(requests.delete(FutureOperation, self._terms, key, ctx, options))
 
-    def cas(self, key: Text, value: Text | None, *, rev: int, **options: Unpack[CasOptions]) -> ReplyFuture[PutReply]:
+    def cas(self, key: Text, value: Value | None, *, rev: int, **options: Unpack[CasOptions]) -> ReplyFuture[PutReply]:
         """Write or delete ``key`` only if it is still at revision ``rev`` (compare-and-swap, CP keyspaces only).
 
         The request starts immediately. Errors from the cluster are raised when you await the future.
@@ -273,7 +273,7 @@ class AsyncClient:
     def incr(
         self, key: Text, by: int = 1, *, id: Text | None = None, **options: Unpack[IncrementOptions]
     ) -> ReplyFuture[int]:
-        """Atomically add ``by`` to the number stored under ``key`` (CP keyspaces only).
+        """Atomically add ``by`` to the number stored under ``key`` (CP keyspaces and typed keyspaces).
 
         The request starts immediately. Errors from the cluster are raised when you await the future.
 
@@ -281,17 +281,118 @@ class AsyncClient:
             key: The key. A missing key counts as 0.
             by: The amount to add.
             id: An idempotency key of at most 64 bytes. If you repeat the call with the same ``id`` within an hour, the
-                increment is applied only once.
+                increment is applied only once. Only CP keyspaces support it.
             **options: See :class:`~kvbus.client.api.options.IncrementOptions`.
 
         Returns:
-            A future for the new number.
+            A future for the new number. In an AP keyspace, it may lack concurrent increments.
 
         Raises:
             RequestTimeout: The outcome is unknown. The write may still be applied.
             ClientError: The operation failed for another reason.
         """
         return self._start(requests.incr(FutureOperation, self._terms, key, by, id, options))
+
+    def add(self, key: Text, *members: Text, **options: Unpack[WriteOptions]) -> ReplyFuture[UpdateReply]:
+        """Add members to the set under ``key`` (typed keyspaces only).
+
+        The request starts immediately. Errors from the cluster are raised when you await the future.
+
+        Args:
+            key: The key. A missing key counts as an empty set.
+            *members: The members to add. In an AP keyspace, an add wins over a concurrent removal.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`. Without ``ttl_ms``, the key keeps its TTL.
+
+        Returns:
+            A future for the acknowledgement, whose ``added`` counts the new members.
+
+        Raises:
+            WrongType: The key holds another type.
+            TooLarge: The key would grow beyond its size limit. Nothing was changed.
+            RequestTimeout: The outcome is unknown. The write may still be applied.
+            ClientError: The operation failed for another reason.
+        """
+        return self._start(requests.edit_members(FutureOperation, self._terms, "add", key, members, options))
+
+    def remove(self, key: Text, *members: Text, **options: Unpack[WriteOptions]) -> ReplyFuture[UpdateReply]:
+        """Remove members from the set under ``key`` (typed keyspaces only).
+
+        The request starts immediately. Errors from the cluster are raised when you await the future.
+
+        Args:
+            key: The key. It is deleted when its last member is removed.
+            *members: The members to remove.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`. Without ``ttl_ms``, the key keeps its TTL.
+
+        Returns:
+            A future for the acknowledgement, whose ``removed`` counts the members that existed.
+
+        Raises:
+            WrongType: The key holds another type.
+            RequestTimeout: The outcome is unknown. The write may still be applied.
+            ClientError: The operation failed for another reason.
+        """
+        return self._start(requests.edit_members(FutureOperation, self._terms, "remove", key, members, options))
+
+    def members(self, key: Text, **options: Unpack[ReadOptions]) -> ReplyFuture[set[bytes]]:
+        """Read the set under ``key`` (typed keyspaces only).
+
+        The request starts immediately. Errors from the cluster are raised when you await the future.
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            **options: See :class:`~kvbus.client.api.options.ReadOptions`. For ``receipt``, ``explain``, the TTL or the
+                revision, use ``get`` with ``any_type=True``.
+
+        Returns:
+            A future for the members. The set is empty if the key does not exist.
+
+        Raises:
+            WrongType: The key holds another type.
+            ClientError: The operation failed for another reason.
+        """
+        return self._start(requests.read_part(FutureOperation, self._terms, "members", key, options))
+
+    def set_fields(self, key: Text, fields: FieldChanges, **options: Unpack[WriteOptions]) -> ReplyFuture[UpdateReply]:
+        """Set or remove fields of the map under ``key`` (typed keyspaces only).
+
+        The request starts immediately. Errors from the cluster are raised when you await the future.
+
+        Args:
+            key: The key. It is deleted when its last field is removed.
+            fields: The new value of each field, or None to remove it. Other fields keep their values. In an AP
+                keyspace, the last of several concurrent writes to a field wins.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`. Without ``ttl_ms``, the key keeps its TTL.
+
+        Returns:
+            A future for the acknowledgement, which counts the fields that were added and removed.
+
+        Raises:
+            WrongType: The key holds another type.
+            TooLarge: The key would grow beyond its size limit. Nothing was changed.
+            RequestTimeout: The outcome is unknown. The write may still be applied.
+            ClientError: The operation failed for another reason.
+        """
+        return self._start(requests.set_fields(FutureOperation, self._terms, key, fields, options))
+
+    def fields(self, key: Text, **options: Unpack[ReadOptions]) -> ReplyFuture[dict[bytes, bytes]]:
+        """Read the map under ``key`` (typed keyspaces only).
+
+        The request starts immediately. Errors from the cluster are raised when you await the future.
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            **options: See :class:`~kvbus.client.api.options.ReadOptions`. For ``receipt``, ``explain``, the TTL or the
+                revision, use ``get`` with ``any_type=True``.
+
+        Returns:
+            A future for the fields. The dict is empty if the key does not exist.
+
+        Raises:
+            WrongType: The key holds another type.
+            ClientError: The operation failed for another reason.
+        """
+        return self._start(requests.read_part(FutureOperation, self._terms, "fields", key, options))
 
     def txn(
         self,

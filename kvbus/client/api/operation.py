@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from kvbus.client.api.options import RequestParams
 from kvbus.client.replies import Outcome
+from kvbus.wire.typed_fields import WireValue
 
 
 class Operation:
@@ -36,7 +37,7 @@ class Operation:
         kind: str,
         terms: RequestParams,
         key: bytes | None,
-        value: bytes | None = None,
+        value: WireValue | None = None,
         ctx: bytes | None = None,
     ) -> None:
         self.kind = kind

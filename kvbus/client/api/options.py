@@ -67,9 +67,12 @@ class GetOptions(ReadOptions, total=False):
 
     Attributes:
         with_ttl: Whether to return the remaining TTL of each value.
+        any_type: In a typed keyspace, whether to read sets and maps too, instead of failing with ``WrongType``. The
+            reply's ``typed_value`` holds the result.
     """
 
     with_ttl: bool
+    any_type: bool
 
 
 class CasOptions(TypedDict, total=False):
@@ -86,11 +89,15 @@ class IncrementOptions(TypedDict, total=False):
 
     Attributes:
         ttl_ms: The TTL in milliseconds if the increment creates the key. An existing key keeps its TTL.
+        w: In a typed AP keyspace, a strict quorum as in :class:`WriteOptions`. The same applies to ``pw`` and ``cl``.
         deadline_ms: The timeout in milliseconds.
         keyspace: The keyspace to use instead of the client's default.
     """
 
     ttl_ms: int | None
+    w: int | None
+    pw: int | None
+    cl: str | None
     deadline_ms: int | None
     keyspace: str | None
 
@@ -227,6 +234,7 @@ INCREMENT_OPTIONS = frozenset(IncrementOptions.__annotations__)
 TRANSACT_OPTIONS = frozenset(TransactOptions.__annotations__)
 TXN_OPTIONS = TRANSACT_OPTIONS | {"ttl_ms"}
 TOUCH_OPTIONS = WRITE_OPTIONS | {"rev"}
-GET_OPTIONS = frozenset(ReadOptions.__annotations__) | {"with_ttl"}
+GET_OPTIONS = frozenset(ReadOptions.__annotations__) | {"with_ttl", "any_type"}
 READ_OPTIONS = frozenset(ReadOptions.__annotations__)
+PART_OPTIONS = READ_OPTIONS - {"explain", "receipt"}
 NODE_OPTIONS = frozenset(NodeOptions.__annotations__)

@@ -12,6 +12,7 @@ from kvbus.client.api.options import (
     GET_OPTIONS,
     INCREMENT_OPTIONS,
     NODE_OPTIONS,
+    PART_OPTIONS,
     TOUCH_OPTIONS,
     TXN_OPTIONS,
     WRITE_OPTIONS,
@@ -22,26 +23,34 @@ from kvbus.client.api.options import (
     to_bytes,
 )
 from kvbus.core.transaction import TXN
+from kvbus.core.typed.values import TypedValue
 from kvbus.errors import BadRequest
+from kvbus.wire.typed_fields import WireValue, to_wire
 
 Text = bytes | str
 """A key or a value. A ``str`` is stored as UTF-8 and is returned as ``bytes``."""
 
-Item = tuple[Text, Text] | tuple[Text, Text, bytes | None]
+Value = Text | TypedValue
+"""The value of a put. A ``TypedValue`` stores a whole set or map in a typed keyspace."""
+
+FieldChanges = Mapping[str, Text | None] | Mapping[bytes, Text | None] | Mapping[Text, Text | None]
+"""The new value of each field of a map. None removes the field."""
+
+Item = tuple[Text, Value] | tuple[Text, Value, bytes | None]
 """A key, a value and optionally the context from an earlier reply."""
 
-Items = Iterable[Item] | Mapping[str, Text] | Mapping[bytes, Text]
+Items = Iterable[Item] | Mapping[str, Value] | Mapping[bytes, Value]
 
 Revisions = Mapping[str, int] | Mapping[bytes, int] | Mapping[Text, int]
 """The revision that a transaction expects for each key."""
 
-TxnValue = Text | tuple[Text, int | None]
+TxnValue = Value | tuple[Value, int | None]
 Puts = Mapping[str, TxnValue] | Mapping[bytes, TxnValue] | Mapping[Text, TxnValue]
 """The puts of a transaction. Each key maps to a value, or to a value and its TTL in milliseconds."""
 
 CallerOptions = Mapping[str, object]
 Request = TypeVar("Request", bound=Operation)
-OperationFactory = Callable[[str, RequestParams, bytes | None, bytes | None, bytes | None], Request]
+OperationFactory = Callable[[str, RequestParams, bytes | None, WireValue | None, bytes | None], Request]
 """The constructor of the operation class that a client uses."""
 
 
@@ -50,9 +59,25 @@ def put(
 ) -> Request:
     if asked:
         own = resolve_params(own, asked, WRITE_OPTIONS, "put")
-    if type(key) is not bytes or type(value) is not bytes:
-        key, value = to_bytes(key, "key"), to_bytes(value, "value")
-    return make("put", own, key, value, None if ctx is None else bytes_only(ctx, "ctx"))
+    context = None if ctx is None else bytes_only(ctx, "ctx")
+    if type(key) is bytes and type(value) is bytes:
+        return make("put", own, key, value, context)
+    operation = make("put", own, to_bytes(key, "key"), _wire_value(value), context)
+    # Batches are sized by the length of their values, which does not measure a collection.
+    operation.alone = type(operation.value) is dict
+    return operation
+
+
+def _wire_value(value: object) -> WireValue:
+    if not isinstance(value, TypedValue):
+        return to_bytes(value, "value")
+    if isinstance(cast("object", value.members), str | bytes):
+        raise TypeError("members must be a set, not a single string")
+    plain = None if value.value is None else to_bytes(value.value, "value")
+    fields = {
+        to_bytes(name, "a field's name"): to_bytes(each, "a field's value") for name, each in value.fields.items()
+    }
+    return to_wire(TypedValue(plain, frozenset(to_bytes(member, "a member") for member in value.members), fields))
 
 
 def get(make: OperationFactory[Request], own: RequestParams, key: object, asked: CallerOptions) -> Request:
@@ -76,7 +101,7 @@ def cas(
     agreed = resolve_params(own, {**asked, "rev": rev}, CAS_OPTIONS | {"rev"}, "cas")
     if type(rev) is not int:
         raise TypeError("rev must be an int: the rev of an earlier reply, or 0 for a key that must not exist")
-    return make("cas", agreed, to_bytes(key, "key"), None if value is None else to_bytes(value, "value"), None)
+    return make("cas", agreed, to_bytes(key, "key"), None if value is None else _wire_value(value), None)
 
 
 def incr(
@@ -90,6 +115,43 @@ def incr(
     if once is not None:
         fields += (("once", to_bytes(once, "id")),)
     return make("incr", agreed.with_fields(fields), to_bytes(key, "key"), None, None)
+
+
+def edit_members(
+    make: OperationFactory[Request],
+    own: RequestParams,
+    action: str,
+    key: object,
+    members: Iterable[object],
+    asked: CallerOptions,
+) -> Request:
+    """Build an update of a set. ``action`` is ``add`` or ``remove``."""
+    params = resolve_params(own, asked, WRITE_OPTIONS, action) if asked else own
+    items = tuple(to_bytes(member, "a member") for member in members)
+    if not items:
+        raise BadRequest(f"{action}() needs at least one member")
+    return make("update", params.with_fields(((action, items),)), to_bytes(key, "key"), None, None)
+
+
+def set_fields(
+    make: OperationFactory[Request], own: RequestParams, key: object, changes: object, asked: CallerOptions
+) -> Request:
+    params = resolve_params(own, asked, WRITE_OPTIONS, "set_fields") if asked else own
+    items = tuple(
+        (to_bytes(name, "a field's name"), None if value is None else to_bytes(value, "a field's value"))
+        for name, value in _pairs(changes, "fields")
+    )
+    if not items:
+        raise BadRequest("set_fields() needs at least one field")
+    return make("update", params.with_fields((("fields", items),)), to_bytes(key, "key"), None, None)
+
+
+def read_part(
+    make: OperationFactory[Request], own: RequestParams, part: str, key: object, asked: CallerOptions
+) -> Request:
+    """Build a read of a set or a map. ``part`` is ``members`` or ``fields``."""
+    params = resolve_params(own, asked, PART_OPTIONS, part) if asked else own
+    return make(part, params, to_bytes(key, "key"), None, None)
 
 
 def touch(
@@ -151,11 +213,11 @@ def _pairs(given: object, name: str) -> Iterable[tuple[object, object]]:
 
 def _txn_put(key: object, given: object) -> tuple[object, ...]:
     if not isinstance(given, tuple):
-        return to_bytes(key, "key"), to_bytes(given, "value")
+        return to_bytes(key, "key"), _wire_value(given)
     pair = cast("tuple[object, ...]", given)
     if len(pair) != 2:
         raise TypeError("put maps each key to a value or to (value, ttl_ms)")
-    return to_bytes(key, "key"), to_bytes(pair[0], "value"), None if pair[1] is None else _unsigned(pair[1], "ttl_ms")
+    return to_bytes(key, "key"), _wire_value(pair[0]), None if pair[1] is None else _unsigned(pair[1], "ttl_ms")
 
 
 def _txn_keys(keys: Iterable[Text], name: str) -> tuple[bytes, ...]:

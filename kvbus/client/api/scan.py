@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterator, Mapping
+from itertools import chain
 from typing import NamedTuple, cast
 
 from kvbus.client.api.options import READ_OPTIONS, Options, RequestParams, resolve_params, to_bytes
 from kvbus.client.api.requests import OperationFactory, Request
-from kvbus.client.replies import ExpiringEntry, Fields, ScanEntry
+from kvbus.client.replies import CollectionEntry, ExpiringEntry, Fields, ScanEntry, with_collection
 from kvbus.errors import Internal
 
 _PAGE_KEYS = 1000
@@ -102,13 +103,19 @@ class Scan:
         if type(values) is not list:
             return [ScanEntry(key, [], degraded) for key in found]
         columns = cast("list[list[bytes]]", values)
-        lives = reply.get("ttls_ms")
-        if type(lives) is not list:
-            return [ScanEntry(key, held, degraded) for key, held in zip(found, columns, strict=False)]
-        entries = [ExpiringEntry(key, held, degraded) for key, held in zip(found, columns, strict=False)]
-        for entry, left in zip(entries, cast("list[list[int | None]]", lives), strict=False):
-            entry.lives = left
-        return list(entries)
+        entries = _entries(found, columns, reply.get("ttls_ms"), degraded)
+        if dict in map(type, chain.from_iterable(cast("list[list[object]]", columns))):
+            return [with_collection(entry, CollectionEntry) for entry in entries]
+        return entries
+
+
+def _entries(keys: list[bytes], columns: list[list[bytes]], ttls: object, degraded: bool) -> list[ScanEntry]:
+    if type(ttls) is not list:
+        return [ScanEntry(key, held, degraded) for key, held in zip(keys, columns, strict=False)]
+    entries = [ExpiringEntry(key, held, degraded) for key, held in zip(keys, columns, strict=False)]
+    for entry, left in zip(entries, cast("list[list[int | None]]", ttls), strict=False):
+        entry.lives = left
+    return list(entries)
 
 
 class Entries(Iterator[ScanEntry]):

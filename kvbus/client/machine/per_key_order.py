@@ -149,4 +149,8 @@ def _are_interchangeable(one: Operation, other: Operation) -> bool:
     if one.kind != other.kind:
         return False
     overlap = _OVERLAP.get(one.kind)
+    if overlap == "equal_action":
+        # The last field of an update is its action, together with the members or fields.
+        (*options, (action, _)), (*other_options, (other_action, _)) = one.terms.options, other.terms.options
+        return action == other_action != "fields" and options == other_options
     return overlap == "always" or (overlap == "equal_options" and one.terms == other.terms)

@@ -26,11 +26,11 @@ from kvbus.client.api.options import (
     WriteOptions,
 )
 from kvbus.client.api.procedures import Caller, Pause, Procedure, Turn
-from kvbus.client.api.requests import Items, Puts, Revisions, Text
+from kvbus.client.api.requests import FieldChanges, Items, Puts, Revisions, Text, Value
 from kvbus.client.api.scan import Entries, Scan
 from kvbus.client.api.transactions import Transaction, TransactLoop
 from kvbus.client.pipeline import Pipeline
-from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply
+from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
 from kvbus.client.sync.modify_locks import ModifyLocks
 from kvbus.errors import ClientError
 
@@ -76,12 +76,12 @@ class BlockingOperations(ABC):
     def _run(self, operations: Sequence[Operation]) -> None:
         """Submit the operations and wait until all of them have an outcome."""
 
-    def put(self, key: Text, value: Text, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]) -> PutReply:
+    def put(self, key: Text, value: Value, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]) -> PutReply:
         """Store ``value`` under ``key``.
 
         Args:
             key: The key. A ``str`` is encoded as UTF-8.
-            value: The value. A ``str`` is encoded as UTF-8.
+            value: The value. A ``str`` is encoded as UTF-8. A typed keyspace also accepts a ``TypedValue``.
             ctx: The causal context from an earlier reply. The put replaces only the versions that this context records,
                 and concurrent writes remain as siblings. None replaces all versions. ``b""`` keeps all current values.
             **options: See :class:`~kvbus.client.api.options.WriteOptions`.
@@ -128,7 +128,7 @@ class BlockingOperations(ABC):
         """
         return cast("PutReply", self._one(requests.delete(Operation, self._terms, key, ctx, options)))
 
-    def cas(self, key: Text, value: Text | None, *, rev: int, **options: Unpack[CasOptions]) -> PutReply:
+    def cas(self, key: Text, value: Value | None, *, rev: int, **options: Unpack[CasOptions]) -> PutReply:
         """Write or delete ``key`` only if it is still at revision ``rev`` (compare-and-swap, CP keyspaces only).
 
         Args:
@@ -148,23 +148,118 @@ class BlockingOperations(ABC):
         return cast("PutReply", self._one(requests.cas(Operation, self._terms, key, value, rev, options)))
 
     def incr(self, key: Text, by: int = 1, *, id: Text | None = None, **options: Unpack[IncrementOptions]) -> int:
-        """Atomically add ``by`` to the number stored under ``key`` (CP keyspaces only).
+        """Atomically add ``by`` to the number stored under ``key`` (CP keyspaces and typed keyspaces).
 
         Args:
             key: The key. A missing key counts as 0.
             by: The amount to add.
             id: An idempotency key of at most 64 bytes. If you repeat the call with the same ``id`` within an hour, the
-                increment is applied only once.
+                increment is applied only once. Only CP keyspaces support it.
             **options: See :class:`~kvbus.client.api.options.IncrementOptions`.
 
         Returns:
-            The new number.
+            The new number. In an AP keyspace, it may lack concurrent increments.
 
         Raises:
             RequestTimeout: The outcome is unknown. The write may still be applied.
             ClientError: The operation failed for another reason.
         """
         return cast("int", self._one(requests.incr(Operation, self._terms, key, by, id, options)))
+
+    def add(self, key: Text, *members: Text, **options: Unpack[WriteOptions]) -> UpdateReply:
+        """Add members to the set under ``key`` (typed keyspaces only).
+
+        Args:
+            key: The key. A missing key counts as an empty set.
+            *members: The members to add. In an AP keyspace, an add wins over a concurrent removal.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`. Without ``ttl_ms``, the key keeps its TTL.
+
+        Returns:
+            The acknowledgement, whose ``added`` counts the new members.
+
+        Raises:
+            WrongType: The key holds another type.
+            TooLarge: The key would grow beyond its size limit. Nothing was changed.
+            RequestTimeout: The outcome is unknown. The write may still be applied.
+            ClientError: The operation failed for another reason.
+        """
+        return cast(
+            "UpdateReply", self._one(requests.edit_members(Operation, self._terms, "add", key, members, options))
+        )
+
+    def remove(self, key: Text, *members: Text, **options: Unpack[WriteOptions]) -> UpdateReply:
+        """Remove members from the set under ``key`` (typed keyspaces only).
+
+        Args:
+            key: The key. It is deleted when its last member is removed.
+            *members: The members to remove.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`. Without ``ttl_ms``, the key keeps its TTL.
+
+        Returns:
+            The acknowledgement, whose ``removed`` counts the members that existed.
+
+        Raises:
+            WrongType: The key holds another type.
+            RequestTimeout: The outcome is unknown. The write may still be applied.
+            ClientError: The operation failed for another reason.
+        """
+        return cast(
+            "UpdateReply", self._one(requests.edit_members(Operation, self._terms, "remove", key, members, options))
+        )
+
+    def members(self, key: Text, **options: Unpack[ReadOptions]) -> set[bytes]:
+        """Read the set under ``key`` (typed keyspaces only).
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            **options: See :class:`~kvbus.client.api.options.ReadOptions`. For ``receipt``, ``explain``, the TTL or the
+                revision, use ``get`` with ``any_type=True``.
+
+        Returns:
+            The members. The set is empty if the key does not exist.
+
+        Raises:
+            WrongType: The key holds another type.
+            ClientError: The operation failed for another reason.
+        """
+        return cast("set[bytes]", self._one(requests.read_part(Operation, self._terms, "members", key, options)))
+
+    def set_fields(self, key: Text, fields: FieldChanges, **options: Unpack[WriteOptions]) -> UpdateReply:
+        """Set or remove fields of the map under ``key`` (typed keyspaces only).
+
+        Args:
+            key: The key. It is deleted when its last field is removed.
+            fields: The new value of each field, or None to remove it. Other fields keep their values. In an AP
+                keyspace, the last of several concurrent writes to a field wins.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`. Without ``ttl_ms``, the key keeps its TTL.
+
+        Returns:
+            The acknowledgement, which counts the fields that were added and removed.
+
+        Raises:
+            WrongType: The key holds another type.
+            TooLarge: The key would grow beyond its size limit. Nothing was changed.
+            RequestTimeout: The outcome is unknown. The write may still be applied.
+            ClientError: The operation failed for another reason.
+        """
+        return cast("UpdateReply", self._one(requests.set_fields(Operation, self._terms, key, fields, options)))
+
+    def fields(self, key: Text, **options: Unpack[ReadOptions]) -> dict[bytes, bytes]:
+        """Read the map under ``key`` (typed keyspaces only).
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            **options: See :class:`~kvbus.client.api.options.ReadOptions`. For ``receipt``, ``explain``, the TTL or the
+                revision, use ``get`` with ``any_type=True``.
+
+        Returns:
+            The fields. The dict is empty if the key does not exist.
+
+        Raises:
+            WrongType: The key holds another type.
+            ClientError: The operation failed for another reason.
+        """
+        return cast("dict[bytes, bytes]", self._one(requests.read_part(Operation, self._terms, "fields", key, options)))
 
     def txn(
         self,

@@ -15,6 +15,8 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.operations import OPERATIONS
 from kvbus.core.placement.tags import PLACEMENTS
 
+SettingValues = tuple[str, ...] | tuple[bool, ...] | range
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Feature:
@@ -23,8 +25,8 @@ class Feature:
     Attributes:
         operations: Kinds of client operations, as in ``RequestColumns.kind``.
         options: Fields of ``Options`` that are unset by default.
-        settings: Fields of ``Keyspace`` with their allowed values, which are names or a range of integers. The first
-            value is the default, which describes the behaviour of versions without the feature.
+        settings: Fields of ``Keyspace`` with their allowed values, which are names, flags or a range of integers. The
+            first value is the default, which describes the behaviour of versions without the feature.
         is_stored: Whether the operations store data that a version without the feature would misread. If True, a
             member without the feature blocks the operations even while it is down, because it would receive the data
             on its return.
@@ -33,7 +35,7 @@ class Feature:
     operations: tuple[str, ...] = ()
     options: tuple[str, ...] = ()
     is_stored: bool = False
-    settings: Mapping[str, tuple[str, ...] | range] = field(default_factory=dict[str, tuple[str, ...] | range])
+    settings: Mapping[str, SettingValues] = field(default_factory=dict[str, SettingValues])
 
 
 def _gated_kinds(feature: str) -> tuple[str, ...]:
@@ -54,6 +56,7 @@ FEATURES: dict[str, Feature] = {
     "exact_expiry": Feature(options=("expires_at_ms", "keep_ttl")),
     WATCH_RELAY: Feature(),
     "placement": Feature(settings={"placement": PLACEMENTS}),
+    "typed": Feature(operations=_gated_kinds("typed"), settings={"typed": (False, True)}),
     CANCEL_LEAVE: Feature(),
     RAISE_REPLICAS: Feature(),
     DROP_KEYSPACE: Feature(),
@@ -69,7 +72,7 @@ def mode_features(modes: Iterable[str]) -> list[str]:
     return [MODE_PREFIX + mode for mode in modes if mode not in BUILT_IN]
 
 
-def gated_settings() -> dict[str, tuple[str, ...] | range]:
+def gated_settings() -> dict[str, SettingValues]:
     """Return the allowed values of every keyspace setting that belongs to a feature."""
     return {name: values for feature in FEATURES.values() for name, values in feature.settings.items()}
 
@@ -78,7 +81,7 @@ def is_allowed(name: str, value: object) -> bool:
     """Return whether ``name`` is a keyspace setting that belongs to a feature, and ``value`` is one of its values."""
     values = gated_settings().get(name, ())
     # Check the type first, because ``in`` would compare a non-integer with every integer of a range.
-    return type(value) is (int if isinstance(values, range) else str) and value in values
+    return bool(values) and type(value) is type(values[0]) and value in values
 
 
 def gated_values(keyspace: Keyspace) -> dict[str, object]:

@@ -20,6 +20,7 @@ from kvbus.core.membership.features import (
     DROP_KEYSPACE,
     MODE_PREFIX,
     RAISE_REPLICAS,
+    SettingValues,
     gated_settings,
     how_to_get,
     is_allowed,
@@ -259,6 +260,15 @@ class ChangeRequests:
             )
         if gated["placement"] != "keys" and not capabilities.supports_placement:
             raise Unsupported(f"mode {mode} supports only placement keys; omit placement")
+        if known is not None and gated["typed"] != known.typed:
+            raise BadRequest(
+                f"{name} is {'' if known.typed else 'not '}typed, which is permanent; copy its data with kvbus dump "
+                "and load"
+            )
+        if gated["typed"] and not capabilities.supports_typed:
+            raise Unsupported(f"mode {mode} has no typed keyspaces; omit typed")
+        if gated["typed"] and keyspace.conflicts != "siblings":
+            raise BadRequest("a typed keyspace merges concurrent writes by their type; omit conflicts")
         after = changes.set_keyspace(document, replace(keyspace, **gated))
         if not (is_first or capabilities.opens_keyspaces or after is document):
             raise Unsupported(f"mode {mode} is in use and cannot add or change keyspaces at run time; use another mode")
@@ -307,12 +317,13 @@ def _one_of(known: Collection[str], fields: Mapping[str, object], name: str, abs
     return found
 
 
-def _gated_value(values: tuple[str, ...] | range, fields: Mapping[str, object], name: str, absent: object) -> object:
-    if not isinstance(values, range):
-        return _one_of(values, fields, name, str(absent))
+def _gated_value(values: SettingValues, fields: Mapping[str, object], name: str, absent: object) -> object:
+    if isinstance(absent, str):
+        return _one_of([*map(str, values)], fields, name, absent)
     found = fields.get(name, absent)
     if not is_allowed(name, found):
-        raise BadRequest(f"{name} must be an integer from {values[0]} to {values[-1]}")
+        allowed = f"an integer from {values[0]} to {values[-1]}" if isinstance(values, range) else "true or false"
+        raise BadRequest(f"{name} must be {allowed}")
     return found
 
 
@@ -356,7 +367,7 @@ def _weight(fields: Mapping[str, object]) -> float:
 
 def _section(keyspace: Keyspace) -> str:
     placement = "" if keyspace.placement == "keys" else f' placement = "{keyspace.placement}"'
-    return f'[keyspaces.{keyspace.name}] mode = "{keyspace.mode}"{placement}'
+    return f'[keyspaces.{keyspace.name}] mode = "{keyspace.mode}"{placement}{" typed = true" * keyspace.typed}'
 
 
 def _features(fields: Mapping[str, object]) -> list[object]:

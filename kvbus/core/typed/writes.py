@@ -16,6 +16,8 @@ from kvbus.errors import BadRequest, TooLarge
 
 MAX_COLLECTION_BYTES = 10_240
 """The size beyond which an edit may not grow a set or a map. Every write rewrites the whole key."""
+MAX_ENCODED_BYTES = 1 << 16
+"""The limit on an edit, and on a whole set or map in a put. A restore needs room for sets that have been merged."""
 ITEM_OVERHEAD_BYTES = 16
 """The bytes that each member or field counts in addition to its name and its value."""
 
@@ -27,7 +29,6 @@ TOUCH = b"\x05"
 _INTEGER = re.compile(rb"[+-]?[0-9]{1,19}")
 _MIN_NUMBER, _MAX_NUMBER = -(1 << 63), (1 << 63) - 1
 _RESULT = Struct("<qII")
-RESULT_BYTES = _RESULT.size
 
 
 class Increment(NamedTuple):
@@ -67,8 +68,20 @@ class Result(NamedTuple):
 
     @classmethod
     def decode(cls, data: bytes) -> Result:
-        """Decode ``RESULT_BYTES`` bytes."""
+        """Decode a result.
+
+        Raises:
+            ValueError: The bytes are not an encoded result.
+        """
+        if len(data) != _RESULT.size:
+            raise ValueError(f"the result of a write cannot have {len(data)} bytes")
         return cls(*_RESULT.unpack(data))
+
+    def reply_fields(self, kind: str) -> dict[str, object]:
+        """Return the fields that the reply to an operation of this ``kind`` has."""
+        if kind == "update":
+            return {"added": self.added, "removed": self.removed}
+        return {"number": self.number} if kind == "incr" else {"touched": bool(self.number)} if kind == "touch" else {}
 
 
 def decode_write(data: bytes | None) -> Write:

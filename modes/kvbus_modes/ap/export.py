@@ -29,6 +29,7 @@ from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.versions.expiry import remaining_ttls
 from kvbus_modes.ap.versions.record import ONE, ONE_BYTES, ONE_SIBLING, VALUE
 from kvbus_modes.ap.versions.siblings import read
+from kvbus_modes.ap.versions.typed_reads import read_typed
 
 
 @dataclass(slots=True)
@@ -101,13 +102,16 @@ class ApExporter:
         """Add the values that a get would return."""
         newest = keyspace.conflicts == "newest"
         for key, record in pairs:
-            if record.startswith(ONE_SIBLING):
+            if not keyspace.typed and record.startswith(ONE_SIBLING):
                 flags, context_bytes = ONE.unpack_from(record)[6:8]
                 if flags == VALUE:
                     page.add(key[ENGINE_HEAD_BYTES:], record[ONE_BYTES + context_bytes :])
                     continue
-            values, _ = read(record, wall_ms, newest)
-            for value, ttl_ms in zip(values, remaining_ttls(record, wall_ms, newest), strict=True):
+            if keyspace.typed:
+                values, ttls = read_typed(record, wall_ms)
+            else:
+                values, ttls = read(record, wall_ms, newest)[0], remaining_ttls(record, wall_ms, newest)
+            for value, ttl_ms in zip(values, ttls, strict=True):
                 page.add(key[ENGINE_HEAD_BYTES:], value, 0 if ttl_ms is None else wall_ms + ttl_ms)
 
     def _reconcile(self, preparation: _Preparation, peer: NodeIndex, partitions: Sequence[int]) -> Work:

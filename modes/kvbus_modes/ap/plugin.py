@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from kvbus.ports.mode import ModeContext
 from kvbus_modes.ap import frames
-from kvbus_modes.ap.coordinator.dispatch import OPERATIONS
+from kvbus_modes.ap.coordinator.dispatch import OPERATIONS, TYPED_OPERATIONS
 from kvbus_modes.ap.mode import ApMode
 from kvbus_modes.ap.versions.context import Context
 
@@ -17,6 +17,7 @@ class ApPlugin:
     name = "ap"
     frame_kinds = frames.FRAME_KINDS
     operations = OPERATIONS
+    typed_operations = TYPED_OPERATIONS
 
     def create(self, context: ModeContext) -> ApMode:
         return ApMode(context)

@@ -29,7 +29,13 @@ TRANSACTION = 0x2D
 REBUILD_REQUEST = 0x2E
 REBUILD_GRANT = 0x2F
 
-FORWARD_KINDS = {"incr": INCREMENT, "touch": SET_EXPIRY, "keep_ttl": SET_EXPIRY, "txn": TRANSACTION}
+FORWARD_KINDS = {
+    "incr": INCREMENT,
+    "update": INCREMENT,
+    "touch": SET_EXPIRY,
+    "keep_ttl": SET_EXPIRY,
+    "txn": TRANSACTION,
+}
 """The operations that have their own frame kind, because older releases would misread them in a FORWARD."""
 
 KNOWS_READ_INDEX = 1
@@ -62,11 +68,11 @@ Answer: TypeAlias = Found | ClientError
 class GroupRequest(NamedTuple):
     """Operations of one kind on one Raft group, in the form in which they are sent to its leader.
 
-    ``kind`` is ``get``, ``put``, ``keep_ttl``, ``touch``, ``incr``, ``txn`` or ``scan``. A put whose value is None is a
-    delete. ``keep_ttl`` is a put of one key that keeps the key's expiry time. A touch has no values.
+    ``kind`` is ``get``, ``put``, ``keep_ttl``, ``touch``, ``incr``, ``update``, ``txn`` or ``scan``. A put whose value
+    is None is a delete. ``keep_ttl`` is a put of one key that keeps the key's expiry time. A touch has no values.
 
     Increments all have the same key. ``values`` holds their amounts as text, and ``expected`` holds their idempotency
-    ids.
+    ids. In a typed keyspace, increments and edits have the kind ``update``, and ``values`` holds the encoded writes.
 
     A transaction has the rows that :mod:`kvbus_modes.cp.requests.transactions` describes.
 

@@ -363,7 +363,7 @@ class CpMode(Mode):
         Stale reads are served locally if possible.
         """
         locator, group_of = self._locators.get(columns.keyspace), self._context.topology.raft_group_of
-        if locator is None:
+        if locator is None or locator.keyspace.typed != (columns.calls[0].view is not None):
             # The operations were waiting in a batch, or for a local read, when the keyspace was dropped.
             self._calls.answer(columns, 0, begun, [keyspace_dropped(columns.keyspace)] * len(columns.keys), 0, now, out)
             return

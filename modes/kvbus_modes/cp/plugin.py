@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from kvbus.ports.mode import ModeContext
 from kvbus_modes.cp.frames import FRAME_KINDS
 from kvbus_modes.cp.mode import CpMode
-from kvbus_modes.cp.requests.calls import MODE, OPERATIONS
+from kvbus_modes.cp.requests.calls import MODE, OPERATIONS, TYPED_OPERATIONS
 
 
 class CpPlugin:
@@ -27,6 +27,11 @@ class CpPlugin:
     def operations(self) -> Mapping[str, frozenset[str]]:
         """The request kinds that this mode serves, each with the optional request fields that it supports."""
         return OPERATIONS
+
+    @property
+    def typed_operations(self) -> Mapping[str, frozenset[str]]:
+        """The request kinds and fields of typed keyspaces."""
+        return TYPED_OPERATIONS
 
     def create(self, context: ModeContext) -> CpMode:
         """Create the mode's state machine and recover its state from the engine."""

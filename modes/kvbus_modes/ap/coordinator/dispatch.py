@@ -16,6 +16,7 @@ from kvbus.core.locator import Located, Locator
 from kvbus.core.quorum import ReplicaSet, Requirement, requirement
 from kvbus.core.request import Options, PeerOrigin, RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
+from kvbus.core.typed.writes import TOUCH
 from kvbus.core.types import BatchId, NodeIndex
 from kvbus.errors import ClientError, Corrupt, StaleEpoch
 from kvbus.ports.mode import ModeContext
@@ -43,8 +44,17 @@ OPERATIONS: Mapping[str, frozenset[str]] = {
     "scan": frozenset({"r", "pr", "cl", "receipt"}),
     "watch": frozenset(),
 }
+_TYPED_WRITE = frozenset({"w", "pw", "cl", "ttl_ms", "receipt"})
+TYPED_OPERATIONS: Mapping[str, frozenset[str]] = {
+    **OPERATIONS,
+    "get": OPERATIONS["get"] | {"any_type"},
+    "put": OPERATIONS["put"] - {"ctx"},
+    "delete": OPERATIONS["delete"] - {"ctx"},
+    "incr": _TYPED_WRITE | {"by"},
+    "update": _TYPED_WRITE | {"add", "remove", "fields"},
+}
 READ_FIRST = ("get", "touch")
-"""The kinds of operations that begin with a quorum read."""
+"""The kinds of operations that begin with a quorum read. In a typed keyspace, a touch is an ordinary write."""
 
 
 class Coordinator:
@@ -68,7 +78,7 @@ class Coordinator:
         self._ownership, self._new_batch = local.ownership, new_batch
         self._locators = {name: Locator(topology, keyspace) for name, keyspace in keyspaces.items()}
         self._fallbacks = FallbackSelector(links, topology)
-        self._intake = Intake(dict.fromkeys(keyspaces, ServedKeyspace("ap", TOKEN, OPERATIONS)), context.limits)
+        self._intake = Intake({name: _forwarded(each) for name, each in keyspaces.items()}, context.limits)
         self.answers = Replies(links, topology, context.limits.reply_bytes, context.metrics)
         env = BatchEnv(new_batch=new_batch, links=links, alarm=alarm, replies=self.answers, metrics=context.metrics)
         self.writes = WriteCoordinator(
@@ -82,7 +92,7 @@ class Coordinator:
     def open(self, keyspace: Keyspace) -> None:
         """Start serving a new keyspace, or apply changed settings to an existing one."""
         self._locators[keyspace.name] = Locator(self._topology, keyspace)
-        self._intake.open(keyspace.name, ServedKeyspace("ap", TOKEN, OPERATIONS))
+        self._intake.open(keyspace.name, _forwarded(keyspace))
 
     def drop(self, keyspace: Keyspace) -> None:
         """Stop serving a keyspace."""
@@ -136,6 +146,8 @@ class Coordinator:
         if keyspace.conflicts == "newest" and columns.kind != "get":
             columns.contexts = [None] * len(columns.contexts)
         is_read = columns.kind in READ_FIRST
+        if keyspace.typed and columns.kind == "touch":
+            columns.values, is_read = [TOUCH] * len(columns.keys), False
         for located, required in self._locate(columns, keyspace, is_read, now, out):
             if is_read:
                 self.reads.start(located, keyspace, required, now, wall_ms, out)
@@ -253,3 +265,8 @@ class Coordinator:
                 tick.requests = [*tick.requests, columns]
             elif (admitted := self._admit(columns, tick.now, out)) is not None:
                 self.answers.fail(admitted, keyspace_dropped(columns.keyspace), 0.0, out)
+
+
+def _forwarded(keyspace: Keyspace) -> ServedKeyspace:
+    """Return the parser's view of a keyspace for the writes that peers forward, which all travel as an ``mput``."""
+    return ServedKeyspace("ap", TOKEN, OPERATIONS, keyspace.typed)

@@ -22,7 +22,15 @@ from kvbus.core.locator import Located
 from kvbus.core.quorum import Requirement
 from kvbus.core.tick import Effects
 from kvbus.core.types import BatchId, NodeIndex
-from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly, RequestTimeout, TooLarge, TooManySiblings
+from kvbus.errors import (
+    Corrupt,
+    CorruptionError,
+    PeerProtocolError,
+    ReadOnly,
+    RequestTimeout,
+    TooLarge,
+    TooManySiblings,
+)
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.ap.alarm import SWEEP_SECONDS, round_up_to
 from kvbus_modes.ap.batch import MOVING, PEER_UNREADABLE, Batch, QuorumState
@@ -41,8 +49,10 @@ from kvbus_modes.ap.frames import (
     write_payload,
 )
 from kvbus_modes.ap.replica.ownership import mark_unreadable
+from kvbus_modes.ap.versions.expiry import remaining_ttls
 from kvbus_modes.ap.versions.incoming import all_valid
 from kvbus_modes.ap.versions.siblings import read_column
+from kvbus_modes.ap.versions.typed_reads import read_typed
 
 Records = list[bytes | None]
 
@@ -374,11 +384,30 @@ class ReadCoordinator:
             for call in batch.columns.calls:
                 call.explain = explained
         newest = batch.keyspace.conflicts == "newest"
-        if batch.columns.options.with_ttl:
-            note_ttls(batch.columns, records, wall_ms, newest=newest)
         values, tokens = read_column(records, wall_ms, newest)
+        if batch.keyspace.typed:
+            values, tokens = self._fold(batch, records, tokens, wall_ms, out)
+        elif batch.columns.options.with_ttl:
+            ttls = [remaining_ttls(record, wall_ms, newest) if record else [] for record in records]
+            note_ttls(batch.columns, ttls, wall_ms)
         self._metrics.quorums("get", MODE).observe(now - batch.started, len(records))
         self._answers.settle(batch, tokens, values, batch.keyspace, now, out)
+
+    def _fold(
+        self, batch: ReadBatch, records: Records, tokens: list[bytes], wall_ms: int, out: Effects
+    ) -> tuple[list[list[bytes]], list[bytes]]:
+        """Return the values and tokens of a typed keyspace's records. Reads of unreadable records fail and leave."""
+        found: dict[int, tuple[list[bytes], list[int | None]]] = {}
+        for index, record in enumerate(records):
+            try:
+                found[index] = read_typed(record, wall_ms)
+            except Corrupt as error:
+                self._answers.fail_one(batch.columns, index, error, out)
+        if len(found) < len(records):
+            batch.columns = batch.columns.select(list(found))
+        if batch.columns.options.with_ttl:
+            note_ttls(batch.columns, [ttls for _, ttls in found.values()], wall_ms)
+        return [values for values, _ in found.values()], [tokens[index] for index in found]
 
     def _repair_stale(self, batch: ReadBatch, merged: Records, out: Effects) -> None:
         """Send each stale owner the merged records, without waiting for an acknowledgement."""

@@ -22,7 +22,6 @@ from kvbus.wire.client_replies import encode_reply
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.ap.batch import Batch
 from kvbus_modes.ap.frames import FORWARD_ANSWER
-from kvbus_modes.ap.versions.expiry import remaining_ttls
 
 MODE = "ap"
 TOKEN = "ctx"
@@ -178,10 +177,9 @@ class Replies:
             self.finish(call, out)
 
 
-def note_ttls(columns: RequestColumns, records: Sequence[bytes | None], wall_ms: int, *, newest: bool) -> None:
+def note_ttls(columns: RequestColumns, remaining: Sequence[list[int | None]], wall_ms: int) -> None:
     """Add the remaining TTLs of each key's values to its reply, and the time at which its last value expires."""
-    for call, slot, record in zip(columns.calls, columns.slots, records, strict=True):
-        ttls = remaining_ttls(record, wall_ms, newest) if record else []
+    for call, slot, ttls in zip(columns.calls, columns.slots, remaining, strict=True):
         call.note_lives(slot, ttls)
         if ttls and None not in ttls:
             call.note_expiry(slot, wall_ms + max(filter(None, ttls)))

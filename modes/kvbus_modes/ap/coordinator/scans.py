@@ -27,7 +27,15 @@ from kvbus.core.request import RequestColumns, ScanRequest
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.types import BatchId, NodeIndex
-from kvbus.errors import BadRequest, ClientError, CorruptionError, PeerProtocolError, RequestTimeout, TooManySiblings
+from kvbus.errors import (
+    BadRequest,
+    ClientError,
+    Corrupt,
+    CorruptionError,
+    PeerProtocolError,
+    RequestTimeout,
+    TooManySiblings,
+)
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.ap.batch import MOVING, PEER_UNREADABLE, REBUILDING, Batch, QuorumState
 from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData
@@ -35,6 +43,7 @@ from kvbus_modes.ap.frames import MAX_SCAN_PARTITIONS, REVERSE, SCAN, scan_paylo
 from kvbus_modes.ap.replica.ranges import ANSWER_WORK, UNREADABLE_RANGE, Range, collect, partitions_of
 from kvbus_modes.ap.versions.expiry import remaining_ttls
 from kvbus_modes.ap.versions.siblings import merge, read
+from kvbus_modes.ap.versions.typed_reads import read_typed
 
 _TICK_WORK = 1024
 _ITEM_OVERHEAD_BYTES = 32
@@ -325,14 +334,20 @@ class ScanCoordinator:
         except ValueError as error:
             self._fail(batch, TooManySiblings(str(error)), now, out)
             return
-        newest = batch.keyspace.conflicts == "newest"
+        newest, typed = batch.keyspace.conflicts == "newest", batch.keyspace.typed
         for key in sorted(records, reverse=reverse):
-            values, _ = read(records[key], wall_ms, newest)
+            try:
+                values, ttls = (
+                    read_typed(records[key], wall_ms) if typed else (read(records[key], wall_ms, newest)[0], [])
+                )
+            except Corrupt as error:
+                self._fail(batch, error, now, out)
+                return
             if values and not self._add(batch, key, values):
                 self._send_page(batch, batch.found[-1][0] + (b"" if reverse else b"\x00"), now, out)
                 return
             if values and batch.request.with_ttl:
-                batch.lives.append(remaining_ttls(records[key], wall_ms, newest))
+                batch.lives.append(ttls or remaining_ttls(records[key], wall_ms, newest))
         if frontiers:
             batch.start, batch.end = (batch.start, low) if reverse else (high, batch.end)
             batch.stride = min(batch.stride * 2, ANSWER_WORK)

@@ -17,7 +17,7 @@ class Versions(NamedTuple):
     """The new versions that the coordinator has created for a batch of writes.
 
     Attributes:
-        tokens: The causal contexts for the reply.
+        tokens: The causal contexts for the reply. In a typed keyspace, they are the encoded results instead.
         records: The records to store.
         wall_ms: The time of the writes.
         previous: The records that the writes replace, or None if they are unknown. :meth:`select` sets this to None,
@@ -54,10 +54,12 @@ class WriteBatch(Batch):
         stragglers: Maps the frame index of each rejected operation to a batch that holds only that operation.
         refused: True if this batch is one of those single-operation batches.
         kept: Maps an engine key to the siblings that replicas reported holding in addition to the new version. The
-            siblings carry no values.
+            siblings carry values only in a typed keyspace.
+        rows: The row of each operation in the frame that was sent, if several operations share a row. The frame indexes
+            in ``positions`` and ``stragglers`` then count operations, not rows.
     """
 
-    __slots__ = ("kept", "keyspace", "positions", "refused", "stragglers", "versions")
+    __slots__ = ("kept", "keyspace", "positions", "refused", "rows", "stragglers", "versions")
 
     def __init__(
         self, id: BatchId, versions: Versions, requirement: Requirement, now: float, *, keyspace: Keyspace
@@ -70,6 +72,7 @@ class WriteBatch(Batch):
         self.stragglers: dict[int, WriteBatch] = {}
         self.kept: dict[bytes, bytes] = {}
         self.refused = False
+        self.rows: Sequence[int] = ()
 
     def retire(self, now: float) -> None:
         """Free everything except the set of nodes that have not acknowledged yet."""

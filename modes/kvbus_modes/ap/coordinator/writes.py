@@ -10,6 +10,8 @@ write once to replace the versions that the quorum reported. It does so before i
 reply could replace newer writes.
 
 "Without a context" means that the context is None. An *empty* context (``b""``) is different: it covers no versions.
+
+In a typed keyspace, :mod:`typed_versions` creates the versions and decides which part of a write is repeated.
 """
 
 from __future__ import annotations
@@ -33,8 +35,19 @@ from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData
 from kvbus_modes.ap.coordinator.new_versions import VersionFactory
 from kvbus_modes.ap.coordinator.replies import MODE
 from kvbus_modes.ap.coordinator.sloppy_quorum import no_owner_error, unknown_deletes
+from kvbus_modes.ap.coordinator.typed_versions import TypedVersionFactory
 from kvbus_modes.ap.coordinator.write_batch import Versions, WriteBatch
-from kvbus_modes.ap.frames import COUNTS, NO_DIGEST, PASS_ON, REPLACES, SAW_NOTHING, WRITE, write_digest, write_payload
+from kvbus_modes.ap.frames import (
+    COUNTS,
+    NO_DIGEST,
+    PASS_ON,
+    REPLACES,
+    SAW_NOTHING,
+    WITH_VALUES,
+    WRITE,
+    write_digest,
+    write_payload,
+)
 from kvbus_modes.ap.replica.hints import Hints
 from kvbus_modes.ap.replica.relays import Relays
 from kvbus_modes.ap.versions.incoming import all_valid
@@ -43,7 +56,8 @@ from kvbus_modes.ap.versions.siblings import has_dot, merge
 
 _FRAME_BYTES = 8 << 20
 """A larger batch is split into several frames, because a frame over 32 MiB would be dropped."""
-
+_TYPED_FRAME_KEYS = 256
+"""The most keys in a frame of a typed keyspace. An acknowledgement may hold a whole record for each key."""
 
 _NOTHING_TO_DELETE = (
     "too few intact replicas of the key remain to determine which versions to delete; "
@@ -81,6 +95,7 @@ class WriteCoordinator:
         self._new_versions = VersionFactory(
             replica=local.replica, lease=local.lease, answers=env.replies, metrics=env.metrics, sibling_cap=sibling_cap
         )
+        self._typed_versions = TypedVersionFactory(replica=local.replica, lease=local.lease, answers=env.replies)
         self._new_batch = env.new_batch
         self._me = env.links.me
         self._contested = ContestedKeys()
@@ -166,11 +181,15 @@ class WriteCoordinator:
         wall_ms: int,
         out: Effects,
     ) -> None:
-        if located.replicas.fallbacks >> self._me & 1 and (unknown := unknown_deletes(located, current)):
-            self._answers.fail(located.columns.select(unknown), no_owner_error(), 0.0, out)
-            known = sorted(set(range(len(current))).difference(unknown))
-            located, current = located.select(known), [current[index] for index in known]
-        versions = self._new_versions.make(located, current, wall_ms, out)
+        is_fallback = bool(located.replicas.fallbacks >> self._me & 1)
+        if keyspace.typed:
+            versions = self._typed_versions.make(located, current, is_fallback, wall_ms, out)
+        else:
+            if is_fallback and (unknown := unknown_deletes(located, current)):
+                self._answers.fail(located.columns.select(unknown), no_owner_error(), 0.0, out)
+                known = sorted(set(range(len(current))).difference(unknown))
+                located, current = located.select(known), [current[index] for index in known]
+            versions = self._new_versions.make(located, current, wall_ms, out)
         if versions.records:
             self._replicate(versions, keyspace, requirement, now, out)
 
@@ -180,13 +199,22 @@ class WriteCoordinator:
         """Store the records and send them to the replicas. A batch that is too large for one frame is halved."""
         located, records, previous = versions.located, versions.records, versions.previous
         keys, columns = located.engine_keys, located.columns
+        rows: Sequence[int] = ()
+        if keyspace.typed and len(set(keys)) < len(keys):
+            # All operations on a key have the same record, which is stored and sent once.
+            distinct = {key: row for row, key in enumerate(dict.fromkeys(keys))}
+            rows = [distinct[key] for key in keys]
+            records = list(dict(zip(keys, records, strict=True)).values())
+            previous = previous and list(dict(zip(keys, previous, strict=True)).values())
+            keys = list(distinct)
         payload = write_payload(keys, records)
-        if len(payload) > _FRAME_BYTES and len(keys) > 1:
+        if (len(payload) > _FRAME_BYTES and len(keys) > 1) or (keyspace.typed and len(keys) > _TYPED_FRAME_KEYS):
             for half in (range(len(keys) // 2), range(len(keys) // 2, len(keys))):
-                self._replicate(versions.select(half), keyspace, requirement, now, out)
+                chosen = [index for index, row in enumerate(rows) if row in half] if rows else half
+                self._replicate(versions.select(chosen), keyspace, requirement, now, out)
             return
         try:
-            if columns.kind == "touch":
+            if columns.kind == "touch" and not keyspace.typed:
                 lsn = self._merge_touched(versions, payload, out)
             else:
                 lsn = self._replica.store(keys, records, payload, previous, out)
@@ -195,6 +223,7 @@ class WriteCoordinator:
             self._answers.fail(columns, RequestTimeout(f"{error}; {_MAY_APPLY}") if versions.again else error, 0.0, out)
             return
         batch = WriteBatch(self._new_batch(), versions, requirement, now, keyspace=keyspace)
+        batch.rows = rows
         batch.awaited = located.replicas.mask & self._links.writable()
         if missed := located.replicas.mask & ~batch.awaited:
             self._hints.add_per_dc(missed, located.replicas, self._links.dc, keys)
@@ -208,7 +237,7 @@ class WriteCoordinator:
         digest = NO_DIGEST if previous is None else write_digest(payload, previous)
         flags = COUNTS | SAW_NOTHING if _blind_deletes(columns) else COUNTS
         if None in columns.contexts and not versions.again:
-            flags |= REPLACES
+            flags |= REPLACES | WITH_VALUES if keyspace.typed else REPLACES
         self._send(batch, flags, digest + payload, now, out)
         if lsn is None:
             self._check_quorums(batch, now, out)
@@ -251,7 +280,7 @@ class WriteCoordinator:
         """Count a peer's acknowledgement.
 
         ``failed`` lists the operations that the peer could not store. ``kept`` maps engine keys to the peer's records
-        that have siblings which the write did not replace. These records omit the values.
+        that have siblings which the write did not replace. Only a typed keyspace includes their values.
         """
         if kept:
             self._contested.add(kept)
@@ -262,6 +291,9 @@ class WriteCoordinator:
         if kept and (batch.stragglers or not batch.replied) and all_valid(kept.values()):
             for key, record in kept.items():
                 batch.kept[key] = merge(record, batch.kept.get(key, record))
+        if failed and batch.rows:
+            failed_rows = set(failed)
+            failed = tuple(index for index, row in enumerate(batch.rows) if row in failed_rows)
         if failed and not batch.replied:
             batch.split_failed(failed)
         lost = dict.fromkeys(failed)
@@ -370,7 +402,9 @@ class WriteCoordinator:
 
     def _complete(self, batch: WriteBatch, now: float, out: Effects) -> None:
         batch.replied = True
-        if batch.kept:
+        if batch.kept and batch.keyspace.typed:
+            self._repeat_typed_write(batch, now, out)
+        elif batch.kept:
             self._repeat_write(batch, now, out)
         elif not (batch.awaited & ~(1 << self._me) or batch.lost or batch.versions.again):
             self._contested.remove(batch.versions.located.engine_keys)
@@ -402,6 +436,15 @@ class WriteCoordinator:
         _reduce_deadline(part.columns, now - batch.started)
         repeated = self._new_versions.make(part, list(known.values()), versions.wall_ms, out)
         self._replicate(repeated._replace(previous=None, again=True), batch.keyspace, batch.requirement, now, out)
+
+    def _repeat_typed_write(self, batch: WriteBatch, now: float, out: Effects) -> None:
+        """Repeat the removals that missed versions which replicas reported. The repeated writes move to a new batch."""
+        versions = batch.versions
+        if records := self._typed_versions.repeat(versions, batch.kept):
+            repeated = versions.select(list(records))._replace(records=list(records.values()), again=True)
+            batch.keep([index for index in range(len(versions.records)) if index not in records])
+            _reduce_deadline(repeated.located.columns, now - batch.started)
+            self._replicate(repeated, batch.keyspace, batch.requirement, now, out)
 
 
 def _blind_deletes(columns: RequestColumns) -> list[int]:

@@ -59,6 +59,8 @@ class PeerRequestHandler:
             if head.flags & frames.COUNTS and (not_owned := self._ownership.refused(keys, head.epoch)):
                 damaged = sorted({*damaged, *not_owned})
             reported = kept if head.flags & frames.REPLACES else {}
+            if reported and not head.flags & frames.WITH_VALUES:
+                reported = {key: without_values(record) for key, record in reported.items()}
             flags = 0 if damaged else self._relays.pass_on(peer, head, frame, keys, kept, out)
             acknowledge = partial(self._acknowledge, peer, head.batch, len(keys), damaged, reported, flags)
             if lsn is None:
@@ -132,7 +134,7 @@ class PeerRequestHandler:
         answer = frames.ack_payload(failed)
         flags = (flags if durable else 0) | (frames.KEPT if kept else 0)
         if kept:
-            answer += frames.write_payload(list(kept), list(map(without_values, kept.values())))
+            answer += frames.write_payload(list(kept), list(kept.values()))
         out.send_peer(peer, self._head(frames.WRITE_ACK, batch, flags) + answer)
 
     def _head(self, kind: int, batch: int, flags: int = 0) -> bytes:

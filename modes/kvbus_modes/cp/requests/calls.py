@@ -16,6 +16,7 @@ from kvbus.core.request import DEADLINE_SHARE, Receipt, RequestColumns
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.transaction import TXN, TransactionCall
+from kvbus.core.typed.writes import MAX_ENCODED_BYTES, Result
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ClientError, Conflict
 from kvbus.ports.mode import Limits
@@ -35,6 +36,12 @@ OPERATIONS: Mapping[str, frozenset[str]] = {
     "scan": frozenset({"stale"}),
     "watch": frozenset(),
 }
+TYPED_OPERATIONS: Mapping[str, frozenset[str]] = {
+    **OPERATIONS,
+    "get": OPERATIONS["get"] | {"any_type"},
+    "update": frozenset({"add", "remove", "fields", "ttl_ms", "receipt"}),
+}
+_WITH_RESULTS = ("incr", "update", "touch", TXN)
 _PART_BYTES = 4 << 20
 """The maximum total size of the keys and values in one entry, or in the response to one read."""
 
@@ -51,10 +58,10 @@ def split_operations(
         yield from _transactions(columns, locator, group_of)
         return
     engine_keys = locator.engine_keys(columns.keys)
-    if columns.kind == "incr":
+    if columns.kind in ("incr", "update"):
         yield from _increments(columns, engine_keys, locator, group_of)
         return
-    most = max(1, _PART_BYTES // (limits.key_bytes + limits.value_bytes))
+    most = max(1, _PART_BYTES // (limits.key_bytes + limits.value_bytes + MAX_ENCODED_BYTES * locator.keyspace.typed))
     space, options = locator.keyspace.space, columns.options
     kind = columns.kind if columns.kind in ("get", "touch") else "put"
     if options.keep_ttl:
@@ -96,18 +103,23 @@ def _each_key_once(places: Sequence[int], keys: Sequence[bytes]) -> Iterable[lis
 def _increments(
     columns: RequestColumns, engine_keys: Sequence[bytes], locator: Locator, group_of: Sequence[int]
 ) -> Iterator[tuple[RequestColumns, GroupRequest]]:
-    """Split increments by key. All increments of one key form one entry, regardless of the number of clients."""
+    """Split increments or edits by key. Those of one key form one entry, regardless of the number of clients."""
+    kind = "update" if locator.keyspace.typed else "incr"
     places: dict[bytes, list[int]] = {}
     for index, key in enumerate(engine_keys):
         places.setdefault(key, []).append(index)
-    for key, indices in places.items():
+    shares: Iterable[tuple[bytes, list[int]]] = places.items()
+    if columns.kind == "update":
+        most = _PART_BYTES // MAX_ENCODED_BYTES
+        shares = [(key, indices[at : at + most]) for key, indices in shares for at in range(0, len(indices), most)]
+    for key, indices in shares:
         part, group = columns.select(indices), group_of[partition_of_key(key)]
         deadline_ms, ttl_ms = int(columns.options.deadline_ms * DEADLINE_SHARE), columns.options.ttl_ms or 0
         keys = [key] * len(indices)
         yield (
             part,
             GroupRequest(
-                "incr", locator.keyspace.space, group, keys, part.values, part.contexts, deadline_ms, ttl_ms=ttl_ms
+                kind, locator.keyspace.space, group, keys, part.values, part.contexts, deadline_ms, ttl_ms=ttl_ms
             ),
         )
 
@@ -150,7 +162,7 @@ class Calls:
         found = cast("Sequence[Answer]", answers)
         if columns.kind == "put":
             self.puts_in_flight -= len(found)
-        is_plain = not (columns.options.receipt or columns.options.with_ttl or columns.kind in ("incr", "touch", TXN))
+        is_plain = not (columns.options.receipt or columns.options.with_ttl or columns.kind in _WITH_RESULTS)
         if is_plain and {*map(type, found)} == {tuple}:
             self.succeed(columns, cast("Sequence[Found]", found), now - begun, out)
             return
@@ -176,7 +188,9 @@ class Calls:
                 done += 1
                 revision: int | None = answer[0]
                 values = answer[1]
-                if columns.kind == "incr":
+                if call.view is not None and columns.kind in ("incr", "update"):
+                    call.fields, revision = Result.decode(values[0]).reply_fields(columns.kind), revision or None
+                elif columns.kind == "incr":
                     call.fields, revision = {"number": int(values[0])}, revision or None
                 elif columns.options.with_ttl:
                     call.note_lives(slot, [int.from_bytes(ttl, "little") or None for ttl in values[1:]])

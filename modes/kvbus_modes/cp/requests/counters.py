@@ -15,13 +15,13 @@ means nothing for the receipt: lookups ignore it, and the removal of expired rec
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
 from itertools import chain, islice
 from struct import pack
 
 from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES
+from kvbus.core.typed.writes import incremented
 from kvbus.errors import BadRequest, ClientError, CorruptionError
 from kvbus.ports.engine import Engine
 from kvbus_modes.cp.frames import Answer, Found, GroupRequest
@@ -36,8 +36,6 @@ MAX_USER_KEY_BYTES = ENGINE_HEAD_BYTES + len(AFTER_KEYS) - 1
 _HOUR_MS = 3_600_000
 _BEFORE_ANY_EXPIRY_MS = 0
 _REMOVAL_BATCH_KEYS = 500
-_INTEGER = re.compile(rb"[+-]?[0-9]{1,19}")
-_MIN_VALUE, _MAX_VALUE = -(1 << 63), (1 << 63) - 1
 
 
 class PendingRecords:
@@ -149,11 +147,7 @@ def receipt_keys(key: bytes, request_id: bytes, time_ms: int) -> list[bytes]:
 
 
 def _sum(number: bytes, delta: bytes) -> bytes | ClientError:
-    if not _INTEGER.fullmatch(number):
-        return BadRequest(
-            "the key's value is not an integer, so it cannot be incremented; delete it or use another key"
-        )
-    total = int(number) + int(delta)
-    if not _MIN_VALUE <= total <= _MAX_VALUE:
-        return BadRequest(f"the sum {total} does not fit in 64 bits")
-    return b"%d" % total
+    try:
+        return b"%d" % incremented(number, int(delta))
+    except BadRequest as error:
+        return error.as_answer()

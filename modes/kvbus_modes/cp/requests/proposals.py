@@ -13,6 +13,7 @@ from kvbus_modes.cp.raft.entries import Change, expiry_of, read_record
 from kvbus_modes.cp.requests.counters import PendingRecords, increment_answers, increments
 from kvbus_modes.cp.requests.pending import Request
 from kvbus_modes.cp.requests.transactions import evaluate
+from kvbus_modes.cp.requests.updates import evaluate_updates
 
 _SHARED_BYTES = 1 << 20
 """The maximum total size of the keys and values in an entry that combines several requests."""
@@ -35,7 +36,7 @@ def build_proposals(
 ) -> tuple[list[bytes], list[Proposal]]:
     """Return the entries to append to ``log`` and a proposal for each.
 
-    This also sets the ``answers`` of increments and transactions.
+    This also sets the ``answers`` of increments, updates and transactions.
 
     Raises:
         CorruptionError: A record that determines the content of an entry is corrupt.
@@ -56,6 +57,8 @@ def build_proposals(
                 change = _keeping_expiry(request.asked, ahead, time_ms)
             elif request.asked.kind == TXN:
                 change, request.answers = evaluate(request.asked, ahead, index, time_ms)
+            elif request.asked.kind == "update":
+                change, request.answers = evaluate_updates(request.asked, ahead, index, time_ms)
             else:
                 change, numbers = increments(request.asked, ahead, time_ms)
                 request.answers = increment_answers(change, numbers, index)

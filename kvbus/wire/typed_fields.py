@@ -1,0 +1,74 @@
+"""The wire form of collections and edits, and its validation. Source: PROTOCOL.md, "Typed keyspaces"."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TypeAlias, cast
+
+from kvbus.core.typed.values import TypedValue
+from kvbus.core.typed.writes import Edit
+from kvbus.errors import BadRequest
+
+WireValue: TypeAlias = bytes | dict[str, object]
+"""A plain value or a collection."""
+
+_PARTS = {"value", "members", "fields"}
+
+
+def to_wire(typed: TypedValue) -> WireValue:
+    """Return a plain value as bytes, and any other value as a collection."""
+    if typed.value is not None and not typed.members and not typed.fields:
+        return typed.value
+    parts = {"value": typed.value, "members": sorted(typed.members), "fields": sorted(typed.fields.items())}
+    return {name: part for name, part in parts.items() if part not in (None, [])}
+
+
+def from_collection(found: Mapping[object, object]) -> TypedValue:
+    """Parse a collection.
+
+    Raises:
+        BadRequest: The collection is malformed or empty.
+    """
+    value, fields = found.get("value"), _pairs(found.get("fields"))
+    if not found.keys() <= _PARTS or not (value is None or type(value) is bytes) or None in fields.values():
+        raise BadRequest("a collection has only value (bytes), members and fields, and no field may be null")
+    typed = TypedValue(value, frozenset(_names(found.get("members"), "members")), cast("dict[bytes, bytes]", fields))
+    if not typed:
+        raise BadRequest("a collection must not be empty; to remove the key, delete it")
+    return typed
+
+
+def read_edit(request: Mapping[str, object]) -> Edit:
+    """Parse the arguments of an ``update``.
+
+    Raises:
+        BadRequest: The arguments are malformed, empty or contradictory.
+    """
+    added = dict.fromkeys(_names(request.get("add"), "add"), b"")
+    removed = dict.fromkeys(_names(request.get("remove"), "remove"))
+    members: dict[bytes, bytes | None] = {**added, **removed}
+    fields = _pairs(request.get("fields"))
+    if bool(members) == bool(fields):
+        raise BadRequest("update needs either members in add or remove, or fields, but not both")
+    if len(members) < len(added) + len(removed):
+        raise BadRequest("a member appears in both add and remove; name it once")
+    return Edit(bool(fields), fields or members)
+
+
+def _names(found: object, name: str) -> list[bytes]:
+    if found is None:
+        return []
+    if type(found) is not list or not {*map(type, cast("list[object]", found))} <= {bytes}:
+        raise BadRequest(f"{name} must be an array of byte strings")
+    return cast("list[bytes]", found)
+
+
+def _pairs(found: object) -> dict[bytes, bytes | None]:
+    pairs: dict[bytes, bytes | None] = {}
+    for item in () if found is None else cast("list[object]", found) if type(found) is list else [None]:
+        match item:
+            case [bytes() as name, bytes() | None as value]:
+                pairs[name] = value
+            case _:
+                raise BadRequest("fields must be an array of [name, value], with byte strings")
+    return pairs

@@ -1,0 +1,106 @@
+"""Creation of the records for a batch of writes in a typed keyspace. All writes on one key form one version.
+
+The *token* of a typed write is its encoded result instead of a causal context. Clients send no contexts, so this module
+sets the column ``contexts``: None marks a write that must also apply to the versions that other replicas report.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from kvbus.core.locator import Located
+from kvbus.core.tick import Effects
+from kvbus.core.typed.writes import Result, Write, decode_write
+from kvbus.errors import BadRequest, ClientError
+from kvbus_modes.ap.coordinator.replies import Replies
+from kvbus_modes.ap.coordinator.sloppy_quorum import no_owner_error
+from kvbus_modes.ap.coordinator.write_batch import Versions
+from kvbus_modes.ap.replica.store import Replica
+from kvbus_modes.ap.versions.context import Context
+from kvbus_modes.ap.versions.record import spans
+from kvbus_modes.ap.versions.siblings import EpochLease, read
+from kvbus_modes.ap.versions.typed_reads import unreadable_state
+from kvbus_modes.ap.versions.typed_writes import WriteContext, apply_writes, needs_record, needs_repeat, repeat_removals
+
+
+class TypedVersionFactory:
+    """Creates the versions of typed writes, and of their repeats."""
+
+    def __init__(self, *, replica: Replica, lease: EpochLease, answers: Replies) -> None:
+        self._replica = replica
+        self._lease = lease
+        self._answers = answers
+
+    def make(
+        self, located: Located, current: list[bytes | None], is_fallback: bool, wall_ms: int, out: Effects
+    ) -> Versions:
+        """Create one version for each key. Operations that fail get an error reply and are left out of the result."""
+        columns, keys = located.columns, located.engine_keys
+        writes: dict[int, Write] = {}
+        for index, value in enumerate(columns.values):
+            try:
+                write = decode_write(value)
+            except ValueError as error:
+                self._answers.fail_one(columns, index, BadRequest(f"malformed typed write: {error}"), out)
+                continue
+            if is_fallback and current[index] is None and needs_record(write):
+                self._answers.fail_one(columns, index, no_owner_error(), out)
+            else:
+                writes[index] = write
+                columns.contexts[index] = None if needs_repeat(write) else b""
+        versions = Versions(located, [None] * len(keys), [b""] * len(keys), wall_ms, current)
+        context = self._context(versions)
+        for indices in _by_key(keys, writes):
+            results: Sequence[Result | ClientError]
+            try:
+                record, results = apply_writes(current[indices[0]], [writes[index] for index in indices], context)
+            except ValueError as error:
+                record, results = None, [unreadable_state(error)] * len(indices)
+            for index, result in zip(indices, results, strict=True):
+                if isinstance(result, ClientError):
+                    self._answers.fail_one(columns, index, result, out)
+                else:
+                    versions.records[index], versions.tokens[index] = record or b"", result.encode()
+        if not all(versions.records):
+            versions = versions.select([index for index, record in enumerate(versions.records) if record])
+        return versions
+
+    def repeat(self, versions: Versions, kept: Mapping[bytes, bytes]) -> dict[int, bytes]:
+        """Return the new record of each operation that must be repeated, and correct the results in ``versions``.
+
+        ``kept`` holds the records that replicas have reported.
+        """
+        keys, columns = versions.located.engine_keys, versions.located.columns
+        reported = [index for index, key in enumerate(keys) if key in kept and columns.contexts[index] is None]
+        context = self._context(versions)
+        repeated: dict[int, bytes] = {}
+        for indices in _by_key(keys, reported):
+            key, first = keys[indices[0]], versions.records[indices[0]]
+            (present,) = self._replica.present([key])
+            if present is None or not Context.from_bytes(read(present, 0)[1]).contains(spans(first)[0].dot):
+                # The local record has been purged since. A version that built on the reported record could reuse a dot.
+                continue
+            writes = [decode_write(columns.values[index]) for index in indices]
+            results = [Result.decode(versions.tokens[index] or b"") for index in indices]
+            try:
+                record, results = repeat_removals(present, kept[key], first, writes, results, context)
+            except ValueError:
+                # The reported state is unreadable. Reads of the key report that as an error.
+                continue
+            for index, result in zip(indices, results, strict=True):
+                versions.tokens[index] = result.encode()
+                if record is not None:
+                    repeated[index] = record
+        return repeated
+
+    def _context(self, versions: Versions) -> WriteContext:
+        options, wall_ms = versions.located.columns.options, versions.wall_ms
+        expiry_ms = options.expires_at_ms if options.ttl_ms is None else wall_ms + options.ttl_ms
+        return WriteContext(self._lease, self._replica.timestamp(wall_ms), wall_ms, expiry_ms)
+
+
+def _by_key(keys: Sequence[bytes], indices: Iterable[int]) -> Iterable[list[int]]:
+    groups: dict[bytes, list[int]] = {}
+    for index in indices:
+        groups.setdefault(keys[index], []).append(index)
+    return groups.values()
