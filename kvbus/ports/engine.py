@@ -229,7 +229,7 @@ class Engine(Protocol):
     def snapshot(self) -> Snapshot:
         """Return a point-in-time view of the data.
 
-        Data in memory is copied, and files are retained until the snapshot is closed. The snapshot remains readable
+        Data in memory may be copied, and files are retained until the snapshot is closed. The snapshot remains readable
         until the engine is closed.
         """
         ...
@@ -252,6 +252,9 @@ class Engine(Protocol):
         """Remove all keys in a range, and commit. This takes time in proportion to the data in memory.
 
         The removal is as durable as any other commit. The engine must fsync it only if ``sync`` is ``"batch"``.
+
+        An engine that keeps all data in memory should have the attribute ``has_slow_range_deletions = True``. The node
+        then removes a large range with many small calls to :meth:`purge`.
 
         Args:
             start: The inclusive lower bound.

@@ -20,8 +20,9 @@ from kvbus_storage.log.payload import decode_applied, decode_batch, decode_keys,
 from kvbus_storage.log.recovery import LogTail, read_base, recover_log
 from kvbus_storage.log.rewrite import rewrite_log
 from kvbus_storage.logged_engine import LoggedEngine
-from kvbus_storage.lsm.levels import FilterStats, Levels
-from kvbus_storage.lsm.view import View, iterate_all
+from kvbus_storage.lsm.levels import Levels
+from kvbus_storage.lsm.view import iterate_all
+from kvbus_storage.memory_snapshot import MemorySnapshot
 from kvbus_storage.memtable import Memtable, Undo
 from kvbus_storage.options import EngineOptions
 from kvbus_storage.raft_log import RecoveredRaft, SegmentRaftLog, do_nothing
@@ -76,6 +77,9 @@ class MemoryEngine(LoggedEngine[CommitLog]):
 
     __slots__ = ("_options", "_recovered_lsn", "_table")
 
+    has_slow_range_deletions = True
+    """See :meth:`kvbus.ports.engine.Engine.drop_range`."""
+
     def __init__(
         self,
         disk: Disk,
@@ -90,6 +94,7 @@ class MemoryEngine(LoggedEngine[CommitLog]):
     ) -> None:
         self._options = options
         self._table = table
+        table.index_new_keys()
         self._recovered_lsn = recovered_lsn
         self._log = CommitLog(disk, options, tail, clock=clock, on_sync=on_sync)
         self._raft = SegmentRaftLog(self._log, raft, store=self._store)
@@ -137,6 +142,7 @@ class MemoryEngine(LoggedEngine[CommitLog]):
 
     def commit(self) -> Lsn:
         """Write all queued batches, fsync if the durability setting requires it, and return ``durable_lsn``."""
+        self._table.index_new_keys()
         return self._log.commit()
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -151,11 +157,11 @@ class MemoryEngine(LoggedEngine[CommitLog]):
             self._log.raise_not_running()
         return iterate_all([self._table], Levels(), start, end, reverse=reverse)
 
-    def snapshot(self) -> View:
-        """Return a point-in-time snapshot. This copies the whole memtable."""
+    def snapshot(self) -> MemorySnapshot:
+        """Return a point-in-time snapshot. Until it is closed, it keeps the old record of each key that changes."""
         if not self._log.running:
             self._log.raise_not_running()
-        return View(self._log.applied_lsn, [self._table.copy()], Levels(), FilterStats())
+        return MemorySnapshot(self._log.applied_lsn, self._table)
 
     def drop_range(self, start: bytes, end: bytes) -> Lsn:
         """Delete all keys with ``start <= key < end``, and commit. The ``sync`` setting decides when to fsync."""

@@ -34,10 +34,11 @@ class Memtable:
 
     A dict preserves insertion order, so the keys that are not yet in ``_sorted`` are the dict's last keys.
 
-    ``get`` returns a key's record, REMOVED for a tombstone, or None.
+    ``get`` returns a key's record, REMOVED for a tombstone, or None. The callbacks in ``before_change`` receive the
+    keys that a write, a deletion or a rollback is about to change.
     """
 
-    __slots__ = ("_data_bytes", "_records", "_replaced", "_sorted", "get", "removals")
+    __slots__ = ("_data_bytes", "_records", "_replaced", "_sorted", "before_change", "get", "removals")
 
     get: Callable[[bytes], bytes | None]
 
@@ -49,6 +50,7 @@ class Memtable:
         self._sorted = SortedKeys()
         self._data_bytes = sum(map(len, self._records)) + sum(map(len, self._records.values()))
         self._replaced = 0
+        self.before_change: list[Callable[[Sequence[bytes]], None]] = []
 
     def __len__(self) -> int:
         return len(self._records)
@@ -113,6 +115,8 @@ class Memtable:
         """
         if len(keys) != len(records):
             raise ValueError(f"{len(keys)} keys, {len(records)} records")
+        if self.before_change:
+            self._announce(keys)
         if len(keys) == 1:
             return self._put_one(keys, records)
         if previous is None:
@@ -134,6 +138,10 @@ class Memtable:
                 self._data_bytes += sum([len(key) for key, old in zip(keys, previous, strict=True) if old is None])
         return Undo(self, keys, previous)
 
+    def _announce(self, keys: Sequence[bytes]) -> None:
+        for callback in self.before_change:
+            callback(keys)
+
     def _put_one(self, keys: Sequence[bytes], records: Sequence[bytes]) -> Undo:
         """Store a single record. This is the fast path for clients that do not batch their writes."""
         key, record = keys[0], records[0]
@@ -148,6 +156,7 @@ class Memtable:
 
     def delete(self, keys: Sequence[bytes]) -> Undo:
         """Delete ``keys`` without tombstones. Use this only if no older entries need to be shadowed."""
+        self._announce(keys)
         # Keep an existing scan index up to date, because rebuilding the index would sort all keys again.
         if self._sorted:
             self.index_new_keys()
@@ -172,11 +181,14 @@ class Memtable:
         return other
 
     def without(self, start: bytes, end: bytes) -> Memtable:
-        """Return a copy without the keys with ``start <= key < end``."""
+        """Return a copy without the keys with ``start <= key < end``, or this memtable if it has no such key."""
+        if next(self.chunks(start, end, reverse=False), None) is None:
+            return self
         return Memtable({key: record for key, record in self._records.items() if not start <= key < end})
 
     def roll_back(self, undo: Undo) -> None:
         """Roll back the newest batch."""
+        self._announce(undo.keys)
         for key, old in zip(undo.keys, undo.previous, strict=True):
             record = self._records.pop(key, None)
             if record is not None:

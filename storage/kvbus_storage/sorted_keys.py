@@ -1,73 +1,92 @@
-"""A lazily sorted set of keys, which sorts only the parts that are scanned."""
+"""A lazily sorted set of keys, which sorts a small partition only when it is scanned."""
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from itertools import filterfalse, groupby
+from itertools import chain, filterfalse, groupby
 
 _PREFIX_BYTES = 6
 """The length of the prefix by which keys are grouped. The prefix identifies a key's keyspace and partition."""
-_FOLD_RATIO = 8
-_FIRST_CHUNK_KEYS, _MAX_CHUNK_KEYS = 16, 1024
-_SPARSE_RATIO = 64
-"""If a batch is smaller than ``1 / _SPARSE_RATIO`` of the sorted list, its keys are inserted or removed one by one.
+_PAGE_KEYS = 1024
+"""A page that has more keys than this is split."""
+_MAX_UNSORTED_KEYS = 8192
+"""The keys of a prefix are sorted without a scan once this many are waiting. This bounds the cost of the next scan."""
+_FIRST_CHUNK_KEYS = 16
+_SPARSE_RATIO = 16
+"""If a batch is smaller than ``1 / _SPARSE_RATIO`` of a page, its keys are inserted or removed one by one.
 
-Otherwise the list is updated in one pass.
+Otherwise the page is updated in one pass.
 """
 
 
 class _Run:
-    """The sorted keys that share one prefix.
+    """The sorted keys that share one prefix. They are stored in pages, so that no change touches all of them.
 
-    New keys go into a short list. The short list is merged into the long list once it exceeds an eighth of the long
-    list's length. A scan therefore sorts only the short list and merges the matching ranges of both lists, instead of
-    sorting all keys.
+    Invariant: ``bounds[i]`` is greater than every key of ``pages[i]``, and is not greater than any key of later pages.
     """
 
-    __slots__ = ("recent", "settled")
+    __slots__ = ("bounds", "pages")
 
-    def __init__(self, recent: list[bytes], settled: list[bytes]) -> None:
-        self.recent, self.settled = recent, settled
+    def __init__(self, pages: list[list[bytes]], bounds: list[bytes]) -> None:
+        self.pages, self.bounds = pages, bounds
 
     def add(self, keys: list[bytes]) -> None:
-        if len(keys) * _SPARSE_RATIO < len(self.recent):
-            for key in keys:
-                insort(self.recent, key)
-        else:
-            self.recent += keys
-            self.recent.sort()
-        if len(self.recent) * _FOLD_RATIO > len(self.settled):
-            self.settled += self.recent
-            self.settled.sort()
-            self.recent = []
+        keys.sort()
+        for at, added in self._by_page(keys):
+            page = self.pages[at]
+            if len(added) * _SPARSE_RATIO < len(page):
+                for key in added:
+                    insort(page, key)
+            else:
+                page += added
+                page.sort()
+            if len(page) > _PAGE_KEYS:
+                parts = [page[first : first + _PAGE_KEYS // 2] for first in range(0, len(page), _PAGE_KEYS // 2)]
+                self.pages[at : at + 1] = parts
+                self.bounds[at:at] = [part[0] for part in parts[1:]]
 
-    def between(self, start: bytes, end: bytes) -> list[bytes]:
-        keys = _between(self.settled, start, end)
-        if recent := _between(self.recent, start, end):
-            keys += recent
-            keys.sort()
-        return keys
+    def remove(self, keys: list[bytes]) -> None:
+        """Remove ``keys``, which must be sorted and present."""
+        for at, removed in self._by_page(keys):
+            page = self.pages[at]
+            if len(removed) * _SPARSE_RATIO < len(page):
+                for key in removed:
+                    del page[bisect_left(page, key)]
+            else:
+                page[:] = filterfalse(set(removed).__contains__, page)
+            if not page and self.bounds:
+                del self.pages[at], self.bounds[max(at - 1, 0)]
+
+    def _by_page(self, keys: list[bytes]) -> Iterator[tuple[int, list[bytes]]]:
+        """Yield the index of each page that sorted ``keys`` belong to, with its share of the keys."""
+        first = 0
+        while first < len(keys):
+            at = bisect_right(self.bounds, keys[first])
+            end = bisect_left(keys, self.bounds[at], first) if at < len(self.bounds) else len(keys)
+            yield at, keys[first:end]
+            first = end
 
     def chunks(self, start: bytes, end: bytes, reverse: bool) -> Iterator[list[bytes]]:
         count = _FIRST_CHUNK_KEYS
-        while True:
-            keys = _edge(self.settled, start, end, count, reverse)
-            if recent := _edge(self.recent, start, end, count, reverse):
-                keys = _edge(sorted(keys + recent), start, end, count, reverse)
-            if keys:
-                yield keys
-            if len(keys) < count:
-                return
-            start, end = (start, keys[0]) if reverse else (keys[-1] + b"\0", end)
-            count = min(2 * count, _MAX_CHUNK_KEYS)
+        for at in range(bisect_right(self.bounds, start), bisect_left(self.bounds, end) + 1)[:: -1 if reverse else 1]:
+            page = self.pages[at]
+            low, high = bisect_left(page, start), bisect_left(page, end)
+            while low < high:
+                if reverse:
+                    yield page[max(low, high - count) : high]
+                    high -= count
+                else:
+                    yield page[low : min(high, low + count)]
+                    low += count
+                count = min(2 * count, _PAGE_KEYS)
 
 
 class SortedKeys:
     """A set of distinct keys that supports range queries."""
 
-    __slots__ = ("_new", "_runs", "_size")
+    __slots__ = ("_new", "_runs", "_size", "_unchecked")
 
     def __init__(self) -> None:
         # Both dicts group keys by prefix. ``_new`` has the keys that no scan has sorted yet, and ``_runs`` has the
@@ -75,6 +94,8 @@ class SortedKeys:
         self._new: defaultdict[bytes, list[bytes]] = defaultdict(list)
         self._runs: dict[bytes, _Run] = {}
         self._size = 0
+        # The number of keys added since the last check for prefixes with too many unsorted keys.
+        self._unchecked = 0
 
     def __len__(self) -> int:
         return self._size
@@ -85,14 +106,15 @@ class SortedKeys:
         for key in keys:
             new[key[:_PREFIX_BYTES]].append(key)
         self._size += count
+        self._unchecked += count
+        if self._unchecked >= _PAGE_KEYS:
+            self._unchecked = 0
+            for head in [head for head, waiting in new.items() if len(waiting) >= _MAX_UNSORTED_KEYS]:
+                self._run(head)
 
     def between(self, start: bytes, end: bytes) -> list[bytes]:
         """Return the keys with ``start <= key < end`` in order."""
-        found: list[bytes] = []
-        for head in self._heads(start, end):
-            if run := self._run(head):
-                found += run.between(start, end)
-        return found
+        return list(chain.from_iterable(self.chunks(start, end, reverse=False)))
 
     def chunks(self, start: bytes, end: bytes, *, reverse: bool) -> Iterator[list[bytes]]:
         """Yield the keys with ``start <= key < end`` in chunks.
@@ -108,8 +130,7 @@ class SortedKeys:
         for head, group in groupby(sorted(keys), key=lambda key: key[:_PREFIX_BYTES]):
             run, removed = self._run(head), list(group)
             assert run is not None, "the keys are in the set"
-            _remove(run.recent, removed)
-            _remove(run.settled, removed)
+            run.remove(removed)
             self._size -= len(removed)
 
     def _heads(self, start: bytes, end: bytes) -> list[bytes]:
@@ -121,14 +142,14 @@ class SortedKeys:
     def _run(self, head: bytes) -> _Run | None:
         """Return the keys that have the prefix ``head``, after sorting the new ones."""
         if (new := self._new.pop(head, None)) is not None:
-            self._runs.setdefault(head, _Run([], [])).add(new)
+            self._runs.setdefault(head, _Run([[]], [])).add(new)
         return self._runs.get(head)
 
     def copy(self) -> SortedKeys:
         """Return a copy that preserves the sorting done so far."""
         other = SortedKeys()
         other._new.update({head: keys[:] for head, keys in self._new.items()})
-        other._runs = {head: _Run(run.recent[:], run.settled[:]) for head, run in self._runs.items()}
+        other._runs = {head: _Run([page[:] for page in run.pages], run.bounds[:]) for head, run in self._runs.items()}
         other._size = self._size
         return other
 
@@ -137,27 +158,4 @@ class SortedKeys:
         while most > 0 and self._new:
             most -= len(self._new.popitem()[1])
         while most > 0 and self._runs:
-            run = self._runs.popitem()[1]
-            most -= len(run.recent) + len(run.settled)
-
-
-def _between(keys: list[bytes], start: bytes, end: bytes) -> list[bytes]:
-    return keys[bisect_left(keys, start) : bisect_left(keys, end)]
-
-
-def _edge(keys: list[bytes], start: bytes, end: bytes, count: int, reverse: bool) -> list[bytes]:
-    """Return the first ``count`` keys of a range, or the last ones if ``reverse``."""
-    low, high = bisect_left(keys, start), bisect_left(keys, end)
-    return keys[max(low, high - count) : high] if reverse else keys[low : min(high, low + count)]
-
-
-def _remove(keys: list[bytes], removed: list[bytes]) -> None:
-    """Remove from ``keys`` every key that is also in ``removed``. Both lists are sorted."""
-    low, high = bisect_left(keys, removed[0]), bisect_right(keys, removed[-1])
-    if high - low <= len(removed) * _SPARSE_RATIO:
-        keys[low:high] = filterfalse(set(removed).__contains__, keys[low:high])
-        return
-    for key in removed:
-        at = bisect_left(keys, key)
-        if keys[at : at + 1] == [key]:
-            del keys[at]
+            most -= sum(map(len, self._runs.popitem()[1].pages))

@@ -34,7 +34,7 @@ class View:
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield ``(key, record)`` with ``start <= key < end`` in key order."""
-        return scan_all(self._memtables, self._levels, start, end)
+        return iterate_all(self._memtables, self._levels, start, end, reverse=False)
 
     def close(self) -> None:
         """Release the memtables and tables."""
