@@ -3,32 +3,42 @@
 from __future__ import annotations
 
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from statistics import quantiles
-from time import sleep
-from typing import Annotated
+from threading import Event
+from time import monotonic, sleep
+from typing import Annotated, cast
 
 import typer
 
+from benchmarks.measurement import BenchmarkError
 from benchmarks.steady_load import under_load, wait_for, wait_until_quiet, write_all
 from kvbus.local.launch import readiness
 from kvbus.local.temporary import TemporaryCluster
+
+_PROBE_SECONDS = 0.005
+_REMOVAL_SECONDS = 15
 
 
 def main(
     mode: Annotated[str, typer.Option(help="The keyspace mode: ap or cp.")] = "ap",
     keys: Annotated[int, typer.Option(min=1, help="The number of keys to load.")] = 1_000_000,
     refill: Annotated[bool, typer.Option("--refill", help="Empty and rebuild a node instead of adding one.")] = False,
+    one: Annotated[bool, typer.Option("--one", help="Move a keyspace with the placement one to a new node.")] = False,
     seconds: Annotated[int, typer.Option(min=5, help="How long to measure before and after the join.")] = 60,
 ) -> None:
     """Measure client latency during rebalancing, or the time to rebuild an emptied node."""
-    with TemporaryCluster(3, {"default": {"mode": mode}}) as cluster:
+    settings = {"mode": mode, "placement": "one"} if one else {"mode": mode}
+    with TemporaryCluster(3, {"default": settings}) as cluster:
         with cluster.cluster_client(deadline_ms=60_000) as client:
             write_all(client, keys)
         wait_until_quiet(cluster)
         if refill:
             print(f"an emptied node rebuilt {keys:,} keys in {_refill(cluster):.0f} s")
+        elif one:
+            _move_one(cluster, keys)
         else:
             _join(cluster, keys, seconds)
         print("peak memory of each node, MiB:", *(_peak_mib(node.pid) for node in cluster.nodes.values()))
@@ -43,6 +53,43 @@ def _join(cluster: TemporaryCluster, keys: int, seconds: int) -> None:
     print("after: ", measure(partial(sleep, seconds)), flush=True)
     ratio = quantiles(join.gets, n=100)[98] / quantiles(before.gets, n=100)[98]
     print(f"the join of {keys:,} keys took {join.seconds:.0f} s, with {ratio:.2f} times the earlier p99 of gets")
+
+
+def _move_one(cluster: TemporaryCluster, keys: int) -> None:
+    """Move the keys to a new node, and report each node's longest stall until the old replica has been removed."""
+    addresses, is_over = [node.client for node in cluster.nodes.values()], Event()
+    with ThreadPoolExecutor(4) as pool:
+        stalls = {name: pool.submit(_longest_stall_ms, cluster, name, is_over) for name in cluster.nodes}
+
+        def move() -> None:
+            new = cluster.add()
+            stalls[new] = pool.submit(_longest_stall_ms, cluster, new, is_over)
+            with cluster.client(new) as client:
+                wait_for("rebalancing", lambda: not client.stats()["moving_replicas"])
+                # The join may not have moved the keyspace's partition. With this weight, the node owns every partition.
+                client.admin("weigh", {"name": new, "weight": 100})
+                sleep(1)
+                wait_for("rebalancing", lambda: not client.stats()["moving_replicas"])
+                if cast("int", client.stats()["engine_keys"]) < keys:
+                    raise BenchmarkError(f"the keyspace did not move to {new}")
+            sleep(_REMOVAL_SECONDS)
+
+        try:
+            print("move:", under_load(addresses, keys, move), flush=True)
+        finally:
+            is_over.set()
+    print("longest stall of each node, ms:", *(f"{stall.result():.0f}" for stall in stalls.values()))
+
+
+def _longest_stall_ms(cluster: TemporaryCluster, name: str, is_over: Event) -> float:
+    """Return the longest time between two replies to pings, which a node serves from its event loop."""
+    with cluster.client(name, deadline_ms=60_000) as client:
+        client.ping()
+        longest, replied_at = 0.0, monotonic()
+        while not is_over.wait(_PROBE_SECONDS):
+            client.ping()
+            longest, replied_at = max(longest, monotonic() - replied_at), monotonic()
+    return longest * 1000
 
 
 def _refill(cluster: TemporaryCluster) -> float:

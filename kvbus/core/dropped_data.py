@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from math import inf
 
 from kvbus.core.commit_waiters import may_drop_range
 from kvbus.core.engine_ranges import iterate
 from kvbus.core.keyspace import key_range
+from kvbus.core.range_removal import RangeRemoval, has_slow_range_deletions
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.errors import CorruptionError, ReadOnly
@@ -14,6 +16,8 @@ from kvbus.ports.engine import Engine
 
 _CHECK_SECONDS = 10.0
 _RETRY_SECONDS = 0.02
+_PURGED_KEYS = 4096
+"""The number of keys removed in one step on an engine whose range deletions are slow."""
 
 
 class DroppedData:
@@ -40,6 +44,14 @@ class DroppedData:
         # Check first whether any records are left, because ``may_drop_range`` can switch the node to slower, blocking
         # commits.
         left = [each for each in self._topology.state.dropped if self._may_have_keys(*key_range(each.space))]
+        if left and has_slow_range_deletions(engine):
+            with suppress(ReadOnly):
+                out.commit = True
+                if RangeRemoval(engine, [key_range(left[0].space)], _PURGED_KEYS, _PURGED_KEYS).step():
+                    out.trace("dropped_keyspace_removed", keyspace=left[0].name)
+            self.check_at = tick.now + _RETRY_SECONDS
+            out.wake(self.check_at)
+            return
         if left and not may_drop_range(engine):
             out.wake(tick.now + _RETRY_SECONDS)
             return

@@ -7,6 +7,8 @@ from typing import cast
 
 from kvbus.ports.engine import Engine, IteratingEngine
 
+_SLICE_BYTES = 4 << 20
+
 
 def iterate(engine: Engine, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
     """Yield the ``(key, record)`` pairs with ``start <= key < end``. The next write invalidates the iterator.
@@ -18,3 +20,19 @@ def iterate(engine: Engine, start: bytes, end: bytes, *, reverse: bool = False) 
     if hasattr(engine, "iterate"):
         return cast("IteratingEngine", engine).iterate(start, end, reverse=reverse)
     return reversed([*engine.scan(start, end)]) if reverse else engine.scan(start, end)
+
+
+def read_slice(engine: Engine, start: bytes, end: bytes, most_keys: int) -> tuple[list[tuple[bytes, bytes]], bool]:
+    """Return the first pairs of a range, and whether the range has more. A slice of large records ends early.
+
+    Raises:
+        CorruptionError: The range is corrupt.
+    """
+    pairs: list[tuple[bytes, bytes]] = []
+    size = 0
+    for pair in iterate(engine, start, end):
+        if len(pairs) == most_keys or size >= _SLICE_BYTES:
+            return pairs, True
+        pairs.append(pair)
+        size += len(pair[0]) + len(pair[1])
+    return pairs, False

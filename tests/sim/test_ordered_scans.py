@@ -90,7 +90,7 @@ def test_a_reverse_scan_merges_replicas_that_have_diverged():
 @pytest.mark.parametrize("stale", [False, True])
 @pytest.mark.parametrize("reverse", [False, True])
 def test_cp_pages_skip_expired_keys_and_receipts(monkeypatch, reverse, stale):
-    monkeypatch.setattr(ranges, "_MAX_EXPIRED_KEYS", 3)
+    monkeypatch.setattr(ranges, "MAX_EXPIRED_KEYS", 3)
     monkeypatch.setattr("kvbus_modes.cp.raft.expiry.Expiry.poll", lambda *given: (0, []))
     world = cluster("cp", "one")
     client = world.client()

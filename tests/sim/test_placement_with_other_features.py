@@ -128,5 +128,5 @@ def test_dropping_a_large_partition_asks_for_blocking_commits(monkeypatch):
     slow_disks.stall(world, "n1")
     slow_disks.ask(world, "n1", op="put", key=b"c", value=b"3")
     process = world.processes["n1"]
-    assert not process.node.modes["cp"]._replicas.snapshots.drop_large_partitions(0)
+    assert not process.node.modes["cp"]._replicas.snapshots.drop(0)
     assert requests

@@ -17,13 +17,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
 from math import inf
 
 from kvbus.consensus.group import Group
 from kvbus.consensus.messages import Output
 from kvbus.core.commit_waiters import may_drop_range
-from kvbus.core.engine_ranges import iterate
+from kvbus.core.engine_ranges import read_slice
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES, after_partition
 from kvbus.core.tick import Effects
 from kvbus.core.types import NodeIndex
@@ -128,15 +127,13 @@ class CorruptReplicas:
             return
         start = starts.pop()
         try:
-            records = list(
-                islice(iterate(self._engine, start, start[:ENGINE_HEAD_BYTES] + AFTER_ALL), _SCANNED_RECORDS)
-            )
+            records, has_more = read_slice(self._engine, start, start[:ENGINE_HEAD_BYTES] + AFTER_ALL, _SCANNED_RECORDS)
         except CorruptionError as error:
             del self._scans[number]
             health.is_corrupt = True
             out.trace("damaged", reason=str(error))
             return
-        if len(records) == _SCANNED_RECORDS:
+        if has_more:
             starts.append(records[-1][0] + b"\0")
 
     def _seek_repair(self, group: Group, health: _Health, now: float, output: Output, out: Effects) -> None:

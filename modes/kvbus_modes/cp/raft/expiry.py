@@ -1,12 +1,17 @@
-"""Background removal of expired records. Each group's leader scans for them in small batches."""
+"""Background removal of expired records. Each group's leader scans for them in small batches.
+
+A new leader reads its whole group once. It divides the keys into *spans* and remembers the earliest expiry time in each
+span. Afterwards it reads only the spans in which a record has expired.
+"""
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from itertools import islice
 from math import inf
+from operator import add
 
-from kvbus.core.engine_ranges import iterate
+from kvbus.core.engine_ranges import read_slice
 from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES
 from kvbus.errors import CorruptionError
 from kvbus.ports.engine import Engine
@@ -14,6 +19,54 @@ from kvbus_modes.cp.raft.entries import expiry_of
 
 _RECORDS = 200
 """The number of records scanned in one step."""
+_MAX_SPANS = 1024
+"""A group with more spans than this merges its smallest neighbouring spans, which bounds the memory."""
+_VERIFY_MS = 500
+"""A span with expired records is read again after this time, in case their removal was not committed."""
+
+
+class _Spans:
+    """The spans of one group in key order. A span ends at the start of the next span or at the end of its partition.
+
+    Attributes:
+        starts: The first engine key of each span.
+        due_ms: The time (ms since 1970) at which each span must be read.
+        sizes: The number of records in each span when it was last read. It is infinite before the first read.
+    """
+
+    def __init__(self, heads: Sequence[bytes]) -> None:
+        self.starts = sorted(heads)
+        self.due_ms = [0.0] * len(heads)
+        self.sizes = [inf] * len(heads)
+
+    def record_expiry(self, key: bytes, expires_at_ms: int) -> None:
+        at, head = bisect_right(self.starts, key) - 1, key[:ENGINE_HEAD_BYTES]
+        if at < 0 or not self.starts[at].startswith(head):
+            # The keyspace was added after this node became the leader.
+            self.insert(at + 1, head, expires_at_ms)
+        elif expires_at_ms < self.due_ms[at]:
+            self.due_ms[at] = expires_at_ms
+
+    def end_of(self, at: int) -> bytes:
+        # Stop at the end of the user keys. The records that deduplicate increments (receipts) sort after them, and must
+        # outlive the TTL of their counters.
+        return min([self.starts[at][:ENGINE_HEAD_BYTES] + AFTER_KEYS, *self.starts[at + 1 : at + 2]])
+
+    def insert(self, at: int, start: bytes, due_ms: float) -> None:
+        self.starts.insert(at, start)
+        self.due_ms.insert(at, due_ms)
+        self.sizes.insert(at, inf)
+
+    def merge_smallest(self) -> None:
+        """Merge the two neighbouring spans of one partition that have the fewest records."""
+        starts, sums = self.starts, map(add, self.sizes, self.sizes[1:])
+        size, at = min(
+            ((size, at) for at, size in enumerate(sums) if len(starts[at + 1]) > ENGINE_HEAD_BYTES), default=(inf, 0)
+        )
+        if size < inf:
+            self.due_ms[at : at + 2] = [min(self.due_ms[at : at + 2])]
+            self.sizes[at : at + 2] = [size]
+            del starts[at + 1]
 
 
 class Expiry:
@@ -21,67 +74,65 @@ class Expiry:
 
     The callback ``heads`` returns the prefixes under which the engine stores a group's records. The callback
     ``on_corrupt`` receives the number of a group whose data is unreadable.
+
+    Attributes:
+        is_scanning: Whether the last poll left spans that are due.
     """
 
     def __init__(
         self, engine: Engine, heads: Callable[[int], Sequence[bytes]], on_corrupt: Callable[[int], object]
     ) -> None:
         self._engine, self._heads, self._on_corrupt = engine, heads, on_corrupt
-        # The next expiry time (ms since 1970) in each group that this node leads. Unscanned groups are absent.
-        self._next: dict[int, float] = {}
-        # The group being scanned, and the key at which the scan continues in each remaining range.
-        self._group = 0
-        self._starts: list[bytes] = []
+        # The spans of each group that this node leads.
+        self._spans: dict[int, _Spans] = {}
+        self.is_scanning = False
 
-    @property
-    def is_scanning(self) -> bool:
-        """Whether a scan is in progress."""
-        return bool(self._starts)
-
-    def record_expiry(self, group: int, expires_at_ms: float) -> None:
-        """Record that a group contains a record with this expiry time."""
-        if group in self._next:
-            self._next[group] = min(self._next[group], expires_at_ms)
+    def record_writes(self, group: int, keys: Sequence[bytes], records: Sequence[bytes]) -> None:
+        """Record the expiry times of records that were stored in a group."""
+        if (spans := self._spans.get(group)) is not None:
+            for key, record in zip(keys, records, strict=True):
+                if expiry := expiry_of(record):
+                    spans.record_expiry(key, expiry)
 
     def poll(self, led: Sequence[int], wall_ms: int) -> tuple[int, list[bytes]]:
-        """Continue scanning for expired records, and return a group and the keys to remove from it.
+        """Read from the span that has been due the longest, and return its group and the keys to remove.
 
-        ``led`` lists the groups that this node leads. Only those that may have expired records are scanned.
+        ``led`` lists the groups that this node leads.
         """
-        self._next = {each: self._next[each] for each in led if each in self._next}
-        if not self._starts or self._group not in self._next:
-            due = next((each for each in led if self._next.get(each, 0) <= wall_ms), None)
-            if due is None:
-                self._starts = []
-                return 0, []
-            self._group, self._starts, self._next[due] = due, list(self._heads(due)), inf
-        group, found = self._group, list[bytes]()
-        if not self._starts:
-            # All CP keyspaces have been dropped.
-            return group, found
-        start = self._starts[0]
-        head = start[:ENGINE_HEAD_BYTES]
+        self._spans = {each: self._spans.get(each) or _Spans(self._heads(each)) for each in led}
+        due_ms, group = self._earliest()
+        self.is_scanning = False
+        if due_ms > wall_ms:
+            return 0, []
+        found = self._read(group, self._spans[group].due_ms.index(due_ms), wall_ms)
+        self.is_scanning = self._earliest()[0] <= wall_ms
+        return group, found
+
+    def _earliest(self) -> tuple[float, int]:
+        return min(((min(spans.due_ms, default=inf), group) for group, spans in self._spans.items()), default=(inf, 0))
+
+    def _read(self, group: int, at: int, wall_ms: int) -> list[bytes]:
+        """Read the start of a span, and return its expired keys. The unread part becomes a span of its own."""
+        spans = self._spans[group]
         try:
-            # Stop at the end of the user keys. The records that deduplicate increments (receipts) sort after them, and
-            # must outlive the TTL of their counters.
-            records = list(islice(iterate(self._engine, start, head + AFTER_KEYS), _RECORDS))
+            records, has_more = read_slice(self._engine, spans.starts[at], spans.end_of(at), _RECORDS)
         except CorruptionError:
-            # Skip this range. A corrupt leader transfers its leadership, and the next leader removes the expired
+            # Skip this span. A corrupt leader transfers its leadership, and the next leader removes the expired
             # records.
             self._on_corrupt(group)
-            records = []
+            records, has_more = [], False
+        found, due_ms = list[bytes](), inf
         for key, record in records:
-            if not record:
+            expiry = expiry_of(record)
+            if not record or 0 < expiry <= wall_ms:
                 # An empty record remains when a power cut interrupts a delete.
                 found.append(key)
-            elif expiry := expiry_of(record):
-                # Record the expiry time even if it has passed, so that another scan verifies that the record was
-                # removed.
-                self.record_expiry(group, expiry)
-                if expiry <= wall_ms:
-                    found.append(key)
-        if len(records) == _RECORDS:
-            self._starts[0] = records[-1][0] + b"\0"
-        else:
-            del self._starts[0]
-        return group, found
+                expiry = wall_ms + _VERIFY_MS
+            if expiry:
+                due_ms = min(due_ms, expiry)
+        if has_more:
+            spans.insert(at + 1, records[-1][0] + b"\0", spans.due_ms[at])
+        spans.due_ms[at], spans.sizes[at] = due_ms, len(records)
+        if len(spans.starts) > _MAX_SPANS:
+            spans.merge_smallest()
+        return found

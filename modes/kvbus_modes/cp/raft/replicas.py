@@ -137,7 +137,7 @@ class Replicas:
         if tick.persisted is not None or tick.append_failed:
             self._outbox.waiters.take(tick, out)
             self.snapshots.committed(tick, out)
-            self.snapshots.resume_deferred(output, out)
+            self.snapshots.try_range_deletions(output, out)
         if tick.append_failed:
             if self._lost_votes_lsn is not None:
                 self._unrecorded_lost_votes, self._lost_votes_lsn = (
@@ -185,6 +185,7 @@ class Replicas:
     def _run_background_work(self, now: float, output: Output, out: Effects) -> None:
         """Run one short step of background work. This is scheduled separately from the polling of the groups."""
         self.snapshots.send_due_part(now, out)
+        self.snapshots.continue_removals(now, output, out)
         if now < self._scans_at:
             self.moves.poll(now, output, out)
         else:
@@ -193,8 +194,9 @@ class Replicas:
         self.schedule_transfers()
 
     def schedule_transfers(self) -> None:
-        """Make sure that background work runs when the next part of a snapshot or of a move is due."""
-        self.background_at = min(self.background_at, self.moves.due_at(), self.snapshots.due_at)
+        """Make sure that background work runs when the next part of a snapshot, a move or a removal is due."""
+        snapshots = self.snapshots
+        self.background_at = min(self.background_at, self.moves.due_at(), snapshots.due_at, snapshots.removal_due_at())
 
     def _run_scans_and_moves(self, now: float, output: Output, out: Effects) -> None:
         are_both_due = self.moves.is_busy and self._expiry.is_scanning
@@ -291,11 +293,7 @@ class Replicas:
             return False
         if not message.previous_index:
             try:
-                if not group.log.applied and message.term >= group.log.term:
-                    # The leader is sending the log from its first entry. Drop any old records, because the entries must
-                    # be applied to empty data.
-                    self.snapshots.drop(group.number)
-                self.snapshots.drop_partial(group, message.term)
+                return self.snapshots.drop_partial(group, message.term)
             except (ReadOnly, CorruptionError) as error:
                 if isinstance(error, CorruptionError):
                     self.corrupt.suspect(group.number)
@@ -335,7 +333,7 @@ class Replicas:
     def apply(self, group: Group, now: float, output: Output, out: Effects) -> None:
         """Apply a group's committed entries and report their outcomes."""
         number, first = group.number, group.log.applied + 1
-        if first > group.applicable:
+        if first > group.applicable or (first == 1 and self.snapshots.is_removing(number)):
             return
         try:
             applied = self._store(number, group.log, group.applicable)
@@ -422,7 +420,8 @@ class Replicas:
         applied = apply(log.entries(first, last), first, self.engine.multi_get)
         keys, records = self.snapshots.without_dropped(list(applied.records), list(applied.records.values()))
         self._log.apply(number, last, keys, records)
-        self._expiry.record_expiry(number, applied.expires_at_ms)
+        if applied.expires_at_ms < inf:
+            self._expiry.record_writes(number, keys, records)
         if self._context.changes.is_on:
             self._context.changes.add(key for key in keys if len(key) <= MAX_USER_KEY_BYTES)
         if removed := applied.removed:

@@ -13,10 +13,8 @@ entry therefore keeps its state and only acknowledges the snapshot.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from itertools import islice
 from math import inf
 from struct import Struct
 from struct import error as struct_error
@@ -30,6 +28,7 @@ from kvbus.core.commit_waiters import CommitWaiters, may_drop_range
 from kvbus.core.engine_ranges import iterate
 from kvbus.core.keyspace import AFTER_ALL, Keyspace, after_partition, space_of_key
 from kvbus.core.pacing import Pacer
+from kvbus.core.range_removal import RangeRemoval
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
@@ -49,13 +48,10 @@ To catch up, the leader then makes each part ``_BACKLOG_PART_SCALE`` times large
 """
 _TIMEOUT_SECONDS = 5.0
 """How many seconds a leader waits for an acknowledgement, and how long it pauses after a failure."""
-_MAX_PURGED_KEYS = 10_000
-"""A partition with more keys than this is removed with one range deletion instead of key by key."""
-_MAX_DEFERRALS = 200
-"""How many commits a snapshot's first part may wait for a range deletion of the old data.
-
-A range deletion is possible only while no writes are queued.
-"""
+_MAX_PURGED_KEYS = 4096
+"""The most keys that one step purges. A group with more keys is removed with range deletions if possible."""
+_PURGE_SLICES = 10
+"""The cost of removing that many keys, in time slices of the pacer."""
 
 
 class SnapshotPosition(NamedTuple):
@@ -149,9 +145,11 @@ class Snapshots:
         self._paused_until = 0.0
         # Maps each group that is receiving a snapshot to the last part that was stored.
         self._stored: dict[int, SnapshotPosition] = {}
-        # Maps a group to the first part of its incoming snapshot, if that part waits for a range deletion of the old
-        # data. The value holds the sender, the payload and the remaining number of attempts.
-        self._deferred: dict[int, tuple[NodeIndex, bytes, int]] = {}
+        # The groups whose old data is being removed, and the time at which the next step of that removal is due.
+        self._removals: dict[int, RangeRemoval] = {}
+        self._remove_at = 0.0
+        # Maps a group to the sender and the payload of a snapshot's first part that waits for such a removal.
+        self._deferred: dict[int, tuple[NodeIndex, bytes]] = {}
         self._waiters = CommitWaiters(engine)
         # The groups in which reading a snapshot encountered corruption. The caller removes a group from this dict when
         # it handles the corruption.
@@ -244,9 +242,7 @@ class Snapshots:
 
     # ── the follower ──
 
-    def handle_part(
-        self, peer: NodeIndex, number: int, payload: bytes, output: Output, out: Effects, *, may_defer: bool = True
-    ) -> None:
+    def handle_part(self, peer: NodeIndex, number: int, payload: bytes, output: Output, out: Effects) -> None:
         """Store and acknowledge a part. An out-of-order part is ignored, and the leader restarts the snapshot.
 
         Raises:
@@ -269,12 +265,10 @@ class Snapshots:
         try:
             if place.part == 0:
                 group.log.begin_snapshot(place.last, index_term)
-                self._deferred.pop(number, None)
-                if may_defer and not self.drop_large_partitions(number):
-                    self._deferred[number] = peer, payload, _MAX_DEFERRALS
+                if not self.drop(number):
+                    self._deferred[number] = peer, payload
                     out.commit = True
                     return
-                self.drop(number)
             self._engine.apply(keys, records)
             if is_last:
                 group.log.end_snapshot()
@@ -290,23 +284,37 @@ class Snapshots:
         self._waiters.when_durable(self._engine.applied_lsn, answer)
         out.commit = True
 
-    def resume_deferred(self, output: Output, out: Effects) -> None:
-        """Remove the old data of the groups whose first part was deferred, and store that part.
+    def removal_due_at(self) -> float:
+        """Return the time at which :meth:`continue_removals` has work to do."""
+        return self._remove_at if self._removals else inf
 
-        The range deletion is not possible while writes are queued. After ``_MAX_DEFERRALS`` failed attempts, the old
-        data is removed key by key instead.
-        """
-        deferred, self._deferred = self._deferred, {}
-        for number, (peer, payload, attempts) in deferred.items():
-            group = self._groups.get(number)
-            if group is None or group.log.is_whole:
-                continue
-            with suppress(ReadOnly, CorruptionError):
-                if self.drop_large_partitions(number) or not attempts:
-                    self.handle_part(peer, number, payload, output, out, may_defer=False)
-                else:
-                    self._deferred[number] = peer, payload, attempts - 1
-                    out.commit = True
+    def continue_removals(self, now: float, output: Output, out: Effects) -> None:
+        """Remove more of one group's old data, if the pause after the previous step is over."""
+        if self._removals and now >= self._remove_at:
+            self._remove_at = self.pacer.charge(now, _PURGE_SLICES)
+            number, removal = next(iter(self._removals.items()))
+            self._advance(number, removal.step, output, out)
+            out.commit = True
+
+    def try_range_deletions(self, output: Output, out: Effects) -> None:
+        """Finish a removal at once if possible. Call this after a commit, when it is likely that no write is queued."""
+        if self._removals:
+            number, removal = next(iter(self._removals.items()))
+            self._advance(number, removal.drop_ranges, output, out)
+
+    def _advance(self, number: int, remove: Callable[[], bool], output: Output, out: Effects) -> None:
+        try:
+            if not remove():
+                return
+        except ReadOnly:
+            return
+        except CorruptionError:
+            # The next call to ``drop`` starts again and raises the error to a caller that can handle it.
+            self._deferred.pop(number, None)
+        del self._removals[number]
+        if number in self._deferred:
+            peer, payload = self._deferred.pop(number)
+            self.handle_part(peer, number, payload, output, out)
 
     def _accept(self, group: Group, peer: NodeIndex, place: SnapshotPosition, output: Output) -> None:
         """Report that the log matches the leader's up to the end of the snapshot, so that replication resumes there."""
@@ -321,19 +329,24 @@ class Snapshots:
         if tick.append_failed:
             self._stored.clear()
             self._deferred.clear()
+            # The rollback may have restored a log that needs its data. If it has not, ``drop`` is called again.
+            self._removals.clear()
 
-    def drop_partial(self, group: Group, term: int) -> None:
-        """Drop a partial snapshot, because the leader of ``term`` is sending the log from its first entry.
+    def drop_partial(self, group: Group, term: int) -> bool:
+        """Drop a partial snapshot or old records, because the leader of ``term`` is sending the log from its start.
+
+        Return whether the replica can accept the entries now.
 
         Raises:
             ReadOnly: The disk is full.
             CorruptionError: The data to drop is corrupt.
         """
-        if not group.log.is_whole and term >= group.log.term:
-            self._stored.pop(group.number, None)
+        if term < group.log.term:
+            return True
+        if not group.log.is_whole:
             group.log.clear()
             group.commit = 0
-            self.drop(group.number)
+        return bool(group.log.applied) or self.drop(group.number)
 
     def recover(self, number: int) -> None:
         """Drop the data of an incomplete snapshot when a replica starts.
@@ -346,30 +359,28 @@ class Snapshots:
         if log.applied < log.first - 1 or (log.learner and not log.applied):
             self.drop(number)
 
-    def drop(self, number: int) -> None:
-        """Remove all local records of a group."""
-        self.drop_large_partitions(number)
-        if keys := [
-            key for head in self.key_prefixes(number) for key, _ in iterate(self._engine, head, head + AFTER_ALL)
-        ]:
-            self._engine.purge(keys)
+    def drop(self, number: int) -> bool:
+        """Start removing all local records of a group, and return whether none is left.
 
-    def drop_large_partitions(self, number: int) -> bool:
-        """Use range deletions to remove the group's partitions that have more than ``_MAX_PURGED_KEYS`` keys.
-
-        Return False if a range deletion is needed but is not possible yet, because writes are still queued.
+        If the result is False, the removal continues in the background. Nothing may be stored in the group while
+        :meth:`is_removing` is true.
 
         Raises:
             ReadOnly: The disk is full.
             CorruptionError: The data to drop is corrupt.
         """
-        engine = self._engine
-        for head in self.key_prefixes(number):
-            if next(islice(iterate(engine, head, head + AFTER_ALL), _MAX_PURGED_KEYS, None), None) is not None:
-                if not may_drop_range(engine):
-                    return False
-                engine.drop_range(head, after_partition(head))
-        return True
+        self._stored.pop(number, None)
+        self._deferred.pop(number, None)
+        if number not in self._removals:
+            removal = RangeRemoval(self._engine, self.key_ranges(number), _MAX_PURGED_KEYS, many_keys=1)
+            if removal.step():
+                return True
+            self._removals[number] = removal
+        return False
+
+    def is_removing(self, number: int) -> bool:
+        """Return whether a group's old records are being removed."""
+        return number in self._removals
 
     def drop_unread(self, number: int) -> bool:
         """Remove a group's records without reading them. Do nothing and return False if writes are still queued.
@@ -379,8 +390,8 @@ class Snapshots:
         """
         if not may_drop_range(self._engine):
             return False
-        for head in self.key_prefixes(number):
-            self._engine.drop_range(head, after_partition(head))
+        for start, end in self.key_ranges(number):
+            self._engine.drop_range(start, end)
         return True
 
     def has_records(self, group: int) -> bool:
@@ -390,6 +401,14 @@ class Snapshots:
             return any(next(found, None) is not None for found in ranges)
         except CorruptionError:
             return True
+
+    def key_ranges(self, group: int) -> list[tuple[bytes, bytes]]:
+        """Return the ranges of engine keys that hold the group's records. Adjacent partitions share a range."""
+        ranges: list[tuple[bytes, bytes]] = []
+        for head in sorted(self.key_prefixes(group)):
+            start = ranges.pop()[0] if ranges and ranges[-1][1] == head else head
+            ranges.append((start, after_partition(head)))
+        return ranges
 
     def key_prefixes(self, group: int) -> Sequence[bytes]:
         """Return the prefixes under which the engine stores the group's records."""

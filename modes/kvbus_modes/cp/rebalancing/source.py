@@ -13,13 +13,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from itertools import accumulate, islice
+from itertools import accumulate
 from math import inf
 
 from kvbus.consensus.group import Group
 from kvbus.consensus.log import GroupLog
-from kvbus.core.engine_ranges import iterate
-from kvbus.core.keyspace import AFTER_ALL
+from kvbus.core.range_removal import RangeRemoval
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.topology.changes import source_of
@@ -34,6 +33,11 @@ from kvbus_modes.cp.rebalancing.frames import FINAL, LEADS, LOST_VOTES, MORE, En
 _MAX_ENTRIES, _MAX_BYTES = 1024, 1 << 20
 _REMOVED_KEYS = 128
 """The number of keys removed in one step, which takes about a millisecond."""
+_MAX_TOMBSTONES = 200_000
+"""After this many keys, a range deletion removes the rest, because a later scan would have to skip every tombstone.
+
+Smaller groups avoid the range deletion, which blocks on an fsync and empties the row cache.
+"""
 _REMOVAL_SLICES = 2
 """The cost of one removal step and its commit, in time slices of the pacer, which throttles background work."""
 _DISK_FULL_SECONDS = 0.1
@@ -73,9 +77,8 @@ class TransferSource:
         self.left_over: dict[int, None] = {}
         # Groups known to have no data here. This is cached, because a scan is slow after many deletions.
         self.absent: dict[int, None] = {}
-        # The group being removed and its remaining key ranges. Scanning the removed ranges again would be slow.
-        self._removed: int | None = None
-        self._ranges: list[tuple[bytes, bytes]] = []
+        # The group whose data is being removed, and the progress of that removal.
+        self._removal: tuple[int, RangeRemoval] | None = None
         self._sending: tuple[int, NodeIndex, OutgoingSnapshot] | None = None
         self._payload = b""
         # A request for the next snapshot part that arrived during the pause between parts. The tuple holds the time at
@@ -212,7 +215,7 @@ class TransferSource:
 
     def append_failed(self) -> None:
         """Reload the durable state after a failed log append, which may have undone the latest removals."""
-        self._removed = None
+        self._removal = None
         for group in self.stopped.values():
             group.commit = min(group.commit, group.log.durable)
             group.log.reload()
@@ -223,9 +226,6 @@ class TransferSource:
             return
         for number in list(self.left_over)[:1]:
             self._remove_at = now + _DISK_FULL_SECONDS
-            if number != self._removed:
-                self._removed = number
-                self._ranges = [(head, head + AFTER_ALL) for head in self._snapshots.key_prefixes(number)]
             with suppress(ReadOnly):
                 # Remove the log first, so that partly removed data is never mistaken for the applied state.
                 self._log_of(number, 0).remove()
@@ -233,7 +233,7 @@ class TransferSource:
                 if self._purge_some(number):
                     del self.left_over[number]
                     self._corrupt.pop(number, None)
-                    self.absent[number], self._removed = None, None
+                    self.absent[number], self._removal = None, None
                 self._remove_at = self._snapshots.pacer.charge(now, _REMOVAL_SLICES)
 
     def _purge_some(self, number: int) -> bool:
@@ -242,18 +242,13 @@ class TransferSource:
         Raises:
             ReadOnly: the disk is full.
         """
-        while self._ranges:
-            start, end = self._ranges[0]
-            try:
-                keys = [key for key, _ in islice(iterate(self._engine, start, end), _REMOVED_KEYS)]
-            except CorruptionError:
-                return self._snapshots.drop_unread(number)
-            if keys:
-                self._engine.purge(keys)
-                self._ranges[0] = keys[-1] + b"\0", end
-                return False
-            del self._ranges[0]
-        return True
+        if self._removal is None or self._removal[0] != number:
+            ranges = self._snapshots.key_ranges(number)
+            self._removal = number, RangeRemoval(self._engine, ranges, _REMOVED_KEYS, _MAX_TOMBSTONES)
+        try:
+            return self._removal[1].step()
+        except CorruptionError:
+            return self._snapshots.drop_unread(number)
 
     def _continues_snapshot(self, peer: NodeIndex, number: int, request: TransferRequest, now: float) -> bool:
         """Return whether the request continues the current snapshot. If so, ``_payload`` holds the part to send."""

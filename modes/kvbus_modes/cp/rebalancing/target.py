@@ -204,12 +204,11 @@ class TransferTarget:
             return
         copy.is_near = copy.is_substituted = False
         if place.part == 0:
-            if not copy.log.is_whole:
-                # Remove the abandoned snapshot's data first. The next call queues a log write, and a range deletion is
-                # not possible while writes are queued.
-                self._snapshots.drop_large_partitions(number)
             copy.log.begin_snapshot(place.last, index_term)
-            self._snapshots.drop(number)
+            copy.snapshot = copy.parts = 0
+            if not self._snapshots.drop(number):
+                # The snapshot is requested again when the old records are gone.
+                return
         self._engine.apply(*self._snapshots.without_dropped(keys, records))
         copy.snapshot, copy.parts = place.last, place.part + 1
         if is_last:
@@ -221,8 +220,8 @@ class TransferTarget:
         if not log.is_whole and not reply.flags & LOST_VOTES:
             # The source sent entries instead of the rest of the snapshot, so discard the incomplete snapshot.
             log.clear()
-            self._snapshots.drop(number)
             copy.commit = copy.snapshot = copy.parts = 0
+            self._snapshots.drop(number)
         copy.ask_at = now
         if reply.previous > log.last or (reply.entries and reply.previous < log.applied):
             return
@@ -262,10 +261,9 @@ class TransferTarget:
     def _apply(self, number: int, copy: IncomingReplica, out: Effects) -> None:
         log = copy.log
         if log.is_whole and (last := min(copy.commit, log.durable)) > log.applied:
-            if not log.applied:
-                # The log is about to be applied from its first entry. Drop any old records, because the entries must be
-                # applied to empty data.
-                self._snapshots.drop(number)
+            # The entries from the start of the log must be applied to empty data, so drop any old records first.
+            if not log.applied and not self._snapshots.drop(number):
+                return
             self._store(number, log, last)
             out.commit = True
         if copy.is_final and copy.done_at is None and (log.durable == log.last or copy.is_forgetful):
@@ -278,6 +276,9 @@ class TransferTarget:
 
     def _request_data(self, number: int, copy: IncomingReplica, now: float, out: Effects) -> None:
         if copy.source is None:
+            return
+        if self._snapshots.is_removing(number):
+            copy.ask_at = now + _POLL_SECONDS
             return
         copy.ask_at = now + _RETRY_SECONDS
         log = copy.log

@@ -20,6 +20,7 @@ from hashlib import blake2b
 from itertools import chain, islice
 from struct import pack
 
+from kvbus.core.engine_ranges import iterate
 from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES
 from kvbus.core.typed.writes import incremented
 from kvbus.errors import BadRequest, ClientError, CorruptionError
@@ -111,6 +112,8 @@ class Receipts:
         self._engine, self._heads = engine, heads
         # The hour in which each group was last scanned.
         self._hours: dict[int, int] = {}
+        # The key at which each unfinished scan continues. Skipping the removed receipts again would be slow.
+        self._resume_at: dict[int, bytes] = {}
 
     def find_obsolete(self, led: Sequence[int], wall_ms: int) -> tuple[int, list[bytes]]:
         """Return one of the groups in ``led`` and the keys of obsolete receipts in it."""
@@ -119,7 +122,10 @@ class Receipts:
         if group is None:
             return 0, []
         end = AFTER_KEYS + pack(">I", max(0, hour - 1))
-        found = chain.from_iterable(self._engine.scan(head + AFTER_KEYS, head + end) for head in self._heads(group))
+        start = self._resume_at.pop(group, b"")
+        found = chain.from_iterable(
+            iterate(self._engine, max(start, head + AFTER_KEYS), head + end) for head in sorted(self._heads(group))
+        )
         try:
             keys = [key for key, _ in islice(found, _REMOVAL_BATCH_KEYS)]
         except CorruptionError:
@@ -127,6 +133,8 @@ class Receipts:
             keys = []
         if len(keys) < _REMOVAL_BATCH_KEYS:
             self._hours[group] = hour
+        else:
+            self._resume_at[group] = keys[-1] + b"\0"
         return group, keys
 
 

@@ -9,7 +9,7 @@ from kvbus.ports.engine import Engine
 from kvbus_modes.cp.frames import MAX_SCAN_PARTITIONS, WITH_TTL, Answer, GroupRequest
 from kvbus_modes.cp.raft.entries import expiry_of, read_record
 from kvbus_modes.cp.requests.ranges import DIRECTIONS, read_range
-from kvbus_modes.cp.requests.scans import PAGE_BYTES, remaining_ttl
+from kvbus_modes.cp.requests.scans import MAX_EXPIRED_KEYS, PAGE_BYTES, RESUMABLE, remaining_ttl
 
 _CORRUPT_ADVICE = (
     "the replica is rebuilt automatically if another one is intact and all members are up, so retry later; "
@@ -45,8 +45,10 @@ def read_local(engine: Engine, request: GroupRequest, wall_ms: int) -> tuple[lis
 def _scan(engine: Engine, request: GroupRequest, wall_ms: int, expired: list[bytes]) -> tuple[int, list[bytes]]:
     """Scan consecutive partitions. Return how many are exhausted, and a flat list of keys, values and TTLs.
 
-    A TTL is the remaining time in ms as a u64, or empty if the value never expires.
+    A TTL is the remaining time in ms as a u64, or empty if the value never expires. A scan that stops after
+    many expired records appends the engine key at which it continues.
     """
+    may_stop_early = (request.expected[0] or b"").startswith(RESUMABLE)
     start, prefix, limit = request.keys[0], request.values[0] or b"", int(request.expected[0] or b"1")
     head, partitions = start[:ENGINE_HEAD_BYTES], min(request.scan_partitions, MAX_SCAN_PARTITIONS)
     found: list[bytes] = []
@@ -59,6 +61,8 @@ def _scan(engine: Engine, request: GroupRequest, wall_ms: int, expired: list[byt
             _, values = read_record(record, wall_ms)
             if not values:
                 expired.append(key)
+                if may_stop_early and len(expired) == MAX_EXPIRED_KEYS:
+                    return exhausted, [*found, key + b"\0"]
                 continue
             if len(found) == 3 * limit or size > PAGE_BYTES:
                 return exhausted, found

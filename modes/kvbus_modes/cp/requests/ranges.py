@@ -19,12 +19,17 @@ from kvbus.errors import ClientError
 from kvbus.ports.engine import Engine
 from kvbus_modes.cp.frames import Answer, Found, GroupRequest, NotLeader
 from kvbus_modes.cp.raft.entries import read_record
-from kvbus_modes.cp.requests.scans import PAGE_BYTES, CompleteScan, ReadLocal, SendToLeader, remaining_ttl
+from kvbus_modes.cp.requests.scans import (
+    MAX_EXPIRED_KEYS,
+    PAGE_BYTES,
+    CompleteScan,
+    ReadLocal,
+    SendToLeader,
+    remaining_ttl,
+)
 
 _FORWARDS, _BACKWARDS = b">", b"<"
 DIRECTIONS = (_FORWARDS, _BACKWARDS)
-_MAX_EXPIRED_KEYS = 4096
-"""A page ends after this many expired records, which take time to read and produce no results."""
 
 
 class OrderedScans:
@@ -81,7 +86,7 @@ def read_range(engine: Engine, request: GroupRequest, wall_ms: int, expired: lis
     found: list[bytes] = []
     size = 0
     for key, record in iterate(engine, request.keys[0], request.values[0] or b"", reverse=reverse):
-        if len(found) == 3 * limit or size > PAGE_BYTES or len(expired) == _MAX_EXPIRED_KEYS:
+        if len(found) == 3 * limit or size > PAGE_BYTES or len(expired) == MAX_EXPIRED_KEYS:
             # Resume directly after the last key of this page, and not at ``key``. Otherwise the next page would miss a
             # key that is later written between the two.
             last = [*found[-3:-2], *expired[-1:]]

@@ -27,6 +27,10 @@ _PAGE_SHARE = 0.5
 """The fraction of a request's deadline after which the page is returned with the keys found so far."""
 PAGE_BYTES = 1 << 20
 """A page ends once its size exceeds this limit."""
+MAX_EXPIRED_KEYS = 4096
+"""A page ends after this many expired records, which take time to read and produce no results."""
+RESUMABLE = b"+"
+"""This prefix of a key limit says that the sender accepts a response that stops early. Older releases ignore it."""
 
 SendToLeader = Callable[
     [GroupRequest, Callable[[Sequence[Answer] | NotLeader, int, float, Effects], None], float, Effects], None
@@ -52,6 +56,7 @@ class Page:
         unconfirmed: The groups whose confirmation is in flight.
         indexes: The outcome of each finished confirmation.
         paused_at: The position at which the page waits for a confirmation, or None if it is not waiting for one.
+        has_stopped_early: Whether a read has reached ``MAX_EXPIRED_KEYS``.
     """
 
     request: ScanRequest
@@ -63,6 +68,7 @@ class Page:
     unconfirmed: set[int] = field(default_factory=set[int])
     indexes: dict[int, ReadIndex | None] = field(default_factory=dict[int, ReadIndex | None])
     paused_at: ScanPosition | None = None
+    has_stopped_early: bool = False
 
 
 class Scans:
@@ -155,7 +161,7 @@ class Scans:
     def _build_request(self, page: Page, place: ScanPosition, partitions: int, now: float) -> GroupRequest:
         request = page.request
         start = page.keyspace.engine_head(place.partition) + place.after
-        limit = b"%d" % (request.limit - len(page.keys))
+        limit = RESUMABLE + b"%d" % (request.limit - len(page.keys))
         left_ms = max(1, int(request.options.deadline_ms * 0.9 - (now - page.begun) * 1000))
         space, group = page.keyspace.space, self._group_of[place.partition]
         scan = GroupRequest("scan", space, group, [start], [request.prefix], [limit], left_ms)
@@ -183,10 +189,15 @@ class Scans:
     def _add(self, page: Page, place: ScanPosition, answer: Found) -> ScanPosition:
         """Add results to the page, and return the position at which to continue."""
         exhausted, found = answer
+        resume_at = found[-1] if len(found) % 3 else None
+        if resume_at is not None:
+            found, page.has_stopped_early = found[:-1], True
         page.keys.extend(key[ENGINE_HEAD_BYTES:] for key in found[::3])
         page.values.extend([value] for value in found[1::3])
         page.ttls_ms.extend([int.from_bytes(ttl, "little") if ttl else None] for ttl in found[2::3])
         partition = place.partition + exhausted
+        if resume_at is not None:
+            return ScanPosition(partition, resume_at[ENGINE_HEAD_BYTES:])
         if found and partition_of_key(found[-3]) == partition:
             return ScanPosition(partition, page.keys[-1] + b"\0")
         return ScanPosition(page.request.next_partition(partition), b"")
@@ -195,7 +206,7 @@ class Scans:
         is_late = now - page.begun > page.request.options.deadline_ms / 1000 * _PAGE_SHARE
         size = sum(len(value[0]) for value in page.values)
         is_full = len(page.keys) >= page.request.limit or size > PAGE_BYTES
-        return place.partition >= self._partitions or is_late or is_full
+        return place.partition >= self._partitions or is_late or is_full or page.has_stopped_early
 
     def _finish(self, page: Page, place: ScanPosition, now: float, out: Effects) -> None:
         fields: dict[str, object] = {**page.request.beside, "keys": page.keys}
