@@ -16,16 +16,20 @@ import logging
 from collections.abc import Mapping, Sequence
 from functools import cache
 from importlib import import_module
-from importlib.metadata import entry_points
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 from kvbus.core.capabilities import BUILT_IN, Capabilities, default_capabilities, match_mode
 from kvbus.errors import ConfigError
-from kvbus.ports.engine import OpenEngine
-from kvbus.ports.engine_tools import EngineTools
-from kvbus.ports.mode import ModePlugin, VersionedPlugin
+
+if TYPE_CHECKING:
+    from importlib.metadata import EntryPoints
+
+    from kvbus.ports.engine import OpenEngine
+    from kvbus.ports.engine_tools import EngineTools
+    from kvbus.ports.mode import ModePlugin, VersionedPlugin
 
 _MODES = {"ap": "kvbus_modes.ap:MODE", "cp": "kvbus_modes.cp:MODE"}
+_TOKENS = {"ap": "kvbus_modes.ap.versions.tokens:TOKENS"}
 _ENGINES = {"lsm": "kvbus_storage:LSM", "memory": "kvbus_storage:MEMORY", "rocks": "kvbus_storage.rocks:ROCKS"}
 _ENGINE_TOOLS = {"lsm": "kvbus_storage:TOOLS", "memory": "kvbus_storage:TOOLS"}
 
@@ -43,7 +47,7 @@ def mode_name(given: str) -> str:
     """Return the name of the installed mode that equals ``given`` in any letter case, or else ``given`` itself."""
     if given.lower() in _MODES:
         return given.lower()
-    return match_mode(given, sorted(entry_points(group="kvbus.modes").names))
+    return match_mode(given, sorted(_entry_points("kvbus.modes").names))
 
 
 def capabilities_of(plugin: ModePlugin) -> Capabilities:
@@ -66,7 +70,7 @@ def mode_capabilities(name: str) -> Capabilities:
 def installed_modes() -> Mapping[str, Capabilities]:
     """Return the capabilities of every mode that can be loaded, by name. The result is computed once per process."""
     found = dict(BUILT_IN)
-    for name in sorted(entry_points(group="kvbus.modes").names - found.keys()):
+    for name in sorted(_entry_points("kvbus.modes").names - found.keys()):
         try:
             found[name] = mode_capabilities(name)
         except Exception as error:
@@ -83,8 +87,8 @@ def token_clock(mode: str, token: bytes) -> dict[int, int]:
     Raises:
         ConfigError: No such mode is installed.
     """
-    plugin = mode_plugin(mode)
-    return plugin.clock(token) if isinstance(plugin, VersionedPlugin) else {}
+    reader = _token_reader(mode)
+    return reader.clock(token) if reader is not None else {}
 
 
 def token_dots(mode: str, token: bytes) -> Sequence[tuple[int, int, int, int]]:
@@ -95,8 +99,8 @@ def token_dots(mode: str, token: bytes) -> Sequence[tuple[int, int, int, int]]:
     Raises:
         ConfigError: No such mode is installed.
     """
-    plugin = mode_plugin(mode)
-    return plugin.dots(token) if isinstance(plugin, VersionedPlugin) else []
+    reader = _token_reader(mode)
+    return reader.dots(token) if reader is not None else []
 
 
 def engine_plugin(name: str) -> OpenEngine:
@@ -117,11 +121,27 @@ def engine_tools(name: str) -> EngineTools:
     return cast("EngineTools", _find("kvbus.storage_tools", _ENGINE_TOOLS, name, "inspection tool for engine"))
 
 
+def _token_reader(mode: str) -> VersionedPlugin | None:
+    """Return the object that reads a mode's tokens. For a built-in mode, this avoids importing the whole mode."""
+    if mode in _TOKENS:
+        return cast("VersionedPlugin", _find("kvbus.modes", _TOKENS, mode, "mode"))
+    from kvbus.ports.mode import VersionedPlugin
+
+    plugin = mode_plugin(mode)
+    return plugin if isinstance(plugin, VersionedPlugin) else None
+
+
+def _entry_points(group: str) -> EntryPoints:
+    from importlib.metadata import entry_points
+
+    return entry_points(group=group)
+
+
 def _find(group: str, table: dict[str, str], name: str, noun: str) -> object:
     if name in table:
         module, attribute = table[name].split(":")
         return getattr(import_module(module), attribute)
-    installed = {point.name: point for point in entry_points(group=group)}
+    installed = {point.name: point for point in _entry_points(group)}
     if name in installed:
         return installed[name].load()
     known = ", ".join(sorted({*table, *installed}))

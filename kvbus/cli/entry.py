@@ -6,6 +6,9 @@ import gc
 import os
 import signal
 
+_YOUNG_OBJECTS = 50_000
+"""Imports create many objects and almost no garbage. With this threshold, a short command never collects garbage."""
+
 
 def main() -> None:
     """Run the command line."""
@@ -15,11 +18,12 @@ def main() -> None:
         # The default signal actions do not stop PID 1 in a container.
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda number, frame: os._exit(128 + number))
-    # Imports create many objects and almost no garbage. Frozen objects are also skipped by the collection at exit.
-    gc.disable()
+    gc.set_threshold(_YOUNG_OBJECTS)
     from kvbus.cli.main import main as run
 
-    gc.freeze()
-    gc.enable()
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    run()
+    try:
+        run()
+    finally:
+        # The garbage collection at exit skips frozen objects.
+        gc.freeze()

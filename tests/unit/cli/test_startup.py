@@ -14,6 +14,7 @@ from typer.main import get_command
 from kvbus.cli.plain_values import convert_plain_values
 from tests.fake_node import FakeNode, FakeStore
 from tests.live.command_server import environment
+from tests.unit.client.test_import import run as run_python
 
 PROGRAM = """
 import atexit, sys
@@ -42,6 +43,11 @@ def test_get_imports_no_heavy_library_and_no_other_command():
     assert {name for name in modules if name.startswith("kvbus.cli.") and name.count(".") > 2} == {
         "kvbus.cli.data.keys"
     }
+
+
+def test_showing_a_vector_clock_imports_only_the_context_of_the_ap_mode():
+    _, modules = run_python("from kvbus.plugins import token_clock; assert token_clock('ap', b'') == {}")
+    assert {"importlib.metadata", "kvbus.ports.mode", "kvbus_modes.ap.mode"} & set(modules) == set()
 
 
 def test_the_list_of_commands_imports_no_command():
