@@ -41,6 +41,8 @@ _NOTES = (
     "Unpacked: a separate client with separate keys sends one operation per frame. By default, the client packs all "
     "operations from one iteration of its event loop into a frame.",
     "The etcd gets are linearizable. A Redis put is SET followed by WAIT 1, with an fsync on every write.",
+    "Tags: a CP keyspace with hash tags. A txn checks the revisions of two keys and overwrites both, in etcd too. "
+    "A scan returns the last 10 of {keys:,} keys under one tag, with their values.",
     "Each ratio is calculated per round, and the result is the median of {rounds} rounds of {seconds:g} s. "
     "A wide range suggests other load on this machine.",
 )

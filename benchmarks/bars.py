@@ -68,6 +68,23 @@ def _plain_socket_cp(op: Op, outstanding: int, *, floor: float, goal: float) -> 
 
 
 _ECHO = Scenario("echo", "echo", 64)
+_TAG_BARS = (
+    Bar(
+        name="tags: txn / etcd txn, 64",
+        ours=Scenario("kvbus tags", "txn", 64),
+        theirs=_etcd("txn", 64),
+        floor=1,
+        goal=1.5,
+    ),
+    Bar(
+        name="tags: scan p50 / get p50, 1 (less is better)",
+        ours=Scenario("kvbus tags", "scan", 1),
+        theirs=Scenario("kvbus tags", "get", 1),
+        floor=3,
+        goal=2,
+        figure="p50_us",
+    ),
+)
 
 BARS = (
     Bar(name="put / etcd put, 64", ours=_kvbus("put", 64), theirs=_etcd("put", 64), floor=2.5, goal=4),
@@ -150,6 +167,7 @@ BARS = (
     _plain_socket_cp("mput", 64, floor=1.5, goal=2.5),
     _plain_socket_cp("put", 512, floor=2.5, goal=5),
     _plain_socket_cp("get", 64, floor=2.5, goal=4),
+    *_TAG_BARS,
     Bar(name="put / ROUTER echo, 64", ours=_kvbus("put", 64), theirs=_ECHO, floor=0.15, goal=0.3),
     Bar(name="get / ROUTER echo, 64", ours=_kvbus("get", 64), theirs=_ECHO, floor=0.4, goal=0.8),
     Bar(
@@ -183,4 +201,4 @@ def scenarios() -> list[Scenario]:
                 found.append(Scenario("redis", op, outstanding))
             if op == "put":
                 found.append(Scenario("echo", "echo", outstanding))
-    return found
+    return found + [scenario for bar in _TAG_BARS for scenario in (bar.theirs, bar.ours)]

@@ -9,7 +9,7 @@ from time import sleep
 
 from benchmarks.echo import Echo
 from benchmarks.etcd import Etcd
-from benchmarks.kvbus_cluster import Kvbus, KvbusCp
+from benchmarks.kvbus_cluster import Kvbus, KvbusCp, KvbusTags
 from benchmarks.machine import cpu_seconds, least_disturbed
 from benchmarks.measurement import DiskResult, Sample, Scenario, System, SystemName
 from benchmarks.processes import Children
@@ -38,7 +38,7 @@ class Run:
 
 def systems(children: Children) -> list[System]:
     """Return all systems that can be measured, without starting them."""
-    return [Etcd(children), Kvbus(children), KvbusCp(children), Redis(children), Echo(children)]
+    return [Etcd(children), Kvbus(children), KvbusCp(children), KvbusTags(children), Redis(children), Echo(children)]
 
 
 def measure(

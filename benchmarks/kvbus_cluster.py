@@ -20,6 +20,7 @@ class Kvbus:
 
     name: SystemName = "kvbus"
     mode = "ap"
+    _keyspace_settings = ""
 
     def __init__(self, children: Children, place: str = "kvbus", engine: str = "lsm") -> None:
         self._children = children
@@ -72,7 +73,7 @@ class Kvbus:
         base = free_ports(_NODES * _PORTS_PER_NODE)
         self._children.cleanup.callback(self._down)
         settings = self._folder.with_suffix(".toml")
-        settings.write_text(f'[storage]\nengine = "{self._engine}"\n', encoding="utf-8")
+        settings.write_text(f'[storage]\nengine = "{self._engine}"\n{self._keyspace_settings}', encoding="utf-8")
         up = ("up", "--mode", self.mode, "--dir", str(self._folder), "--nodes", str(_NODES), "--base-port", str(base))
         run(module("kvbus", "cluster", *up, "--config", str(settings)), _COMMAND_SECONDS)
         self._pids = [pid for node in self._nodes() if isinstance(pid := node["pid"], int)]
@@ -100,3 +101,19 @@ class KvbusCp(Kvbus):
 
     def __init__(self, children: Children) -> None:
         super().__init__(children, "kvbus-cp")
+
+
+class KvbusTags(Kvbus):
+    """A separate cluster with a CP keyspace that has the placement ``tags``, for transactions and ordered scans."""
+
+    name: SystemName = "kvbus tags"
+    mode = "cp"
+    _keyspace_settings = '[keyspaces.default]\nmode = "cp"\nplacement = "tags"\n'
+
+    def __init__(self, children: Children) -> None:
+        super().__init__(children, "kvbus-tags")
+
+    def start(self) -> None:
+        """Start three nodes and write every key once."""
+        self._start_nodes()
+        self._load = self._start_load("tags_load", KEYS)

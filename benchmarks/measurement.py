@@ -16,8 +16,8 @@ OPEN_LOOP_KEYS = 20_000
 # The run fails if a measurement overruns its duration by more than this.
 GRACE_SECONDS = 20.0
 
-SystemName = Literal["kvbus", "kvbus CP", "etcd", "echo", "redis"]
-Op = Literal["put", "get", "echo", "mput"]
+SystemName = Literal["kvbus", "kvbus CP", "kvbus tags", "etcd", "echo", "redis"]
+Op = Literal["put", "get", "echo", "mput", "txn", "scan"]
 Way = Literal["packed", "unpacked", "with ctx", "bare DEALERs"]
 """How requests are sent to kvbus.
 

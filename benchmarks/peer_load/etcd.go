@@ -3,6 +3,8 @@ package main
 
 import (
 	"context"
+	"errors"
+	"math/rand"
 	"sync"
 	"time"
 
@@ -53,9 +55,42 @@ func pool(ctx context.Context, endpoints []string, clients int) []*clientv3.Clie
 	return all
 }
 
+// transactions returns workers that each check the revisions of two adjacent keys and overwrite both. Each worker
+// chooses among its own pairs of keys, so transactions never conflict.
+func transactions(ctx context.Context, connections []*clientv3.Client, clients int, value string) []ask {
+	stored, err := connections[0].Get(ctx, keyName(0), clientv3.WithFromKey(), clientv3.WithKeysOnly())
+	if err != nil {
+		fail("reading the revisions", err)
+	}
+	asks := make([]ask, clients)
+	for i := range asks {
+		worker, client, luck := i, connections[i%len(connections)], rand.New(rand.NewSource(time.Now().UnixNano()))
+		asks[i] = func(string) error {
+			at := 2 * (worker + clients*luck.Intn(len(stored.Kvs)/2/clients))
+			first, second := stored.Kvs[at], stored.Kvs[at+1]
+			reply, err := client.Txn(ctx).If(
+				clientv3.Compare(clientv3.ModRevision(string(first.Key)), "=", first.ModRevision),
+				clientv3.Compare(clientv3.ModRevision(string(second.Key)), "=", second.ModRevision),
+			).Then(clientv3.OpPut(string(first.Key), value), clientv3.OpPut(string(second.Key), value)).Commit()
+			if err != nil {
+				return err
+			}
+			if !reply.Succeeded {
+				return errors.New("a key is not at the expected revision")
+			}
+			first.ModRevision, second.ModRevision = reply.Header.Revision, reply.Header.Revision
+			return nil
+		}
+	}
+	return asks
+}
+
 func connect(addresses []string, op string, clients int, value string) []ask {
 	ctx := context.Background()
 	connections := pool(ctx, addresses, clients)
+	if op == "txn" {
+		return transactions(ctx, connections, clients, value)
+	}
 	asks := make([]ask, clients)
 	for i := range asks {
 		client := connections[i%len(connections)]

@@ -1,9 +1,11 @@
 // A closed-loop load generator. Each worker has one request in flight and sends the next one after the reply.
 //
-//	LOAD -addresses HOST:PORT,... -op put|get|mixed|fill -clients N -seconds S -warmup S -keys N -value BYTES
+//	LOAD -addresses HOST:PORT,... -op put|get|txn|mixed|fill -clients N -seconds S -warmup S -keys N -value BYTES
 //
 // mixed is an open loop instead: it sends -rate requests per second at random times, and -put-share of them are puts.
 // It needs a client that allows concurrent requests on one connection.
+//
+// txn checks the revisions of two keys and overwrites both. Only the etcd client supports it.
 //
 // fill writes every key once. The program prints one JSON line to standard output. Build this file together with the
 // client for the system under test: go build loop.go etcd.go
@@ -129,7 +131,7 @@ func report(found interface{}) {
 
 func main() {
 	list := flag.String("addresses", "", "host:port,...")
-	op := flag.String("op", "put", "put, get, mixed or fill")
+	op := flag.String("op", "put", "put, get, txn, mixed or fill")
 	clients := flag.Int("clients", 64, "requests open at any time")
 	seconds := flag.Float64("seconds", 3, "how long to measure")
 	warmup := flag.Float64("warmup", 0.3, "seconds before that which are not counted")
@@ -144,9 +146,9 @@ func main() {
 		fill(addresses, *keys, value)
 		fmt.Println("{}")
 		return
-	case "put", "get", "mixed":
+	case "put", "get", "txn", "mixed":
 	default:
-		fail("-op", fmt.Errorf("%q is none of put, get, mixed, fill", *op))
+		fail("-op", fmt.Errorf("%q is none of put, get, txn, mixed, fill", *op))
 	}
 	length := time.Duration((*warmup + *seconds) * float64(time.Second))
 	// An unresponsive server must not hang the run.
