@@ -111,6 +111,9 @@ class Links:
         self.silent_after = silent_after
         # No peer can become silent before this time.
         self.next_silence = inf
+        # Whether a peer was silent when ``next_silence`` was last computed. If none was, all peers are responsive until
+        # that time, and a request does not have to look at each link.
+        self._had_silent = False
         self._hedge_floor = hedge_floor
         self._hedge_first = hedge_first
         self._links = [PeerLink(hedge_first) for _ in range(count)]
@@ -164,6 +167,8 @@ class Links:
     def responsive(self, now: float) -> int:
         """Return a bit mask of the reachable nodes that are not silent."""
         mask = self._up
+        if now < self.next_silence and not self._had_silent:
+            return mask
         for peer, link in enumerate(self._links):
             if now >= link.silent_at or now >= link.stalled_at:
                 mask &= ~(1 << peer)
@@ -175,6 +180,8 @@ class Links:
         It includes peers that are silent only for a stalled disk.
         """
         mask = self._up
+        if now < self.next_silence and not self._had_silent:
+            return mask
         for peer, link in enumerate(self._links):
             if now >= link.silent_at:
                 mask &= ~(1 << peer)
@@ -184,8 +191,9 @@ class Links:
         """Return whether a peer may have become silent since the last call. Call again at ``next_silence``."""
         if now < self.next_silence:
             return False
-        times = (at for link in self._links for at in (link.silent_at, link.stalled_at) if at > now)
-        self.next_silence = min(times, default=inf)
+        times = [at for link in self._links for at in (link.silent_at, link.stalled_at)]
+        self.next_silence = min((at for at in times if at > now), default=inf)
+        self._had_silent = min(times) <= now
         return True
 
     def writable(self) -> int:

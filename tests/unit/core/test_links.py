@@ -139,3 +139,18 @@ def test_each_silence_is_reported_once_and_on_time(links: Links) -> None:
     assert [links.look_ahead(now) for now in (1.4, 1.5, 1.6, 1.7, 9.0)] == [False, True, False, True, False]
     links.heard(A, 9.0)
     assert links.next_silence == 9.5
+
+
+def test_a_peer_stays_silent_after_its_silence_was_reported(links: Links) -> None:
+    links.sent(A, 1.0)
+    links.expect_durable(B, 1.2)
+    masks = []
+    for now in (1.4, 1.5, 1.6, 1.7, 9.0):
+        before = links.responsive(now), links.readable(now)
+        links.look_ahead(now)
+        assert (links.responsive(now), links.readable(now)) == before
+        masks.append(before)
+    assert masks == [(0b111, 0b111), (0b101, 0b101), (0b101, 0b101), (0b001, 0b101), (0b001, 0b101)]
+    links.settled(A)
+    links.took(B, 1)
+    assert links.responsive(9.0) == 0b111
