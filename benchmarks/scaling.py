@@ -1,120 +1,195 @@
 """``python -m benchmarks.scaling``: project the capacity of 3, 6 and 12 nodes from their CPU time per operation.
 
-The clusters run side by side and are loaded in turn, so that they share the machine's noise. The CPU time covers all
-threads and worker processes of the nodes, less what they use when idle. With one core per node, the projected capacity
-is the number of nodes divided by the CPU time per operation. A busy machine stretches the rounds, so more idle time is
-subtracted, which favours the large clusters. The benchmark needs Linux.
+The benchmark measures a new cluster of each size, and one cluster that grows through these sizes by single joins. Only
+one cluster runs at a time. The CPU time covers all threads and worker processes of the nodes, less what they use when
+idle. With one core per node and an even load, the capacity is the number of nodes divided by the CPU time per
+operation. The benchmark needs Linux.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Sequence
-from contextlib import AsyncExitStack, suppress
+import resource
+import signal
+import sys
+from collections.abc import Generator, Sequence
+from contextlib import AsyncExitStack, closing, contextmanager, suppress
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from random import Random
 from statistics import median
 from tempfile import TemporaryDirectory
 from time import monotonic, sleep
-from typing import Annotated, NamedTuple
+from typing import Annotated, NamedTuple, cast
 
 import typer
 
-from benchmarks.processes import Children, free_ports, module, run
-from kvbus.client import AsyncClient
-from kvbus.local.folder import PORTS_PER_NODE
+from benchmarks.machine import facts
+from benchmarks.measurement import VALUE_BYTES, BenchmarkError
+from benchmarks.processes import CHECKOUT, Children, free_ports, module, run
+from kvbus import AsyncClient, Client, ClientError
+from kvbus.local.folder import PORTS_PER_NODE, ClusterFolder
 
 # The number of Raft groups that ``kvbus init`` chooses for each cluster size.
 _RAFT_GROUPS = {3: 8, 6: 16, 12: 32}
-_KEYS, _VALUE = [b"key%08d" % number for number in range(6000)], b"v" * 100
-_COMMAND_SECONDS, _DEADLINE_MS = 120.0, 20_000
+_SMALLEST, _LARGEST = min(_RAFT_GROUPS), max(_RAFT_GROUPS)
+_KEYS, _VALUE = [b"key%08d" % number for number in range(6144)], b"v" * VALUE_BYTES
+_COMMAND_SECONDS, _DEADLINE_MS = 300.0, 30_000
+_WARMUP_SECONDS = 0.5
 _LAST_REPLICA_SECONDS = 0.03
 
 
 class Load(NamedTuple):
-    """A workload. The clients share ``per_node`` operations in flight for each node, and send at least one each."""
+    """A workload with ``per_node`` operations in flight for each node, which ``clients`` clients share.
+
+    If ``clients`` is None, each operation in flight has its own client. ``target`` is the required capacity of the
+    largest new cluster, as a multiple of the smallest one's.
+    """
 
     name: str
+    target: float | None
     keyspace: str = "default"
     is_read: bool = False
-    clients: int = 1
+    clients: int | None = 1
     per_node: int = 32
-    operations: int = 3840
 
 
 _LOADS = (
-    Load("AP put", operations=7680),
-    Load("AP get", is_read=True),
-    Load("CP put", keyspace="strong"),
-    Load("AP put, 4 clients", clients=4, operations=7680),
-    Load("AP put, 48 small clients", clients=48, per_node=0),
+    Load("AP get", 3, is_read=True),
+    Load("AP put", 3),
+    Load("CP put", 2.5, keyspace="strong"),
+    Load("AP put, four clients", 2, clients=4),
+    Load("AP put, many small clients", None, clients=None, per_node=8),
 )
 
 
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The CPU time per operation in each round of one workload: that of all nodes, and that of the busiest node."""
+
+    load: str
+    is_grown: bool
+    nodes: int
+    replica_sets: int
+    idle_rate: float
+    total_us: list[float]
+    busiest_us: list[float]
+
+
 class Cluster:
-    """A running cluster with an AP and a CP keyspace. ``children`` stops it."""
+    """A running cluster with an AP and a CP keyspace."""
 
-    def __init__(self, children: Children, size: int, *, copysets: bool) -> None:
-        folder, settings = children.folder / f"nodes-{size}", children.folder / f"nodes-{size}.toml"
-        settings.write_text(
-            f"[cluster]\nraft_groups = {_RAFT_GROUPS[size]}\ncopysets = {json.dumps(copysets)}\n"
-            '[keyspaces.strong]\nmode = "cp"\n',
-            encoding="utf-8",
-        )
-        children.cleanup.callback(_down, folder)
-        up = ("up", "--dir", str(folder), "--nodes", str(size), "--base-port", str(free_ports(size * PORTS_PER_NODE)))
-        run(module("kvbus", "cluster", *up, "--config", str(settings)), _COMMAND_SECONDS)
-        nodes = json.loads((folder / "cluster.json").read_text(encoding="utf-8"))["nodes"]
-        self.size = size
-        self._addresses = [str(node["client"]) for node in nodes]
-        self._pids = [str(node["pid"]) for node in nodes]
-        self._idle_rate = 0.0
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
 
-    async def fill(self) -> None:
-        """Write every key to both keyspaces."""
-        for keyspace in ("default", "strong"):
-            async with AsyncClient(self._addresses, keyspace=keyspace, deadline_ms=_DEADLINE_MS) as client:
-                await client.put_many(dict.fromkeys(_KEYS, _VALUE), raise_on_error=True)
+    @property
+    def addresses(self) -> list[str]:
+        """The client addresses of all nodes."""
+        return [node.client for node in ClusterFolder(self._folder).nodes()]
 
-    def measure_idle_rate(self) -> None:
-        """Record the CPU usage in the quietest of three seconds."""
+    def command(self, *arguments: str) -> None:
+        """Run ``kvbus cluster`` with ``arguments``."""
+        run(module("kvbus", "cluster", *arguments, "--dir", str(self._folder)), _COMMAND_SECONDS)
+
+    def replica_sets(self) -> int:
+        """Return the number of distinct sets of nodes that own a partition."""
+        with Client(self.addresses, deadline_ms=_DEADLINE_MS) as client:
+            return len(set(map(frozenset, cast("list[list[int]]", client.topology()["owners"]))))
+
+    def cpu_seconds(self) -> list[float]:
+        """Return the CPU time that each node has used."""
+        return [_process_seconds(str(node.pid)) for node in ClusterFolder(self._folder).nodes()]
+
+    def idle_rate(self) -> float:
+        """Return the CPU usage of an average node in the quietest of three seconds."""
         rates: list[float] = []
         for _ in range(3):
-            before, begun = self._cpu_seconds(), monotonic()
+            before, begun = self.cpu_seconds(), monotonic()
             sleep(1)
-            rates.append((self._cpu_seconds() - before) / (monotonic() - begun))
-        self._idle_rate = min(rates)
+            rates.append((sum(self.cpu_seconds()) - sum(before)) / (monotonic() - begun) / len(before))
+        return min(rates)
 
-    async def cost(self, load: Load, rng: Random) -> float:
-        """Return the nodes' CPU seconds per operation."""
-        batch = max(1, load.per_node * self.size // load.clients)
-        count = max(4, load.operations // (batch * load.clients))
-        async with AsyncExitStack() as stack:
-            work: list[tuple[AsyncClient, list[list[bytes]]]] = []
-            for _ in range(load.clients):
-                client = AsyncClient(self._addresses, keyspace=load.keyspace, deadline_ms=_DEADLINE_MS)
-                await stack.enter_async_context(client)
-                # The first request also opens the connections and fetches the topology.
-                await client.get(_KEYS[0])
-                work.append((client, [rng.sample(_KEYS, batch) for _ in range(count)]))
-            await asyncio.sleep(0.5)
-            before, begun = self._cpu_seconds(), monotonic()
-            await asyncio.gather(*(_send(client, batches, is_read=load.is_read) for client, batches in work))
+
+@contextmanager
+def _new_cluster(parent: Path, size: int, *, copysets: bool) -> Generator[Cluster]:
+    """Run a cluster, and write every key to both keyspaces."""
+    with TemporaryDirectory(dir=parent) as place, Children(Path(place)) as children:
+        folder, settings = children.folder / "cluster", children.folder / "settings.toml"
+        settings.write_text(
+            f"[cluster]\nraft_groups = {_RAFT_GROUPS[size]}\ncopysets = {json.dumps(copysets)}\n"
+            '[keyspaces.default]\n[keyspaces.strong]\nmode = "cp"\n',
+            encoding="utf-8",
+        )
+        cluster = Cluster(folder)
+        children.cleanup.callback(lambda: (folder / "cluster.json").exists() and cluster.command("down"))
+        base = free_ports(_LARGEST * PORTS_PER_NODE)
+        cluster.command("up", "--nodes", str(size), "--base-port", str(base), "--config", str(settings))
+        for keyspace in ("default", "strong"):
+            with Client(cluster.addresses, keyspace=keyspace, deadline_ms=_DEADLINE_MS) as client:
+                client.put_many(dict.fromkeys(_KEYS, _VALUE), raise_on_error=True)
+        yield cluster
+
+
+def _clusters(parent: Path, *, copysets: bool) -> Generator[tuple[Cluster, bool]]:
+    """Yield each cluster to measure while it runs, and whether it is the one that grows."""
+    for size in _RAFT_GROUPS:
+        with _new_cluster(parent, size, copysets=copysets) as cluster:
+            yield cluster, False
+    with _new_cluster(parent, _SMALLEST, copysets=copysets) as cluster:
+        for size in _RAFT_GROUPS:
+            while len(cluster.addresses) < size:
+                cluster.command("add")
+            yield cluster, True
+
+
+async def _measure_load(
+    cluster: Cluster, load: Load, idle_rate: float, rounds: int, seconds: float
+) -> tuple[list[list[float]], float]:
+    """Return the CPU time per operation of each node in each round in µs, and the idle rate that was subtracted."""
+    addresses = cluster.addresses
+    in_flight = load.per_node * len(addresses)
+    count = load.clients or in_flight
+    async with AsyncExitStack() as stack:
+        clients: list[AsyncClient] = []
+        for _ in range(count):
+            client = AsyncClient(addresses, keyspace=load.keyspace, deadline_ms=_DEADLINE_MS)
+            clients.append(await stack.enter_async_context(client))
+            # The first request also opens the connections and fetches the topology.
+            await client.get(_KEYS[0])
+        if load.clients is None:
+            # The heartbeats of many connections cost CPU time per second, not per operation.
+            idle_rate = await asyncio.to_thread(cluster.idle_rate)
+
+        async def send_for(seconds: float) -> int:
+            end, batch = monotonic() + seconds, in_flight // count
+            # The clients use separate keys, so that no writes are concurrent.
+            work = [_send(client, load, _KEYS[at::count], batch, end) for at, client in enumerate(clients)]
+            operations = sum(await asyncio.gather(*work))
             await asyncio.sleep(_LAST_REPLICA_SECONDS)
-            used = self._cpu_seconds() - before - self._idle_rate * (monotonic() - begun)
-        return used / (batch * count * load.clients)
+            return operations
 
-    def _cpu_seconds(self) -> float:
-        return sum(map(_process_seconds, self._pids))
+        await send_for(_WARMUP_SECONDS)
+        costs: list[list[float]] = []
+        for _ in range(rounds):
+            before, begun = cluster.cpu_seconds(), monotonic()
+            operations = await send_for(seconds)
+            idle = idle_rate * (monotonic() - begun)
+            used = [after - first - idle for first, after in zip(before, cluster.cpu_seconds(), strict=True)]
+            costs.append([each / operations * 1e6 for each in used])
+    return costs, idle_rate
 
 
-async def _send(client: AsyncClient, batches: Sequence[Sequence[bytes]], *, is_read: bool) -> None:
-    for keys in batches:
-        if is_read:
-            await client.get_many(keys, raise_on_error=True)
+async def _send(client: AsyncClient, load: Load, keys: Sequence[bytes], batch: int, end: float) -> int:
+    """Send one batch after another until the time ``end``, and return the number of operations."""
+    rng, operations = Random(), 0
+    while not operations or monotonic() < end:
+        if load.is_read:
+            await client.get_many(rng.sample(keys, batch), raise_on_error=True)
         else:
-            await client.put_many(dict.fromkeys(keys, _VALUE), raise_on_error=True)
+            await client.put_many(dict.fromkeys(rng.sample(keys, batch), _VALUE), raise_on_error=True)
+        operations += batch
+    return operations
 
 
 def _process_seconds(pid: str) -> float:
@@ -128,32 +203,81 @@ def _process_seconds(pid: str) -> float:
     return total
 
 
-def _down(folder: Path) -> None:
-    if (folder / "cluster.json").exists():
-        run(module("kvbus", "cluster", "down", "--dir", str(folder)), _COMMAND_SECONDS)
+def capacities(result: Result, results: Sequence[Result]) -> dict[str, float]:
+    """Return the projected capacity as a multiple of that of three nodes, in the same series and workload.
+
+    ``capacity`` assumes that all nodes are equally busy. ``capacity_by_busiest`` is reached when the busiest node has
+    a full core.
+    """
+    base = next(
+        each for each in results if (each.load, each.is_grown, each.nodes) == (result.load, result.is_grown, _SMALLEST)
+    )
+    return {
+        "capacity": result.nodes / base.nodes * median(base.total_us) / median(result.total_us),
+        "capacity_by_busiest": median(base.busiest_us) / median(result.busiest_us),
+    }
+
+
+def _describe(load: Load, results: Sequence[Result]) -> str:
+    """Return the line of output for the last of ``results``."""
+    result = results[-1]
+    ratios, total_us = capacities(result, results), result.total_us
+    has_target = load.target and result.nodes == _LARGEST and not result.is_grown
+    target = f" (target {load.target:g})" if has_target else ""
+    return (
+        f"  {load.name:27}{median(total_us):5.0f} µs ({min(total_us):.0f}–{max(total_us):.0f}), "
+        f"capacity {ratios['capacity']:.2f}{target}, by the busiest node {ratios['capacity_by_busiest']:.2f}, "
+        f"idle CPU per node {result.idle_rate:.1%}"
+    )
+
+
+def _measure(folder: Path, loads: Sequence[Load], rounds: int, seconds: float, *, copysets: bool) -> list[Result]:
+    results: list[Result] = []
+    with closing(_clusters(folder, copysets=copysets)) as clusters:
+        for cluster, is_grown in clusters:
+            nodes, sets, idle_rate = len(cluster.addresses), cluster.replica_sets(), cluster.idle_rate()
+            print(f"{'Growing' if is_grown else 'New'} cluster of {nodes} nodes, replica sets: {sets}", flush=True)
+            for load in loads:
+                costs, idle = asyncio.run(_measure_load(cluster, load, idle_rate, rounds, seconds))
+                results.append(Result(load.name, is_grown, nodes, sets, idle, [*map(sum, costs)], [*map(max, costs)]))
+                print(_describe(load, results), flush=True)
+    return results
 
 
 def main(
-    rounds: Annotated[int, typer.Option(min=1, help="The number of measurements of each workload.")] = 7,
+    rounds: Annotated[int, typer.Option(min=1, help="The number of measurements of each workload.")] = 5,
+    seconds: Annotated[float, typer.Option(min=0.1, help="Seconds per measurement.")] = 0.6,
+    only: Annotated[str, typer.Option(help="Measure only the workloads whose names contain this text.")] = "",
     copysets: Annotated[bool, typer.Option(help="Place the replicas in few replica sets.")] = True,
+    json_file: Annotated[Path | None, typer.Option("--json", help="Write all results to this file.")] = None,
+    folder: Annotated[
+        Path, typer.Option("--dir", help="The directory for temporary data. Use a real disk, or fsync costs nothing.")
+    ] = CHECKOUT / ".bench",
 ) -> None:
-    """Print the median CPU time per operation, and the projected capacity as a ratio to three nodes."""
-    rng = Random(0)
-    with TemporaryDirectory(prefix="kvbus-scaling-") as folder, Children(Path(folder)) as children:
-        clusters = [Cluster(children, size, copysets=copysets) for size in _RAFT_GROUPS]
-        for cluster in clusters:
-            asyncio.run(cluster.fill())
-        for cluster in clusters:
-            cluster.measure_idle_rate()
-        for load in _LOADS:
-            costs = [[asyncio.run(cluster.cost(load, rng)) for cluster in clusters] for _ in range(rounds)]
-            for at, cluster in enumerate(clusters):
-                ratios = [cluster.size / row[at] / (clusters[0].size / row[0]) for row in costs]
-                print(
-                    f"{load.name:25} {cluster.size:2} nodes: {median(row[at] for row in costs) * 1e6:5.0f} µs per "
-                    f"operation, capacity {median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})",
-                    flush=True,
-                )
+    """Print the median CPU time per operation, and the projected capacity as a multiple of that of three nodes."""
+    loads = [load for load in _LOADS if only in load.name]
+    if not loads:
+        names = "; ".join(load.name for load in _LOADS)
+        raise typer.BadParameter(f"no workload's name contains {only!r}; the workloads are: {names}")
+    if json_file is not None and not json_file.parent.is_dir():
+        raise typer.BadParameter(f"the directory {json_file.parent} does not exist; create it first")
+    # Each of the small clients has a connection to every node.
+    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    folder.mkdir(parents=True, exist_ok=True)
+    machine = facts(folder)
+    try:
+        results = _measure(folder.absolute(), loads, rounds, seconds, copysets=copysets)
+    except (BenchmarkError, ClientError) as error:
+        sys.exit(f"the benchmark failed: {error}")
+    if json_file is not None:
+        report = {
+            "machine": machine,
+            "settings": {"rounds": rounds, "seconds": seconds, "copysets": copysets},
+            "results": [asdict(result) | capacities(result, results) for result in results],
+        }
+        json_file.write_text(json.dumps(report, indent=2) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
