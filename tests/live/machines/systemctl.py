@@ -17,14 +17,15 @@ from pathlib import Path
 from time import sleep
 
 UNIT = Path("/etc/systemd/system/kvbus.service")
+TEMPLATE = UNIT.with_stem("kvbus@")
 PID = Path("/etc/kvbus.pid")
 LOG = Path("/etc/kvbus.log")
 
 
-def start() -> None:
-    """Start the node and wait for its readiness notification."""
+def start(instance: str = "") -> None:
+    """Start the node, or an instance of the template unit, and wait for its readiness notification."""
     unit = ConfigParser(strict=False, interpolation=None)
-    unit.read(UNIT, encoding="utf-8")
+    unit.read_string((TEMPLATE if instance else UNIT).read_text(encoding="utf-8").replace("%i", instance))
     service = unit["Service"]
     assert service["Type"] == "notify"
     user, state = service["User"], Path("/var/lib", service["StateDirectory"])
@@ -40,7 +41,7 @@ def start() -> None:
             env={**os.environ, "NOTIFY_SOCKET": notify_socket.getsockname().decode().replace("\0", "@", 1)},
             stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
         )  # fmt: skip
-        PID.write_text(str(process.pid), encoding="utf-8")
+        PID.with_stem(PID.stem + instance).write_text(str(process.pid), encoding="utf-8")
         while process.poll() is None:
             try:
                 if notify_socket.recv(100) == b"READY=1":
@@ -60,6 +61,9 @@ def stop() -> None:
 
 
 match sys.argv[1:]:
+    case ["enable", "--now", *units] if all(unit.startswith("kvbus@") for unit in units):
+        for name in units:
+            start(name.removeprefix("kvbus@"))
     case ["enable", "--now", unit_file]:
         UNIT.parent.mkdir(parents=True, exist_ok=True)
         UNIT.symlink_to(unit_file)
