@@ -26,7 +26,7 @@ def needed(lock: dict[str, str], pyproject: str, selection: str = "run") -> list
     project = tomllib.loads(pyproject)
     extras, groups = project["project"]["optional-dependencies"], project["dependency-groups"]
     runtime = [*project["build-system"]["requires"], *project["project"]["dependencies"], *extras["speed"], "editables"]
-    # On Python 3.15, rocksdict has no wheel, and building it needs Rust. Its tests are skipped there.
+    # On Python 3.15, rocksdict has no wheel, and building it needs Rust. The test files that use it are skipped.
     rocks = extras["rocks"] if sys.version_info < (3, 15) else []
     requirements = {
         "run": runtime,

@@ -13,7 +13,6 @@ Source: docs/KEYS.md.
 from __future__ import annotations
 
 import os
-import tomllib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, cast
@@ -103,6 +102,8 @@ def read_table(path: Path) -> Mapping[str, object]:
     Raises:
         ConfigError: The file cannot be read or parsed.
     """
+    import tomllib
+
     try:
         return tomllib.loads(decoded(path.read_bytes()))
     except FileNotFoundError:

@@ -9,6 +9,8 @@ from typing import cast
 
 import pytest
 
+pytest.importorskip("rocksdict")
+
 from kvbus.errors import ShuttingDown
 from kvbus.ports.disk import Disk
 from kvbus.ports.engine import Engine

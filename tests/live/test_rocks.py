@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+pytest.importorskip("rocksdict")
+
 from kvbus.client import Client
 from kvbus.errors import ClientError
 from tests.live.local_cluster import local_cluster

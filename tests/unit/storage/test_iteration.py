@@ -7,6 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
+pytest.importorskip("rocksdict")
+
 from kvbus.core.engine_ranges import iterate
 from kvbus.runtime.disk.os_disk import OsFolder
 from kvbus.sim.disk import MemoryDisk

@@ -10,6 +10,8 @@ from time import monotonic, sleep
 
 import pytest
 
+pytest.importorskip("rocksdict")
+
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.plugins import engine_plugin
 from kvbus.ports.disk import Disk

@@ -7,6 +7,8 @@ from random import Random
 
 import pytest
 
+pytest.importorskip("rocksdict")
+
 from kvbus.runtime.disk.os_disk import OsFolder
 from kvbus_storage.options import EngineOptions
 from kvbus_storage.rocks.opening import open_rocks
