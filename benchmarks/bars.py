@@ -36,10 +36,13 @@ class Bounds:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Bar(Bounds):
-    """A performance target for ``figure`` in the scenario ``ours``, divided by ``figure`` in ``theirs``."""
+    """A performance target for ``figure`` in the scenario ``ours``, divided by ``figure`` in ``theirs``.
+
+    Without ``theirs``, the target is absolute, and the figure is divided by 1,000.
+    """
 
     ours: Scenario
-    theirs: Scenario
+    theirs: Scenario | None
     figure: Literal["ops_per_second", "p50_us"] = "ops_per_second"
 
 
@@ -85,6 +88,7 @@ _TAG_BARS = (
         figure="p50_us",
     ),
 )
+_HOT_COUNTER = _kvbus("incr", 64)
 
 BARS = (
     Bar(name="put / etcd put, 64", ours=_kvbus("put", 64), theirs=_etcd("put", 64), floor=2.5, goal=4),
@@ -168,6 +172,7 @@ BARS = (
     _plain_socket_cp("put", 512, floor=2.5, goal=5),
     _plain_socket_cp("get", 64, floor=2.5, goal=4),
     *_TAG_BARS,
+    Bar(name="hot counter, 64 (thousands of increments per second)", ours=_HOT_COUNTER, theirs=None, floor=5, goal=10),
     Bar(name="put / ROUTER echo, 64", ours=_kvbus("put", 64), theirs=_ECHO, floor=0.15, goal=0.3),
     Bar(name="get / ROUTER echo, 64", ours=_kvbus("get", 64), theirs=_ECHO, floor=0.4, goal=0.8),
     Bar(
@@ -201,4 +206,4 @@ def scenarios() -> list[Scenario]:
                 found.append(Scenario("redis", op, outstanding))
             if op == "put":
                 found.append(Scenario("echo", "echo", outstanding))
-    return found + [scenario for bar in _TAG_BARS for scenario in (bar.theirs, bar.ours)]
+    return [*found, *[each for bar in _TAG_BARS for each in (bar.theirs, bar.ours) if each], _HOT_COUNTER]

@@ -22,6 +22,9 @@ from kvbus.errors import ClientError
 
 _VALUE = b"v" * VALUE_BYTES
 _BATCH = 512
+_COUNTERS = "counters"
+_COUNTER_KEY = b"hot"
+_NEW_KEYSPACE_SECONDS = 1.0
 
 
 class KvbusLoad:
@@ -36,6 +39,7 @@ class KvbusLoad:
         self._last_error = ""
         self._from = self._until = 0.0
         self._with_ctx = False
+        self._increments = 0
         self._random = Random().random
 
     async def fill(self) -> None:
@@ -52,12 +56,16 @@ class KvbusLoad:
 
     async def measure(self, op: str, outstanding: int, seconds: float, with_ctx: bool) -> Sample:
         """Keep ``outstanding`` operations in flight for ``seconds``."""
+        if op == "incr":
+            await self._reset_counter()
         self._with_ctx = with_ctx
         self._latencies_us, self._errors, self._last_error = [], 0, ""
         self._from = perf_counter() + WARMUP_SECONDS
         self._until = self._from + seconds
-        work = self._put if op == "put" else self._get
+        work = {"put": self._put, "get": self._get, "incr": self._increment}[op]
         await asyncio.gather(*[work(worker, outstanding) for worker in range(outstanding)])
+        if op == "incr" and not self._errors:
+            await self._check_counter()
         return Sample.of(self._latencies_us, seconds, self._errors, self._last_error)
 
     async def _put(self, worker: int, workers: int) -> None:
@@ -87,6 +95,30 @@ class KvbusLoad:
                     self._errors += 1
                     self._last_error = f"a key has {len(values)} values instead of one"
 
+    async def _reset_counter(self) -> None:
+        """Add the typed keyspace at the first use, so that a run without this scenario does not have it."""
+        if not self._increments:
+            await self._client.admin("keyspace", {"name": _COUNTERS, "typed": True})
+            await asyncio.sleep(_NEW_KEYSPACE_SECONDS)
+        await self._client.delete(_COUNTER_KEY, keyspace=_COUNTERS)
+        self._increments = 0
+
+    async def _increment(self, worker: int, workers: int) -> None:
+        while (begun := perf_counter()) < self._until:
+            try:
+                await self._client.incr(_COUNTER_KEY, keyspace=_COUNTERS)
+            except ClientError as error:
+                self._failed(error)
+            else:
+                self._increments += 1
+                self._answered(begun)
+
+    async def _check_counter(self) -> None:
+        number = int((await self._client.get(_COUNTER_KEY, keyspace=_COUNTERS)).value or 0)
+        if number != self._increments:
+            self._errors += 1
+            self._last_error = f"the counter is {number} after {self._increments} increments"
+
     def _answered(self, begun: float) -> None:
         now = perf_counter()
         if self._from <= now < self._until:
@@ -98,7 +130,7 @@ class KvbusLoad:
 
 
 async def serve(addresses: str) -> None:
-    """Serve the commands ``{op: fill}`` and ``{op: put | get, outstanding, way, seconds}``."""
+    """Serve the commands ``{op: fill}`` and ``{op: put | get | incr, outstanding, way, seconds}``."""
     async with AsyncClient(addresses) as packing, AsyncClient(addresses, packing=False) as single:
         loads = {True: KvbusLoad(packing, b"pack"), False: KvbusLoad(single, b"lone")}
 

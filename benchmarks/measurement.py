@@ -17,7 +17,7 @@ OPEN_LOOP_KEYS = 20_000
 GRACE_SECONDS = 20.0
 
 SystemName = Literal["kvbus", "kvbus CP", "kvbus tags", "etcd", "echo", "redis"]
-Op = Literal["put", "get", "echo", "mput", "txn", "scan"]
+Op = Literal["put", "get", "echo", "mput", "txn", "scan", "incr"]
 Way = Literal["packed", "unpacked", "with ctx", "bare DEALERs"]
 """How requests are sent to kvbus.
 

@@ -58,6 +58,8 @@ class ScenarioRow:
 def ratios(bar: Bar, results: Results) -> list[float]:
     """Return ours / theirs for each round in which both were measured. A latency of 0 counts as not measured."""
     ours = [getattr(sample, bar.figure) for sample in results.get(bar.ours, ())]
+    if bar.theirs is None:
+        return [figure / 1000 for figure in ours]
     theirs = [getattr(sample, bar.figure) for sample in results.get(bar.theirs, ())]
     pairs = zip(ours, theirs, strict=False)
     return [mine / other for mine, other in pairs if other and (mine or not bar.lower_is_better)]
@@ -65,7 +67,9 @@ def ratios(bar: Bar, results: Results) -> list[float]:
 
 def bar_row(bar: Bar, results: Results) -> BarRow:
     """Evaluate one performance target against the ratios of its rounds."""
-    errors = any(sample.errors for scenario in (bar.ours, bar.theirs) for sample in results.get(scenario, ()))
+    errors = any(
+        sample.errors for scenario in filter(None, (bar.ours, bar.theirs)) for sample in results.get(scenario, ())
+    )
     return evaluate(bar, ratios(bar, results), errors=errors)
 
 

@@ -10,6 +10,8 @@ from hashlib import sha256
 from typing import Any, NamedTuple
 
 FORMAT = 1
+TYPED_FORMAT = 2
+"""The format of a backup with a typed keyspace. A reader of format 1 would restore its encoded values as plain ones."""
 
 
 class StoredPage(NamedTuple):
@@ -25,6 +27,7 @@ class KeyspaceBackup:
     """The part of a backup that holds one keyspace.
 
     Attributes:
+        typed: Whether the keyspace is typed, in which case its pages hold encoded values.
         settings: The consistency settings that the keyspace's mode accepts.
         max_rev: The highest revision of a stored value, or the keyspace's ``rev_base`` if that is higher.
         is_degraded: Whether acknowledged writes may be missing.
@@ -32,6 +35,7 @@ class KeyspaceBackup:
 
     mode: str
     placement: str = "keys"
+    typed: bool = False
     settings: Mapping[str, object]
     max_rev: int
     is_degraded: bool
@@ -74,7 +78,8 @@ class Manifest:
 
     def encode(self) -> bytes:
         """Return the manifest's file: one line of JSON, and one line with the SHA-256 of the first."""
-        body = json.dumps({"format": FORMAT, **asdict(self)}).encode()
+        has_typed = any(keyspace.typed for keyspace in self.keyspaces.values())
+        body = json.dumps({"format": TYPED_FORMAT if has_typed else FORMAT, **asdict(self)}).encode()
         return body + _trailer(body)
 
     @classmethod
@@ -89,7 +94,7 @@ class Manifest:
             raise ValueError("its checksum does not match")
         try:
             fields = json.loads(body)
-            if fields["format"] != FORMAT:
+            if fields["format"] not in (FORMAT, TYPED_FORMAT):
                 raise ValueError(f"it has format {fields['format']}, which needs a later version of kvbus")
             return cls(
                 cluster=fields["cluster"],
@@ -111,6 +116,7 @@ def _keyspace(fields: Mapping[str, Any]) -> KeyspaceBackup:
     return KeyspaceBackup(
         mode=fields["mode"],
         placement=fields.get("placement", "keys"),
+        typed=fields.get("typed", False),
         settings=fields["settings"],
         max_rev=fields["max_rev"],
         is_degraded=fields["is_degraded"],

@@ -291,6 +291,8 @@ class Backup:
         for keyspace, partition in product(keyspaces, pinned.partitions):
             # A keyspace that is dropped and added again during the backup must not be mixed with its predecessor.
             place = {"ks": keyspace, "generation": self._keyspaces[keyspace]["generation"], "partition": partition}
+            if self._keyspaces[keyspace].get("typed"):
+                place["typed"] = True
             exported, after = _Exported(keyspace, partition, partition in pinned.stale), b""
             while True:
                 ask = Ask(pinned.node, "export", {**place, "pin": pinned.pin, "after": after}, _DEADLINE_MS)
@@ -328,6 +330,7 @@ class Backup:
         return KeyspaceBackup(
             mode=keyspace["mode"],
             placement=keyspace.get("placement", "keys"),
+            typed=keyspace.get("typed", False),
             settings=keyspace["settings"],
             max_rev=max(keyspace["rev_base"], *(part.max_rev for part in parts)),
             is_degraded=any(part.is_stale for part in parts),

@@ -44,7 +44,8 @@ def check_targets(targets: Sequence[Target], found: Survey) -> None:
     """Check that the keyspaces can be restored into this cluster.
 
     Raises:
-        BadRequest: A keyspace exists in another mode, or its placement separates keys that belong together.
+        BadRequest: A keyspace exists in another mode, cannot hold sets and maps, or has a placement that separates keys
+            which belong together.
         NoQuorum: A member that must learn a new ``rev_base`` does not respond.
     """
     if not found.replies:
@@ -55,6 +56,11 @@ def check_targets(targets: Sequence[Target], found: Survey) -> None:
             raise BadRequest(
                 f"keyspace {name} has mode {existing['mode']}, but {source} in the backup has mode {backup.mode}; "
                 f"restore it with --ks {source} --into NAME, or create the cluster with that mode"
+            )
+        if existing is not None and backup.typed and not existing.get("typed"):
+            raise BadRequest(
+                f"keyspace {name} is not typed, but {source} in the backup is; restore it with --ks {source} "
+                "--into NAME, or create the cluster with typed = true"
             )
         placement = backup.placement if existing is None else existing.get("placement", "keys")
         if backup.placement != "keys" and placement not in (backup.placement, "one"):
@@ -84,6 +90,8 @@ def prepare_targets(targets: Sequence[Target], found: Survey, taken_at_ms: int, 
         fields: dict[str, object] = {"mode": backup.mode, **backup.settings} if existing is None else {}
         if existing is None and backup.placement != "keys":
             fields["placement"] = backup.placement
+        if existing is None and backup.typed:
+            fields["typed"] = True
         bases[name] = 0
         if _uses_rev_base(backup.mode, found):
             highest = max(backup.max_rev, 0 if existing is None else existing["rev_base"])

@@ -274,6 +274,10 @@ class Connection:
         """
         return str(self._keyspace["mode"])
 
+    def is_typed(self) -> bool:
+        """Return whether the command's keyspace exists and is typed."""
+        return self.keyspaces.get(self.keyspace, {}).get("typed") is True
+
     def is_last_write_wins(self) -> bool:
         """Return whether the keyspace has ``conflicts = "newest"``, in which case writes ignore their context.
 

@@ -147,7 +147,7 @@ OPERATIONS: Mapping[str, OperationSpec] = {
     "admin.backup": OperationSpec("backup", "admin", ("taken_at_ms",)),
     "admin.pause": OperationSpec("backup", "admin"),
     "admin.pin": OperationSpec("backup", "admin", ("pin", "partitions", "pause", "stale"), feature="backup"),
-    "admin.export": OperationSpec("backup", "admin", ("pin", "generation", "partition", "after")),
+    "admin.export": OperationSpec("backup", "admin", ("pin", "generation", "partition", "after", "typed")),
     "admin.unpin": OperationSpec("backup", "admin", ("pin",)),
     "admin.join": OperationSpec(
         "membership",

@@ -201,6 +201,8 @@ def check_watch(fields: Mapping[str, object], limits: Limits) -> None:
     uint(fields, "wait_ms", 0, MAX_WAIT_MS)
     if "member" in fields and type(fields["member"]) is not str:
         raise BadRequest("member must be the name of a node")
+    if "any_type" in fields and "keys" not in fields:
+        raise BadRequest("any_type requires keys; a watch reports the keys of every type")
     if "keys" in fields:
         if "member" not in fields:
             raise BadRequest("keys requires member; to read keys on this node, use mget")

@@ -12,6 +12,7 @@ from typing import NamedTuple, TypeVar
 
 from kvbus.client import AsyncClient, GetReply, PutReply
 from kvbus.core.backup.page import Page
+from kvbus.core.typed.values import TypedValue, decode_value
 from kvbus.errors import BadRequest, ClientError, Conflict, NoQuorum, TooLarge, Unauthorized, Unsupported
 
 MARKER_KEY = b"\0kvbus-restore"
@@ -35,7 +36,7 @@ class BulkClient(AsyncClient):
 
 class _Row(NamedTuple):
     key: bytes
-    value: bytes
+    value: bytes | TypedValue
     expiry_ms: int
 
 
@@ -49,9 +50,22 @@ class Counts:
 
 
 class PageWriter:
-    """Writes the keys that start with ``prefix`` to ``keyspace``. With ``if_absent``, existing keys stay unchanged."""
+    """Writes the keys that start with ``prefix`` to ``keyspace``. With ``if_absent``, existing keys stay unchanged.
 
-    def __init__(self, client: AsyncClient, keyspace: str, prefix: bytes, *, if_absent: bool) -> None:
+    ``from_typed`` means that the pages hold encoded values, and ``into_typed`` that ``keyspace`` is typed.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        keyspace: str,
+        prefix: bytes,
+        *,
+        if_absent: bool,
+        from_typed: bool = False,
+        into_typed: bool = False,
+    ) -> None:
+        self._from_typed, self._into_typed = from_typed, into_typed
         self._client, self._keyspace, self._prefix, self._if_absent = client, keyspace, prefix, if_absent
         self.counts = Counts()
 
@@ -61,12 +75,13 @@ class PageWriter:
         Raises:
             ClientError: A write failed permanently, or still failed after all retries.
         """
-        written = set[bytes]() if self._if_absent else await self._write_plain(page)
+        values: Sequence[bytes | TypedValue] = [*map(decode_value, page.values)] if self._from_typed else page.values
+        written = set[bytes]() if self._if_absent else await self._write_plain(page, values)
         self.counts.restored += len(written)
         if len(written) == len(page.keys):
             return
         now_ms = time_ns() // 1_000_000
-        rows = (row for row in map(_Row, page.keys, page.values, page.expiries_ms) if row.key not in written)
+        rows = (row for row in map(_Row, page.keys, values, page.expiries_ms) if row.key not in written)
         selected = [row for row in rows if row.key.startswith(self._prefix) and row.key != MARKER_KEY]
         first: dict[bytes, _Row] = {}
         siblings: list[_Row] = []
@@ -83,14 +98,14 @@ class PageWriter:
         await with_retries([partial(self._put, row, b"") for row in siblings])
         self.counts.restored += len(first)
 
-    async def _write_plain(self, page: Page) -> set[bytes]:
+    async def _write_plain(self, page: Page, values: Sequence[bytes | TypedValue]) -> set[bytes]:
         """Write, in one batch, the keys that have one value and no TTL. Return the keys whose write reached
         its quorum.
         """
         siblings = Counter(page.keys)
         plain = {
             key: value
-            for key, value, expiry_ms in zip(page.keys, page.values, page.expiries_ms, strict=True)
+            for key, value, expiry_ms in zip(page.keys, values, page.expiries_ms, strict=True)
             if not expiry_ms and siblings[key] == 1 and key.startswith(self._prefix)
         }
         plain.pop(MARKER_KEY, None)
@@ -103,8 +118,10 @@ class PageWriter:
 
         Each write carries the read's context or revision, so it cannot replace a value that was written in between.
         """
-        found = await with_retries([partial(self._client.get, row.key, keyspace=self._keyspace) for row in rows])
-        absent = {row.key: reply for row, reply in zip(rows, found, strict=True) if reply and not reply.values}
+        get = partial(self._client.get, keyspace=self._keyspace, any_type=self._into_typed)
+        found = await with_retries([partial(get, row.key) for row in rows])
+        replies = zip(rows, found, strict=True)
+        absent = {row.key: reply for row, reply in replies if reply and not (reply.values or reply.typed_value)}
         writes = [partial(self._create, row, absent[row.key]) for row in (*rows, *siblings) if row.key in absent]
         conflicts = (await with_retries(writes)).count(None)
         self.counts.restored += len(absent) - conflicts

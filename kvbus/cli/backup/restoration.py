@@ -21,8 +21,10 @@ from kvbus.cli.backup.driver import Driver
 from kvbus.cli.backup.page_writer import MARKER_KEY, BulkClient, Counts, PageWriter, with_retries
 from kvbus.cli.backup.repository import Repository
 from kvbus.cli.connection import Connection
-from kvbus.cli.output import print_stderr, waiting
+from kvbus.cli.output import print_stderr, readable, waiting
 from kvbus.client import AsyncClient
+from kvbus.core.typed.values import decode_value
+from kvbus.core.typed.writes import MAX_ENCODED_BYTES
 from kvbus.errors import BadRequest, ClientError, NoQuorum, TooLarge
 
 _PAGES_IN_FLIGHT = 3
@@ -63,7 +65,7 @@ class Restoration:
                 now_ms = time_ns() // 1_000_000
                 await driver.run(prepare_targets(self.targets, found, self.manifest.taken_at_ms, now_ms))
                 try:
-                    return await self._write(client)
+                    return await self._write(client, found)
                 except ClientError as error:
                     raise type(error)(f"{error.message}; {_ADVICE}", definite=error.definite) from error
                 except asyncio.CancelledError:
@@ -76,15 +78,27 @@ class Restoration:
     def _verify(self, found: Survey, value_bytes: int) -> None:
         """Read every object, and check that the cluster can store the selected values."""
         pages = self._pages()
+        for target in self.targets:
+            if self.if_absent and target.backup.mode == "ap" and _is_typed(target, found):
+                raise BadRequest(
+                    f"--if-absent needs conditional writes, which the typed AP keyspace {target.name} lacks; use "
+                    "--overwrite, or restore it with --into NAME"
+                )
         with waiting("verifying", "objects") as progress:
             for number, (target, stored) in enumerate(pages):
                 progress(number, len(pages))
                 page = self.repository.read_page(stored)
                 rows = [row for row in zip(page.keys, page.values, strict=True) if row[0].startswith(self.prefix)]
-                if (largest := max((len(value) for _, value in rows), default=0)) > value_bytes:
+                sizes = [_plain_bytes(target, key, value) for key, value in rows]
+                if (largest := max(sizes, default=0)) > value_bytes:
                     raise TooLarge(
                         f"{target.source} has a value of {largest} bytes, and this cluster allows {value_bytes}; raise "
                         "[limits] value_bytes on all nodes"
+                    )
+                if _is_typed(target, found) and len(dict(rows)) < len(rows):
+                    raise BadRequest(
+                        f"{target.source} has siblings, which the typed keyspace {target.name} cannot keep; restore it "
+                        "with --into NAME"
                     )
                 settings = found.keyspaces.get(target.name, {}).get("settings", {})
                 if settings.get("conflicts") == "newest" and len(dict(rows)) < len(rows):
@@ -124,9 +138,19 @@ class Restoration:
                 command = f"kvbus keyspace set {name} {' '.join(other)}"
                 print_stderr(f"keyspace {name} keeps its settings; to use those of the backup, run: {command}")
 
-    async def _write(self, client: AsyncClient) -> dict[str, Counts]:
+    async def _write(self, client: AsyncClient, found: Survey) -> dict[str, Counts]:
         names, pages = [target.name for target in self.targets], self._pages()
-        writers = {name: PageWriter(client, name, self.prefix, if_absent=self.if_absent) for name in names}
+        writers = {
+            each.name: PageWriter(
+                client,
+                each.name,
+                self.prefix,
+                if_absent=self.if_absent,
+                from_typed=each.backup.typed,
+                into_typed=_is_typed(each, found),
+            )
+            for each in self.targets
+        }
         if not (self.overwrite or self.if_absent):
             await with_retries([partial(client.put, MARKER_KEY, self._marker(), keyspace=name) for name in names])
         with waiting("restoring", "objects") as progress:
@@ -145,3 +169,25 @@ class Restoration:
                     worker.cancel()
         await with_retries([partial(client.delete, MARKER_KEY, keyspace=name) for name in names])
         return {name: writer.counts for name, writer in writers.items()}
+
+
+def _is_typed(target: Target, found: Survey) -> bool:
+    """Return whether the target keyspace is typed, or will be created as a typed keyspace."""
+    return target.backup.typed or bool(found.keyspaces.get(target.name, {}).get("typed"))
+
+
+def _plain_bytes(target: Target, key: bytes, value: bytes) -> int:
+    """Return the size of a row's plain value.
+
+    Raises:
+        TooLarge: The row's members and fields do not fit in a put.
+    """
+    if not target.backup.typed:
+        return len(value)
+    size = len(decode_value(value).value or b"")
+    if len(value) - size > MAX_ENCODED_BYTES:
+        raise TooLarge(
+            f"the key {readable(key)} of {target.source} has a set or a map of more than {MAX_ENCODED_BYTES} bytes, "
+            "which a put cannot store; restore the other keys with --prefix"
+        )
+    return size

@@ -45,7 +45,13 @@ def explain_lines(explain: Mapping[str, object]) -> list[str]:
         ("memtable", [f"{replica['node']}  {_found(replica)}" for replica in answered] or ["no replica answered"]),
         ("bloom", _lines(answered, _blooms)),
         ("sstables", _lines(answered, _tables)),
-        ("merge", [f"{_MERGES.get(str(explain['merge']), explain['merge'])}: {_siblings(explain['siblings'])}"]),
+        (
+            "merge",
+            [
+                f"{_MERGES.get(str(explain['merge']), explain['merge'])}: {_siblings(explain['siblings'])}",
+                *_folded(explain),
+            ],
+        ),
         ("guarantee", [str(explain["guarantee"])]),
     ]
     lines = [""]
@@ -53,6 +59,12 @@ def explain_lines(explain: Mapping[str, object]) -> list[str]:
         lines.append(f"{number} {name:<12} {details[0]}")
         lines += [f"{'':<14} {detail}" for detail in details[1:]]
     return lines
+
+
+def _folded(explain: Mapping[str, object]) -> list[str]:
+    if explain.get("type", "none") == "none":
+        return []
+    return [f"the keyspace is typed, so the versions fold into one result of type {explain['type']}"]
 
 
 def _ring_bar(position: float) -> str:

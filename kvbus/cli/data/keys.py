@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
 from kvbus.cli.connection import Connection, connected
+from kvbus.cli.data.typed_output import collection_json, collection_lines, collection_of, collection_text
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
     ConnectOption,
@@ -44,7 +46,7 @@ from kvbus.cli.output import (
     table,
 )
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
-from kvbus.errors import Unsupported
+from kvbus.errors import Unsupported, WrongType
 from kvbus.system.shell_quoting import shell_word
 
 if TYPE_CHECKING:
@@ -53,6 +55,7 @@ if TYPE_CHECKING:
 
 _DELETE_BATCH_KEYS = 1000
 """The number of keys per batch in ``delete --prefix``."""
+_PUT_WITH_CONTEXT = "use kvbus put --ctx with the context from kvbus get --debug"
 
 ValueArgument = Annotated[str, typer.Argument(metavar="VALUE", help="The value, or - to read it from standard input.")]
 
@@ -178,14 +181,16 @@ def get(
 ) -> None:
     """Get the value of a key.
 
-    After concurrent writes, a key can have several values, which are called siblings.
+    After concurrent writes, a key can have several values, which are called siblings. In a typed
+    keyspace, the command also shows sets and maps.
     """
     shows_more = receipt or explain or debug
     if raw and (shows_more or output is Output.JSON):
         raise typer.BadParameter("cannot be combined with --receipt, --explain, --debug or -o json", param_hint="--raw")
     is_plain = output is None and not shows_more and not sys.stdout.isatty()
     with report_errors(output or Output.TABLE), connected(folder, connect, ks) as link:
-        reply = link.client.get(
+        read = partial(
+            link.client.get,
             _bytes(key),
             r=r,
             pr=pr,
@@ -196,6 +201,12 @@ def get(
             with_ttl=True,
             deadline_ms=deadline_ms,
         )
+        try:
+            reply = read()
+        except WrongType:
+            if raw:
+                raise
+            reply = read(any_type=True)
         resolving_put = _resolving_put(key, reply, folder, connect, ks)
         if raw or (is_plain and len(reply.values) < 2):
             _write_value(link, key, reply, resolving_put)
@@ -203,7 +214,7 @@ def get(
             print_json(_get_map(link, key, reply, debug))
         else:
             _print_values(link, key, reply, debug, resolving_put)
-        if not reply.values:
+        if not reply.values and collection_of(reply) is None:
             raise typer.Exit(EXIT_NOT_FOUND)
 
 
@@ -228,7 +239,7 @@ def cas(
         if link.mode() == "ap":
             raise Unsupported(
                 f"cas requires a keyspace of mode cp, but {ks} has mode ap; "
-                "use kvbus put --ctx with the context from kvbus get --debug"
+                + ("use kvbus incr, add or set-fields" if link.is_typed() else _PUT_WITH_CONTEXT)
             )
         reply = link.client.cas(_bytes(key), data, rev=rev, ttl_ms=ttl_ms, receipt=receipt, deadline_ms=deadline_ms)
         _print_write(link, "stored", key, reply, False, output)
@@ -246,13 +257,16 @@ def incr(
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     output: OutputOption = Output.TABLE,
+    w: WriteQuorumOption = None,
+    pw: WritePrimariesOption = None,
+    cl: LevelOption = None,
 ) -> None:
     """Increment the number stored at a key and print the result.
 
-    This command requires a CP keyspace.
+    This command requires a CP keyspace or a typed keyspace. In mode ap, the result may lack concurrent increments.
     """
     with report_errors(output), connected(folder, connect, ks) as link:
-        number = link.client.incr(_bytes(key), by, id=once, ttl_ms=ttl_ms, deadline_ms=deadline_ms)
+        number = link.client.incr(_bytes(key), by, id=once, ttl_ms=ttl_ms, w=w, pw=pw, cl=cl, deadline_ms=deadline_ms)
     if output is Output.JSON:
         print_json({"key": bytes_for_json(_bytes(key)), "number": number})
     else:
@@ -327,6 +341,7 @@ def _get_map(link: Connection, key: str, reply: GetReply, debug: bool) -> dict[s
     found: dict[str, object] = {
         "key": bytes_for_json(_bytes(key)),
         "values": [bytes_for_json(value) for value in reply.values],
+        **collection_json(collection_of(reply)),
         **_version(link, reply, debug),
     }
     if any(life is not None for life in reply.ttls_ms):
@@ -341,7 +356,9 @@ def _print_write(link: Connection, done: str, key: str, reply: PutReply, debug: 
         print_json({"key": bytes_for_json(_bytes(key)), **_version(link, reply, debug)})
         return
     version = f"clock {clock_text(link.clock(reply.ctx))}" if reply.rev is None else f"rev {reply.rev}"
-    say(f"{done} {readable(_bytes(key))}   {version}")
+    # A write in a typed AP keyspace has neither a context nor a revision.
+    is_versioned = reply.rev is not None or not link.is_typed()
+    say(f"{done} {readable(_bytes(key))}" + f"   {version}" * is_versioned)
     _print_reply_details(link, reply, debug, "stored it")
 
 
@@ -361,7 +378,9 @@ def _write_value(link: Connection, key: str, reply: GetReply, resolving_put: str
         siblings = f"{len(reply.values)} siblings, which -o json shows"
         print_stderr(f"kvbus: {readable(_bytes(key))} has {siblings}; to resolve them, run: {resolving_put}")
         raise typer.Exit(EXIT_ERROR)
-    if reply.values:
+    if collection := collection_of(reply):
+        say("\n".join(collection_lines(collection)))
+    elif reply.values:
         typer.echo(reply.values[0], nl=False)
     else:
         _print_not_found(link, key)
@@ -374,12 +393,14 @@ def _print_not_found(link: Connection, key: str) -> None:
 
 def _print_values(link: Connection, key: str, reply: GetReply, debug: bool, resolving_put: str) -> None:
     name = readable(_bytes(key))
-    if not reply.values:
+    collection = collection_of(reply)
+    shown = [collection_text(collection)] if collection else [readable(value) for value in reply.values]
+    if not shown:
         _print_not_found(link, key)
     heading, version = ("clock", clock_text(link.clock(reply.ctx))) if reply.rev is None else ("rev", f"{reply.rev}")
-    if len(reply.values) == 1:
+    if len(shown) == 1:
         life = [] if reply.ttl_ms is None else [("expires in", f"{reply.ttl_ms / 1000:,.1f} s")]
-        headings, row = zip(("key", name), ("value", readable(reply.values[0])), (heading, version), *life, strict=True)
+        headings, row = zip(("key", name), ("value", shown[0]), (heading, version), *life, strict=True)
         table([*headings], [[*row]], cut=["key", "value"])
     elif reply.values:
         rows = [[name, f"{number}", readable(value)] for number, value in enumerate(reply.values, 1)]

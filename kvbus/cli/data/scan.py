@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from kvbus.cli.connection import connected
+from kvbus.cli.data.typed_output import collection_json, collection_of, collection_text
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
     ConnectOption,
@@ -32,6 +33,9 @@ from kvbus.cli.output import (
 )
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
+if TYPE_CHECKING:
+    from kvbus.client import ScanEntry
+
 
 def scan(
     prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="List only keys with this prefix.")] = "",
@@ -56,8 +60,6 @@ def scan(
     --reverse work only within one partition. Use a keyspace created with "--placement one", or use "--placement tags"
     and put a {tag} in PREFIX.
     """
-    keys: list[bytes] = []
-    found: list[list[bytes]] = []
     with report_errors(output), connected(folder, connect, ks) as link:
         wanted = prefix.encode(errors="surrogateescape")
         low, high = (None if bound is None else bound.encode(errors="surrogateescape") for bound in (start, end))
@@ -74,13 +76,14 @@ def scan(
             stale=stale,
             deadline_ms=deadline_ms,
         )
-        for entry in entries:
-            keys.append(entry.key)
-            found.append(entry.values)
+        found = list(entries)
+    keys = [entry.key for entry in found]
     if output is Output.JSON:
         listing: dict[str, object] = {"keys": [bytes_for_json(key) for key in keys]}
         if values:
-            listing["values"] = [[bytes_for_json(value) for value in each] for each in found]
+            listing["values"] = [[bytes_for_json(value) for value in each.values] for each in found]
+        if any(map(collection_of, found)):
+            listing["collections"] = [collection_json(collection_of(each)) or None for each in found]
         listing["degraded"] = entries.degraded
         print_json(listing)
         return
@@ -88,7 +91,7 @@ def scan(
         print_stderr(no_match_message(wanted, ks, "use --ks to select a keyspace"))
         return
     if values:
-        rows = [[readable(key), readable(value)] for key, each in zip(keys, found, strict=True) for value in each]
+        rows = [[readable(entry.key), text] for entry in found for text in _texts(entry)]
         table(["key", "value"], rows, cut=["key", "value"])
     else:
         for key in keys:
@@ -97,3 +100,8 @@ def scan(
     print_stderr(f"{len(keys)} key{'s' if len(keys) != 1 else ''}{more}")
     if entries.degraded:
         print_stderr("degraded: too few replicas answered, so the list may be incomplete")
+
+
+def _texts(entry: ScanEntry) -> list[str]:
+    collection = collection_of(entry)
+    return [collection_text(collection)] if collection else [readable(value) for value in entry.values]

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvbus.cli.connection import connected
+from kvbus.cli.data.typed_output import collection_json, collection_of, collection_text
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
     ConnectOption,
@@ -80,15 +81,18 @@ def txn(
         print_json({"rev": reply.rev, "replayed": reply.replayed, "reads": _as_json(found)})
         return
     if found:
-        rows = [
-            [readable(key), "(absent)" if each.value is None else readable(each.value), f"{each.rev}"]
-            for key, each in found
-        ]
+        rows = [[readable(key), _text(each), f"{each.rev}"] for key, each in found]
         table(["key", "value", "rev"], rows, cut=["key", "value"])
     if reply.rev is not None:
         say(f"{'already committed with this id' if reply.replayed else 'committed'}   rev {reply.rev}")
     elif not found:
         say("all keys are at their expected revisions")
+
+
+def _text(reply: GetReply) -> str:
+    if collection := collection_of(reply):
+        return collection_text(collection)
+    return "(absent)" if reply.value is None else readable(reply.value)
 
 
 def _values(arguments: Texts) -> dict[bytes, bytes]:
@@ -114,6 +118,11 @@ def _by_key(parts: list[tuple[bytes, bytes, bytes]], option: str) -> dict[bytes,
 
 def _as_json(replies: Iterable[tuple[bytes, GetReply]]) -> list[dict[str, object]]:
     return [
-        {"key": bytes_for_json(key), "values": [bytes_for_json(value) for value in reply.values], "rev": reply.rev}
+        {
+            "key": bytes_for_json(key),
+            "values": [bytes_for_json(value) for value in reply.values],
+            **collection_json(collection_of(reply)),
+            "rev": reply.rev,
+        }
         for key, reply in replies
     ]

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvbus.cli.connection import connected
+from kvbus.cli.data.typed_output import collection_json, collection_of, collection_text
 from kvbus.cli.options import ConnectOption, FolderOption, KeyspaceOption, OutputOption
 from kvbus.cli.output import Output, bytes_for_json, print_json, readable, report_errors, say
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
@@ -36,9 +37,13 @@ def watch(
 
 
 def _show(change: Change, output: Output) -> None:
-    key = change.key or b""
+    key, collection = change.key or b"", collection_of(change)
     if output is Output.JSON:
-        print_json({"key": bytes_for_json(key), "values": [*map(bytes_for_json, change.values)]})
+        print_json(
+            {"key": bytes_for_json(key), "values": [*map(bytes_for_json, change.values)], **collection_json(collection)}
+        )
+    elif collection:
+        say(f"{readable(key)}  {collection_text(collection)}")
     elif change.values:
         say(f"{readable(key)}  {'  |  '.join(map(readable, change.values))}")
     else:

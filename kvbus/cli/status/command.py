@@ -160,6 +160,8 @@ def _draw_keyspaces(found: Survey) -> None:
     for placement, effect in (("tags", "keys with the same {tag}"), ("one", "all keys")):
         if placed := [name for name, keyspace in keyspaces.items() if keyspace.get("placement") == placement]:
             print_styled(f"\n{effect} share a partition in {names(placed)} (placement {placement})")
+    if typed := [name for name, keyspace in keyspaces.items() if keyspace.get("typed")]:
+        print_styled(f"\nkeys can hold counters, sets and maps in {names(typed)} (typed)")
 
 
 def _awaited(account: NodeReport) -> list[str]:

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from kvbus.client import PutReply
     from kvbus.client.api.options import WriteOptions
     from kvbus.client.pipeline import Pipeline, Ticket
+    from kvbus.core.typed.values import TypedValue
 
 _PAUSES_SECONDS = (0.2, 1.0, 2.0)
 """The delays between retries of a write whose outcome is unknown, for example after a node has crashed."""
@@ -46,7 +47,7 @@ class _Put(NamedTuple):
 
     place: int
     key: bytes
-    value: bytes
+    value: bytes | TypedValue
     ttl_ms: int | None
     ctx: bytes | None
     keyspace: str | None

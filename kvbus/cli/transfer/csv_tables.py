@@ -11,6 +11,7 @@ from itertools import zip_longest
 from typing import NamedTuple
 
 from kvbus.cli.transfer.records import (
+    COLLECTION_FIELDS,
     DUMP_INFO,
     KNOWN,
     BadRecord,
@@ -29,8 +30,8 @@ _SEPARATORS = ",;\t|"
 _MOST_CELL_CHARACTERS = 16 << 20
 _SKIPPED = "…"
 """The placeholder field name for a column that is skipped."""
-_IN_PLACE_OF = {"key": ("key", "key_b64"), "value": ("value", "value_b64", "siblings")}
-_JSON_FIELDS = ("siblings", DUMP_INFO)
+_IN_PLACE_OF = {"key": ("key", "key_b64"), "value": ("value", "value_b64", "siblings", *COLLECTION_FIELDS)}
+_JSON_FIELDS = ("siblings", DUMP_INFO, *COLLECTION_FIELDS)
 _SCIENTIFIC_NOTATION = re.compile(r"\d([.,]\d+)?E\+\d+")
 _FORMULA = re.compile(r"[=@+\-\t\r](?!\d+([.,]\d+)?$)")
 
@@ -117,10 +118,12 @@ def rows(header: Header, columns: Columns, lines: Iterable[str]) -> Iterator[Ent
 
 def _known_fields(header: Header, columns: Columns) -> list[str]:
     fields: list[str] = []
+    # "members" and "fields" are common titles. With --skip-others, they count only in a dump, which has value_b64.
+    known = KNOWN - {*COLLECTION_FIELDS} if columns.skips_others and "value_b64" not in header.fields else KNOWN
     for title, field in zip(header.titles, header.fields, strict=True):
-        if field in fields and field in KNOWN:
+        if field in fields and field in known:
             raise ConfigError(f"the table has two columns for the {field}; rename or remove one")
-        if not field or field in KNOWN:
+        if not field or field in known:
             fields.append(field)
         elif columns.skips_others:
             fields.append(_SKIPPED)
@@ -129,7 +132,7 @@ def _known_fields(header: Header, columns: Columns) -> list[str]:
                 f"the table has an unknown column {title.strip()!r}; expected key, value and optionally ttl_ms; "
                 "select other columns with --key and --value, or ignore the rest with --skip-others"
             )
-    if not {"value", "value_b64", "siblings"} & set(fields):
+    if set(fields).isdisjoint(_IN_PLACE_OF["value"]):
         wanted = "value (expected the header key,value)" if columns.value is None else repr(columns.value)
         named = ", ".join(title.strip() for title in header.titles)
         raise ConfigError(f"the table has no column {wanted}; use --value to select one of: {named}")

@@ -16,6 +16,7 @@ from typing import IO, TYPE_CHECKING, Annotated, cast
 import typer
 
 from kvbus.cli.connection import Connection, connected, keyspace_capabilities
+from kvbus.cli.data.typed_output import collection_of
 from kvbus.cli.options import (
     ConnectOption,
     DeadlineOption,
@@ -65,8 +66,8 @@ def dump(
 ) -> None:
     """Export the keys and values of a keyspace as JSON lines or CSV, for kvbus load.
 
-    The dump includes siblings and remaining TTLs. A majority of each key's owners must respond, unless you set --cl.
-    The cluster keeps serving requests, and writes made during the dump may or may not be included.
+    The dump includes siblings, sets, maps and remaining TTLs. A majority of each key's owners must respond, unless you
+    set --cl. The cluster keeps serving requests, and writes made during the dump may or may not be included.
     """
     from kvbus.cli.transfer.dump_info import with_dump_info
 
@@ -77,7 +78,8 @@ def dump(
         if not all_keyspaces:
             link.mode()
         keyspaces = sorted(link.keyspaces) if all_keyspaces else [link.keyspace]
-        head, lines = _output_format(output, all_keyspaces, plain)
+        has_typed = any(link.keyspaces[name].get("typed") for name in keyspaces)
+        head, lines = _output_format(output, all_keyspaces, plain, has_typed)
         wanted = prefix.encode(errors="surrogateescape")
         scans = {
             name: link.client.scan(
@@ -130,9 +132,10 @@ def _pages(
             following = thread.submit(fetch, entries)
             records: list[Record] = []
             for entry in page:
-                ttls_ms = entry.ttls_ms
+                collection = collection_of(entry)
+                ttls_ms = [entry.ttl_ms] if collection else entry.ttls_ms
                 is_timed = not is_plain and ttls_ms.count(None) < len(ttls_ms)
-                versions = tuple(map(Version, entry.values, ttls_ms))
+                versions = tuple(map(Version, [collection] if collection else entry.values, ttls_ms))
                 records.append(Record(entry.key, versions, place, fetched_at_ms if is_timed else None))
             yield records
             reached(keyspace, page[-1].key)
@@ -140,15 +143,16 @@ def _pages(
 
 
 def _output_format(
-    path: Path | None, names_keyspaces: bool, is_plain: bool
+    path: Path | None, names_keyspaces: bool, is_plain: bool, has_typed: bool
 ) -> tuple[bytes, Callable[[Iterable[Record]], bytes]]:
     """Return the file header and the record encoder. The file name selects CSV or JSON lines."""
     from kvbus.cli.transfer.csv_tables import table_rows
-    from kvbus.cli.transfer.records import DUMP_FIELDS, FIELDS, KEYSPACE, record_line
+    from kvbus.cli.transfer.records import COLLECTION_FIELDS, DUMP_FIELDS, FIELDS, KEYSPACE, record_line
 
     if path is None or not path.name.lower().removesuffix(".gz").endswith(".csv"):
         return b"", lambda records: b"".join(map(record_line, records))
-    columns = ((KEYSPACE,) if names_keyspaces else ()) + FIELDS + (() if is_plain else DUMP_FIELDS)
+    columns = ((KEYSPACE,) if names_keyspaces else ()) + FIELDS + (COLLECTION_FIELDS if has_typed else ())
+    columns += () if is_plain else DUMP_FIELDS
     # Without a byte order mark, spreadsheets assume that the file is in Windows-1252.
     head = BOM_UTF8 + f"{','.join(columns)}\r\n".encode()
     return head, lambda records: table_rows(columns, records).encode()

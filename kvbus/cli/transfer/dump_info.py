@@ -39,7 +39,8 @@ def with_dump_info(pages: Iterable[list[Record]], keyspaces: Keyspaces) -> Itera
 def _settings(reported: Mapping[str, object]) -> Settings:
     accepted = default_capabilities(str(reported["mode"])).settings
     return cast(
-        "Settings", {name: reported[name] for name in ("mode", "placement", "n", *accepted) if name in reported}
+        "Settings",
+        {name: reported[name] for name in ("mode", "placement", "typed", "n", *accepted) if name in reported},
     )
 
 
@@ -87,6 +88,8 @@ class Dumps:
             for name in ("mode", "placement", *changed)
             if name in settings
         ]
+        if "typed" in settings:
+            options.append("--typed")
         return f"add it ({' '.join([command, *options])})"
 
     def notices(self, cluster: Keyspaces, default: str, records_read: int) -> Iterator[str]:
@@ -98,6 +101,8 @@ class Dumps:
                     f"keys from a keyspace of placement {source['placement']} are now in {name}, which has placement "
                     f"{cluster[name].get('placement', 'keys')}"
                 )
+            if name in cluster and "typed" in source and not cluster[name].get("typed"):
+                yield f"the keys come from a typed keyspace, but {name} is not typed, so it cannot hold sets and maps"
             if name not in cluster:
                 yield f"the dump also has the keyspace {name}, which this cluster lacks; {self.advice(name)}"
             elif mode != cluster[name]["mode"]:

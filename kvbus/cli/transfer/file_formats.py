@@ -12,6 +12,7 @@ from typing import cast
 from kvbus.cli.transfer.csv_tables import Columns, Entry, header_in, rows
 from kvbus.cli.transfer.etcd_consul import EmptyValues, Note, exported
 from kvbus.cli.transfer.records import (
+    COLLECTION_FIELDS,
     FIELDS,
     KNOWN,
     BadRecord,
@@ -180,7 +181,7 @@ def _ambiguity(found: object) -> BadRecord | None:
     """Return an error if an object mixes record fields with other names, and so could be a record or a map."""
     names = list(cast("Mapping[str, object]", found)) if isinstance(found, dict) else []
     fields = [name for name in names if normalise_name(name) in FIELDS]
-    others = [name for name in names if normalise_name(name) not in FIELDS]
+    others = [name for name in names if normalise_name(name) not in (*FIELDS, *COLLECTION_FIELDS)]
     if not fields or not others:
         return None
     return BadRecord(

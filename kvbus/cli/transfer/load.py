@@ -193,7 +193,9 @@ def _note(said: str) -> None:
 def _keyspaces(link: Connection) -> dict[str, bool]:
     """Map each keyspace of the cluster to whether it keeps siblings."""
     return {
-        name: keyspace_capabilities(link.hello, name).keeps_siblings and each.get("conflicts") != "newest"
+        name: keyspace_capabilities(link.hello, name).keeps_siblings
+        and each.get("conflicts") != "newest"
+        and not each.get("typed")
         for name, each in link.keyspaces.items()
     }
 

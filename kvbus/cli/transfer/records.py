@@ -11,13 +11,16 @@ from collections.abc import Callable, Mapping
 from decimal import Decimal, InvalidOperation
 from typing import NamedTuple, cast
 
+from kvbus.cli.output import bytes_for_json
 from kvbus.cli.transfer.number_formats import plain_number
+from kvbus.core.typed.values import TypedValue
 
 FIELDS = ("key", "value", "ttl_ms", "key_b64", "value_b64", "siblings")
 KEYSPACE = "keyspace"
 MAX_TTL_MS = 1 << 46
 DUMPED_AT, DUMP_INFO = DUMP_FIELDS = ("dumped_at_ms", "dump_info")
-KNOWN = frozenset({*FIELDS, KEYSPACE, *DUMP_FIELDS})
+COLLECTION_FIELDS = ("members", "fields")
+KNOWN = frozenset({*FIELDS, KEYSPACE, *DUMP_FIELDS, *COLLECTION_FIELDS})
 _MAX_DIGITS = 19
 _SHOWN = 10
 """The number of characters to show on each side of a byte that cannot be decoded."""
@@ -37,9 +40,9 @@ class Number(str):
 
 
 class Version(NamedTuple):
-    """One value and its remaining TTL, if it has one."""
+    """One value and its remaining TTL, if it has one. A set or a map is a ``TypedValue``."""
 
-    value: bytes
+    value: bytes | TypedValue
     ttl_ms: int | None
 
 
@@ -86,7 +89,7 @@ def record_of(given: Mapping[str, object]) -> Record:
     if "siblings" not in fields:
         return Record(key, (_version(fields),), keyspace, dumped_at_ms, info)
     siblings = fields["siblings"]
-    if not isinstance(siblings, list) or not siblings or fields.keys() & _SIBLING:
+    if not isinstance(siblings, list) or not siblings or fields.keys() & {*_SIBLING, *COLLECTION_FIELDS}:
         raise BadRecord(
             'siblings must be a non-empty list that replaces the value: {"key": "…", "siblings": [{"value": …}, …]}'
         )
@@ -102,7 +105,10 @@ def fields_of(record: Record, is_kept: Callable[[str], bool] | None = None) -> d
     _add(fields, "key", record.key, is_kept)
     several: list[dict[str, object]] = [{} for _ in record.versions] if len(record.versions) > 1 else []
     for place, (value, ttl_ms) in zip(several or [fields], record.versions, strict=True):
-        _add(place, "value", value, is_kept)
+        if isinstance(value, bytes):
+            _add(place, "value", value, is_kept)
+        else:
+            _add_collection(place, value, is_kept)
         if ttl_ms is not None:
             place["ttl_ms"] = ttl_ms
     if several:
@@ -117,11 +123,12 @@ def fields_of(record: Record, is_kept: Callable[[str], bool] | None = None) -> d
 def record_line(record: Record) -> bytes:
     """Return the JSON line of a record."""
     key, versions, keyspace, dumped_at_ms, info = record
-    if len(versions) == 1 and versions[0].ttl_ms is None and dumped_at_ms is None and info is None:
+    value = versions[0].value if len(versions) == 1 and versions[0].ttl_ms is None else None
+    if type(value) is bytes and dumped_at_ms is None and info is None:
         # Most records have this form, and formatting it directly is several times faster than encoding a dict.
         head = "" if keyspace is None else f'"{KEYSPACE}": {_json(keyspace)}, '
         try:
-            return f'{{{head}"key": {_json(key.decode())}, "value": {_json(versions[0].value.decode())}}}\n'.encode()
+            return f'{{{head}"key": {_json(key.decode())}, "value": {_json(value.decode())}}}\n'.encode()
         except UnicodeDecodeError:
             pass
     return _json(fields_of(record)).encode() + b"\n"
@@ -176,6 +183,47 @@ def _add(fields: dict[str, object], name: str, data: bytes, is_kept: Callable[[s
     fields[f"{name}_b64"] = b64encode(data).decode()
 
 
+def _add_collection(fields: dict[str, object], typed: TypedValue, is_kept: Callable[[str], bool] | None) -> None:
+    if typed.value is not None:
+        _add(fields, "value", typed.value, is_kept)
+    if typed.members:
+        fields["members"] = [bytes_for_json(member) for member in sorted(typed.members)]
+    if typed.fields:
+        pairs = [(bytes_for_json(name), bytes_for_json(value)) for name, value in sorted(typed.fields.items())]
+        # The names in a JSON object must be text.
+        fields["fields"] = dict(pairs) if all(isinstance(name, str) for name, _ in pairs) else pairs
+
+
+def _collection(fields: Mapping[str, object]) -> TypedValue:
+    members, named = fields.get("members", []), fields.get("fields", [])
+    if not isinstance(members, list):
+        raise BadRecord('members must be a list, such as ["a", "b"]')
+    if isinstance(named, dict):
+        named = [[*pair] for pair in cast("dict[str, object]", named).items()]
+    pairs = cast("list[list[object]]", named)
+    if not isinstance(named, list) or any(type(pair) is not list or len(pair) != 2 for pair in pairs):
+        raise BadRecord('fields must be an object, such as {"city": "Oslo"}, or a list of [name, value] pairs')
+    typed = TypedValue(
+        _data(fields, "value") if fields.keys() & {"value", "value_b64"} else None,
+        frozenset(map(_item, cast("list[object]", members))),
+        {_item(name): _item(value) for name, value in pairs},
+    )
+    if len(typed.fields) < len(pairs):
+        raise BadRecord("a name appears twice in fields")
+    if not typed:
+        raise BadRecord("a set or a map cannot be empty; remove the record")
+    return typed
+
+
+def _item(given: object) -> bytes:
+    """Return a member, or the name or value of a field. ``{"b64": …}`` holds bytes that are not UTF-8."""
+    match given:
+        case {"b64": str(encoded)} if len(cast("dict[str, object]", given)) == 1:
+            return bytes_of(encoded, "b64")
+        case _:
+            return value_of(given)
+
+
 def _normalise_fields(given: Mapping[str, object]) -> Mapping[str, object]:
     fields = {normalise_name(name): value for name, value in given.items()}
     for name in fields:
@@ -224,7 +272,8 @@ def _whole_number(given: object, name: str) -> int:
 
 def _version(fields: Mapping[str, object]) -> Version:
     ttl_ms = fields.get("ttl_ms")
-    return Version(_data(fields, "value"), None if ttl_ms is None else _parse_ttl(ttl_ms))
+    value = _collection(fields) if "members" in fields or "fields" in fields else _data(fields, "value")
+    return Version(value, None if ttl_ms is None else _parse_ttl(ttl_ms))
 
 
 def _data(fields: Mapping[str, object], name: str) -> bytes:

@@ -27,9 +27,10 @@ from kvbus.client.api.member_id import MemberId
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import NO_OPTIONS, Options, RequestParams, resolve_params, to_bytes
 from kvbus.client.api.requests import OperationFactory
-from kvbus.client.replies import Fields, GetReply, Outcome
+from kvbus.client.replies import CollectionGet, Fields, GetReply, HoldsCollection, Outcome
 from kvbus.core.placement.ring import partition_shift
 from kvbus.core.placement.tags import key_partition
+from kvbus.core.typed.values import TypedValue
 from kvbus.errors import ClientError, Internal
 
 LAG_SECONDS = 0.5
@@ -63,7 +64,7 @@ class Change(NamedTuple):
         key: The key. None marks a heartbeat, which means that the watch has caught up and that all the nodes it queries
             are responding.
         values: The key's values. There are several after concurrent writes, and none if the key was deleted or has
-            expired.
+            expired. A set or a map has no values either, so use ``typed_value`` in a typed keyspace.
         ctx: The causal context, as in the reply to ``get``.
         rev: The revision in a CP keyspace, as in the reply to ``get``.
     """
@@ -81,6 +82,27 @@ class Change(NamedTuple):
             Siblings: The key has several values.
         """
         return GetReply([*self.values], self.ctx).value
+
+    @property
+    def typed_value(self) -> TypedValue:
+        """The key's value of any type. It is false if the key was deleted or has expired."""
+        return TypedValue(self.value)
+
+
+class CollectionChange(HoldsCollection, Change):
+    """The new state of a set or a map."""
+
+
+def _change(key: bytes, reply: GetReply) -> Change:
+    if not isinstance(reply, CollectionGet):
+        return Change(key, reply.values, reply.ctx, reply.rev)
+    change = CollectionChange(key, reply.values, reply.ctx, reply.rev)
+    change.collection = reply.collection
+    return change
+
+
+def _value_count(reply: GetReply) -> int:
+    return 1 if isinstance(reply, CollectionGet) else len(reply.values)
 
 
 class Watch:
@@ -267,25 +289,26 @@ class WatchState:
         while they were down, or if the nodes that have the write are down now. The age is checked only if
         ``may_be_older`` is true or the reply is degraded.
         """
-        token = (reply.ctx if reply.rev is None else reply.rev), len(reply.values)
+        count = _value_count(reply)
+        token = (reply.ctx if reply.rev is None else reply.rev), count
         before = self._tokens.get(key)
-        if before == token or not (before or reply.values):
+        if before == token or not (before or count):
             return True
         known = before[0] if before else self._gone.get(key)
         if isinstance(known, bytes):
             if (may_be_older or reply.degraded) and self._is_behind(reply, known, is_gone=before is None):
                 return False
             self._gone.pop(key, None)
-            if not reply.values:
+            if not count:
                 self._gone[key] = reply.ctx or known
                 if len(self._gone) > _MAX_DELETED_KEYS:
                     del self._gone[next(iter(self._gone))]
-        if reply.values:
+        if count:
             self._tokens[key] = token
         else:
             del self._tokens[key]
         if delivers:
-            self.pending.append(Change(key, reply.values, reply.ctx, reply.rev))
+            self.pending.append(_change(key, reply))
         return True
 
     def record_if_missed(self, key: bytes, reply: GetReply) -> None:
@@ -294,8 +317,8 @@ class WatchState:
         The watch never delivered the key. However, the caller may know the key from its own requests, and may be
         waiting for it to disappear.
         """
-        if not (reply.values or key in self._tokens or (reply.ctx and reply.ctx == self._gone.get(key))):
-            self.pending.append(Change(key, reply.values, reply.ctx, reply.rev))
+        if not (_value_count(reply) or key in self._tokens or (reply.ctx and reply.ctx == self._gone.get(key))):
+            self.pending.append(_change(key, reply))
 
     def _is_behind(self, reply: GetReply, known: bytes, *, is_gone: bool) -> bool:
         if reply.ctx == known:

@@ -24,7 +24,16 @@ from kvbus.client.api.watch import LAG_SECONDS, NodeWatch, Source, Watch, WatchS
 from kvbus.client.failures import Unreachable
 from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
-from kvbus.errors import BadRequest, ClientError, Internal, TooLarge, Unauthorized, UnknownKeyspace, Unsupported
+from kvbus.errors import (
+    BadRequest,
+    ClientError,
+    Internal,
+    TooLarge,
+    Unauthorized,
+    UnknownKeyspace,
+    Unsupported,
+    WrongType,
+)
 
 logger = logging.getLogger("kvbus.client")
 
@@ -46,7 +55,7 @@ _REUSE_SECONDS = 1.0
 _HOLD_SECONDS = 1.0
 _WARN_SECONDS = 10.0
 _CLUSTER_PARAMS = RequestParams(DEFAULT_KEYSPACE, 2000, NO_OPTIONS)
-_PERMANENT_ERRORS = (BadRequest, TooLarge, Unauthorized, UnknownKeyspace, Unsupported)
+_PERMANENT_ERRORS = (BadRequest, TooLarge, Unauthorized, UnknownKeyspace, Unsupported, WrongType)
 
 
 class WatchRequest(Operation):
@@ -317,6 +326,9 @@ class Watches:
     def _exchange(self, feed: _Feed, node: NodeWatch) -> _Exchange:
         """Translate the operations of ``node`` into requests to the feed's address."""
         relay = (("member", feed.source.member.name),) if feed.is_relayed else NO_OPTIONS
+        keyspaces = cast("Mapping[str, Fields]", self._description["hello"]["keyspaces"])
+        is_typed = keyspaces.get(feed.owner.watch.params.keyspace, {}).get("typed") is True
+        read_options = (*(relay or (("with_ttl", True),)), *[("any_type", True)] * is_typed)
         steps = node.steps(feed.owner.watch.beat_seconds)
         operations = next(steps)
         while True:
@@ -327,7 +339,7 @@ class Watches:
                 results.append((yield "watch", operations[0].terms.with_fields(relay)))
             while len(results) < len(operations):
                 keys = tuple(each.key for each in operations[len(results) :][: self._transport.batch_keys])
-                params = feed.owner.watch.params.with_fields((("keys", keys), *(relay or (("with_ttl", True),))))
+                params = feed.owner.watch.params.with_fields((("keys", keys), *read_options))
                 reply = yield "watch" if relay else "mget", params
                 found = outcomes("get", len(keys), True, {**reply, "ok": True})
                 # If the reply had no room for some values, the next request starts at the first omitted key.

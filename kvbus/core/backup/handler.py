@@ -105,6 +105,7 @@ class Exports:
         return {
             "mode": keyspace.mode,
             "placement": keyspace.placement,
+            **({"typed": True} if keyspace.typed else {}),
             "settings": settings,
             "generation": keyspace.generation,
             "rev_base": keyspace.rev_base,
@@ -168,6 +169,8 @@ class Exports:
             raise BadRequest("ks and partition must name a partition of the pin")
         if fields.get("generation", keyspace.generation) != keyspace.generation:
             raise keyspace_dropped(keyspace.name)
+        if keyspace.typed and fields.get("typed") is not True:
+            raise Unsupported(f"keyspace {keyspace.name} is typed, and this client cannot back it up; upgrade kvbus")
         if type(after) is not bytes:
             raise BadRequest("after must be the bytes of an earlier reply")
         if pin.exporting is not None:
@@ -187,7 +190,7 @@ class Exports:
         try:
             if reader.read_slice(pin.exporter, tick.wall_ms, records):
                 self._next_slice_at = tick.now + _SLICE_SECONDS
-        except CorruptionError as error:
+        except (Corrupt, CorruptionError) as error:
             self._context.metrics.damaged_reads_total += 1
             pin.reader = pin.exporting = None
             out.fail(call, Corrupt(str(error)))

@@ -90,7 +90,7 @@ def test_scenario_row_has_medians_and_total_errors() -> None:
 
 def test_every_bar_compares_scenarios_that_are_run() -> None:
     run = scenarios()
-    assert [bar.name for bar in BARS if bar.ours not in run or bar.theirs not in run] == []
+    assert [bar.name for bar in BARS if bar.ours not in run or bar.theirs not in (*run, None)] == []
 
 
 def test_no_scenario_is_run_twice_in_a_round() -> None:
@@ -155,3 +155,8 @@ def test_cpu_time_is_read_from_the_host() -> None:
     before = CpuTime.read()
     assert 0 <= before.stolen <= before.all
     assert before.stolen_percent_since(before) == 0.0
+
+
+def test_absolute_target_counts_thousands() -> None:
+    (bar,) = [each for each in BARS if each.theirs is None]
+    assert [bar_row(bar, {bar.ours: [Sample(speed, 1, 1)]}).passed for speed in (4999, 5000)] == [False, True]

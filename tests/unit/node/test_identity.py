@@ -245,6 +245,16 @@ def test_a_keyspace_with_data_keeps_its_mode() -> None:
     assert file.record_modes(again, {"default": "cp", "ledger": "ap"}, lambda name: False).modes == {"default": "cp"}
 
 
+def test_a_keyspace_with_data_stays_typed_or_untyped() -> None:
+    file = IdentityFile(MemoryDisk(), "/data", lambda: "id")
+    file.record_typed(file.start("c", "n1", "l", NOW_MS), {"default": False, "shop": True}, lambda name: False)
+    again = file.start("c", "n1", "l", NOW_MS)
+    assert file.record_typed(again, {"shop": True}, lambda name: True).typed == ("shop",)
+    for name, had in (("default", "false"), ("shop", "true")):
+        with pytest.raises(ConfigError, match=f"keyspace {name} has data that was written with typed = {had}"):
+            file.record_typed(again, {name: had == "false"}, lambda name: True)
+
+
 def test_failed_start_on_a_full_disk_does_not_mark_the_directory_as_a_copy(tmp_path: Path) -> None:
     with closing(OsDisk(tmp_path)) as disk:
         before = identity_on(disk).start("demo", "n1", "three", NOW_MS)

@@ -6,6 +6,7 @@ Source: PROTOCOL.md, "Explain".
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.placement.ring import key_hash, partition_of
@@ -15,6 +16,7 @@ from kvbus.core.types import NodeIndex
 from kvbus_modes.ap.batch import Batch
 from kvbus_modes.ap.coordinator.reads import ReadBatch
 from kvbus_modes.ap.versions.siblings import live_count
+from kvbus_modes.ap.versions.typed import fold
 
 Guarantee = Callable[[Batch, Keyspace], str]
 
@@ -50,7 +52,13 @@ class Explainer:
                 entry |= batch.paths.get(node, {})
             replicas.append(entry)
         record = merged[0]
+        folded: dict[str, object] = {}
+        if keyspace.typed:
+            # The read itself reports a state that cannot be decoded.
+            with suppress(ValueError):
+                folded["type"] = fold(record, wall_ms).typed_value().type
         return {
+            **folded,
             "hash": f"{h1:016x}",
             "partition": partition,
             "partitions": topology.partitions,

@@ -1,0 +1,196 @@
+"""The commands for sets and maps: ``kvbus add``, ``remove``, ``members``, ``set-fields`` and ``fields``."""
+
+from __future__ import annotations
+
+from os import fsencode
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from kvbus.cli.connection import connected
+from kvbus.cli.data.typed_output import collection_json, collection_lines
+from kvbus.cli.options import (
+    DEFAULT_DEADLINE_MS,
+    ConnectOption,
+    DeadlineOption,
+    FolderOption,
+    KeyArgument,
+    KeyspaceOption,
+    LevelOption,
+    OutputOption,
+    ReadPrimariesOption,
+    ReadQuorumOption,
+    StaleOption,
+    TtlOption,
+    WritePrimariesOption,
+    WriteQuorumOption,
+)
+from kvbus.cli.output import (
+    EXIT_NOT_FOUND,
+    Output,
+    bytes_for_json,
+    print_json,
+    print_stderr,
+    readable,
+    report_errors,
+    say,
+)
+from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.core.typed.values import TypedValue
+
+if TYPE_CHECKING:
+    from kvbus.client import UpdateReply
+
+MembersArgument = Annotated[list[str], typer.Argument(metavar="MEMBER...", help="One or more members.")]
+
+
+def add(
+    key: KeyArgument,
+    given: MembersArgument,
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    ks: KeyspaceOption = DEFAULT_KEYSPACE,
+    w: WriteQuorumOption = None,
+    pw: WritePrimariesOption = None,
+    cl: LevelOption = None,
+    ttl_ms: TtlOption = None,
+    deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Add members to a set.
+
+    This command requires a typed keyspace. Without --ttl-ms, the key keeps its TTL.
+    """
+    with report_errors(output), connected(folder, connect, ks) as link:
+        reply = link.client.add(
+            fsencode(key), *map(fsencode, given), w=w, pw=pw, cl=cl, ttl_ms=ttl_ms, deadline_ms=deadline_ms
+        )
+    _print_update(key, reply, f"added {_count(reply.added, 'member')} to", output)
+
+
+def remove(
+    key: KeyArgument,
+    given: MembersArgument,
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    ks: KeyspaceOption = DEFAULT_KEYSPACE,
+    w: WriteQuorumOption = None,
+    pw: WritePrimariesOption = None,
+    cl: LevelOption = None,
+    ttl_ms: TtlOption = None,
+    deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Remove members from a set.
+
+    This command requires a typed keyspace. To remove a whole key, use kvbus delete.
+    """
+    with report_errors(output), connected(folder, connect, ks) as link:
+        reply = link.client.remove(
+            fsencode(key), *map(fsencode, given), w=w, pw=pw, cl=cl, ttl_ms=ttl_ms, deadline_ms=deadline_ms
+        )
+    _print_update(key, reply, f"removed {_count(reply.removed, 'member')} from", output)
+
+
+def set_fields(
+    key: KeyArgument,
+    given: Annotated[
+        list[str] | None, typer.Argument(metavar="[NAME=VALUE]...", help="Fields to set. A name ends at the first =.")
+    ] = None,
+    removed: Annotated[
+        list[str] | None, typer.Option("--remove", metavar="NAME", help="Remove a field. You can repeat this option.")
+    ] = None,
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    ks: KeyspaceOption = DEFAULT_KEYSPACE,
+    w: WriteQuorumOption = None,
+    pw: WritePrimariesOption = None,
+    cl: LevelOption = None,
+    ttl_ms: TtlOption = None,
+    deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Set or remove fields of a map.
+
+    This command requires a typed keyspace. Other fields keep their values. Without --ttl-ms, the key keeps its TTL.
+    """
+    parts = [fsencode(argument).partition(b"=") for argument in given or ()]
+    if not (parts or removed) or not all(separator for _, separator, _ in parts):
+        raise typer.BadParameter("give each field as NAME=VALUE, or remove one with --remove NAME")
+    changes: dict[bytes, bytes | None] = {name: value for name, _, value in parts}
+    changes |= dict.fromkeys(map(fsencode, removed or ()))
+    if len(changes) < len(parts) + len(removed or ()):
+        raise typer.BadParameter("name each field only once")
+    with report_errors(output), connected(folder, connect, ks) as link:
+        reply = link.client.set_fields(
+            fsencode(key), changes, w=w, pw=pw, cl=cl, ttl_ms=ttl_ms, deadline_ms=deadline_ms
+        )
+    done = f"set {_count(len(parts), 'field')} ({reply.added} new) and removed {reply.removed} in"
+    _print_update(key, reply, done, output)
+
+
+def members(
+    key: KeyArgument,
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    ks: KeyspaceOption = DEFAULT_KEYSPACE,
+    r: ReadQuorumOption = None,
+    pr: ReadPrimariesOption = None,
+    cl: LevelOption = None,
+    stale: StaleOption = False,
+    deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Print the members of a set, one per line.
+
+    This command requires a typed keyspace. The get command also shows the TTL, and reports a degraded read.
+    """
+    with report_errors(output), connected(folder, connect, ks) as link:
+        found = link.client.members(fsencode(key), r=r, pr=pr, cl=cl, stale=stale, deadline_ms=deadline_ms)
+    _print_part(key, ks, "members", TypedValue(members=frozenset(found)), output)
+
+
+def fields(
+    key: KeyArgument,
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    ks: KeyspaceOption = DEFAULT_KEYSPACE,
+    r: ReadQuorumOption = None,
+    pr: ReadPrimariesOption = None,
+    cl: LevelOption = None,
+    stale: StaleOption = False,
+    deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Print the fields of a map, one per line, with a tab between the name and the value.
+
+    This command requires a typed keyspace. The get command also shows the TTL, and reports a degraded read.
+    """
+    with report_errors(output), connected(folder, connect, ks) as link:
+        found = link.client.fields(fsencode(key), r=r, pr=pr, cl=cl, stale=stale, deadline_ms=deadline_ms)
+    _print_part(key, ks, "fields", TypedValue(fields=found), output)
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}{'s' * (number != 1)}"
+
+
+def _print_update(key: str, reply: UpdateReply, done: str, output: Output) -> None:
+    if output is Output.JSON:
+        counts = {"added": reply.added, "removed": reply.removed}
+        print_json({"key": bytes_for_json(fsencode(key)), **counts, "rev": reply.rev, "degraded": reply.degraded})
+        return
+    say(f"{done} {readable(fsencode(key))}" + ("" if reply.rev is None else f"   rev {reply.rev}"))
+    if reply.degraded:
+        print_stderr("degraded: too few of the key's owners responded to meet the keyspace's quorum")
+
+
+def _print_part(key: str, keyspace: str, part: str, typed: TypedValue, output: Output) -> None:
+    if output is Output.JSON:
+        print_json({"key": bytes_for_json(fsencode(key)), part: [], **collection_json(typed)})
+    elif not typed:
+        print_stderr(f"kvbus: {readable(fsencode(key))} has no {part} in keyspace {keyspace}")
+    else:
+        say("\n".join(collection_lines(typed)))
+    if not typed:
+        raise typer.Exit(EXIT_NOT_FOUND)

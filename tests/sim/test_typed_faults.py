@@ -1,0 +1,183 @@
+"""Typed keyspaces under network partitions, fallbacks and tombstone collection, and the rules for creating them."""
+
+import pytest
+
+from kvbus import NoQuorum, TooLarge, TypedValue
+from kvbus.core.keyspace import Keyspace
+from kvbus.sim.process import Process
+from kvbus.sim.world import World
+from kvbus_modes.ap import frames
+from kvbus_modes.ap.versions.record import decode_record
+from tests.sim.old_members import run_old_version
+from tests.sim.test_members import ask, refusal
+from tests.sim.test_tombstone_gc import GRACE_SECONDS, stored
+
+KEYSPACES = {"default": Keyspace(name="default", typed=True)}
+
+
+def started(nodes=3, **options):
+    world = World(nodes, seed=1, partitions=4, keyspaces=KEYSPACES, **options)
+    world.settle()
+    return world
+
+
+def split(world):
+    world.partition("n1 | n2,n3")
+    world.timeline.run(1)
+    return world.client("n1"), world.client("n2")
+
+
+def heal(world):
+    world.heal()
+    world.settle()
+    world.timeline.run(5)
+
+
+def test_both_sides_of_a_network_partition_merge():
+    world = started()
+    client = world.client()
+    client.incr("deleted", 100, w=3)
+    client.add("cart", "beer", "crisps", w=3)
+    left, right = split(world)
+    for side, name in ((left, b"l"), (right, b"r")):
+        side.incr("views", 5)
+        side.put("number", "10")
+        side.set_fields("user", {"city": name, name: "1"})
+        side.add("full", *[b"%b%015d" % (name, number) for number in range(320)])
+    left.delete("deleted")
+    right.incr("deleted")
+    assert left.remove("cart", "beer", "crisps").degraded
+    right.add("cart", "beer")
+    left.incr("mixed")
+    right.add("mixed", "x")
+    heal(world)
+    assert [client.get(key).value for key in ("views", "number", "deleted")] == [b"10", b"10", b"1"]
+    assert client.members("cart") == {b"beer"}
+    assert client.fields("user") == {b"city": b"r", b"l": b"1", b"r": b"1"}
+    assert client.get("mixed", any_type=True).typed_value == TypedValue(b"1", frozenset([b"x"]))
+    assert len(client.members("full")) == 640
+    with pytest.raises(TooLarge):
+        client.add("full", "x")
+    assert client.remove("full", b"l%015d" % 0).removed == 1
+    merged = client.get("full", any_type=True).typed_value
+    client.put("copy", merged)
+    assert len(client.members("copy")) == 639
+
+
+def test_stale_coordinator_also_removes_what_it_has_missed(monkeypatch):
+    world = started(repair_seconds=3600)
+    take_frames = Process.take_frames
+
+    def drop_writes(process, peer, sent):
+        is_stale = process is world.processes["n1"]
+        take_frames(process, peer, [frame for frame in sent if not (is_stale and frame[0] == frames.WRITE)])
+
+    monkeypatch.setattr(Process, "take_frames", drop_writes)
+    fresh, stale = world.client("n2"), world.client("n1")
+    fresh.add("set", "a", "b")
+    fresh.set_fields("map", {"f": "old", "g": "old"})
+    for key in ("deleted", "replaced", "touched"):
+        fresh.incr(key, 7)
+    assert stale.remove("set", "a").removed == 1
+    assert stale.set_fields("map", {"f": "new", "g": None})[:2] == (0, 1)
+    stale.delete("deleted")
+    stale.put("replaced", "1")
+    assert stale.touch("touched", 60_000)
+    assert (fresh.members("set"), fresh.fields("map")) == ({b"b"}, {b"f": b"new"})
+    assert [fresh.get(key).value for key in ("deleted", "replaced", "touched")] == [None, b"1", b"7"]
+    assert fresh.get("touched", with_ttl=True).ttl_ms is not None
+
+
+def test_fallback_accepts_adds_and_its_member_outlives_the_ttl():
+    world = started(5)
+    owners = world.owners("default", b"cart")
+    others = [name for name in world.names if name not in owners]
+    world.client(owners[0]).add("cart", "old", ttl_ms=20_000, w=3)
+    world.partition(f"{','.join(owners)} | {','.join(others)}")
+    world.timeline.run(1)
+    client = world.client(others[0])
+    for removal in (
+        lambda: client.remove("cart", "old"),
+        lambda: client.delete("cart"),
+        lambda: client.touch("cart", 1),
+    ):
+        with pytest.raises(NoQuorum):
+            removal()
+    assert client.add("cart", "new").degraded
+    heal(world)
+    assert client.members("cart") == {b"old", b"new"}
+    world.timeline.run(20)
+    assert client.members("cart") == {b"new"}
+
+
+def test_emptied_set_and_deleted_counter_leave_no_record_after_the_grace_period():
+    world = started(tombstone_grace_seconds=GRACE_SECONDS, repair_seconds=1)
+    for name in world.names:
+        world.client(name).incr("counter", w=3)
+        world.client(name).add("set", name, w=3)
+    client = world.client()
+    client.delete("counter")
+    client.remove("set", *world.names)
+    world.timeline.run(GRACE_SECONDS / 2)
+    assert stored(world) == dict.fromkeys(world.names, 2)
+    world.timeline.run(3 * GRACE_SECONDS)
+    assert stored(world) == dict.fromkeys(world.names, 0)
+    assert client.incr("counter") == 1
+
+
+def test_operations_of_one_tick_form_one_version_per_key(monkeypatch):
+    world = started()
+    rows, take_frames = [], Process.take_frames
+
+    def record(process, peer, sent):
+        writes = [frame for frame in sent if frame[0] == frames.WRITE and process is world.processes["n2"]]
+        rows.extend(len(frames.read_write(frame, frames.WRITE_HEAD_BYTES)[0]) for frame in writes)
+        take_frames(process, peer, sent)
+
+    monkeypatch.setattr(Process, "take_frames", record)
+    with world.client("n1").pipeline() as batch:
+        numbers = [batch.incr("hot") for _ in range(200)]
+        adds = [batch.add("set", b"%d" % number) for number in range(200)]
+    assert [each.result() for each in numbers] == list(range(1, 201))
+    assert {each.result().added for each in adds} == {1}
+    versions = [decode_record(record)[0].dot[1] for _, record in world.processes["n1"].engine.scan(b"", b"\xff" * 40)]
+    assert sum(versions) == sum(rows) <= 20
+
+
+def test_replica_that_rejects_a_key_counts_for_no_operation_on_that_key(monkeypatch):
+    world = started()
+    for name in ("n2", "n3"):
+        ownership = world.processes[name].node.modes["ap"]._ownership
+        monkeypatch.setattr(
+            ownership, "refused", lambda keys, epoch: [at for at, key in enumerate(keys) if b"bad" in key]
+        )
+    with world.client("n1").pipeline(raise_on_error=False) as batch:
+        tickets = [(key, batch.add(key, b"%d" % number)) for number in range(20) for key in ("bad", "good", "fine")]
+    assert all(ticket.result().degraded == (key == "bad") for key, ticket in tickets)
+
+
+def test_typed_needs_every_member_and_is_permanent(monkeypatch):
+    old = run_old_version(monkeypatch, "n3")
+    world = World(3, seed=1, partitions=4)
+    world.settle()
+
+    def change(**fields):
+        return ask(world, "n1", "admin.keyspace", **fields)
+
+    assert refusal(change(name="shop", typed=True))[1].endswith("upgrade kvbus on n3")
+    world.kill("n3")
+    old.clear()
+    world.start("n3")
+    world.timeline.run(5)
+    assert change(name="shop", typed=True)["ok"]
+    assert change(name="shop", r=1)["ok"]
+    assert "permanent" in refusal(change(name="shop", typed=False))[1]
+    assert "permanent" in refusal(change(name="default", typed=True))[1]
+    assert "omit conflicts" in refusal(change(name="shop", conflicts="newest"))[1]
+    assert "true or false" in refusal(change(name="other", typed=1))[1]
+    world.client("n1", keyspace="shop").add("cart", "beer", w=3)
+    world.kill("n2")
+    world.start("n2")
+    world.timeline.run(5)
+    assert ask(world, "n2", "hello", v=1)["keyspaces"]["shop"]["typed"] is True
+    assert world.client("n2", keyspace="shop").members("cart", r=1) == {b"beer"}

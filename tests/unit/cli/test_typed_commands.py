@@ -1,0 +1,198 @@
+"""Commands, dumps, backups and watches of typed keyspaces, against a simulated cluster."""
+
+import asyncio
+import json
+from contextlib import contextmanager
+from functools import partial
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+from typer.testing import CliRunner
+
+from kvbus import BadRequest, TypedValue
+from kvbus.backup.manifest import Manifest
+from kvbus.backup.procedure import Backup, BackupOptions
+from kvbus.backup.survey import survey
+from kvbus.backup.targets import Target, check_targets, prepare_targets
+from kvbus.cli.backup.page_writer import PageWriter
+from kvbus.cli.cluster import keyspace
+from kvbus.cli.connection import Connection
+from kvbus.cli.data import keys, scan, sets_and_maps, txn, watch
+from kvbus.cli.main import app
+from kvbus.cli.output import Output
+from kvbus.cli.transfer import dump, load
+from kvbus.core.keyspace import Keyspace
+from kvbus.sim.world import World
+from kvbus.torture.swarm.backup_driver import SimulatedDriver
+from tests.sim.test_backup import NOW_MS, perform
+from tests.sim.test_client_watches import start
+from tests.sim.test_members import ask, refusal
+
+STORED = {
+    b"d/counter": TypedValue(b"-3"),
+    b"d/empty": TypedValue(b""),
+    b"d/set": TypedValue(members=frozenset([b"", b"\xff", b"=1+1", b'a,"b"\n'])),
+    b"d/map": TypedValue(fields={b"b64": b"x", b"f": b"\xfe"}),
+    b"d/binary": TypedValue(fields={b"\xff": b""}),
+    b"d/mixed": TypedValue(b"1", frozenset([b"x"]), {b"f": b"1"}),
+}
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    typed = {mode: Keyspace(name=mode, mode=mode, typed=True) for mode in ("ap", "cp")}
+    world = World(4, seed=1, partitions=4, keyspaces={"default": Keyspace(name="default"), **typed})
+    world.settle()
+    world.timeline.run(3)
+    for mode in typed:
+        world.client(keyspace=mode).put_many(STORED, raise_on_error=True)
+        world.client(keyspace=mode).touch("d/set", 3_600_000)
+    return world
+
+
+@pytest.fixture
+def world(cluster, monkeypatch):
+    @contextmanager
+    def connected(folder, connect, name, routing="direct"):
+        with cluster.client("n1", keyspace=name) as client:
+            yield Connection(client, name, "sim://n1", None)
+
+    for module in (keyspace, keys, scan, sets_and_maps, txn, dump, load):
+        monkeypatch.setattr(module, "connected", connected)
+    return cluster
+
+
+def kvbus(*arguments, code=0):
+    result = CliRunner().invoke(app, [*map(str, arguments)])
+    assert result.exit_code == code, (result.output, result.exception)
+    return result.output
+
+
+def content(world, name):
+    entries = list(world.client(keyspace=name).scan("d/", with_values=True, with_ttl=True))
+    assert [entry.key for entry in entries if entry.ttl_ms] == [b"d/set"]
+    return {entry.key: entry.typed_value for entry in entries}
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_commands_write_and_show_sets_and_maps(world, mode):
+    def run(*arguments, code=0):
+        return kvbus(*arguments, "--ks", mode, code=code)
+
+    assert run("add", "c/cart", "beer", "crisps", "a\nb").startswith("added 3 members to c/cart")
+    assert run("remove", "c/cart", "crisps", "milk").startswith("removed 1 member from c/cart")
+    assert run("members", "c/cart") == run("get", "c/cart") == "a\\nb\nbeer\n"
+    assert "set {a\\nb, beer}" in run("get", "c/cart", "-o", "table")
+    assert json.loads(run("get", "c/cart", "-o", "json"))["members"] == ["a\nb", "beer"]
+    assert "holds a set" in run("get", "c/cart", "--raw", code=1)
+    assert "holds a set" in run("incr", "c/cart", code=1)
+    run("set-fields", "c/user", "city=a=b", "phone=1")
+    assert json.loads(run("set-fields", "c/user", "--remove", "phone", "-o", "json"))["removed"] == 1
+    assert run("fields", "c/user") == "city\ta=b\n"
+    assert "NAME=VALUE" in run("set-fields", "c/user", "city", code=2)
+    assert "only once" in run("set-fields", "c/user", "a=1", "--remove", "a", code=2)
+    assert "map {city: a=b}" in run("scan", "c/", "--values")
+    assert json.loads(run("scan", "c/u", "--values", "-o", "json"))["collections"] == [{"fields": [["city", "a=b"]]}]
+    assert "has no members" in run("members", "c/absent", code=3)
+    assert "clock" not in run("put", "c/number", "1")
+    assert run("incr", "c/number") == "2\n"
+    if mode == "ap":
+        assert "one result of type set" in run("get", "c/cart", "--explain")
+    else:
+        assert "map {city: a=b}" in run("txn", "--get", "c/user")
+
+
+@pytest.mark.parametrize(("source", "mode", "suffix"), [("ap", "cp", "jsonl"), ("cp", "ap", "csv")])
+def test_loading_a_dump_twice_equals_loading_it_once(world, tmp_path, source, mode, suffix):
+    file = tmp_path / f"dump.{suffix}"
+    kvbus("dump", "d/", "--ks", source, "--output", file)
+    kvbus("keyspace", "add", suffix, "--typed", "--mode", mode)
+    world.timeline.run(2)
+    for options in ((), ("--skip-others",) if suffix == "csv" else ()):
+        kvbus("load", file, "--ks", suffix, *options)
+        assert content(world, suffix) == STORED
+    assert "--typed" in kvbus("load", file, code=1)
+
+
+def test_load_still_reads_other_files_with_the_words_members_and_fields(world, tmp_path):
+    (tmp_path / "map.json").write_text('{"members": 3, "fields": "x"}')
+    (tmp_path / "table.csv").write_text("key,value,members\nclub,chess,12\n")
+    kvbus("load", tmp_path / "map.json")
+    kvbus("load", tmp_path / "table.csv", "--skip-others")
+    assert [reply.value for reply in world.client().get_many(["members", "fields", "club"])] == [b"3", b"x", b"chess"]
+
+
+@pytest.mark.parametrize(
+    ("parts", "reason"),
+    [
+        ('"members": "a"', "must be a list"),
+        ('"members": []', "cannot be empty"),
+        ('"fields": [1]', "must be an object"),
+    ],
+)
+def test_load_names_the_problem_of_a_malformed_collection(world, tmp_path, parts, reason):
+    (tmp_path / "bad.jsonl").write_text(f'{{"key": "k", {parts}}}\n')
+    assert reason in kvbus("load", tmp_path / "bad.jsonl", "--ks", "ap", code=1)
+
+
+def awaitable(client):
+    """Return the calls of a blocking client in the form that a restore awaits."""
+
+    async def call(name, *arguments, **options):
+        return getattr(client, name)(*arguments, **options)
+
+    return SimpleNamespace(**{name: partial(call, name) for name in ("get", "put", "put_many", "cas")})
+
+
+@pytest.mark.parametrize(("mode", "if_absent"), [("ap", False), ("cp", False), ("cp", True)])
+def test_backup_restores_into_a_new_typed_keyspace(world, mode, if_absent):
+    driver, name = SimulatedDriver(world, Random(1)), f"restored-{mode}-{if_absent}"
+    options = BackupOptions(run_id=name.encode()[-10:], keyspaces=(mode,))
+    entries = perform(world, Backup(options, lambda done, total: None).run(), driver)
+    encoded = Manifest(cluster="c", taken_at_ms=NOW_MS, is_point_in_time=True, keyspaces=entries).encode()
+    assert encoded.startswith(b'{"format": 2')
+    backup, found = Manifest.decode(encoded).keyspaces[mode], perform(world, survey())
+    if mode == "ap":
+        with pytest.raises(BadRequest, match="keyspace default is not typed"):
+            check_targets([Target("default", mode, backup)], found)
+    perform(world, prepare_targets([Target(name, mode, backup)], found, NOW_MS, NOW_MS))
+    client, expected = world.client(keyspace=name), dict(STORED)
+    if if_absent:
+        client.add("d/map", "kept")
+        expected[b"d/map"] = TypedValue(members=frozenset([b"kept"]))
+    writer = PageWriter(awaitable(client), name, b"d/", if_absent=if_absent, from_typed=True, into_typed=True)
+    for page in driver.pages(backup):
+        # The restore compares expiry times with the real clock.
+        page.expiries_ms[:] = [expiry and 1 << 45 for expiry in page.expiries_ms]
+        asyncio.run(writer.write(page))
+    assert content(world, name) == expected
+
+
+def test_client_that_predates_typed_keyspaces_cannot_back_them_up(world):
+    owner = world.owners("ap", b"d/set")[0]
+    place = {"ks": "ap", "pin": b"old"}
+    partition = world.partition_of("ap", b"d/set")
+    assert ask(world, owner, "admin.pin", **place, partitions=[partition])["ok"]
+    assert "upgrade kvbus" in refusal(ask(world, owner, "admin.export", **place, partition=partition, after=b""))[1]
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_watch_delivers_every_type_also_through_a_relay(world, mode, capsys):
+    client, watched = world.client(keyspace=mode), start(world.open_shell("n1"), b"w/", mode)
+    names = [b"w/%d" % number for number in range(8)]
+    world.timeline.run(2)
+    for write, expected, shown in (
+        (lambda key: client.add(key, "a"), TypedValue(members=frozenset([b"a"])), "set {a}"),
+        (lambda key: client.add(key, "b"), TypedValue(members=frozenset([b"a", b"b"])), "set {a, b}"),
+        (lambda key: client.remove(key, "a", "b"), TypedValue(), "(deleted)"),
+        (client.incr, TypedValue(b"1"), "1"),
+    ):
+        for key in names:
+            write(key)
+        world.timeline.run(1)
+        changes = [change for change in iter(watched.take, None) if change.key]
+        assert {change.key: change.typed_value for change in changes} == dict.fromkeys(names, expected)
+        watch._show(changes[0], Output.TABLE)
+        assert capsys.readouterr().out.endswith(f"  {shown}\n")
+    watched.close()
