@@ -153,7 +153,7 @@ class NodeConfig:
                 name: {
                     "mode": space.mode,
                     "placement": space.placement,
-                    **({"typed": True} if space.typed else {}),
+                    "typed": space.typed,
                     **{key: getattr(space, key) for key in mode_capabilities(space.mode).settings},
                 }
                 for name, space in self.keyspaces.items()

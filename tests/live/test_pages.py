@@ -14,7 +14,12 @@ from kvbus.client import Client
 from kvbus.local.temporary import TemporaryCluster
 
 CHECKOUT = Path(__file__).resolve().parents[2]
-KEYSPACES = {"default": {"mode": "ap"}, "bank": {"mode": "cp"}, "shop": {"mode": "cp", "placement": "tags"}}
+KEYSPACES = {
+    "default": {"mode": "ap"},
+    "bank": {"mode": "cp"},
+    "shop": {"mode": "cp", "placement": "tags"},
+    "carts": {"typed": True},
+}
 
 
 @pytest.fixture(scope="module")
@@ -26,7 +31,15 @@ def addresses() -> Iterator[list[str]]:
 
 
 @pytest.mark.parametrize(
-    "page", ["README.md", "docs/GETTING_STARTED.md", "docs/PYTHON.md", "docs/RECIPES.md", "docs/TRANSACTIONS.md"]
+    "page",
+    [
+        "README.md",
+        "docs/GETTING_STARTED.md",
+        "docs/PYTHON.md",
+        "docs/RECIPES.md",
+        "docs/TRANSACTIONS.md",
+        "docs/TYPES.md",
+    ],
 )
 def test_the_examples_run(addresses: list[str], page: str) -> None:
     text = (CHECKOUT / page).read_text(encoding="utf-8")

@@ -94,7 +94,7 @@ def test_fallback_accepts_adds_and_its_member_outlives_the_ttl():
     others = [name for name in world.names if name not in owners]
     world.client(owners[0]).add("cart", "old", ttl_ms=20_000, w=3)
     world.partition(f"{','.join(owners)} | {','.join(others)}")
-    world.timeline.run(1)
+    world.timeline.run(5)
     client = world.client(others[0])
     for removal in (
         lambda: client.remove("cart", "old"),
