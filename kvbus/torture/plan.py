@@ -21,7 +21,7 @@ SWARM = "swarm"
 """The theme (named group of faults) in which each seed generates its own cluster, workloads and faults."""
 BOTH_MODES = "both"
 """The ``mode`` of a swarm plan whose cluster starts with one AP keyspace and one CP keyspace."""
-WORKLOADS = ("deletes", "ttls", "sets", "registers", "counters", "watches", "touches", "bank")
+WORKLOADS = ("deletes", "ttls", "sets", "registers", "counters", "watches", "touches", "bank", "typed")
 """The workloads that a swarm plan may run in addition to puts and gets."""
 _SWARM_FIELDS = ("spare_nodes", "layout", "workloads", "copysets")
 _SWARM_FAULTS = (

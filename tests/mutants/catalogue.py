@@ -16,6 +16,7 @@ from tests.mutants import (
     strangers,
     swarm,
     transactions,
+    typed,
     watching,
 )
 
@@ -30,4 +31,5 @@ CATALOGUE = [
     *slow_disks.MUTANTS,
     *swarm.MUTANTS,
     *transactions.MUTANTS,
+    *typed.MUTANTS,
 ]

@@ -23,8 +23,8 @@ def demo(
 ) -> None:
     """Run a guided tour on a temporary local cluster.
 
-    The tour loads data, makes concurrent updates, kills and restarts a node, creates a network partition, transfers
-    money in a transaction, and finally kills all owners of a key.
+    The tour loads data, makes concurrent updates, kills and restarts a node, creates a network partition, merges a
+    shopping cart, transfers money in a transaction, and finally kills all owners of a key.
     """
     from rich.console import Console
 
@@ -46,14 +46,16 @@ def _scale(console: Console) -> list[Measurement]:
 
 
 def _all(console: Console, begun: float) -> list[Measurement]:
-    from kvbus.cli.demo import basics, network_partition, sloppy_quorum, transfer
+    from kvbus.cli.demo import basics, cart, network_partition, sloppy_quorum, transfer
     from kvbus.cli.demo.availability import KEYSPACES, AvailabilityTable
     from kvbus.local.temporary import TemporaryCluster
 
     console.print("[bold]kvbus[/]: three nodes on this machine, N=3 R=2 W=2, every write fsynced to disk")
     answered = AvailabilityTable()
     keyspaces = {name: {"mode": mode.lower()} for mode, name in KEYSPACES.items()}
-    with TemporaryCluster(3, {**keyspaces, transfer.KEYSPACE: transfer.SETTINGS}) as stage:
+    with TemporaryCluster(
+        3, {**keyspaces, transfer.KEYSPACE: transfer.SETTINGS, cart.KEYSPACE: cart.SETTINGS}
+    ) as stage:
         measured = [Measurement("three nodes ready after", f"{perf_counter() - begun:.1f} s")]
         measured += basics.load_and_verify(stage, console)
         measured += basics.siblings(stage, console)

@@ -12,6 +12,7 @@ from rich.console import Console
 from rich.padding import Padding
 from rich.table import Table
 
+from kvbus.cli.demo import cart
 from kvbus.cli.demo.availability import KEYSPACES, AvailabilityTable, describe_outcome
 from kvbus.cli.demo.results import DemoFailed, Measurement, check
 from kvbus.client import Client
@@ -31,6 +32,8 @@ def act(stage: TemporaryCluster, console: Console, answered: AvailabilityTable) 
     Afterwards, the AP keyspace has the writes of both sides, and the CP keyspace has only the majority's write.
     """
     console.print(f"[bold]5  Partition the network[/]  {_SIDES}\n")
+    with stage.client("n1") as client:
+        cart.fill(client)
     begun = perf_counter()
     stage.cut(parse_partition(_SIDES, list(stage.nodes)))
     with ExitStack() as clients:
@@ -42,6 +45,7 @@ def act(stage: TemporaryCluster, console: Console, answered: AvailabilityTable) 
         _wait_for_links(stage, "down")
         noticed = perf_counter() - begun
         _ask_both_sides(console, lone, majority, answered)
+        cart.change_on_both_sides(lone["AP"], majority["AP"])
         begun = perf_counter()
         stage.heal()
         _wait_for_links(stage, "up")
@@ -56,6 +60,8 @@ def act(stage: TemporaryCluster, console: Console, answered: AvailabilityTable) 
         check(lone["CP"].get(_KEY).values == [b"crisps"], "n1 has the majority's history")
     console.print(f"   Healed: all replicas converged after {equal:.1f} s, without any read repair.")
     console.print("   AP: every node has the siblings [cyan]crisps[/] and [cyan]wine[/]; one put resolves them")
+    with stage.client("n1") as client:
+        cart.show_merged(client, console)
     console.print("   CP: every node has [cyan]crisps[/]; the minority's write was rejected\n")
     answered.show(console)
     return [

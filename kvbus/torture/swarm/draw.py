@@ -47,18 +47,20 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
     nemesis = SwarmNemesis(rng, plan)
     faults += [fault for name in _RECONFIGURATIONS if rng.random() < density for fault in getattr(nemesis, name)()]
     faults += _draw_backups(seed, seconds, faults)
-    # The bank has its own random stream too.
+    # The bank and the typed workload have their own random streams too.
     if plan.mode != "ap" and Random(f"bank {seed}").random() < 0.5:
         plan = replace(plan, workloads=(*plan.workloads, "bank"))
+    if Random(f"typed {seed}").random() < 0.5:
+        plan = replace(plan, workloads=(*plan.workloads, "typed"))
     return replace(plan, faults=tuple(sorted((each for each in faults if each.at <= seconds), key=lambda f: f.at)))
 
 
 def _draw_workloads(rng: Random) -> tuple[str, ...]:
     """Choose each workload with probability 1/2, but add the "touches" workload exactly when "ttls" is chosen.
 
-    The bank is drawn separately.
+    The bank and the typed workload are drawn separately.
     """
-    chosen = tuple(name for name in WORKLOADS if name not in ("touches", "bank") and rng.random() < 0.5)
+    chosen = tuple(name for name in WORKLOADS if name not in ("touches", "bank", "typed") and rng.random() < 0.5)
     return (*chosen, "touches") if "ttls" in chosen else chosen
 
 

@@ -113,7 +113,7 @@ class Items:
             each
             for each in self._touches
             if each.key in exists
-            if not self._is_ap or each.start > _safe_after(losses, is_weak=each.is_weak, removes=not each.extends)
+            if not self._is_ap or each.start > losses.safe_after(is_weak=each.is_weak, removes=not each.extends)
         ]
         wrong = next((each for each in touches if exists[each.key] != each.extends), None)
         reason = "every touch took effect"
@@ -125,7 +125,7 @@ class Items:
         """Change an acknowledged AP write's outcome to unknown if a fault may legitimately have destroyed the write."""
         if not self._is_ap or operation.op == "read" or operation.outcome != "ok":
             return operation
-        safe_after = _safe_after(losses, is_weak=number in self._weak, removes=operation.op == "remove")
+        safe_after = losses.safe_after(is_weak=number in self._weak, removes=operation.op == "remove")
         return operation if operation.start > safe_after else replace(operation, outcome="unknown")
 
     def _put(self) -> None:
@@ -240,15 +240,3 @@ class Items:
     def _new_key(self, prefix: str, element: str) -> str:
         self._keys.append(prefix + element)
         return prefix + element
-
-
-def _safe_after(losses: Losses, *, is_weak: bool, removes: bool) -> float:
-    """Return the last time at which a fault may legitimately have destroyed an acknowledged AP write.
-
-    ``is_weak`` is True if the write required no quorum, and ``removes`` is True if it removes a value.
-    """
-    return max(
-        losses.ap_writes_after,
-        losses.weak_writes_after if is_weak else losses.ap_writes_after,
-        losses.ap_deletes_after if removes else losses.ap_writes_after,
-    )

@@ -78,3 +78,14 @@ class Losses:
         members = [name for name in self._world.members() if name != without]
         latest = max([since, *(self._disturbed_at.get(name, -inf) for name in members)])
         return self._world.timeline.now - latest >= _REPAIR_SECONDS
+
+    def safe_after(self, *, is_weak: bool, removes: bool) -> float:
+        """Return the last time at which a fault may legitimately have destroyed an acknowledged AP write.
+
+        ``is_weak`` is True if the write required no quorum, and ``removes`` is True if it removes a value.
+        """
+        return max(
+            self.ap_writes_after,
+            self.weak_writes_after if is_weak else self.ap_writes_after,
+            self.ap_deletes_after if removes else self.ap_writes_after,
+        )

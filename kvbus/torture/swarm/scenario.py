@@ -28,6 +28,7 @@ from kvbus.torture.swarm.items import WATCHED_PREFIX, Items
 from kvbus.torture.swarm.operator import Operator
 from kvbus.torture.swarm.scratch import SCRATCH_FAULTS, Scratch
 from kvbus.torture.swarm.session import Session
+from kvbus.torture.swarm.typed import TYPED_RATE_SHARE, Typed
 from kvbus.torture.workloads.registers import CLIENT_TIMEOUT_SECONDS, RegisterClient
 from kvbus.torture.workloads.watcher import Watcher
 
@@ -56,6 +57,7 @@ class _Workload:
 
     def __init__(self, plan: Plan, world: World, clients: dict[str, PlainClient], keyspace: str, mode: str) -> None:
         self._plan, self._world = plan, world
+        self._rate = plan.rate * (1 - TYPED_RATE_SHARE) if "typed" in plan.workloads else plan.rate
         self._rng = rng = Random(f"workload {plan.seed} {keyspace}")
         self.session = Session(world, clients, rng, keyspace, mode)
         self.items = Items(self.session, rng, plan.workloads)
@@ -103,7 +105,7 @@ class _Workload:
         timeline = self._world.timeline
         if timeline.now < end:
             (self.counters if self.counters is not None and self._rng.random() < 0.25 else self.items).act()
-            timeline.at(timeline.now + self._rng.expovariate(self._plan.rate), partial(self._act, end))
+            timeline.at(timeline.now + self._rng.expovariate(self._rate), partial(self._act, end))
 
 
 class SwarmScenario:
@@ -121,6 +123,7 @@ class SwarmScenario:
         )
         self._has_backups = any(fault.kind == "backup" for fault in plan.faults)
         self._bank: Bank | None = None
+        self._typed: list[Typed] = []
         self._end = 0.0
         self._stuck = ""
 
@@ -137,7 +140,11 @@ class SwarmScenario:
             return
         if "bank" in plan.workloads and not self._open_bank():
             return
+        if "typed" in plan.workloads and not self._open_typed():
+            return
         self._end = timeline.now + plan.seconds
+        for typed in self._typed:
+            typed.start(self._end)
         if self._bank is not None:
             self._bank.start(self._end)
         for name, mode in plan.keyspaces().items():
@@ -172,7 +179,7 @@ class SwarmScenario:
             self._wait(_RECOVERY_SECONDS, lambda: not self._backups.running)
             self._backups.take()
             self._wait(_RECOVERY_SECONDS, lambda: not self._backups.running)
-        for workload in self._workloads:
+        for workload in (*self._workloads, *self._typed):
             workload.read_all()
         if self._scratch is not None:
             self._scratch.read_all()
@@ -200,6 +207,7 @@ class SwarmScenario:
             self._replicated(),
             *([self._scratch.verdict()] if self._scratch is not None else []),
             *([self._bank.verdict()] if self._bank is not None else []),
+            *(_in_keyspace(each.session.keyspace, each.verdict(operator.losses)) for each in self._typed),
         ]
         clocks_are_right = not any(fault.kind.endswith("_clock") for fault in self._plan.faults)
         for workload in self._workloads:
@@ -228,6 +236,16 @@ class SwarmScenario:
         self._operator.modes[BANK_KEYSPACE] = ["cp"]
         self._bank = Bank(self._plan, self._world, self._clients, (*_EXPECTED_ERRORS, *self._errors_of_corruption()))
         return self._recover("after the bank's keyspace was added")
+
+    def _open_typed(self) -> bool:
+        """Add a typed keyspace for each mode of the plan, and return whether the cluster is stable afterwards."""
+        errors = (*_EXPECTED_ERRORS, *self._errors_of_corruption())
+        for mode in self._plan.keyspaces().values():
+            self._typed.append(Typed(self._plan, self._world, self._clients, mode, errors))
+            name = self._typed[-1].session.keyspace
+            self._world.change_members("admin.keyspace", {"name": name, "mode": mode, "typed": True})
+            self._operator.modes[name] = [mode]
+        return self._recover("after the typed keyspaces were added")
 
     def _errors_of_corruption(self) -> list[str]:
         return ["corrupt"] if any(fault.kind == "corrupt_table" for fault in self._plan.faults) else []

@@ -1,0 +1,34 @@
+"""The part of the demo's network partition in which a shopping cart, stored as a set, merges by itself."""
+
+from __future__ import annotations
+
+from rich.console import Console
+
+from kvbus.cli.demo.results import check
+from kvbus.client import Client
+
+KEYSPACE = "carts"
+SETTINGS = {"mode": "ap", "typed": True}
+_KEY = "cart/anna"
+
+
+def fill(client: Client) -> None:
+    """Store the cart on all replicas, before the network partition."""
+    client.add(_KEY, "beer", "crisps", cl="all", keyspace=KEYSPACE)
+
+
+def change_on_both_sides(lone: Client, majority: Client) -> None:
+    """Remove an item on one side of the network partition, and add an item on the other side."""
+    lone.remove(_KEY, "crisps", keyspace=KEYSPACE)
+    majority.add(_KEY, "wine", keyspace=KEYSPACE)
+    check(lone.members(_KEY, keyspace=KEYSPACE) == {b"beer"}, "the minority side sees only its removal")
+    found = majority.members(_KEY, keyspace=KEYSPACE)
+    check(found == {b"beer", b"crisps", b"wine"}, "the majority side sees only its addition")
+
+
+def show_merged(client: Client, console: Console) -> None:
+    """Read the cart after the network partition has healed."""
+    found = client.members(_KEY, cl="all", keyspace=KEYSPACE)
+    check(found == {b"beer", b"wine"}, "the cart has the added item and lacks the removed one")
+    console.print("   AP set: a cart held beer and crisps; n1 removed crisps while n2 added wine")
+    console.print(f"           the cart merged by itself into [cyan]{b', '.join(sorted(found)).decode()}[/]")

@@ -1,0 +1,54 @@
+"""Mutants of typed keyspaces. Each is a simpler merge rule that looks plausible, and the typed workload refutes it."""
+
+from __future__ import annotations
+
+from kvbus.torture.plan import SWARM
+from kvbus_modes.ap.coordinator import typed_versions
+from kvbus_modes.ap.versions import typed
+from kvbus_modes.ap.versions.record import decode_record
+from tests.mutants.planting import Mutant, replace_function, replace_method
+
+
+def unites_the_siblings() -> None:
+    """A read takes the union of the siblings' members, whether or not another sibling has removed one."""
+    original = typed.fold
+
+    def fold(record, wall_ms):
+        state = original(record, wall_ms)
+        for each in map(typed.decode, decode_record(record) if record else []):
+            if each.expiry_ms > wall_ms and each.entries:
+                state.entries |= each.entries
+                state.expiry_ms = max(state.expiry_ms, each.expiry_ms)
+        return state
+
+    replace_function(original, fold)
+
+
+def deletes_a_counter_with_a_tombstone() -> None:
+    """A deleted counter is stored as a tombstone, which does not record how much of each share was deleted."""
+    original = typed.write
+
+    def write(record, state, new, by, *rest):
+        if not (state.exists or new or by is not None):
+            state.shares = {}
+        return original(record, state, new, by, *rest)
+
+    replace_function(original, write)
+
+
+def makes_no_second_write() -> None:
+    """A removal applies only to the members that its coordinator holds."""
+    replace_method(typed_versions.TypedVersionFactory, "repeat", lambda *arguments: {})
+
+
+MUTANTS = [
+    Mutant("set-is-a-union", "a removed member reappears", unites_the_siblings, by=("typed",), theme=SWARM),
+    Mutant(
+        "counter-tombstone", "deleted increments reappear", deletes_a_counter_with_a_tombstone,
+        by=("typed",), theme=SWARM,
+    ),
+    Mutant(
+        "removal-not-repeated", "a removal misses an acknowledged add", makes_no_second_write,
+        by=("typed",), theme=SWARM,
+    ),
+]  # fmt: skip
