@@ -7,7 +7,7 @@ counter. Each increment of a counter changes another base-4 digit, so the total 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
 from typing import Literal, TypeAlias
 
@@ -93,6 +93,11 @@ class _Key:
             if isinstance(found, str):
                 yield f"{read} returned {read.found}, {found}"
                 continue
+            if read.kind == "incr":
+                if read.slot not in found:
+                    yield f"{read} returned a total without its own amount"
+                # An AP increment returns the total on its coordinator, which may be out of date whatever the quorum.
+                read = replace(read, is_strict=self._is_linearizable)
             yield from self._read_flaws(read, found)
             for slot, value in found.items() if self._is_linearizable else ():
                 if sum(each.value == value for each in self._writes.get(slot, ())) == 1:
@@ -111,8 +116,6 @@ class _Key:
         return "which is not a sum of its increments" if total else found
 
     def _read_flaws(self, read: TypedOperation, found: Mapping[str, str]) -> Iterator[str]:
-        if read.kind == "incr" and read.slot not in found:
-            yield f"{read} returned a total without its own amount"
         for slot, value in found.items():
             sources = [each for each in self._writes.get(slot, ()) if each.value == value and each.start <= read.end]
             removals = [self._certain_removal(each, read) for each in sources]

@@ -80,3 +80,9 @@ def test_only_a_cp_read_commits_a_write_whose_reply_was_lost():
 
 def test_a_key_without_a_final_read_fails():
     assert not check_typed([TypedOperation(key="k", **ADD)], is_linearizable=False).ok
+
+
+def test_only_a_cp_increment_must_return_the_current_total():
+    steps = [ONE, MINUS_FOUR | {"found": -4}]
+    assert verdict(steps, -3).ok
+    assert not verdict(steps, -3, is_linearizable=True).ok
