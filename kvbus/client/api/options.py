@@ -76,9 +76,14 @@ class GetOptions(ReadOptions, total=False):
 
 
 class CasOptions(TypedDict, total=False):
-    """The options of ``cas``. They have the same meaning as in :class:`WriteOptions`."""
+    """The options of ``cas``. All but ``keep_ttl`` have the same meaning as in :class:`WriteOptions`.
+
+    Attributes:
+        keep_ttl: Whether the new value keeps the key's expiry time. ``ttl_ms`` then applies only to a new key.
+    """
 
     ttl_ms: int | None
+    keep_ttl: bool
     receipt: bool
     deadline_ms: int | None
     keyspace: str | None
