@@ -65,6 +65,8 @@ class Settings:
     http: Address | None = None
     databases: Mapping[int, str] = field(default_factory=lambda: {0: DEFAULT_KEYSPACE})
     """The keyspace of each Redis database number."""
+    allow_flush: bool = False
+    """Whether Redis clients may run ``FLUSHDB`` and ``FLUSHALL``."""
     key: str | Path | None = None
     """The credentials file that is used if there is no users file."""
     users: Path | None = None

@@ -19,7 +19,7 @@ _INSTALL_TIMEOUT_SECONDS = 90
 _WARNINGS = ("-std=c11", "-Wall", "-Wextra", "-Werror")
 
 
-def node_command(folder: Path = NODE_FOLDER) -> list[str]:
+def node_command(folder: Path = NODE_FOLDER, package: str = "zeromq") -> list[str]:
     """Install the Node.js client's locked packages and return its command. Skip the test if that fails."""
     _need("node", "nodejs")
     version = subprocess.run(["node", "--version"], capture_output=True, text=True, check=True).stdout.strip()
@@ -29,16 +29,16 @@ def node_command(folder: Path = NODE_FOLDER) -> list[str]:
     lock, installed = folder / "package-lock.json", folder / "node_modules" / ".installed-lock.json"
     if not installed.exists() or installed.read_bytes() != lock.read_bytes():
         _need("npm", "npm")
-        _install(folder)
+        _install(folder, package)
         copyfile(lock, installed)
     return ["node", str(folder / "driver.mjs")]
 
 
-def _install(folder: Path) -> None:
+def _install(folder: Path, package: str) -> None:
     for command in (
         ["npm", "ci", "--no-audit", "--no-fund", "--loglevel=error"],
         # Install scripts are disabled, so this checks that a prebuilt binary exists for this machine.
-        ["node", "--eval", "require('zeromq')"],
+        ["node", "--eval", f"require('{package}')"],
     ):
         complaint = _complaint(command, folder)
         if complaint is not None:

@@ -28,6 +28,9 @@ def gateway(
         list[str] | None,
         typer.Option(metavar="NUMBER=KEYSPACE", help="Keyspace of a Redis database (repeatable). 0 is default."),
     ] = None,
+    allow_flush: Annotated[
+        bool, typer.Option("--allow-flush", help="Let Redis clients delete all keys with FLUSHDB and FLUSHALL.")
+    ] = False,
     users: Annotated[
         Path | None,
         typer.Option(metavar="FILE", help="TOML file that maps passwords to credentials.", rich_help_panel=_SECURITY),
@@ -64,8 +67,9 @@ def gateway(
     from kvbus.runtime.logs import configure_logs
     from kvbus.runtime.open_files import raise_open_files_limit
 
-    if db and redis is None:
-        raise typer.BadParameter("--db applies only to Redis clients; add --redis 127.0.0.1:6379, or leave it out")
+    if (db or allow_flush) and redis is None:
+        option = "--db" if db else "--allow-flush"
+        raise typer.BadParameter(f"{option} applies only to Redis clients; add --redis 127.0.0.1:6379, or leave it out")
 
     async def serve(stop: Event) -> None:
         async with running(settings) as listeners:
@@ -79,6 +83,7 @@ def gateway(
             redis=None if redis is None else Address.parse(redis, "--redis"),
             http=None if http is None else Address.parse(http, "--http"),
             databases=parse_databases(db or ()),
+            allow_flush=allow_flush,
             key=key_for(folder, connect),
             users=users,
             tls_cert=tls_cert,

@@ -1,1 +1,11 @@
-"""The Redis protocol of the gateway."""
+"""The Redis protocol of the gateway.
+
+A request passes through these modules:
+
+1. ``parser`` splits a connection's bytes into requests.
+2. ``connection`` applies backpressure and sends the replies in request order.
+3. ``session`` holds a client's state, and turns each command on keys, or each transaction, into a job.
+4. ``scheduler`` orders the jobs on each key and batches them.
+5. ``execution`` reads a job's keys, runs its ``commands`` on a ``view`` of them and writes the changes.
+6. ``store`` sends the requests to the cluster and retries them during a failover.
+"""

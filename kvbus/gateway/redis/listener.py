@@ -2,13 +2,45 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
 
-from kvbus.errors import ConfigError
 from kvbus.gateway.context import Gateway
+from kvbus.gateway.listeners import BACKLOG
+from kvbus.gateway.redis.connection import Connection
+from kvbus.gateway.redis.retries import DEADLINE_SECONDS
+from kvbus.gateway.redis.service import Service
+
+_HANDSHAKE_SECONDS = 10.0
 
 
-def serve_redis(gateway: Gateway, listener: socket.socket) -> AbstractAsyncContextManager[None]:
-    """Serve Redis clients on a listening socket during the block, with TLS if the gateway has a context for it."""
-    raise ConfigError("this version of kvbus does not serve the Redis protocol; leave out --redis")
+@asynccontextmanager
+async def serve_redis(gateway: Gateway, listener: socket.socket) -> AsyncGenerator[None]:
+    """Serve Redis clients on a listening socket during the block, with TLS if the gateway has a context for it.
+
+    After the block, the commands that are in flight still get their replies.
+    """
+    service = Service(gateway)
+    connections: set[Connection] = set()
+    # Accepted sockets inherit this option, which detects clients whose machines have disappeared.
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    server = await asyncio.get_running_loop().create_server(
+        lambda: Connection(service, connections),
+        sock=listener,
+        backlog=BACKLOG,
+        ssl=gateway.tls,
+        ssl_handshake_timeout=_HANDSHAKE_SECONDS if gateway.tls else None,
+    )
+    try:
+        yield
+    finally:
+        server.close()
+        for connection in list(connections):
+            connection.finish()
+        if connections:
+            await asyncio.wait([connection.closed for connection in connections], timeout=DEADLINE_SECONDS)
+        for connection in list(connections):
+            connection.abort()
+        await service.tasks.cancel_all()

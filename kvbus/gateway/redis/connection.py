@@ -1,0 +1,223 @@
+"""One client connection: it starts requests while there is room, and sends their replies in request order."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import cast
+
+import structlog
+
+from kvbus.gateway.redis.job import Pending
+from kvbus.gateway.redis.parser import MAX_REQUEST_BYTES, ProtocolError, RequestParser
+from kvbus.gateway.redis.replies import RedisError, Reply, encode
+from kvbus.gateway.redis.service import Service
+from kvbus.gateway.redis.session import Session
+from kvbus.gateway.redis.session_commands import SESSION_COMMANDS
+
+MAX_IN_FLIGHT = 512
+MAX_IN_FLIGHT_BYTES = 4 << 20
+MAX_UNREAD_BYTES = 16 << 20
+"""The replies that may wait for a client. It is large because many clients send a whole pipeline before they read."""
+STALL_SECONDS = 30.0
+MAX_ANONYMOUS_BYTES = 16 << 10
+"""The size of a request, and of all unread replies, before a client has authenticated."""
+
+_MAX_UNPARSED_BYTES = 256 << 10
+_WRITE_BYTES = 256 << 10
+_LINGER_SECONDS = 2.0
+_PROTOCOL = "redis"
+
+
+class Connection(asyncio.Protocol):
+    """The connection of a Redis client. It is a member of ``connections`` while it is open."""
+
+    _transport: asyncio.Transport
+
+    def __init__(self, service: Service, connections: set[Connection]) -> None:
+        self._metrics = service.gateway.metrics
+        self._is_tls = service.gateway.tls is not None
+        self._connections = connections
+        self._loop = asyncio.get_running_loop()
+        self._session = Session(service, SESSION_COMMANDS)
+        self._parser = RequestParser()
+        self._replies: deque[Reply | Pending] = deque()
+        self._in_flight_bytes = 0
+        # An exclusive request that waits for the earlier replies.
+        self._held: list[bytes] | None = None
+        self._awaits_exclusive = False
+        self._is_scheduled = False
+        self._is_reading = True
+        self._can_write = True
+        self._has_input_ended = False
+        self._is_finishing = False
+        self._has_ended = False
+        self._timer: asyncio.TimerHandle | None = None
+        self.closed: asyncio.Future[None] = self._loop.create_future()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self._transport.set_write_buffer_limits(MAX_UNREAD_BYTES)
+        self._connections.add(self)
+        self._metrics.connections.labels(_PROTOCOL).inc()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._is_finishing = self._has_ended = True
+        self._cancel_timer()
+        self._replies.clear()
+        self._connections.remove(self)
+        self._metrics.connections.labels(_PROTOCOL).dec()
+        self.closed.set_result(None)
+
+    def data_received(self, data: bytes) -> None:
+        if not self._is_finishing:
+            self._parser.feed(data)
+            self._advance()
+
+    def eof_received(self) -> bool:
+        """Keep the connection open for the remaining replies. TLS connections cannot be half-closed."""
+        self._has_input_ended = True
+        self._advance()
+        return not (self._is_tls or self._has_ended)
+
+    def pause_writing(self) -> None:
+        self._can_write = False
+        if not self._has_ended:
+            self._abort_if_stalled(None)
+
+    def resume_writing(self) -> None:
+        self._can_write = True
+        if not self._has_ended:
+            self._cancel_timer()
+            self._schedule()
+
+    def finish(self) -> None:
+        """Start no more requests, and close the connection after the replies to those in flight."""
+        self._is_finishing = self._has_input_ended = True
+        self._advance()
+
+    def abort(self) -> None:
+        self._transport.abort()
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self._on_scheduled)
+
+    def _on_scheduled(self) -> None:
+        self._is_scheduled = False
+        self._advance()
+
+    def _advance(self) -> None:
+        """Do a bounded amount of work, so that a long pipeline does not delay other connections."""
+        if self._has_ended or self._transport.is_closing():
+            return
+        self._send_replies()
+        is_starved = self._start_requests()
+        self._send_replies()
+        if self._is_finishing or (is_starved and self._has_input_ended):
+            if not self._replies:
+                self._end()
+            return
+        if not is_starved and self._has_room():
+            self._schedule()
+        should_read = self._parser.buffered_bytes < _MAX_UNPARSED_BYTES
+        if should_read != self._is_reading:
+            self._is_reading = should_read
+            (self._transport.resume_reading if should_read else self._transport.pause_reading)()
+
+    def _has_room(self) -> bool:
+        if self._replies and (self._held is not None or self._awaits_exclusive):
+            return False
+        return self._can_write and len(self._replies) < MAX_IN_FLIGHT and self._in_flight_bytes < MAX_IN_FLIGHT_BYTES
+
+    def _start_requests(self) -> bool:
+        """Start the requests for which there is room, and return whether the parser needs more input."""
+        if self._is_finishing or not self._has_room():
+            return False
+        session, parser, replies = self._session, self._parser, self._replies
+        max_bytes = MAX_ANONYMOUS_BYTES if session.user is None else MAX_REQUEST_BYTES
+        counts: dict[bytes, int] = {}
+        is_starved = self._awaits_exclusive = False
+        try:
+            for _ in range(MAX_IN_FLIGHT - len(replies)):
+                arguments, self._held = self._held or parser.next_request(max_bytes), None
+                if arguments is None:
+                    is_starved = True
+                    break
+                if not arguments:
+                    continue
+                name = arguments[0].upper()
+                is_exclusive = name in SESSION_COMMANDS and SESSION_COMMANDS[name].is_exclusive
+                if is_exclusive and replies:
+                    self._held = arguments
+                    break
+                counts[name] = counts.get(name, 0) + 1
+                reply = session.dispatch(name, arguments)
+                replies.append(reply)
+                if isinstance(reply, Pending):
+                    reply.request_bytes += parser.request_bytes
+                    self._in_flight_bytes += reply.request_bytes
+                if is_exclusive or session.has_quit or self._in_flight_bytes >= MAX_IN_FLIGHT_BYTES:
+                    self._awaits_exclusive, self._is_finishing = is_exclusive, session.has_quit
+                    break
+        except ProtocolError as error:
+            replies.append(RedisError(f"Protocol error: {error}"))
+            self._is_finishing = True
+        for name, count in counts.items():
+            self._metrics.requests.labels(_PROTOCOL, session.metric_label(name)).inc(count)
+        return is_starved
+
+    def _send_replies(self) -> None:
+        replies, is_resp3 = self._replies, self._session.is_resp3
+        while replies and self._can_write and not self._transport.is_closing():
+            parts: list[bytes] = []
+            size = 0
+            while replies and size < _WRITE_BYTES:
+                reply = replies[0]
+                if isinstance(reply, Pending):
+                    if not reply.is_done:
+                        reply.on_done = self._schedule
+                        break
+                    self._in_flight_bytes -= reply.request_bytes
+                    reply = reply.reply
+                replies.popleft()
+                if type(reply) is RedisError:
+                    self._metrics.errors.labels(_PROTOCOL, reply.code).inc()
+                parts.append(data := encode(reply, is_resp3))
+                size += len(data)
+            if not parts:
+                return
+            self._transport.write(b"".join(parts))
+            if self._session.user is None and self._transport.get_write_buffer_size() > MAX_ANONYMOUS_BYTES:
+                self.abort()
+
+    def _end(self) -> None:
+        self._has_ended = True
+        self._cancel_timer()
+        if self._has_input_ended or not self._transport.can_write_eof():
+            self._transport.close()
+        else:
+            # Closing a socket that has unread input resets the connection, which could destroy the last reply.
+            self._transport.resume_reading()
+            self._transport.write_eof()
+        self._timer = self._loop.call_later(_LINGER_SECONDS, self._abort_if_stalled, self._unread_bytes())
+
+    def _unread_bytes(self) -> int:
+        return self._transport.get_write_buffer_size()
+
+    def _abort_if_stalled(self, earlier_bytes: int | None) -> None:
+        unread = self._unread_bytes()
+        if unread and unread != earlier_bytes:
+            self._timer = self._loop.call_later(STALL_SECONDS, self._abort_if_stalled, unread)
+            return
+        if unread:
+            structlog.get_logger().warning(
+                "redis_client_stalled", unread_bytes=unread, advice="read the replies, or send shorter pipelines"
+            )
+        self.abort()
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None

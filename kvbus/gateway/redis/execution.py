@@ -1,0 +1,142 @@
+"""The read-modify-write cycle that runs the jobs on one set of keys: read them, run the commands, write the changes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from random import random
+from time import monotonic, time
+
+from kvbus.core.placement.tags import tag_of
+from kvbus.core.transaction import MAX_KEYS
+from kvbus.errors import ClientError, Conflict
+from kvbus.gateway.redis.job import INCREMENT, Call, Job, Transaction
+from kvbus.gateway.redis.replies import NULL_ARRAY, RedisError, Reply
+from kvbus.gateway.redis.retries import SHORTEST_ATTEMPT_SECONDS, error_reply
+from kvbus.gateway.redis.store import Store, Stored
+from kvbus.gateway.redis.view import Entry, Increment, KeyspaceInfo, Put, View
+
+_LONGEST_BACKOFF_SECONDS = 0.1
+
+
+def refusal(job: Job, keyspace: KeyspaceInfo) -> RedisError | None:
+    """Return the error for a job that cannot be atomic in this keyspace."""
+    try:
+        if isinstance(job.work, Transaction):
+            keyspace.require_cp("MULTI")
+        elif job.work.command.needs_cp:
+            keyspace.require_cp(job.work.arguments[0].upper().decode())
+    except RedisError as error:
+        return error.as_reply()
+    if _spreads(job):
+        return None
+    if not _share_tag(job.keys, keyspace):
+        fix = "put the same {tag} in all keys, or " if keyspace.placement == "tags" else ""
+        return RedisError(
+            f"Keys in request don't hash to the same slot; {fix}use a keyspace with --placement one", "CROSSSLOT"
+        )
+    if len(job.keys) > MAX_KEYS:
+        return RedisError(f"an atomic command or a transaction may use {MAX_KEYS} keys; split it")
+    return None
+
+
+async def execute(store: Store, keyspace: KeyspaceInfo, jobs: Sequence[Job]) -> list[Reply]:
+    """Run jobs that have the same keys in order, commit their changes together, and return their replies.
+
+    Raises:
+        ClientError: The keys could not be read.
+    """
+    keys, deadline = jobs[0].keys, jobs[0].deadline
+    conflicts = 0
+    while True:
+        begun = monotonic()
+        stored = await store.read(keyspace, keys, deadline)
+        view = _view(keyspace, stored)
+        replies = [run(job.work, view) for job in jobs]
+        try:
+            if _is_one_increment(jobs, view):
+                return await _increment(store, view, jobs)
+            await _write(store, view, jobs)
+        except Conflict:
+            conflicts, took = conflicts + 1, monotonic() - begun
+            pause = random() * min(took * 2**conflicts, _LONGEST_BACKOFF_SECONDS)
+            if monotonic() + pause + took + SHORTEST_ATTEMPT_SECONDS < deadline:
+                await asyncio.sleep(pause)
+                continue
+            failure = RedisError("other clients kept changing the keys, and nothing was written", "TRYAGAIN")
+        except ClientError as error:
+            failure = error_reply(error, is_write=any(job.writes for job in jobs))
+        else:
+            return replies
+        # A read must not fail, for example with NOPERM, only because it shared a commit with a write.
+        view = _view(keyspace, stored)
+        return [failure if job.writes or len(keys) > 1 else run(job.work, view) for job in jobs]
+
+
+def run(work: Call | Transaction, view: View) -> Reply:
+    """Run a command or a transaction on a view. As in Redis, one failed command does not stop a transaction."""
+    if isinstance(work, Transaction):
+        if any(view.entries[key].rev != rev for key, rev in work.watched.items()):
+            return NULL_ARRAY
+        for key in work.watched:
+            view.entries[key].is_observed = True
+        return [run(call, view) for call in work.calls]
+    try:
+        return work.command.run(view, work.arguments)
+    except RedisError as error:
+        return error.as_reply()
+
+
+def _view(keyspace: KeyspaceInfo, stored: Mapping[bytes, Stored]) -> View:
+    return View(keyspace, {key: Entry(*state) for key, state in stored.items()}, int(time() * 1000))
+
+
+def _spreads(job: Job) -> bool:
+    return isinstance(job.work, Call) and job.work.command.spreads
+
+
+def _share_tag(keys: Sequence[bytes], keyspace: KeyspaceInfo) -> bool:
+    return len({tag_of(keyspace.placement, key) for key in keys}) <= 1
+
+
+def _is_one_increment(jobs: Sequence[Job], view: View) -> bool:
+    return all(job.kind == INCREMENT for job in jobs) and len(view.entries[jobs[0].keys[0]].updates) == 1
+
+
+async def _increment(store: Store, view: View, jobs: Sequence[Job]) -> list[Reply]:
+    """Let the cluster add the sum of the increments, so that gateways do not conflict on a busy counter.
+
+    The earlier read has only checked the value, because the cluster also accepts numbers such as ``007``.
+    """
+    ((key, entry),) = view.entries.items()
+    (update,) = entry.updates
+    assert isinstance(update, Increment)
+    total = await store.increment(view.keyspace, key, update.by, jobs[0].deadline)
+    view = _view(view.keyspace, {key: Stored(b"%d" % (total - update.by), None, 0)})
+    return [run(job.work, view) for job in jobs]
+
+
+async def _write(store: Store, view: View, jobs: Sequence[Job]) -> None:
+    keyspace, keys, deadline = view.keyspace, jobs[0].keys, jobs[0].deadline
+    written = [key for key, entry in view.entries.items() if entry.is_written]
+    if keyspace.is_cp and len(keys) <= MAX_KEYS and _share_tag(keys, keyspace):
+        # The keys were read at different moments, so even a transaction without writes must check their revisions.
+        observed = sum(entry.is_observed for entry in view.entries.values())
+        if written or (observed > 1 and not all(map(_spreads, jobs))):
+            await store.commit(view.entries, deadline)
+    elif len(keys) == 1:
+        for index, update in enumerate(view.entries[keys[0]].updates):
+            try:
+                await store.update(keyspace, keys[0], update, deadline)
+            except ClientError as error:
+                raise _after_other_writes(error) if index else error from None
+    elif written:
+        assert all(view.entries[key].updates == [Put(None, None)] for key in written)
+        errors = [each for each in await store.delete(keyspace, written, deadline) if isinstance(each, ClientError)]
+        if errors:
+            is_clean = len(errors) == len(written) and all(error.definite for error in errors)
+            raise errors[0] if is_clean else _after_other_writes(errors[0])
+
+
+def _after_other_writes(error: ClientError) -> ClientError:
+    return ClientError(error.message, definite=False)

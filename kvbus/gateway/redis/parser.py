@@ -1,0 +1,153 @@
+"""The request parser, which accepts RESP arrays of strings and inline commands.
+
+hiredis decodes the arrays. It was written for replies, so it accepts any nesting, and it allocates memory for as many
+items as a header announces. The parser therefore feeds it piece by piece, and ends each piece before the next byte that
+could start such a header. If hiredis has consumed all earlier bytes, that byte does start a header, which the parser
+checks first. Otherwise the byte is part of a string.
+"""
+
+from __future__ import annotations
+
+import re
+
+import hiredis
+
+from kvbus.errors import KvbusError
+
+MAX_ARGUMENTS = 16_384
+MAX_REQUEST_BYTES = 2 << 20
+MAX_INLINE_BYTES = 64 << 10
+
+_ARRAY = ord("*")
+_AGGREGATES = b"*%~>|"
+_ARRAY_HEADER = re.compile(rb"\*(0|-?[1-9][0-9]{0,18})\r\n")
+_LONGEST_HEADER = 23
+_POSSIBLE_HEADER = re.compile(rb"[*%~>|](?![^-+0-9])|\$[0-9]{5}")
+_STRING_HEADER = re.compile(rb"\$([0-9]{1,19})")
+_HTTP = re.compile(rb"\S+ [/*]\S* HTTP/[0-9]|post\s|host:", re.IGNORECASE)
+_CONTROL_CHARACTER = re.compile(rb"[\x00-\x08\x0e-\x1f]")
+_WORD = re.compile(rb"""\s*+(?!\Z)([^\s"']*+)(?:"((?:[^"\\]|\\.)*+)"|'((?:\\'|[^'])*+)')?(?!\S)""", re.DOTALL)
+_ESCAPE = re.compile(rb"\\(x[0-9a-fA-F]{2}|.)", re.DOTALL)
+_ESCAPED = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
+
+
+class ProtocolError(KvbusError):
+    """A client sent bytes that are not a request or that exceed a limit. Its connection must be closed."""
+
+
+class RequestParser:
+    """Splits the bytes of one connection into requests. It cannot be used after it has raised an error."""
+
+    def __init__(self) -> None:
+        self._reader = hiredis.Reader()
+        self._buffer = b""
+        self._position = 0
+        # The number of bytes of the current request that hiredis has received.
+        self._fed = 0
+        self.request_bytes = 0
+        """The size of the request that ``next_request`` returned last."""
+
+    @property
+    def buffered_bytes(self) -> int:
+        """The number of bytes that have not been parsed yet."""
+        return len(self._buffer) - self._position
+
+    def feed(self, data: bytes) -> None:
+        self._buffer = self._buffer[self._position :] + data
+        self._position = 0
+
+    def next_request(self, max_bytes: int = MAX_REQUEST_BYTES) -> list[bytes] | None:
+        """Return the arguments of the next request, or None if it is incomplete. An empty request has no arguments.
+
+        Raises:
+            ProtocolError: The input is malformed, or the request exceeds a limit.
+        """
+        buffer, reader = self._buffer, self._reader
+        while (start := self._position) < len(buffer):
+            if self._fed:
+                if not reader.has_data():
+                    _check_argument_header(buffer, start, max_bytes)
+            elif buffer[start] != _ARRAY:
+                return self._inline_request(min(max_bytes, MAX_INLINE_BYTES))
+            elif (header := _ARRAY_HEADER.match(buffer, start)) is None:
+                if self.buffered_bytes < _LONGEST_HEADER and buffer.find(b"\n", start) < 0:
+                    return None
+                raise ProtocolError("invalid multibulk length")
+            elif (count := int(header[1])) <= 0:
+                self._position = header.end()
+                return []
+            elif count > MAX_ARGUMENTS:
+                raise ProtocolError(f"a request may have {MAX_ARGUMENTS} arguments; send several smaller requests")
+            following = _POSSIBLE_HEADER.search(buffer, start + 1)
+            end = self._position = following.start() if following else len(buffer)
+            reader.feed(buffer, start, end - start)
+            self._fed += end - start
+            try:
+                request: list[bytes] | bool = reader.gets()
+                # Joining is the quickest check that all items are strings.
+                size = self._fed if isinstance(request, bool) else len(b"".join(request))
+            except (hiredis.ProtocolError, TypeError, ValueError):
+                raise ProtocolError("a request must be an array of bulk strings") from None
+            if size > max_bytes:
+                raise _too_large(max_bytes)
+            if not isinstance(request, bool):
+                if reader.has_data():
+                    self._take_back_surplus(request, start)
+                self.request_bytes, self._fed = size, 0
+                return request
+        return None
+
+    def _take_back_surplus(self, request: list[bytes], start: int) -> None:
+        """Move back to the end of ``request``, after hiredis was also fed the inline command that follows it."""
+        packed = hiredis.pack_command(tuple(request))
+        end = self._position - (self._fed - len(packed))
+        if not start < end < self._position or not packed.endswith(self._buffer[start:end]):
+            raise ProtocolError("a request must be an array of bulk strings")
+        self._position, self._reader = end, hiredis.Reader()
+
+    def _inline_request(self, max_bytes: int) -> list[bytes] | None:
+        start = self._position
+        end = self._buffer.find(b"\n", start, start + max_bytes)
+        line = self._buffer[start : start + max_bytes if end < 0 else end]
+        # A web page can make a browser send HTTP or a TLS handshake to this port, with commands hidden in later lines.
+        if _CONTROL_CHARACTER.search(line):
+            raise ProtocolError("this port expects the Redis protocol; check the client's address and TLS setting")
+        if end < 0:
+            if len(line) == max_bytes:
+                raise ProtocolError(f"an inline request may have {max_bytes} bytes; send it as a RESP array")
+            return None
+        if _HTTP.match(line):
+            raise ProtocolError("this port does not serve HTTP; use the address of kvbus gateway --http")
+        self._position, self.request_bytes = end + 1, len(line)
+        return _split_words(line)
+
+
+def _check_argument_header(buffer: bytes, start: int, max_bytes: int) -> None:
+    if buffer[start] in _AGGREGATES:
+        raise ProtocolError("a request must be an array of bulk strings, without nesting")
+    if (header := _STRING_HEADER.match(buffer, start)) and int(header[1]) > max_bytes:
+        raise _too_large(max_bytes)
+
+
+def _too_large(max_bytes: int) -> ProtocolError:
+    if max_bytes < MAX_REQUEST_BYTES:
+        return ProtocolError(f"a request may have {max_bytes} bytes before authentication; send AUTH first")
+    return ProtocolError(f"a request may have {max_bytes} bytes, and each value is limited by [limits] value_bytes")
+
+
+def _split_words(line: bytes) -> list[bytes]:
+    """Split an inline command by the quoting rules of redis-cli."""
+    words: list[bytes] = []
+    position = 0
+    while word := _WORD.match(line, position):
+        bare, double_quoted, single_quoted = word.groups(b"")
+        words.append(bare + _ESCAPE.sub(_unescape, double_quoted) + single_quoted.replace(b"\\'", b"'"))
+        position = word.end()
+    if line[position:].strip():
+        raise ProtocolError("unbalanced quotes in request")
+    return words
+
+
+def _unescape(escape: re.Match[bytes]) -> bytes:
+    text = escape[1]
+    return bytes([int(text[1:], 16)]) if len(text) > 1 else _ESCAPED.get(text, text)

@@ -1,0 +1,105 @@
+"""Replies and their encoding in RESP2 and RESP3."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple, TypeAlias
+
+from kvbus.core.key_format import escaped
+from kvbus.errors import KvbusError
+
+MAX_REPLY_BYTES = 64 << 20
+_SHOWN_BYTES = 64
+
+
+class RedisError(KvbusError):
+    """An error reply. ``code`` is its first word, by which clients choose an exception class."""
+
+    def __init__(self, message: str, code: str = "ERR") -> None:
+        super().__init__(message)
+        self.message = message
+        self.code = code
+
+    def as_reply(self) -> RedisError:
+        """Drop the traceback, which would keep the failed command's data alive in a reference cycle."""
+        self.__traceback__ = self.__cause__ = self.__context__ = None
+        return self
+
+
+class Encoded(NamedTuple):
+    """A reply that is already encoded for each version of the protocol."""
+
+    resp2: bytes
+    resp3: bytes
+
+
+Reply: TypeAlias = (
+    "bytes | int | Encoded | RedisError | Sequence[Reply] | Mapping[bytes, Reply] | frozenset[bytes] | None"
+)
+
+
+def status(text: bytes) -> Encoded:
+    """Return a simple string."""
+    line = b"+%b\r\n" % text
+    return Encoded(line, line)
+
+
+OK = status(b"OK")
+NULL_ARRAY = Encoded(b"*-1\r\n", b"_\r\n")
+
+
+def shown(text: bytes) -> str:
+    """Return the start of a client's text in a form that is safe inside an error message."""
+    return escaped(text[:_SHOWN_BYTES])
+
+
+def syntax_error() -> RedisError:
+    return RedisError("syntax error")
+
+
+def wrong_type() -> RedisError:
+    return RedisError("Operation against a key holding the wrong kind of value", "WRONGTYPE")
+
+
+def arity_error(command: str) -> RedisError:
+    return RedisError(f"wrong number of arguments for '{command}' command")
+
+
+def encode(reply: Reply, is_resp3: bool) -> bytes:
+    """Encode a reply. One that exceeds ``MAX_REPLY_BYTES`` is replaced by an error."""
+    if type(reply) is bytes:
+        return b"$%d\r\n%b\r\n" % (len(reply), reply)
+    if type(reply) is Encoded:
+        return reply[is_resp3]
+    parts: list[bytes] = []
+    _append(reply, is_resp3, parts)
+    if sum(map(len, parts)) > MAX_REPLY_BYTES:
+        error = RedisError(f"the command was executed, but its reply exceeds {MAX_REPLY_BYTES} bytes; read fewer keys")
+        return encode(error, is_resp3)
+    return b"".join(parts)
+
+
+def _append(reply: Reply, is_resp3: bool, parts: list[bytes]) -> None:
+    if isinstance(reply, bytes):
+        # The value is not copied yet, because the reply may turn out to be too large.
+        parts += (b"$%d\r\n" % len(reply), reply, b"\r\n")
+    elif reply is None:
+        parts.append(b"_\r\n" if is_resp3 else b"$-1\r\n")
+    elif isinstance(reply, int):
+        parts.append(b":%d\r\n" % reply)
+    elif isinstance(reply, Encoded):
+        parts.append(reply[is_resp3])
+    elif isinstance(reply, RedisError):
+        # A line break in the message would start another reply.
+        text = f"-{reply.code} {reply.message}".replace("\r", " ").replace("\n", " ")
+        parts.append(text.encode(errors="replace") + b"\r\n")
+    elif isinstance(reply, Mapping):
+        parts.append(b"%%%d\r\n" % len(reply) if is_resp3 else b"*%d\r\n" % (2 * len(reply)))
+        for name, value in reply.items():
+            _append(name, is_resp3, parts)
+            _append(value, is_resp3, parts)
+    else:
+        is_set = isinstance(reply, frozenset)
+        parts.append(b"%b%d\r\n" % (b"~" if is_set and is_resp3 else b"*", len(reply)))
+        for item in sorted(reply) if isinstance(reply, frozenset) else reply:
+            _append(item, is_resp3, parts)

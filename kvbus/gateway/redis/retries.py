@@ -1,0 +1,88 @@
+"""Retries during a failover, and the error reply for a request that has finally failed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from time import monotonic
+from typing import TypeVar
+
+from kvbus.client.failures import Unreachable
+from kvbus.errors import ClientError, NoQuorum, Overloaded, ShuttingDown, StaleEpoch, Unauthorized, WrongType
+from kvbus.gateway.redis.replies import RedisError, wrong_type
+
+T = TypeVar("T")
+Item = TypeVar("Item")
+
+DEADLINE_SECONDS = 1.9
+"""The time in which every command gets a reply. Redis clients resend a command after waiting for 3 to 5 seconds."""
+SHORTEST_ATTEMPT_SECONDS = 0.1
+_LONGEST_REPEATABLE_ATTEMPT_MS = 1000
+# Only requests with equal timeouts can share a frame.
+_TIMEOUT_STEP_MS = 50
+_FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS = 0.02, 0.1
+_TEMPORARY = (NoQuorum, Overloaded, ShuttingDown, StaleEpoch, Unreachable)
+
+
+async def retry_each(
+    send: Callable[[list[Item], int], Awaitable[Sequence[T | ClientError]]],
+    items: Sequence[Item],
+    deadline: float,
+    *,
+    is_repeatable: bool,
+) -> list[T | ClientError]:
+    """Call ``send`` with the items and a timeout in milliseconds, and again with those that failed temporarily.
+
+    After an unknown outcome, an item is sent again only if ``is_repeatable``. Only a success can then replace that
+    outcome, because a later rejection says nothing about the earlier attempt.
+    """
+    outcomes = list(await send(list(items), _timeout_ms(deadline, is_repeatable)))
+    failed = [index for index, outcome in enumerate(outcomes) if isinstance(outcome, ClientError)]
+    failed = [index for index in failed if _should_retry(outcomes[index], is_repeatable)]
+    pause = _FIRST_PAUSE_SECONDS
+    while failed and monotonic() + pause + SHORTEST_ATTEMPT_SECONDS < deadline:
+        await asyncio.sleep(pause)
+        pause = min(2 * pause, _LONGEST_PAUSE_SECONDS)
+        retried = await send([items[index] for index in failed], _timeout_ms(deadline, is_repeatable))
+        for index, outcome in zip(failed, retried, strict=True):
+            earlier = outcomes[index]
+            if not isinstance(outcome, ClientError) or (isinstance(earlier, ClientError) and earlier.definite):
+                outcomes[index] = outcome
+        failed = [index for index, each in zip(failed, retried, strict=True) if _should_retry(each, is_repeatable)]
+    return outcomes
+
+
+async def retry(send: Callable[[int], Awaitable[T]], deadline: float, *, is_repeatable: bool) -> T:
+    """Send a single request by the rules of :func:`retry_each`, and raise its error."""
+
+    async def attempt(_: list[None], timeout_ms: int) -> list[T | ClientError]:
+        try:
+            return [await send(timeout_ms)]
+        except ClientError as error:
+            return [error.as_answer()]
+
+    (outcome,) = await retry_each(attempt, [None], deadline, is_repeatable=is_repeatable)
+    if isinstance(outcome, ClientError):
+        raise outcome
+    return outcome
+
+
+def error_reply(error: ClientError, *, is_write: bool) -> RedisError:
+    """Convert the error of a request. Only ``UNKNOWN`` leaves open whether something was written."""
+    if is_write and not error.definite:
+        return RedisError(f"the write may or may not be applied; read the key to find out ({error.message})", "UNKNOWN")
+    if isinstance(error, _TEMPORARY) or not error.definite:
+        return RedisError(f"the cluster is unavailable, and nothing was written ({error.message})", "TRYAGAIN")
+    if isinstance(error, WrongType):
+        return wrong_type()
+    return RedisError(error.message, "NOPERM" if isinstance(error, Unauthorized) else "ERR")
+
+
+def _should_retry(outcome: object, is_repeatable: bool) -> bool:
+    return isinstance(outcome, ClientError) and (isinstance(outcome, _TEMPORARY) if outcome.definite else is_repeatable)
+
+
+def _timeout_ms(deadline: float, is_repeatable: bool) -> int:
+    """Return the timeout of one attempt. A repeatable request leaves time to try again if a node does not respond."""
+    left_ms = max(1, int((deadline - monotonic()) * 1000) // _TIMEOUT_STEP_MS) * _TIMEOUT_STEP_MS
+    return min(left_ms, _LONGEST_REPEATABLE_ATTEMPT_MS) if is_repeatable else left_ms

@@ -1,0 +1,192 @@
+"""The order and the batching of the jobs on one keyspace.
+
+Each key has a queue, and a job starts when it is first in the queues of all its keys. The jobs on a key therefore take
+effect in order even if one of them is retried, and the clients of one gateway never conflict with each other.
+
+A job that starts takes along the jobs that wait directly behind it, and this *group* shares one read and one write. The
+groups of plain ``GET`` and ``SET`` commands that start in the same iteration of the event loop share a single task.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from time import monotonic
+
+from kvbus.core.placement.tags import tag_of
+from kvbus.core.transaction import MAX_BYTES, MAX_KEYS
+from kvbus.errors import ClientError
+from kvbus.gateway.redis.execution import execute, refusal
+from kvbus.gateway.redis.job import GET, SET, Job, Transaction
+from kvbus.gateway.redis.replies import OK, RedisError, Reply
+from kvbus.gateway.redis.retries import SHORTEST_ATTEMPT_SECONDS, error_reply
+from kvbus.gateway.redis.store import Store, chosen_sibling
+from kvbus.gateway.redis.tasks import Tasks
+from kvbus.gateway.redis.view import KeyspaceInfo
+
+Group = list[Job]
+
+_DEADLINE_SPREAD_SECONDS = 0.25
+"""Jobs share a request only if their deadlines are this close, because the earliest deadline applies to all of them."""
+_LONG_QUEUE = 32
+"""In a queue of this length, jobs of different kinds form one group. Otherwise each kind keeps its cheaper request."""
+_LARGEST_GROUP = 1024
+_MOST_TRANSACTIONS = 8
+"""A batch of ``SET`` commands with more tags is sent without idempotency ids, which need a request for each tag."""
+
+
+class Scheduler:
+    """Runs the jobs of all connections that use the same credentials and keyspace."""
+
+    def __init__(self, store: Store, tasks: Tasks) -> None:
+        self.store = store
+        self._tasks = tasks
+        self._loop = asyncio.get_running_loop()
+        self._queues: dict[bytes, list[Job]] = {}
+        self._ready: list[Job] = []
+
+    def submit(self, job: Job) -> None:
+        for key in job.keys:
+            if (queue := self._queues.get(key)) is None:
+                self._queues[key] = [job]
+            else:
+                queue.append(job)
+                job.blockers += 1
+        if not job.blockers:
+            self._make_ready(job)
+
+    def _make_ready(self, job: Job) -> None:
+        if not self._ready:
+            self._loop.call_soon(self._start_ready)
+        self._ready.append(job)
+
+    def _start_ready(self) -> None:
+        ready, self._ready = self._ready, []
+        too_late = monotonic() + SHORTEST_ATTEMPT_SECONDS
+        batches: dict[tuple[int, int | None, float], list[Group]] = {}
+        for job in ready:
+            if job.deadline < too_late:
+                message = "earlier commands on the key took too long, and nothing was written"
+                self._finish([job], RedisError(message, "TRYAGAIN"))
+                continue
+            group = [job] if len(self._queues[job.keys[0]]) == 1 else self._group(job)
+            if job.kind in (GET, SET) and (len(group) == 1 or all(each.kind == job.kind for each in group)):
+                batch = job.kind, group[-1].ttl_ms, job.deadline // _DEADLINE_SPREAD_SECONDS
+                batches.setdefault(batch, []).append(group)
+            else:
+                self._start(self._execute, [group])
+        for (kind, _, _), groups in batches.items():
+            self._start(self._get if kind == GET else self._set, groups)
+
+    def _group(self, first: Job) -> Group:
+        queues = [self._queues[key] for key in first.keys]
+        is_long = len(queues[0]) >= _LONG_QUEUE
+        group = [first]
+        for job, *others in zip(*(queue[1:_LARGEST_GROUP] for queue in queues), strict=False):
+            if (
+                job.keys != first.keys
+                or any(other is not job for other in others)
+                or job.deadline > first.deadline + _DEADLINE_SPREAD_SECONDS
+                or not (is_long or job.kind == first.kind)
+                # The writes of a group have no revisions yet, so a watch could not notice them.
+                or (isinstance(job.work, Transaction) and job.work.watched)
+            ):
+                break
+            group.append(job)
+        return group
+
+    def _start(self, work: Callable[[KeyspaceInfo, list[Group]], Awaitable[None]], groups: list[Group]) -> None:
+        async def run() -> None:
+            try:
+                await work(await self.store.describe(), groups)
+            except ClientError as error:
+                fail(error_reply(error, is_write=False))
+
+        def fail(reply: RedisError) -> None:
+            for group in groups:
+                if not group[0].is_done:
+                    self._finish(group, reply)
+
+        self._tasks.start(run(), fail)
+
+    async def _execute(self, keyspace: KeyspaceInfo, groups: list[Group]) -> None:
+        (group,) = groups
+        refusals = [refusal(job, keyspace) for job in group]
+        accepted = [job for job, error in zip(group, refusals, strict=True) if error is None]
+        replies = iter(await execute(self.store, keyspace, accepted) if accepted else ())
+        for job, error in zip(group, refusals, strict=True):
+            job.finish(error or next(replies))
+        self._release(group)
+
+    async def _get(self, keyspace: KeyspaceInfo, groups: list[Group]) -> None:
+        replies = await self.store.get([group[0].keys[0] for group in groups], _deadline(groups))
+        for group, reply in zip(groups, replies, strict=True):
+            if isinstance(reply, ClientError):
+                self._finish(group, error_reply(reply, is_write=False))
+            else:
+                self._finish(group, chosen_sibling(reply.values))
+
+    async def _set(self, keyspace: KeyspaceInfo, groups: list[Group]) -> None:
+        """Write the last value of each group. Nobody could have read the earlier values in between."""
+        plain: list[Group] = []
+        for group in groups:
+            if any(len(job.value) > keyspace.value_bytes for job in group):
+                self._start(self._execute, [group])
+            else:
+                plain.append(group)
+        # These groups now belong to other tasks, so a failure of this task must not finish them.
+        groups[:] = plain
+        by_tag: dict[bytes, list[Group]] = {}
+        for group in groups if keyspace.is_cp else ():
+            by_tag.setdefault(tag_of(keyspace.placement, group[0].keys[0]), []).append(group)
+        if 0 < len(by_tag) <= _MOST_TRANSACTIONS:
+            await asyncio.gather(*(self._set_once(part) for each in by_tag.values() for part in _transactions(each)))
+        elif groups:
+            items = [(group[0].keys[0], group[-1].value) for group in groups]
+            replies = await self.store.put(keyspace, items, groups[0][-1].ttl_ms, _deadline(groups))
+            for group, reply in zip(groups, replies, strict=True):
+                self._finish(group, error_reply(reply, is_write=True) if isinstance(reply, ClientError) else OK)
+
+    async def _set_once(self, groups: list[Group]) -> None:
+        reply: Reply = OK
+        try:
+            items = {group[0].keys[0]: group[-1].value for group in groups}
+            await self.store.put_once(items, groups[0][-1].ttl_ms, _deadline(groups))
+        except ClientError as error:
+            reply = error_reply(error, is_write=True)
+        for group in groups:
+            self._finish(group, reply)
+
+    def _finish(self, group: Group, reply: Reply) -> None:
+        for job in group:
+            job.finish(reply)
+        self._release(group)
+
+    def _release(self, group: Group) -> None:
+        for key in group[0].keys:
+            queue = self._queues[key]
+            if len(queue) == len(group):
+                del self._queues[key]
+                continue
+            del queue[: len(group)]
+            queue[0].blockers -= 1
+            if not queue[0].blockers:
+                self._make_ready(queue[0])
+
+
+def _deadline(groups: Sequence[Group]) -> float:
+    return min(group[0].deadline for group in groups)
+
+
+def _transactions(groups: Sequence[Group]) -> Iterator[list[Group]]:
+    """Split groups of ``SET`` commands into parts that fit into one transaction each."""
+    part: list[Group] = []
+    part_bytes = 0
+    for group in groups:
+        size = len(group[0].keys[0]) + len(group[-1].value)
+        if part and (len(part) == MAX_KEYS or part_bytes + size > MAX_BYTES):
+            yield part
+            part, part_bytes = [], 0
+        part.append(group)
+        part_bytes += size
+    yield part

@@ -1,0 +1,39 @@
+"""The state that the connections of the Redis listener share."""
+
+from __future__ import annotations
+
+from itertools import count
+from time import monotonic
+from typing import NamedTuple
+
+from kvbus.gateway.context import Gateway
+from kvbus.gateway.redis.scans import Scans
+from kvbus.gateway.redis.scheduler import Scheduler
+from kvbus.gateway.redis.store import Store
+from kvbus.gateway.redis.tasks import Tasks
+from kvbus.gateway.users import User
+
+
+class Database(NamedTuple):
+    """One keyspace as one user sees it."""
+
+    scheduler: Scheduler
+    scans: Scans
+
+
+class Service:
+    """The gateway, and the databases that its Redis clients have used."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        self.gateway = gateway
+        self.tasks = Tasks()
+        self.started = monotonic()
+        self.client_ids = count(1)
+        self._databases: dict[tuple[User, str], Database] = {}
+
+    def database(self, user: User, number: int) -> Database:
+        keyspace = self.gateway.settings.databases[number]
+        if (user, keyspace) not in self._databases:
+            store = Store(user, keyspace)
+            self._databases[user, keyspace] = Database(Scheduler(store, self.tasks), Scans(store))
+        return self._databases[user, keyspace]

@@ -1,0 +1,291 @@
+"""The commands for handshakes, authentication, transactions and whole databases."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from time import monotonic, time_ns
+
+from kvbus import __version__
+from kvbus.core.transaction import MAX_KEYS
+from kvbus.errors import ClientError, Unauthorized
+from kvbus.gateway.redis.commands.arguments import integer, scan_options
+from kvbus.gateway.redis.execution import refusal, run
+from kvbus.gateway.redis.job import Pending
+from kvbus.gateway.redis.patterns import compile_pattern
+from kvbus.gateway.redis.replies import OK, Encoded, RedisError, Reply, arity_error, shown, status, syntax_error
+from kvbus.gateway.redis.retries import DEADLINE_SECONDS, error_reply
+from kvbus.gateway.redis.session import Session, SessionCommand, checked_keys
+from kvbus.gateway.redis.view import View
+from kvbus.gateway.users import User
+
+REDIS_VERSION = "7.0.0"
+"""The version whose command syntax the gateway follows. Frameworks choose their commands by it."""
+_PONG = status(b"PONG")
+_CLIENT_NAME = re.compile(rb"[!-~]{0,1024}")
+# redis-benchmark asks for the first two of these settings.
+_CONFIGURATION = {b"save": b"", b"appendonly": b"yes", b"maxmemory": b"0", b"maxmemory-policy": b"noeviction"}
+_MOST_CONFIG_PATTERNS = 16
+
+
+def _ping(session: Session, arguments: list[bytes]) -> Reply:
+    if len(arguments) > 2:
+        raise arity_error("ping")
+    return arguments[1] if len(arguments) == 2 else _PONG
+
+
+def _echo(session: Session, arguments: list[bytes]) -> Reply:
+    return arguments[1]
+
+
+def _time(session: Session, arguments: list[bytes]) -> Reply:
+    return [b"%d" % part for part in divmod(time_ns() // 1000, 1_000_000)]
+
+
+def _quit(session: Session, arguments: list[bytes]) -> Reply:
+    session.has_quit = True
+    return OK
+
+
+def _reset(session: Session, arguments: list[bytes]) -> Reply:
+    session.end_transaction()
+    session.select(session.service.gateway.users.anonymous, 0)
+    session.is_resp3, session.name = False, None
+    return status(b"RESET")
+
+
+def _auth(session: Session, arguments: list[bytes]) -> Reply:
+    if len(arguments) > 3:
+        raise syntax_error()
+    name = arguments[1] if len(arguments) == 3 else None
+    session.select(_authenticate(session, name, arguments[-1]), session.database_number)
+    return OK
+
+
+def _authenticate(session: Session, name: bytes | None, password: bytes) -> User:
+    users = session.service.gateway.users
+    if users.anonymous is not None:
+        # Clients such as ioredis recognize the start of this message, and continue with a warning.
+        raise RedisError(
+            "AUTH <password> called without any password configured for the default user. "
+            "Remove the password from the client, or start the gateway with --users."
+        )
+    if (user := users.authenticate(password, name)) is None:
+        raise RedisError("invalid username-password pair or user is disabled.", "WRONGPASS")
+    return user
+
+
+def _hello(session: Session, arguments: list[bytes]) -> Reply:
+    is_resp3, user, name = session.is_resp3, session.user, session.name
+    if len(arguments) > 1:
+        if integer(arguments[1], "Protocol version is not an integer or out of range") not in (2, 3):
+            raise RedisError("unsupported protocol version", "NOPROTO")
+        is_resp3 = arguments[1] == b"3"
+    position = 2
+    while options := arguments[position : position + 3]:
+        if options[0].upper() == b"AUTH" and len(options) == 3:
+            user, position = _authenticate(session, options[1], options[2]), position + 3
+        elif options[0].upper() == b"SETNAME" and len(options) > 1:
+            name, position = _client_name(options[1]), position + 2
+        else:
+            raise RedisError(f"Syntax error in HELLO option '{shown(options[0])}'")
+    if user is None:
+        raise RedisError("HELLO needs an authenticated client; send HELLO 3 AUTH <user> <password>", "NOAUTH")
+    session.is_resp3, session.name = is_resp3, name
+    session.select(user, session.database_number)
+    return {
+        b"server": b"kvbus",
+        b"version": REDIS_VERSION.encode(),
+        b"proto": 3 if is_resp3 else 2,
+        b"id": session.id,
+        b"mode": b"standalone",
+        b"role": b"master",
+        b"modules": [],
+    }
+
+
+def _client_name(name: bytes) -> bytes | None:
+    if not _CLIENT_NAME.fullmatch(name):
+        raise RedisError("Client names cannot contain spaces, newlines or special characters, or exceed 1024 bytes.")
+    return name or None
+
+
+def _client(session: Session, arguments: list[bytes]) -> Reply:
+    match arguments[1].upper(), arguments[2:]:
+        case b"SETNAME", [name]:
+            session.name = _client_name(name)
+            return OK
+        case b"GETNAME", []:
+            return session.name
+        case b"ID", []:
+            return session.id
+        case b"SETINFO", [_, _]:
+            return OK
+        case _:
+            raise _unknown_subcommand(arguments, "CLIENT ID, GETNAME, SETNAME name and SETINFO name value")
+
+
+def _config(session: Session, arguments: list[bytes]) -> Reply:
+    if arguments[1].upper() != b"GET" or not 0 < len(arguments) - 2 <= _MOST_CONFIG_PATTERNS:
+        raise _unknown_subcommand(arguments, f"CONFIG GET with up to {_MOST_CONFIG_PATTERNS} patterns")
+    patterns = [compile_pattern(text.lower()) for text in arguments[2:]]
+    return {name: value for name, value in _CONFIGURATION.items() if any(each.matches(name) for each in patterns)}
+
+
+def _function(session: Session, arguments: list[bytes]) -> Reply:
+    """Accept ``FUNCTION FLUSH``, with which test suites reset a server. There are no functions to remove."""
+    if arguments[1].upper() != b"FLUSH":
+        raise _unknown_subcommand(arguments, "FUNCTION FLUSH, because it has no Lua scripts")
+    return OK
+
+
+def _unknown_subcommand(arguments: list[bytes], supported: str) -> RedisError:
+    given = shown(b" ".join(arguments[:2]).upper())
+    return RedisError(f"unknown subcommand or wrong arguments for '{given}': the kvbus gateway has only {supported}")
+
+
+def _info(session: Session, arguments: list[bytes]) -> Reply:
+    sections: dict[str, dict[str, object]] = {
+        "Server": {
+            "redis_version": REDIS_VERSION,
+            "redis_mode": "standalone",
+            "server_name": "kvbus",
+            "kvbus_version": __version__,
+            "process_id": os.getpid(),
+            "uptime_in_seconds": int(monotonic() - session.service.started),
+        },
+        "Memory": {"maxmemory": 0, "maxmemory_policy": "noeviction"},
+        "Persistence": {"loading": 0},
+        "Replication": {"role": "master"},
+        "Cluster": {"cluster_enabled": 0},
+    }
+    wanted = set(map(bytes.lower, arguments[1:]))
+    wants_all = not wanted or not wanted.isdisjoint({b"all", b"default", b"everything"})
+    text = "\r\n".join(
+        f"# {title}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in fields.items())
+        for title, fields in sections.items()
+        if wants_all or title.lower().encode() in wanted
+    ).encode()
+    # In RESP3, the text is a verbatim string, which redis-cli prints without quotes.
+    return Encoded(b"$%d\r\n%b\r\n" % (len(text), text), b"=%d\r\ntxt:%b\r\n" % (len(text) + 4, text))
+
+
+def _select(session: Session, arguments: list[bytes]) -> Reply:
+    if (number := integer(arguments[1])) not in session.service.gateway.settings.databases:
+        raise RedisError(f"DB index is out of range; start the gateway with --db {number}=KEYSPACE")
+    session.select(session.user, number)
+    return OK
+
+
+def _multi(session: Session, arguments: list[bytes]) -> Reply:
+    """Open a transaction in every keyspace. After an error here, the client's next commands would run one by one."""
+    if session.queued is not None:
+        return RedisError("MULTI calls can not be nested")
+    session.queued = []
+    return OK
+
+
+def _exec(session: Session, arguments: list[bytes]) -> Reply | Pending:
+    if session.queued is None:
+        raise RedisError("EXEC without MULTI")
+    rejection, job = session.rejection, session.transaction_job()
+    session.end_transaction()
+    if rejection is not None:
+        raise RedisError(f"Transaction discarded because of previous errors: {rejection.message}", "EXECABORT")
+    if job.keys:
+        return session.submit(job)
+
+    async def run_without_keys() -> None:
+        try:
+            keyspace = await store.describe()
+        except ClientError as error:
+            job.finish(error_reply(error, is_write=False))
+        else:
+            job.finish(refusal(job, keyspace) or run(job.work, View(keyspace, {}, 0)))
+
+    store = session.database.scheduler.store
+    session.service.tasks.start(run_without_keys(), job.finish)
+    return job
+
+
+def _discard(session: Session, arguments: list[bytes]) -> Reply:
+    if session.queued is None:
+        raise RedisError("DISCARD without MULTI")
+    session.end_transaction()
+    return OK
+
+
+async def _watch(session: Session, arguments: list[bytes]) -> Reply:
+    # A client that has pipelined its transaction does not see an error in time, so EXEC must fail as well.
+    earlier, session.rejection = session.rejection, RedisError("WATCH has failed")
+    store, keys = session.database.scheduler.store, checked_keys(arguments[1:])
+    keyspace = await store.describe()
+    keyspace.require_cp("WATCH")
+    if len({*session.watched, *keys}) > MAX_KEYS:
+        raise RedisError(f"a transaction may watch {MAX_KEYS} keys; split it")
+    for key, stored in (await store.read(keyspace, keys, monotonic() + DEADLINE_SECONDS)).items():
+        session.watched.setdefault(key, stored.rev)
+    session.rejection = earlier
+    return OK
+
+
+def _unwatch(session: Session, arguments: list[bytes]) -> Reply:
+    if session.queued is None:
+        session.end_transaction()
+    return OK
+
+
+async def _scan(session: Session, arguments: list[bytes]) -> Reply:
+    return await session.database.scans.scan(scan_options(arguments[1:], accepts_type=True))
+
+
+async def _keys(session: Session, arguments: list[bytes]) -> Reply:
+    return await session.database.scans.keys(arguments[1])
+
+
+async def _dbsize(session: Session, arguments: list[bytes]) -> Reply:
+    return await session.database.scans.count()
+
+
+async def _flush(session: Session, arguments: list[bytes]) -> Reply:
+    """Serve ``FLUSHDB`` and ``FLUSHALL``."""
+    command, settings = arguments[0].upper().decode(), session.service.gateway.settings
+    if [*map(bytes.upper, arguments[1:])] not in ([], [b"SYNC"], [b"ASYNC"]):
+        raise syntax_error()
+    if not settings.allow_flush:
+        raise RedisError(f"{command} is disabled; start the gateway with --allow-flush")
+    assert session.user is not None
+    try:
+        for number in settings.databases if command == "FLUSHALL" else [session.database_number]:
+            await session.service.database(session.user, number).scans.flush()
+    except ClientError as error:
+        code = "NOPERM" if isinstance(error, Unauthorized) else "UNKNOWN"
+        raise RedisError(f"{command} has stopped, and some keys may be deleted ({error.message})", code) from None
+    return OK
+
+
+SESSION_COMMANDS: Mapping[bytes, SessionCommand] = {
+    b"PING": SessionCommand(_ping, -1, in_multi="queue"),
+    b"ECHO": SessionCommand(_echo, 2, in_multi="queue"),
+    b"TIME": SessionCommand(_time, 1, in_multi="queue"),
+    b"INFO": SessionCommand(_info, -1, in_multi="queue"),
+    b"CLIENT": SessionCommand(_client, -2),
+    b"CONFIG": SessionCommand(_config, -2),
+    b"FUNCTION": SessionCommand(_function, -2),
+    b"SELECT": SessionCommand(_select, 2, is_exclusive=True),
+    b"AUTH": SessionCommand(_auth, -2, is_exclusive=True, needs_user=False),
+    b"HELLO": SessionCommand(_hello, -1, is_exclusive=True, needs_user=False),
+    b"RESET": SessionCommand(_reset, 1, is_exclusive=True, needs_user=False, in_multi="run"),
+    b"QUIT": SessionCommand(_quit, -1, needs_user=False, in_multi="run"),
+    b"MULTI": SessionCommand(_multi, 1, in_multi="run"),
+    b"EXEC": SessionCommand(_exec, 1, in_multi="run"),
+    b"DISCARD": SessionCommand(_discard, 1, in_multi="run"),
+    b"WATCH": SessionCommand(_watch, -2, is_exclusive=True),
+    b"UNWATCH": SessionCommand(_unwatch, 1, in_multi="queue"),
+    b"SCAN": SessionCommand(_scan, -2, is_exclusive=True),
+    b"KEYS": SessionCommand(_keys, 2, is_exclusive=True),
+    b"DBSIZE": SessionCommand(_dbsize, 1, is_exclusive=True),
+    b"FLUSHDB": SessionCommand(_flush, -1, is_exclusive=True),
+    b"FLUSHALL": SessionCommand(_flush, -1, is_exclusive=True),
+}

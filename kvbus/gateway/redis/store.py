@@ -1,0 +1,208 @@
+"""The requests that the Redis commands send to one keyspace.
+
+Writes to a CP keyspace carry an idempotency id wherever the cluster accepts one. They can then be sent again after an
+unknown outcome, so that clients do not notice a failover and no write is applied twice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from os import urandom
+from typing import NamedTuple
+
+from kvbus.client.api.scan import ScanPage
+from kvbus.client.failures import Siblings
+from kvbus.client.replies import GetReply, PutReply
+from kvbus.core.typed.values import TypedValue
+from kvbus.errors import ClientError
+from kvbus.gateway.redis.retries import retry, retry_each
+from kvbus.gateway.redis.view import Edit, Entry, Increment, KeyspaceInfo, Put, Touch, Update, Value
+from kvbus.gateway.users import User
+
+_ID_BYTES = 16
+
+
+class Stored(NamedTuple):
+    """The state of a key as it was read. ``rev`` is 0 in an AP keyspace."""
+
+    value: Value
+    ttl_ms: int | None
+    rev: int
+
+
+class Store:
+    """One keyspace as one user sees it. Each method retries until its ``deadline``, which is a monotonic time.
+
+    A method that returns a list puts errors into it. The other methods raise ``ClientError``.
+    """
+
+    def __init__(self, user: User, keyspace: str) -> None:
+        self._user = user
+        self._client = user.client
+        self._name = keyspace
+
+    async def describe(self) -> KeyspaceInfo:
+        settings, limits = await self._user.keyspace(self._name), (await self._user.describe()).limits
+        return KeyspaceInfo(
+            self._name,
+            is_cp=settings["mode"] == "cp",
+            is_typed=settings.get("typed") is True,
+            placement=str(settings.get("placement", "keys")),
+            value_bytes=limits["value_bytes"],
+        )
+
+    async def get(
+        self, keys: Sequence[bytes], deadline: float, *, with_ttl: bool = False, any_type: bool = False
+    ) -> list[GetReply | ClientError]:
+        async def send(batch: list[bytes], timeout_ms: int) -> list[GetReply | ClientError]:
+            return await self._client.get_many(
+                batch,
+                raise_on_error=False,
+                keyspace=self._name,
+                deadline_ms=timeout_ms,
+                with_ttl=with_ttl,
+                any_type=any_type,
+            )
+
+        return await retry_each(send, keys, deadline, is_repeatable=True)
+
+    async def read(self, keyspace: KeyspaceInfo, keys: Sequence[bytes], deadline: float) -> dict[bytes, Stored]:
+        replies = await self.get(keys, deadline, with_ttl=True, any_type=keyspace.is_typed)
+        found: dict[bytes, Stored] = {}
+        for key, reply in zip(keys, replies, strict=True):
+            if isinstance(reply, ClientError):
+                raise reply
+            found[key] = _stored(reply)
+        return found
+
+    async def scan(self, prefix: bytes, cursor: bytes | None, page_keys: int, deadline: float) -> ScanPage:
+        return await retry(
+            lambda timeout_ms: self._client.scan_page(
+                prefix, cursor=cursor, page_keys=page_keys, keyspace=self._name, deadline_ms=timeout_ms
+            ),
+            deadline,
+            is_repeatable=True,
+        )
+
+    async def put(
+        self, keyspace: KeyspaceInfo, items: Sequence[tuple[bytes, bytes]], ttl_ms: int | None, deadline: float
+    ) -> list[PutReply | ClientError]:
+        """Write keys independently of each other. Repeating such a write would not be linearizable."""
+
+        async def send(batch: list[tuple[bytes, bytes]], timeout_ms: int) -> list[PutReply | ClientError]:
+            return await self._client.put_many(
+                batch, raise_on_error=False, keyspace=self._name, deadline_ms=timeout_ms, ttl_ms=ttl_ms
+            )
+
+        return await retry_each(send, items, deadline, is_repeatable=not keyspace.is_cp)
+
+    async def delete(
+        self, keyspace: KeyspaceInfo, keys: Sequence[bytes], deadline: float
+    ) -> list[PutReply | ClientError]:
+        """Delete keys independently of each other."""
+
+        async def send(batch: list[bytes], timeout_ms: int) -> list[PutReply | ClientError]:
+            return await self._client.delete_many(
+                batch, raise_on_error=False, keyspace=self._name, deadline_ms=timeout_ms
+            )
+
+        return await retry_each(send, keys, deadline, is_repeatable=not keyspace.is_cp)
+
+    async def put_once(self, items: Mapping[bytes, bytes], ttl_ms: int | None, deadline: float) -> None:
+        """Write keys that share a tag in a CP keyspace."""
+        once = urandom(_ID_BYTES)
+        await retry(
+            lambda timeout_ms: self._client.txn(
+                put=items, id=once, ttl_ms=ttl_ms, keyspace=self._name, deadline_ms=timeout_ms
+            ),
+            deadline,
+            is_repeatable=True,
+        )
+
+    async def commit(self, entries: Mapping[bytes, Entry], deadline: float) -> None:
+        """Write the changed entries to a CP keyspace, or raise ``Conflict`` if an observed key has changed."""
+        expect = {key: entry.rev for key, entry in entries.items() if entry.is_observed}
+        written = {key: entry for key, entry in entries.items() if entry.is_written}
+        if len(entries) == len(written) == 1:
+            ((key, entry),) = written.items()
+            if entry.keeps_ttl and entry.ttl_ms is not None:
+                # Only cas keeps the expiry time exactly. It needs no id, because the revision can match only once.
+                value = _for_client(entry.value)
+                await retry(
+                    lambda timeout_ms: self._client.cas(
+                        key, value, rev=entry.rev, keep_ttl=True, keyspace=self._name, deadline_ms=timeout_ms
+                    ),
+                    deadline,
+                    is_repeatable=True,
+                )
+                return
+        put = {
+            key: (_for_client(entry.value), entry.ttl_ms) for key, entry in written.items() if entry.value is not None
+        }
+        delete = [key for key in written if key not in put]
+        once = urandom(_ID_BYTES) if written else None
+        await retry(
+            lambda timeout_ms: self._client.txn(
+                expect=expect, put=put, delete=delete, id=once, keyspace=self._name, deadline_ms=timeout_ms
+            ),
+            deadline,
+            is_repeatable=True,
+        )
+
+    async def increment(self, keyspace: KeyspaceInfo, key: bytes, by: int, deadline: float) -> int:
+        once = urandom(_ID_BYTES) if keyspace.is_cp else None
+        return await retry(
+            lambda timeout_ms: self._client.incr(key, by, id=once, keyspace=self._name, deadline_ms=timeout_ms),
+            deadline,
+            is_repeatable=keyspace.is_cp,
+        )
+
+    async def update(self, keyspace: KeyspaceInfo, key: bytes, update: Update, deadline: float) -> None:
+        """Apply one update to a key in an AP keyspace."""
+        if isinstance(update, Increment):
+            await self.increment(keyspace, key, update.by, deadline)
+        else:
+            await retry(lambda timeout_ms: self._send(key, update, timeout_ms), deadline, is_repeatable=True)
+
+    async def _send(self, key: bytes, update: Put | Touch | Edit, timeout_ms: int) -> None:
+        client, name = self._client, self._name
+        if isinstance(update, Touch):
+            try:
+                await client.touch(key, update.ttl_ms, keyspace=name, deadline_ms=timeout_ms)
+            except Siblings as found:
+                value = max(found.values)
+                await client.put(key, value, ctx=found.ctx, ttl_ms=update.ttl_ms, keyspace=name, deadline_ms=timeout_ms)
+        elif isinstance(update, Put):
+            if update.value is None:
+                await client.delete(key, keyspace=name, deadline_ms=timeout_ms)
+            else:
+                await client.put(key, update.value, ttl_ms=update.ttl_ms, keyspace=name, deadline_ms=timeout_ms)
+        elif update.is_hash:
+            await client.set_fields(key, update.items, keyspace=name, deadline_ms=timeout_ms)
+        else:
+            edit = client.remove if update.removes else client.add
+            await edit(key, *update.items, keyspace=name, deadline_ms=timeout_ms)
+
+
+def _stored(reply: GetReply) -> Stored:
+    """Convert a read. Concurrent writes of different types appear as the first of a string, a hash and a set."""
+    value: Value
+    if len(reply.values) > 1:
+        value = sibling = max(reply.values)
+        ttl_ms = reply.ttls_ms[reply.values.index(sibling)]
+    else:
+        typed, ttl_ms = reply.typed_value, reply.ttl_ms
+        value = typed.value if typed.value is not None else typed.fields or typed.members or None
+    return Stored(value, None if ttl_ms is None else max(1, ttl_ms), reply.rev or 0)
+
+
+def _for_client(value: Value) -> bytes | TypedValue:
+    assert value is not None
+    if isinstance(value, bytes):
+        return value
+    return TypedValue(members=value) if isinstance(value, frozenset) else TypedValue(fields=value)
+
+
+def chosen_sibling(values: Sequence[bytes]) -> bytes | None:
+    """Return the value that Redis clients see. Siblings have no order in time, so every gateway takes the greatest."""
+    return max(values) if values else None

@@ -1,0 +1,213 @@
+"""The view: a snapshot of some keys, on which commands run without any I/O and record their changes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple, TypeAlias
+
+from kvbus.core.typed.writes import ITEM_OVERHEAD_BYTES, MAX_COLLECTION_BYTES
+from kvbus.gateway.redis.replies import RedisError, wrong_type
+
+MAX_KEY_BYTES = 1024
+MAX_TTL_MS = 1 << 46
+Value: TypeAlias = bytes | frozenset[bytes] | Mapping[bytes, bytes] | None
+"""A string, a set, a hash, or None for a key that does not exist."""
+
+
+class KeyspaceInfo(NamedTuple):
+    """The settings of a keyspace that decide which commands it can serve."""
+
+    name: str
+    is_cp: bool
+    is_typed: bool
+    placement: str
+    value_bytes: int
+
+    def require_cp(self, feature: str) -> None:
+        if not self.is_cp:
+            raise RedisError(
+                f"{feature} needs a CP keyspace, because it cannot be atomic in keyspace '{self.name}'; "
+                "create one with: kvbus keyspace add NAME --mode cp --placement one"
+            )
+
+    def require_typed(self, feature: str) -> None:
+        if not self.is_typed:
+            raise RedisError(
+                f"{feature} needs a typed keyspace, which '{self.name}' is not; "
+                "create one with: kvbus keyspace add NAME --mode cp --placement one --typed"
+            )
+
+    def check_size(self, size: int) -> None:
+        if size > self.value_bytes:
+            raise RedisError(
+                f"string exceeds maximum allowed size of {self.value_bytes} bytes; "
+                "raise [limits] value_bytes on the nodes"
+            )
+
+
+class Put(NamedTuple):
+    """Replaces the key. The value None deletes it."""
+
+    value: bytes | None
+    ttl_ms: int | None
+
+
+class Touch(NamedTuple):
+    """Sets the TTL."""
+
+    ttl_ms: int
+
+
+class Increment(NamedTuple):
+    """Adds to a counter."""
+
+    by: int
+
+
+class Edit(NamedTuple):
+    """Sets or removes fields of a hash or members of a set. The items of a removal are None."""
+
+    is_hash: bool
+    removes: bool
+    items: dict[bytes, bytes | None]
+
+
+Update: TypeAlias = Put | Touch | Increment | Edit
+
+
+@dataclass(slots=True)
+class Entry:
+    """One key of a view.
+
+    A CP keyspace commits the final ``value`` and ``ttl_ms``. An AP keyspace sends the ``updates`` instead, so that they
+    merge with concurrent updates.
+    """
+
+    value: Value = None
+    ttl_ms: int | None = None
+    rev: int = 0
+    is_observed: bool = False
+    """Whether a command has depended on the stored state, so that the commit must check ``rev``."""
+    is_replaced: bool = False
+    is_written: bool = False
+    keeps_ttl: bool = True
+    updates: list[Update] = field(default_factory=list[Update])
+
+
+class View:
+    """The keys that a job names. A command must check everything before its first change, so that it fails cleanly."""
+
+    def __init__(self, keyspace: KeyspaceInfo, entries: dict[bytes, Entry], now_ms: int) -> None:
+        self.keyspace = keyspace
+        self.entries = entries
+        self.now_ms = now_ms
+
+    def value(self, key: bytes) -> Value:
+        return self._observe(key).value
+
+    def ttl_ms(self, key: bytes) -> int | None:
+        return self._observe(key).ttl_ms
+
+    def string(self, key: bytes) -> bytes | None:
+        value = self.value(key)
+        if value is None or isinstance(value, bytes):
+            return value
+        raise wrong_type()
+
+    def members(self, key: bytes) -> frozenset[bytes]:
+        self.keyspace.require_typed("a set")
+        value = self.value(key)
+        if value is None or isinstance(value, frozenset):
+            return value or frozenset()
+        raise wrong_type()
+
+    def fields(self, key: bytes) -> Mapping[bytes, bytes]:
+        self.keyspace.require_typed("a hash")
+        value = self.value(key)
+        if value is None or isinstance(value, Mapping):
+            return value or {}
+        raise wrong_type()
+
+    def put(self, key: bytes, value: bytes | None, ttl_ms: int | None = None) -> None:
+        """Replace a key and its TTL. The value None, or a TTL that has already passed, deletes the key."""
+        self.keyspace.check_size(len(value or b""))
+        self.replace(key, value, ttl_ms)
+        entry = self.entries[key]
+        entry.updates = [Put(None if entry.value is None else value, entry.ttl_ms)]
+
+    def replace(self, key: bytes, value: Value, ttl_ms: int | None) -> None:
+        """Replace a key with a value of any type, in a CP keyspace."""
+        entry = self.entries[key]
+        if value is None or (ttl_ms is not None and ttl_ms <= 0):
+            value = ttl_ms = None
+        entry.value, entry.ttl_ms = value, ttl_ms and min(ttl_ms, MAX_TTL_MS)
+        entry.is_replaced = entry.is_written = True
+        entry.keeps_ttl = False
+
+    def rewrite(self, key: bytes, value: bytes) -> None:
+        """Change a string and keep its TTL, in a CP keyspace."""
+        self.keyspace.check_size(len(value))
+        entry = self._observe(key)
+        entry.value, entry.is_written = value, True
+
+    def expire(self, key: bytes, ttl_ms: int) -> None:
+        """Set the TTL of a key that exists."""
+        if ttl_ms <= 0:
+            self.put(key, None)
+            return
+        entry, ttl_ms = self._observe(key), min(ttl_ms, MAX_TTL_MS)
+        entry.ttl_ms, entry.keeps_ttl, entry.is_written = ttl_ms, False, True
+        last = entry.updates[-1] if entry.updates else None
+        if isinstance(last, Put | Touch):
+            entry.updates[-1] = last._replace(ttl_ms=ttl_ms)
+        else:
+            entry.updates.append(Touch(ttl_ms))
+
+    def increment(self, key: bytes, by: int, total: int) -> None:
+        """Record that adding ``by`` to a counter gives ``total``."""
+        self.rewrite(key, b"%d" % total)
+        updates = self.entries[key].updates
+        if updates and isinstance(last := updates[-1], Increment) and abs(last.by + by) < 1 << 63:
+            updates[-1] = Increment(last.by + by)
+        else:
+            updates.append(Increment(by))
+
+    def edit(self, key: bytes, items: Mapping[bytes, bytes | None], *, is_hash: bool) -> int:
+        """Set or remove fields of a hash or members of a set, and return by how many items the key has grown."""
+        before = self.fields(key) if is_hash else dict.fromkeys(self.members(key), b"")
+        after = {name: value for name, value in {**before, **items}.items() if value is not None}
+        entry, removes = self.entries[key], None in items.values()
+        if (size := _size(after)) > MAX_COLLECTION_BYTES and size > _size(before):
+            raise RedisError(
+                f"a hash or a set may have {MAX_COLLECTION_BYTES} bytes, including {ITEM_OVERHEAD_BYTES} for each "
+                f"item, and this one would have {size}; store the items under separate keys"
+            )
+        # An AP keyspace gets every edit, because the read may have missed a concurrent one.
+        if self.keyspace.is_cp and after == before and (removes or not is_hash):
+            return 0
+        entry.value, entry.is_written = (after if is_hash else frozenset(after)) or None, True
+        if not after:
+            entry.ttl_ms, entry.keeps_ttl = None, False
+        last = entry.updates[-1] if entry.updates else None
+        if isinstance(last, Edit) and (last.is_hash, last.removes) == (is_hash, removes):
+            last.items.update(items)
+        else:
+            entry.updates.append(Edit(is_hash, removes, dict(items)))
+        return len(after) - len(before)
+
+    def _observe(self, key: bytes) -> Entry:
+        entry = self.entries[key]
+        entry.is_observed = entry.is_observed or not entry.is_replaced
+        return entry
+
+
+def _size(items: Mapping[bytes, bytes]) -> int:
+    return sum(map(len, items)) + sum(map(len, items.values())) + ITEM_OVERHEAD_BYTES * len(items)
+
+
+def type_name(value: Value) -> bytes:
+    """Return the name that ``TYPE`` reports."""
+    if value is None:
+        return b"none"
+    return b"string" if isinstance(value, bytes) else b"set" if isinstance(value, frozenset) else b"hash"

@@ -1,0 +1,170 @@
+"""Unchanged Redis clients and real sockets against one gateway process and a secured single-node cluster."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import socket
+from contextlib import suppress
+from pathlib import Path
+from time import sleep
+
+import pytest
+import redis
+
+from tests.live.local_cluster import LocalCluster, run_kvbus
+from tests.live.ports import free_base_port
+from tests.live.redis_gateway import (
+    Visitor,
+    express_server,
+    ioredis_command,
+    need,
+    output_of,
+    redis_gateway,
+)
+
+KEYSPACES = '[keyspaces.default]\nmode = "cp"\nplacement = "one"\ntyped = true\n'
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("redis")
+    (folder / "extra.toml").write_text(KEYSPACES, encoding="utf-8")
+    for arguments in ([], ["reader", "--role", "read"]):
+        assert run_kvbus("keygen", *arguments, "--keys", str(folder / "keys")).returncode == 0
+    cluster, port = LocalCluster(folder), str(free_base_port(1))
+    cluster.command("up", "--secure", "--nodes", "1", "--base-port", port, "--config", str(folder / "extra.toml"))
+    try:
+        yield cluster
+    finally:
+        cluster.command("down")
+
+
+@pytest.fixture(scope="module")
+def gateway(nodes):
+    with redis_gateway(nodes.addresses, key=str(nodes.folder / "keys/admin.key")) as running:
+        yield running
+
+
+def test_redis_cli_prints_the_transcript_of_the_manual(gateway):
+    steps = gateway.example("console", 1).split("$ redis-cli ")[1:]
+    assert steps
+    for step in steps:
+        arguments, _, printed = step.partition("\n")
+        assert output_of(*gateway.command("redis-cli", "--no-raw", *shlex.split(arguments))) == printed.strip()
+
+
+def test_redis_cli_loads_a_pipe_and_scans_it(gateway):
+    lines = "".join(f"SET piped:{number} v\r\n" for number in range(300))
+    assert output_of(*gateway.command("redis-cli", "--pipe"), input=lines).endswith("errors: 0, replies: 300")
+    assert len(output_of(*gateway.command("redis-cli", "-3", "--scan", "--pattern", "piped:*")).split()) == 300
+
+
+def test_redis_benchmark_runs(gateway):
+    options = ("-t", "ping,set,get,incr,sadd,hset,spop,mset", "-n", "200", "-c", "4", "-P", "10", "--csv")
+    assert len(output_of(*gateway.command("redis-benchmark", *options)).splitlines()) == 1 + 9
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_redis_py_works(gateway, protocol):
+    with gateway.client(protocol=protocol, client_name="shop") as client:
+        client.delete("cart", "user", "stock")
+        assert client.pipeline().sadd("cart", "fig").hset("user", "name", "anna").set("stock", 3).execute() == [1, 1, 1]
+        assert (client.smembers("cart"), client.hgetall("user")) == ({b"fig"}, {b"name": b"anna"})
+        with client.pipeline() as transaction:
+            transaction.watch("stock")
+            client.decr("stock")
+            transaction.multi()
+            with pytest.raises(redis.WatchError):
+                transaction.set("stock", 0).execute()
+        with pytest.raises(redis.ResponseError, match="value_bytes"):
+            client.set("page", b"x" * 100_000)
+        assert (client.get("stock"), client.info()["server_name"]) == (b"2", "kvbus")
+
+
+def test_ioredis_works(gateway):
+    assert json.loads(output_of(*ioredis_command(gateway), input="")) == {"rounds": 1, "errors": []}
+
+
+def test_express_example_keeps_sessions_apart(gateway):
+    with express_server(gateway) as port:
+        anna, ben = Visitor(port), Visitor(port)
+        assert [anna.visit(), anna.visit(), ben.visit(), anna.visit()] == [1, 2, 1, 3]
+
+
+@pytest.mark.long
+def test_go_example_holds_and_releases_a_lock(gateway, tmp_path):
+    need("go")
+    if not Path("/usr/share/gocode/src/github.com/gomodule/redigo").is_dir():
+        pytest.skip("install redigo (Debian: golang-github-gomodule-redigo-dev)")
+    (tmp_path / "lock.go").write_text(gateway.example("go"), encoding="utf-8")
+    environment = {**os.environ, "GOPATH": "/usr/share/gocode", "GO111MODULE": "off"}
+    for _ in range(2):
+        assert output_of("go", "run", "lock.go", cwd=tmp_path, env=environment) == "holding the lock\nreleased: true"
+
+
+def test_client_that_never_reads_takes_bounded_memory_and_blocks_nobody(gateway):
+    def memory_mib() -> int:
+        status = Path(f"/proc/{gateway.process.pid}/status").read_text(encoding="ascii")
+        return int(re.search(r"RssAnon:\s+(\d+)", status)[1]) >> 10
+
+    with gateway.client() as client, socket.create_connection(("127.0.0.1", gateway.port), timeout=1) as deaf:
+        client.set("large", b"x" * 10_000)
+        before = memory_mib()
+        with pytest.raises(TimeoutError):
+            deaf.sendall(b"GET large\r\n" * 5_000_000)
+        assert client.incr("others") == 1
+        assert memory_mib() - before < 100
+        # The connection continues as soon as its client reads.
+        deaf.settimeout(30)
+        with deaf.makefile("rb") as replies:
+            assert replies.read(4000 * 10_010) == b"$10000\r\n%b\r\n" % (b"x" * 10_000) * 4000
+
+
+@pytest.mark.long
+def test_client_that_never_reads_is_disconnected(gateway):
+    with gateway.client() as client, socket.create_connection(("127.0.0.1", gateway.port), timeout=100) as deaf:
+        client.set("large", b"x" * 10_000)
+        with pytest.raises(ConnectionError):
+            deaf.sendall(b"GET large\r\n" * 5_000_000)
+    sleep(0.5)
+    assert "redis_client_stalled" in gateway.log.read_text(encoding="utf-8")
+
+
+def test_oversized_request_gets_its_error_before_the_connection_closes(gateway):
+    with socket.create_connection(("127.0.0.1", gateway.port), timeout=30) as raw, raw.makefile("rb") as replies:
+        with suppress(ConnectionError):
+            raw.sendall(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$4000000\r\n" + b"x" * 4_000_000)
+        assert re.fullmatch(rb"-ERR Protocol error: .* value_bytes\r\n", replies.read())
+
+
+def test_password_over_tls_selects_a_role(nodes, tmp_path):
+    need("openssl")
+    certificate, key, users = (str(tmp_path / name) for name in ("tls.crt", "tls.key", "users.toml"))
+    request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=gateway"
+    output_of(
+        "openssl", *request.split(), "-addext", "subjectAltName=IP:127.0.0.1", "-keyout", key, "-out", certificate
+    )
+    admin, reader = (nodes.folder / "keys" / name for name in ("admin.key", "reader.key"))
+    Path(users).touch(0o600)
+    Path(users).write_text(
+        f'[shop]\npassword = "{"w" * 16}"\nkey = "{admin}"\n[reports]\npassword = "{"r" * 16}"\nkey = "{reader}"\n',
+        encoding="utf-8",
+    )
+    options = ("--tls-cert", certificate, "--tls-key", key, "--users", users)
+    tls = {"ssl": True, "ssl_ca_certs": certificate}
+    with (
+        redis_gateway(nodes.addresses, *options) as gateway,
+        gateway.client(password="w" * 16, **tls) as shop,
+        gateway.client(username="reports", password="r" * 16, **tls) as reports,
+        gateway.client(**tls) as stranger,
+    ):
+        assert shop.set("price", 5)
+        for write in (("SET", "price", 6), ("INCR", "price"), ("DEL", "price"), ("EXPIRE", "price", 0)):
+            with pytest.raises(redis.exceptions.NoPermissionError):
+                reports.execute_command(*write)
+        assert reports.pipeline().get("price").get("other").execute() == [b"5", None]
+        with pytest.raises(redis.AuthenticationError):
+            stranger.get("price")

@@ -1,0 +1,52 @@
+"""Valkey's own test suites against the gateway. ``VALKEY_SOURCE`` is the directory of a checkout of Valkey 8.0.1."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+from collections import Counter
+
+import pytest
+
+from kvbus.local.temporary import TemporaryCluster
+from tests.live.ports import free_base_port
+from tests.live.redis_gateway import SESSIONS, need, redis_gateway
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
+
+# These tests write values of several megabytes, which no setting of value_bytes allows.
+OVERSIZED = ("Very big payload in GET/SET", "Very big payload random access")
+REFUSED = re.compile(r"ERR unknown command '(\w+)'")
+
+
+@pytest.fixture(scope="module")
+def gateway():
+    if "VALKEY_SOURCE" not in os.environ:
+        pytest.skip("set VALKEY_SOURCE to a checkout of Valkey")
+    need("tclsh")
+    with (
+        TemporaryCluster(keyspaces={"default": SESSIONS}) as cluster,
+        redis_gateway([node.client for node in cluster.nodes.values()], "--allow-flush") as running,
+    ):
+        yield running
+
+
+@pytest.mark.parametrize("suite", ["unit/type/incr", "unit/expire", "unit/type/string"])
+def test_every_test_passes_unless_it_uses_an_unsupported_command(gateway, suite):
+    command = [
+        "./runtest", "--host", "127.0.0.1", "--port", str(gateway.port), "--baseport", str(free_base_port(4) + 32),
+        "--singledb", "--ignore-encoding", "--ignore-digest", "--durable", "--tags", "-needs:debug -needs:repl",
+        "--clients", "1", "--single", suite, *(word for name in OVERSIZED for word in ("--skiptest", name)),
+    ]  # fmt: skip
+    done = subprocess.run(
+        command, cwd=os.environ["VALKEY_SOURCE"], env={**os.environ, "TERM": "dumb"}, capture_output=True, check=False
+    )
+    output = done.stdout.decode(errors="replace")
+    assert "The End" in output, output + done.stderr.decode(errors="replace")
+    results = re.findall(r"^\[(ok|err|skip|ignore)\]: (.*?)(?=^\[|\Z)", output.partition("The End")[0], re.M | re.S)
+    failures = [text for result, text in results if result == "err"]
+    refused = Counter(found[1].upper() for text in failures if (found := REFUSED.search(text)))
+    print(f"\n{suite}: {dict(Counter(result for result, _ in results))}; unsupported commands: {dict(refused)}")
+    assert [text for text in failures if not REFUSED.search(text)] == []
+    assert len(failures) < sum(result == "ok" for result, _ in results)
