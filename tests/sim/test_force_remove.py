@@ -137,3 +137,20 @@ def test_a_node_does_not_remove_itself_while_no_remaining_member_can_learn_of_it
     for name in removed.split(","):
         world.kill(name)
     order(world, last, "keyspace", name="second")
+
+
+@pytest.mark.parametrize("via", ["n1", "n3"])
+def test_the_only_voter_is_not_removed_while_the_next_voter_knows_no_other_member(via):
+    world = World(2, seed=1, partitions=2)
+    world.settle()
+    order(world, "n1", "keyspace", name="first")
+    world.kill("n2")
+    world.join("n3")
+    world.timeline.run(10, until=lambda: "n3" in world.processes)
+    client, replies = world.open_plain_client(via), []
+    world.timeline.run(0.4)
+    client.ask({"op": "admin.leave", "name": "n1", "lost": True}, replies.append, patience=12)
+    world.timeline.run(12, until=lambda: bool(replies))
+    code, message = refusal(replies[0])
+    assert code == "no_quorum"
+    assert "n2 cannot be reached" in message

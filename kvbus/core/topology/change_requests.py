@@ -26,7 +26,7 @@ from kvbus.core.membership.features import (
     is_allowed,
 )
 from kvbus.core.operations import in_scope
-from kvbus.core.quorum import LEVELS
+from kvbus.core.quorum import LEVELS, majority, mask_of
 from kvbus.core.topology import changes
 from kvbus.core.topology.document import Document
 from kvbus.core.topology.member import Member
@@ -161,19 +161,22 @@ class ChangeRequests:
         return changes.add_member(document, member, voter)
 
     def _force_remove(self, document: Document, name: str) -> Document:
-        """Force-remove members, unless they include this node and no remaining member would learn of the removal.
+        """Force-remove members, unless the remaining members could be left without a way to change the topology.
 
-        The removed members may be a majority of the voters. If they were switched off before any other member had the
-        new document, the remaining members could never decide another change.
+        If the remaining voters are no majority, they cannot decide this document again after the removed members have
+        been switched off. A majority of the next voters must then be reachable, so that they learn of the decision.
         """
         after = changes.force_remove_members(document, name)
-        remaining, reachable = after.living(), self._links.reachable()
-        if after is not document and not any(reachable >> node & 1 for node in remaining):
-            names = ", ".join(after.entries[node].member.name for node in remaining)
+        voters, next_voters = mask_of(document.voters()), mask_of(after.voters())
+        if (voters & mask_of(after.living())).bit_count() >= majority(voters):
+            return after
+        absent = [node for node in after.voters() if not self._links.reachable() >> node & 1]
+        if (alive := next_voters.bit_count() - len(absent)) < majority(next_voters):
+            names = ", ".join(after.entries[node].member.name for node in absent)
             raise NoQuorum(
-                f"a remaining member must learn of the removal, and {names} cannot be reached from this node; start or "
-                "reconnect one of them, then try again; nothing was changed",
-                details={"required": 1, "alive": 0},
+                f"a majority of the remaining voters must learn of the removal, and {names} cannot be reached from "
+                "this node; start or reconnect them, then try again; nothing was changed",
+                details={"required": majority(next_voters), "alive": alive},
             )
         return after
 
