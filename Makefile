@@ -83,7 +83,7 @@ bench-storage: $(TOOLS)
 
 # The lock covers the runtime, its extras and the development tools, for every platform and Python version.
 # CI runs only Python 3.11, so this target checks that newer versions have wheels and pass the type check.
-# Python 3.15 is left out because lz4 and rocksdict have no wheels for it.
+# Python 3.15 is left out because several locked packages have no wheels for it.
 lock: $(TOOLS)
 	@$(PIP) install uv
 	@$(BIN)/uv pip compile --quiet --upgrade --universal --generate-hashes --no-header --no-emit-index-url \

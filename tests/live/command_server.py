@@ -15,6 +15,7 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from importlib import import_module
+from importlib.util import find_spec
 from multiprocessing import get_context
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -101,8 +102,10 @@ def _run(request: int, out: int, err: int) -> None:
 
 def _load() -> None:
     for package in _PACKAGES:
-        for module in pkgutil.walk_packages(import_module(package).__path__, f"{package}."):
-            if not module.name.endswith(".__main__"):
+        for module in pkgutil.walk_packages(import_module(package).__path__, f"{package}.", onerror=lambda name: None):
+            if not module.name.endswith(".__main__") and (
+                module.name != "kvbus_storage.rocks" or find_spec("rocksdict")
+            ):
                 import_module(module.name)
     for name in _ALSO:
         import_module(name)

@@ -10,7 +10,7 @@ from urllib.parse import urljoin
 
 import pytest
 
-from tests.live.local_cluster import open_here, run_kvbus
+from tests.live.local_cluster import open_here
 from tests.live.ports import free_base_port
 from tests.tidy.tree import CHECKOUT
 
@@ -49,7 +49,7 @@ def run(command):
 def folder(tmp_path, monkeypatch):
     monkeypatch.setenv("KVBUS_DIR", str(tmp_path / "kv"))
     yield tmp_path / "kv"
-    run_kvbus("cluster", "down")
+    run("cluster down")
 
 
 def test_the_transcript_runs_as_written(folder):

@@ -54,5 +54,8 @@ if FROM_WHEEL:  # A plain checkout is not an installed distribution.
         assert version("kvbus") == kvbus.__version__
 
     def test_the_command_the_plugins_and_the_pytest_plugin_can_be_loaded() -> None:
-        groups = {entry.group for entry in distribution("kvbus").entry_points if entry.load()}
+        entries = [
+            each for each in distribution("kvbus").entry_points if each.name != "rocks" or find_spec("rocksdict")
+        ]
+        groups = {entry.group for entry in entries if entry.load()}
         assert groups == {"console_scripts", "pytest11", "kvbus.modes", "kvbus.storage", "kvbus.storage_tools"}
