@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import sys
 import threading
+from collections import Counter
 from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
@@ -28,8 +29,8 @@ MIXED_SECONDS = 2
 
 
 @contextmanager
-def old_cluster(tmp_path, commit):
-    """Run three nodes of ``commit``. The cluster's own commands start nodes of the code under test."""
+def old_cluster(tmp_path, commit, nodes=3):
+    """Run nodes of ``commit``. The cluster's own commands start nodes of the code under test."""
     source, folder = tmp_path / commit, tmp_path / "c"
     source.mkdir()
     archive = subprocess.run(
@@ -39,7 +40,7 @@ def old_cluster(tmp_path, commit):
     subprocess.run(["tar", "-x"], cwd=source, input=archive.stdout, check=True)
     (tmp_path / "settings.toml").write_text(SETTINGS, encoding="utf-8")
     path = os.pathsep.join(map(str, (source, source / "modes", source / "storage")))
-    up = ["cluster", "up", "--nodes", "3", "--base-port", str(free_base_port(4)), "--dir", str(folder)]
+    up = ["cluster", "up", "--nodes", str(nodes), "--base-port", str(free_base_port(nodes + 1)), "--dir", str(folder)]
     cluster = LocalCluster(folder)
     try:
         subprocess.run(
@@ -166,6 +167,38 @@ def test_a_node_joins_through_members_of_the_previous_release(tmp_path):
             while wire.ask(op="stats")["stats"]["moving_replicas"]:
                 assert monotonic() < deadline, "rebalancing has not finished"
                 sleep(0.2)
+
+
+def owners(cluster, name):
+    """Return the owners of each partition in order of preference, as one node reports them."""
+    with Client(cluster.node(name).client, routing="direct") as client:
+        topology = client.topology()
+    assert "copysets" not in topology
+    return [[topology["nodes"][owner]["name"] for owner in row] for row in topology["owners"]]
+
+
+def test_an_upgraded_cluster_keeps_every_owner_and_can_grow(tmp_path):
+    # The placement of epoch 1 is computed from the configuration. With six nodes, copysets would give two replica sets.
+    with old_cluster(tmp_path, PREVIOUS, nodes=6) as cluster:
+        values = {b"old-%d" % number: b"%d" % number for number in range(1000)}
+        with Client(cluster.addresses, deadline_ms=30_000) as client:
+            for keyspace in ("default", "bank"):
+                client.put_many(values, keyspace=keyspace, raise_on_error=True)
+        before = owners(cluster, "n1")
+        assert len(set(map(frozenset, before))) > 2
+        for name in cluster.names:
+            upgrade(cluster, name)
+            assert [each for each in cluster.names if owners(cluster, each) != before] == []
+        with load(cluster):
+            cluster.command("add")
+            sleep(MIXED_SECONDS)
+        after = owners(cluster, "n7")
+        gained = Counter(name for old, new in zip(before, after, strict=True) for name in new if name not in old)
+        assert gained.keys() == {"n7"}
+        assert gained["n7"] == pytest.approx(sum(map(len, after)) / 7, rel=0.1)
+        with Client(cluster.addresses, deadline_ms=30_000) as client:
+            for keyspace in ("default", "bank"):
+                assert [reply.value for reply in client.get_many(values, keyspace=keyspace)] == list(values.values())
 
 
 def test_incr_is_refused_until_the_last_member_supports_it(tmp_path):
