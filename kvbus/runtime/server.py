@@ -182,10 +182,13 @@ class Server:
         notify_ready()
         await self._stop.wait()
         await self._drain(node, driver, transport)
-        scheduler.stop()
-        driver.stop()
+        # The HTTP server takes at least 0.1 s to stop. The node keeps rejecting requests meanwhile, because a write
+        # that reaches the open client port and gets no reply has an unknown outcome for its client.
         http.stop()
         await serving
+        await _wait_until_idle(node, transport, _LAST_REQUESTS_SECONDS)
+        scheduler.stop()
+        driver.stop()
         transport.close()
         worker.close()
         self._close(assembly, engine)
@@ -229,12 +232,10 @@ class Server:
         self._event("stopping", {"pending": node.pending()})
         node.stopping = True
         driver.run_job(STOP_JOB)
-        give_up = monotonic() + _DRAIN_SECONDS
         # Wait briefly, because requests that were sent just before the stop signal are still in transit and need a
         # reply.
         await asyncio.sleep(_LAST_REQUESTS_SECONDS)
-        while (node.pending() or transport.has_pending_input) and monotonic() < give_up:
-            await asyncio.sleep(_DRAIN_STEP_SECONDS)
+        await _wait_until_idle(node, transport, _DRAIN_SECONDS - _LAST_REQUESTS_SECONDS)
 
     def _close(self, assembly: Assembly, engine: Engine) -> None:
         """Sync the engine and save the epoch lease for the next start. Only a clean shutdown may save the lease.
@@ -260,6 +261,13 @@ class Server:
             sys.stderr.close()
         finally:
             os._exit(1)
+
+
+async def _wait_until_idle(node: Node, transport: ZmqTransport, seconds: float) -> None:
+    """Wait at most ``seconds`` for the node to have no request in flight and no unread input."""
+    give_up = monotonic() + seconds
+    while (node.pending() or transport.has_pending_input) and monotonic() < give_up:
+        await asyncio.sleep(_DRAIN_STEP_SECONDS)
 
 
 def _readiness(config: NodeConfig, node: Node, transport: ZmqTransport) -> tuple[bool, dict[str, object]]:

@@ -9,10 +9,13 @@ from __future__ import annotations
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
+from time import sleep
 from typing import cast
 
 import pytest
@@ -231,3 +234,19 @@ def test_stop_and_kill_succeed_when_cluster_json_cannot_be_written(stopped: Loca
         assert [node["state"] for node in json.loads(status.stdout)["nodes"]] == ["ended"]
     finally:
         (stopped.folder / "cluster.json.new").rmdir()
+
+
+@pytest.mark.long
+def test_requests_are_rejected_while_the_http_server_shuts_down(cluster: LocalCluster) -> None:
+    """The HTTP server takes 0.1 s to shut down. A write that is ignored in that time has an unknown outcome."""
+    host, _, port = cluster.node("n1").http.rpartition(":")
+    with cluster.connect("n1") as wire:
+        assert wire.code(op="ping") == "ok"
+        cluster.signal("n1", signal.SIGTERM)
+        with suppress(ConnectionError):
+            while True:
+                socket.create_connection((host, int(port))).close()
+                sleep(0.005)
+        wire.send(op="put", key=b"late", value=b"v")
+        assert code_of(wire.receive(2)) == "shutting_down"
+    cluster.wait_for_end("n1")
