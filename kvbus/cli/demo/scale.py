@@ -16,7 +16,8 @@ from kvbus.local.folder import ClusterFolder
 from kvbus.local.temporary import TemporaryCluster
 
 _MIN_NODES, _MAX_NODES = 3, 5
-_CALM_RATE = 50.0
+_CALM_RATE, _CALM_SHARE = 50.0, 0.05
+"""The limits of the calm traffic: in operations per second, and as a share of the full rate for a slow machine."""
 _FULL_RATE = 1e6
 """A rate that the clients cannot reach, because each client waits for its replies."""
 _MEASURED_SECONDS = 4.0
@@ -47,7 +48,7 @@ def act(console: Console) -> list[Measurement]:
         addresses = [node.client for node in stage.nodes.values()]
         with Traffic(addresses) as traffic:
             watch, begun = ClusterMonitor(lambda: addresses), monotonic()
-            busy = _measure_load(watch, traffic)
+            busy, full_rate = _measure_load(watch, traffic)
             console.print(f"   four clients send requests as fast as they can: each node is {busy:.0%} busy")
             console.print(
                 f"   the target load is half of that, so that the demo fits on this machine: {busy / 2:.0%}\n"
@@ -63,7 +64,7 @@ def act(console: Console) -> list[Measurement]:
             _run_until(_MAX_NODES, steps, traffic)
             grown = monotonic() - begun
             report(f"[green]{_MAX_NODES} nodes[/] share the work; now the traffic falls")
-            traffic.rate = _CALM_RATE
+            traffic.rate = min(_CALM_RATE, full_rate * _CALM_SHARE)
             _run_until(_MIN_NODES, steps, traffic)
             report(f"[green]{_MIN_NODES} nodes[/] again\n")
             shrunk = monotonic() - begun - grown
@@ -79,13 +80,15 @@ def act(console: Console) -> list[Measurement]:
     ]
 
 
-def _measure_load(watch: ClusterMonitor, traffic: Traffic) -> float:
-    """Return the nodes' utilisation under full load."""
+def _measure_load(watch: ClusterMonitor, traffic: Traffic) -> tuple[float, float]:
+    """Return the nodes' utilisation and the operations per second under full load."""
     traffic.rate = _FULL_RATE
     sleep(1)
     watch.observe()
+    before = traffic.operations
     sleep(_MEASURED_SECONDS)
-    return watch.observe().load or 0.0
+    full_rate = max(1, traffic.operations - before) / _MEASURED_SECONDS
+    return watch.observe().load or 0.0, full_rate
 
 
 def _run_until(nodes: int, steps: Controller, traffic: Traffic) -> None:
