@@ -299,12 +299,7 @@ class Connection:
 
     def clock(self, ctx: bytes | None) -> list[tuple[str, int]]:
         """Return the vector clock of a causal context as (node name, number of writes) pairs."""
-        if not ctx:
-            return []
-        from kvbus.plugins import token_clock
-
-        events = token_clock(self.mode(), ctx)
-        return sorted((self._name(server), count) for server, count in events.items())
+        return vector_clock(self.mode(), ctx, self.nodes) if ctx else []
 
     def dots(self, ctx: bytes | None) -> list[tuple[str, int, int, int]]:
         """Return the writes that a causal context records, as ranges of consecutive writes.
@@ -317,11 +312,18 @@ class Connection:
         from kvbus.plugins import token_dots
 
         runs = token_dots(self.mode(), ctx)
-        return sorted((self._name(server), epoch, first, last) for server, epoch, first, last in runs)
+        return sorted((_name(self.nodes, server), epoch, first, last) for server, epoch, first, last in runs)
 
-    def _name(self, server: int) -> str:
-        nodes = self.nodes
-        return nodes[server].name if server < len(nodes) else f"#{server}"
+
+def vector_clock(mode: str, ctx: bytes, nodes: Sequence[NodeView]) -> list[tuple[str, int]]:
+    """Return the vector clock of a causal context. ``nodes`` lists the current and former members."""
+    from kvbus.plugins import token_clock
+
+    return sorted((_name(nodes, server), count) for server, count in token_clock(mode, ctx).items())
+
+
+def _name(nodes: Sequence[NodeView], server: int) -> str:
+    return nodes[server].name if server < len(nodes) else f"#{server}"
 
 
 @contextmanager

@@ -50,6 +50,7 @@ _PANELS = {
         "status": ("status.command:status", "Show the state of the nodes and keyspaces."),
         "check": ("status.check:check", "Run a health check; exit with status 1 on problems."),
         "top": ("status.top.command:top", "Show live throughput, latency and repairs."),
+        "ui": ("serve.console.command:ui", "Serve a web console for the cluster."),
         "ring": ("status.ring:ring", "Show which nodes own each partition."),
     },
     "Deploy and manage a cluster": {

@@ -132,6 +132,8 @@ def test_increment_with_an_id_is_applied_once(http):
         ("POST /v1/incr/ledger/no", {"if_match": '"rev-7"'}, 400, "cannot check If-Match"),
         ("PUT /v1/kv/default/no?ttl=5", {}, 400, "valid: ttl_ms"),
         ("PUT /v1/kv/default/no?ttl_ms=0", {}, 400, "from 1 to"),
+        ("PUT /v1/kv/default/no?w=4", {}, 400, "at most 3"),
+        ("GET /v1/kv/default?pr=4", {}, 400, "at most 3"),
         ("PUT /v1/kv/default/no?w=1&w=2", {}, 400, "repeated"),
         ("PUT /v1/kv/default/", {}, 400, "1 to 1024 bytes"),
         ("PUT /v1/kv/Default/no", {}, 404, "cache, default, ledger"),

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Annotated
 
 import typer
 
+from kvbus.cli.connection import Target
 from kvbus.cli.faults.fault_requests import broadcast, current_and_former_members, failures, members, require_accepted
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say
-from kvbus.core.faults.partition_spec import parse_partition
+from kvbus.core.faults.partition_spec import LinkDirection, parse_partition
 
 SidesArgument = Annotated[
     str,
@@ -32,11 +34,7 @@ def partition(
     Both nodes of a link block its traffic. The link stays cut if one of them restarts, but not if both do.
     """
     with report_errors(output):
-        nodes = members(folder, connect)
-        ways = parse_partition(sides, [*nodes])
-        ends = {name: nodes[name] for name in nodes if any(name in way for way in ways)}
-        answers = broadcast(ends, "partition", {"sides": sides})
-        took, failed = require_accepted(answers), failures(answers)
+        ways, took, failed = partition_nodes(members(folder, connect), sides)
     if output is Output.JSON:
         print_json({"sides": sides, "ways": ways, "kept_by": took, "failed": failed})
     else:
@@ -52,11 +50,7 @@ def partition(
 def heal(folder: FolderOption = None, connect: ConnectOption = None, output: OutputOption = Output.TABLE) -> None:
     """Remove all network partitions and injected faults from all nodes. Links recover within a few seconds."""
     with report_errors(output):
-        answers = broadcast(current_and_former_members(folder, connect), "heal", {})
-        healed = require_accepted(answers)
-    gone = [answer.node for answer in answers if answer.is_stopped]
-    # A node has no faults to remove if it is not running or was started without [faults] enabled.
-    failed = [each for each in failures(answers) if each["code"] != "unsupported" and each["node"] not in gone]
+        healed, gone, failed = heal_nodes(current_and_former_members(folder, connect))
     if output is Output.JSON:
         print_json({"healed": healed, "not_running": gone, "failed": failed})
     else:
@@ -66,3 +60,31 @@ def heal(folder: FolderOption = None, connect: ConnectOption = None, output: Out
             print_stderr(f"kvbus: some nodes were not healed: {why}; retry when they respond")
     if failed:
         raise typer.Exit(EXIT_ERROR)
+
+
+def partition_nodes(
+    nodes: Mapping[str, Target], sides: str
+) -> tuple[list[LinkDirection], list[str], list[dict[str, str]]]:
+    """Create a network partition. Return the blocked directions, the nodes that applied it, and the failures.
+
+    Raises:
+        ConfigError: ``sides`` is invalid.
+        ClientError: No node applied the network partition.
+    """
+    ways = parse_partition(sides, [*nodes])
+    ends = {name: nodes[name] for name in nodes if any(name in way for way in ways)}
+    answers = broadcast(ends, "partition", {"sides": sides})
+    return ways, require_accepted(answers), failures(answers)
+
+
+def heal_nodes(nodes: Mapping[str, Target]) -> tuple[list[str], list[str], list[dict[str, str]]]:
+    """Remove all injected faults. Return the healed nodes, the nodes that are not running, and the failures.
+
+    Raises:
+        ClientError: No node was healed.
+    """
+    answers = broadcast(nodes, "heal", {})
+    gone = [answer.node for answer in answers if answer.is_stopped]
+    # A node has no faults to remove if it is not running or was started without [faults] enabled.
+    failed = [each for each in failures(answers) if each["code"] != "unsupported" and each["node"] not in gone]
+    return require_accepted(answers), gone, failed

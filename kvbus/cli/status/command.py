@@ -44,7 +44,7 @@ def status(
     with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
         found = survey(link, deadline_ms)
     if output is Output.JSON:
-        print_json(_report(found))
+        print_json(status_report(found))
         return
     _draw_nodes(found)
     if notes := [*_problems(found), *_notes(found)]:
@@ -55,7 +55,7 @@ def status(
 
 
 def _draw_nodes(found: Survey) -> None:
-    states = [_state(node, found.reports[node.name]) for node in found.members]
+    states = [node_state(node, found.reports[node.name]) for node in found.members]
     up = states.count("up")
     print_styled(
         f"cluster {found.hello['cluster']}: {up} of {len(states)} nodes up\n",
@@ -81,7 +81,8 @@ def _draw_nodes(found: Survey) -> None:
     table([headings[i] for i in columns], [[row[i] for i in columns] for row in rows], wrapped=["client"])
 
 
-def _state(node: NodeView, account: NodeReport) -> str:
+def node_state(node: NodeView, account: NodeReport) -> str:
+    """Return ``up``, ``suspect``, ``down`` or ``no answer``."""
     return "no answer" if node.status == "up" and not account.stats else node.status
 
 
@@ -123,13 +124,8 @@ def _notes(found: Survey) -> Iterator[tuple[str, str]]:
     if said := progress.text([node.name for node in found.members if node.is_leaving], stats):
         yield f"{said}; kvbus ring shows which" if progress.moving else said, "yellow"
         yield "moved records are counted on their source node, up to twice, until a compaction", ""
-    for name, seconds in skewed_clocks(found.reports).items():
-        way = "ahead of" if seconds > 0 else "behind"
-        yield (
-            f"the clock of {name} is {abs(seconds):,.0f} s {way} the others: deleted keys may be kept for longer, and "
-            "values expire at the wrong time",
-            "yellow",
-        )
+    for warning in clock_warnings(found):
+        yield warning, "yellow"
     if any(node.is_witness for node in found.members):
         yield "a witness votes in CP keyspaces and holds no data", ""
     if awaited := dict.fromkeys(name for account in found.reports.values() for name in _awaited(account)):
@@ -138,6 +134,16 @@ def _notes(found: Survey) -> Iterator[tuple[str, str]]:
         yield "injected faults (remove them with kvbus heal):", ""
     for line in faults:
         yield f"  {line}", ""
+
+
+def clock_warnings(found: Survey) -> Iterator[str]:
+    """Yield a warning for each node whose clock differs from the others."""
+    for name, seconds in skewed_clocks(found.reports).items():
+        way = "ahead of" if seconds > 0 else "behind"
+        yield (
+            f"the clock of {name} is {abs(seconds):,.0f} s {way} the others: deleted keys may be kept for longer, and "
+            "values expire at the wrong time"
+        )
 
 
 def _keyspaces(found: Survey) -> dict[str, Mapping[str, object]]:
@@ -172,7 +178,8 @@ def _faults(found: Survey) -> list[str]:
     return describe_faults([rule for account in found.reports.values() for rule in account.rules])
 
 
-def _report(found: Survey) -> dict[str, object]:
+def status_report(found: Survey) -> dict[str, object]:
+    """Return the JSON form of the status."""
     return {
         "cluster": found.hello["cluster"],
         "asked": found.asked,

@@ -144,9 +144,15 @@ def skewed_clocks(accounts: Mapping[str, NodeReport]) -> dict[str, float]:
     }
 
 
-def _outside(moment: float, begin: float, end: float) -> float:
-    """Return the signed distance from ``moment`` to an interval, or 0 if it lies inside."""
+def clock_offset(stats: Mapping[str, int], begin: float, end: float) -> float:
+    """Return how far a node's clock lies outside the interval in which ``stats`` were fetched, in signed seconds."""
+    moment = stats.get("wall_clock_s", begin)
     return max(0.0, moment - end) + min(0.0, moment - begin)
+
+
+def failed_report(error: ClientError) -> NodeReport:
+    """Return the report of a member whose request failed."""
+    return NodeReport(error="" if error.code in _SILENT else error.message)
 
 
 def _query_node(target: Target, deadline_ms: int) -> NodeReport:
@@ -156,12 +162,12 @@ def _query_node(target: Target, deadline_ms: int) -> NodeReport:
         with connected_to(target) as link:
             begun = time()
             stats = cast("Mapping[str, int]", link.client.stats(deadline_ms=deadline_ms))
-            ahead = _outside(stats.get("wall_clock_s", begun), begun, time())
+            ahead = clock_offset(stats, begun, time())
             return NodeReport(
                 link.hello, link.topology, stats, link.members, _rules(link, deadline_ms), clock_ahead=ahead
             )
     except ClientError as error:
-        return NodeReport(error="" if error.code in _SILENT else error.message)
+        return failed_report(error)
 
 
 def _rules(link: Connection, deadline_ms: int) -> Sequence[Mapping[str, object]]:

@@ -10,11 +10,22 @@ from typing import NamedTuple
 
 from starlette.responses import JSONResponse, Response
 
-from kvbus.client.replies import PutReply
+from kvbus.client.replies import Fields, PutReply
 from kvbus.core.quorum import LEVELS
 from kvbus.core.request import MAX_DEADLINE_MS
 from kvbus.errors import BadRequest, Conflict, TooLarge, Unsupported
-from kvbus.gateway.http.operation import FLAG, NAME, Call, Operation, Parameter, Reply, byte_string, integer, matching
+from kvbus.gateway.http.operation import (
+    FLAG,
+    NAME,
+    Call,
+    Operation,
+    Parameter,
+    Reply,
+    byte_string,
+    integer,
+    matching,
+    one_of,
+)
 from kvbus.gateway.http.responses import Refused, json_bytes
 
 MAX_KEY_BYTES = 1024
@@ -27,9 +38,7 @@ KEYSPACE = Parameter("keyspace", "path", NAME, "The keyspace, for example defaul
 KEY = Parameter("key", "path", byte_string(1, MAX_KEY_BYTES), "The percent-encoded key.", is_required=True)
 _DEADLINE = Parameter("deadline_ms", "query", integer(1, MAX_DEADLINE_MS), "The timeout. The default is 5000.")
 _TTL = Parameter("ttl_ms", "query", integer(1, 1 << 46), "The TTL in milliseconds.")
-_LEVEL = Parameter(
-    "cl", "query", matching("|".join(LEVELS), f"one of {', '.join(LEVELS)}"), "A consistency level (AP)."
-)
+_LEVEL = Parameter("cl", "query", one_of(*LEVELS), "A consistency level (AP).")
 READ_OPTIONS = (
     Parameter("r", "query", _REPLICAS, "The number of replicas that must respond (AP)."),
     Parameter("pr", "query", _REPLICAS, "The number of the key's owners that must respond (AP)."),
@@ -49,9 +58,7 @@ _IF_MATCH = Parameter(
     matching(_TAG, "one ETag from an earlier response, with its quotes"),
     "An ETag of this key. CP: write only at that revision. AP: replace only the versions that it covers.",
 )
-_IF_ABSENT = Parameter(
-    "If-None-Match", "header", matching(r"\*", "* in a write"), "With *, write only if the key does not exist (CP)."
-)
+_IF_ABSENT = Parameter("If-None-Match", "header", one_of("*"), "With *, write only if the key does not exist (CP).")
 _BY = Parameter("by", "query", integer(-(1 << 63), (1 << 63) - 1), "The amount to add. The default is 1.")
 _ID = Parameter("id", "query", byte_string(1, 64), "An idempotency key, which makes a retry safe for an hour (CP).")
 
@@ -61,6 +68,20 @@ class Condition(NamedTuple):
 
     rev: int | None = None
     ctx: bytes | None = None
+
+
+async def checked_keyspace(call: Call) -> Fields:
+    """Return the settings of the call's keyspace.
+
+    Raises:
+        UnknownKeyspace: The keyspace does not exist.
+        BadRequest: A quorum exceeds the number of replicas. The node's ``no_quorum`` would invite useless retries.
+    """
+    settings = await call.user.keyspace(call.arguments["keyspace"])
+    for name in ("r", "pr", "w", "pw"):
+        if call.arguments.get(name, 0) > settings["n"]:
+            raise BadRequest(f"{name} must be at most {settings['n']}, which is the number of replicas")
+    return settings
 
 
 async def uses_contexts(call: Call) -> bool:
@@ -80,10 +101,10 @@ async def _version_headers(call: Call, rev: int | None, ctx: bytes | None, is_de
     return ({"etag": tag} if tag else {}) | ({"kvbus-degraded": "true"} if is_degraded else {})
 
 
-async def get(call: Call) -> Response:
+async def _get(call: Call) -> Response:
     """Respond with a key's value, with its siblings, or with 404."""
     key = call.arguments["key"]
-    await call.user.keyspace(call.arguments["keyspace"])
+    await checked_keyspace(call)
     reply = await call.user.client.get(key, with_ttl=True, **call.options(*READ_OPTIONS))
     headers = await _version_headers(call, reply.rev, reply.ctx, reply.degraded)
     if not reply.values:
@@ -95,7 +116,7 @@ async def get(call: Call) -> Response:
     return Response(reply.value, headers=headers, media_type=RAW)
 
 
-async def put(call: Call) -> Response:
+async def _put(call: Call) -> Response:
     """Store the request's body."""
     (rev, ctx), key, options = await _condition(call), call.arguments["key"], call.options(_TTL, *_WRITE_OPTIONS)
     value, client = await _body(call), call.user.client
@@ -103,7 +124,7 @@ async def put(call: Call) -> Response:
     return await _written(call, write)
 
 
-async def delete(call: Call) -> Response:
+async def _delete(call: Call) -> Response:
     """Delete a key. Deleting a key that does not exist succeeds."""
     (rev, ctx), key, options = await _condition(call), call.arguments["key"], call.options(*_WRITE_OPTIONS)
     client = call.user.client
@@ -111,16 +132,17 @@ async def delete(call: Call) -> Response:
     return await _written(call, write)
 
 
-async def incr(call: Call) -> Response:
+async def _incr(call: Call) -> Response:
     """Add to a counter and respond with the new number."""
     given = call.arguments
+    await checked_keyspace(call)
     number = await call.user.client.incr(given["key"], given.get("by", 1), **call.options(_ID, _TTL, _DEADLINE))
     return JSONResponse(number)
 
 
 async def _condition(call: Call) -> Condition:
     keyspace, tag = call.arguments["keyspace"], call.arguments.get(_IF_MATCH.name)
-    settings = await call.user.keyspace(keyspace)
+    settings = await checked_keyspace(call)
     if _IF_ABSENT.name in call.arguments:
         if tag is not None:
             raise BadRequest("If-Match and If-None-Match exclude each other; send only one of them")
@@ -168,40 +190,38 @@ _WRITE_REPLIES = (
     Reply(204, "The write is acknowledged.", headers=_VERSION),
     Reply(412, "The key is at another revision. Nothing was written.", JSON, "Error", ["ETag"]),
 )
-OPERATIONS = (
-    Operation(
-        "get",
-        "GET",
-        _PATH,
-        get,
-        "Read a key",
-        (KEYSPACE, KEY, *READ_OPTIONS),
-        (
-            Reply(200, "The value.", RAW, headers=(*_VERSION, "Kvbus-TTL-Ms")),
-            Reply(300, "The key has siblings. Merge them, and PUT with this ETag.", JSON, "Siblings", _VERSION),
-            Reply(404, "The key or the keyspace does not exist.", JSON, "Error", _VERSION),
-        ),
+GET = Operation(
+    "get",
+    "GET",
+    _PATH,
+    _get,
+    "Read a key",
+    (KEYSPACE, KEY, *READ_OPTIONS),
+    (
+        Reply(200, "The value.", RAW, headers=(*_VERSION, "Kvbus-TTL-Ms")),
+        Reply(300, "The key has siblings. Merge them, and PUT with this ETag.", JSON, "Siblings", _VERSION),
+        Reply(404, "The key or the keyspace does not exist.", JSON, "Error", _VERSION),
     ),
-    Operation(
-        "put",
-        "PUT",
-        _PATH,
-        put,
-        "Write a key",
-        (KEYSPACE, KEY, _TTL, *_WRITE_OPTIONS, _IF_MATCH, _IF_ABSENT),
-        _WRITE_REPLIES,
-        has_body=True,
-    ),
-    Operation(
-        "delete", "DELETE", _PATH, delete, "Delete a key", (KEYSPACE, KEY, *_WRITE_OPTIONS, _IF_MATCH), _WRITE_REPLIES
-    ),
-    Operation(
-        "incr",
-        "POST",
-        "/v1/incr/{keyspace}/{key}",
-        incr,
-        "Add to a counter",
-        (KEYSPACE, KEY, _BY, _ID, _TTL._replace(description="The TTL if the increment creates the key."), _DEADLINE),
-        (Reply(200, "The new number.", JSON, "Number"),),
-    ),
+)
+PUT = Operation(
+    "put",
+    "PUT",
+    _PATH,
+    _put,
+    "Write a key",
+    (KEYSPACE, KEY, _TTL, *_WRITE_OPTIONS, _IF_MATCH, _IF_ABSENT),
+    _WRITE_REPLIES,
+    has_body=True,
+)
+DELETE = Operation(
+    "delete", "DELETE", _PATH, _delete, "Delete a key", (KEYSPACE, KEY, *_WRITE_OPTIONS, _IF_MATCH), _WRITE_REPLIES
+)
+INCR = Operation(
+    "incr",
+    "POST",
+    "/v1/incr/{keyspace}/{key}",
+    _incr,
+    "Add to a counter",
+    (KEYSPACE, KEY, _BY, _ID, _TTL._replace(description="The TTL if the increment creates the key."), _DEADLINE),
+    (Reply(200, "The new number.", JSON, "Number"),),
 )

@@ -29,7 +29,7 @@ _DESCRIPTION_PATH = "/v1/openapi.json"
 async def serve_http(gateway: Gateway, listener: socket.socket) -> AsyncGenerator[None]:
     """Serve HTTP clients on a listening socket during the block, with TLS if the gateway has a context for it."""
     watches, needs_password = Watches(), gateway.users.anonymous is None
-    operations = (*keys.OPERATIONS, LIST, watches.operation, STATUS)
+    operations = (keys.GET, keys.PUT, keys.DELETE, keys.INCR, LIST, watches.operation, STATUS)
     app = App(
         operations,
         pages={

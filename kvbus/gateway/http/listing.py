@@ -5,7 +5,7 @@ from __future__ import annotations
 from starlette.responses import JSONResponse, Response
 
 from kvbus.client.replies import ScanEntry
-from kvbus.gateway.http.keys import JSON, KEYSPACE, MAX_KEY_BYTES, READ_OPTIONS
+from kvbus.gateway.http.keys import JSON, KEYSPACE, MAX_KEY_BYTES, READ_OPTIONS, checked_keyspace
 from kvbus.gateway.http.operation import FLAG, Call, Operation, Parameter, Reply, byte_string, integer, matching
 from kvbus.gateway.http.responses import json_bytes
 
@@ -21,6 +21,7 @@ _RANGE = (
 
 async def _list(call: Call) -> Response:
     given = call.arguments
+    await checked_keyspace(call)
     with_values = given.get("with_values", False)
     page = await call.user.client.scan_page(
         given.get("prefix", b""),

@@ -49,6 +49,12 @@ def matching(pattern: str, expected: str, convert: Callable[[str], object] = str
     return Kind(parse, expected, {"type": "string", "pattern": f"^(?:{pattern})$"})
 
 
+def one_of(*names: str) -> Kind:
+    """Return the type of a choice among names."""
+    choices = {name.encode(): name for name in names}
+    return Kind(choices.get, " or ".join(names), {"type": "string", "enum": list(names)})
+
+
 def byte_string(shortest: int, longest: int) -> Kind:
     """Return the type of byte strings with a bounded length."""
     return Kind(

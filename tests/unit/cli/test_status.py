@@ -1,6 +1,6 @@
 """The version and disk use of each node in ``kvbus status``."""
 
-from kvbus.cli.status.command import _draw_nodes, _report
+from kvbus.cli.status.command import _draw_nodes, status_report
 from kvbus.cli.status.survey import NodeReport, Survey
 from tests.unit.cli.test_findings import view
 
@@ -19,7 +19,7 @@ SURVEY = Survey(
 
 
 def test_json_has_null_for_what_a_node_does_not_report():
-    nodes = _report(SURVEY)["nodes"]
+    nodes = status_report(SURVEY)["nodes"]
     assert [(node["version"], node["disk_used_bytes"], node["disk_free_bytes"]) for node in nodes] == [
         ("0.1.0", 3_200_000, 2 << 20),
         (None, None, None),

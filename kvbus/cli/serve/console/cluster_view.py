@@ -1,0 +1,73 @@
+"""The cluster as the console draws it: the results of ``kvbus status``, ``kvbus check`` and ``kvbus top``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import cast
+
+from kvbus.cli.connection import Progress, keyspace_capabilities, moving_replicas
+from kvbus.cli.status.command import clock_warnings, node_state, status_report
+from kvbus.cli.status.findings import findings, replica_set
+from kvbus.cli.status.guarantees import guarantees
+from kvbus.cli.status.monitor import Monitor
+from kvbus.cli.status.survey import Survey, lost_links
+from kvbus.client.replies import Fields
+
+
+def cluster_view(monitor: Monitor) -> dict[str, object]:
+    """Return the current state of the cluster."""
+    found = monitor.survey()
+    report = status_report(found)
+    names = [str(node["name"]) for node in cast("Sequence[Fields]", found.topology["nodes"])]
+    owners = cast("Sequence[Sequence[int]]", found.topology["owners"])
+    responding = {name: each for name, each in found.reports.items() if each.stats}
+    lost = lost_links({name: each.members for name, each in responding.items()})
+    leaving = [node.name for node in found.members if node.is_leaving]
+    groups = cast("Mapping[str, int]", found.topology.get("raft_groups", {}))
+    leaders = raft_leaders(found)
+    run = len(owners) // max(groups.values(), default=len(owners))
+    return report | {
+        "nodes": [
+            {
+                **described,
+                "state": node_state(node, found.reports[node.name]),
+                "ops_per_second": monitor.windows[node.name].per_second("answered_total"),
+                "p50_ms": monitor.windows[node.name].latency_ms(0.5),
+                "p99_ms": monitor.windows[node.name].latency_ms(0.99),
+            }
+            for node, described in zip(found.members, cast("Sequence[Fields]", report["nodes"]), strict=True)
+        ],
+        "keyspaces": _keyspaces(found, cast("Mapping[str, Fields]", report["keyspaces"])),
+        "owners": [[names[index] for index in row] for row in owners],
+        "moves": [(partition, names[target]) for partition, _, target in moving_replicas(found.topology)],
+        "rebalancing": Progress.of(found.topology).text(leaving, [each.stats for each in responding.values()]),
+        "group_leaders": leaders[::run],
+        "broken_links": [(name, other) for name, others in lost.items() for other in others],
+        "findings": [
+            *(each._asdict() for each in findings(found)),
+            *({"about": "clock", "message": warning} for warning in clock_warnings(found)),
+        ],
+        "accepts_faults": bool(monitor.accept_faults),
+    }
+
+
+def raft_leaders(found: Survey) -> list[str | None]:
+    """Return the name of each partition's Raft leader. The list is empty if the cluster has no Raft groups.
+
+    Only a node's report about itself counts, because the others keep naming a dead leader until an election.
+    """
+    leaders: list[str | None] = [None] * len(cast("Sequence[object]", found.topology.get("leaders", ())))
+    for name, report in found.reports.items() if leaders else ():
+        for partition, index in enumerate(cast("Sequence[int | None]", report.topology.get("leaders", ()))):
+            if index is not None and cast("Sequence[Fields]", report.topology["nodes"])[index]["name"] == name:
+                leaders[partition] = name
+    return leaders
+
+
+def _keyspaces(found: Survey, settings: Mapping[str, Fields]) -> list[Fields]:
+    owners = cast("Sequence[Sequence[int]]", found.topology["owners"])
+    replicas = replica_set(owners[0], cast("Sequence[Fields]", found.topology["nodes"]))
+    return [
+        {**each, "name": name, "guarantees": guarantees(each, keyspace_capabilities(found.hello, name), replicas)}
+        for name, each in settings.items()
+    ]

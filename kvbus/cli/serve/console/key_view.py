@@ -1,0 +1,50 @@
+"""One key as the console shows it: its values, TTLs, version and replicas."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import cast
+
+from kvbus.cli.connection import keyspace_capabilities, node_views, vector_clock
+from kvbus.cli.serve.console.cluster_view import raft_leaders
+from kvbus.cli.status.survey import Survey
+from kvbus.client.replies import Fields
+from kvbus.core.placement.ring import partition_shift
+from kvbus.core.placement.tags import key_partition
+from kvbus.gateway.http.keys import entity_tag, uses_contexts
+from kvbus.gateway.http.operation import Call
+from kvbus.gateway.http.responses import json_bytes
+
+
+async def key_view(call: Call, found: Survey) -> dict[str, object]:
+    """Read a key and describe it. A key that does not exist has no values."""
+    keyspace, key = call.arguments["keyspace"], call.arguments["key"]
+    settings = await call.user.keyspace(keyspace)
+    mode, nodes = str(settings["mode"]), node_views(found.topology, "")
+    reply = await call.user.client.get(key, keyspace=keyspace, with_ttl=True, explain=mode == "ap")
+
+    owners = cast("Sequence[Sequence[int]]", found.topology["owners"])
+    partition = key_partition(keyspace, str(settings.get("placement", "keys")), key, partition_shift(len(owners)))
+    # A Raft group is stored on the owners of its first partition.
+    groups = cast("Mapping[str, int]", found.topology.get("raft_groups", {})).get(keyspace, len(owners))
+    row = owners[partition - partition % (len(owners) // groups)]
+    # The keyspace may be newer than the survey.
+    is_known = keyspace in cast("Fields", found.hello["keyspaces"])
+    names = [nodes[index].name for index in row][
+        : keyspace_capabilities(found.hello, keyspace).replicas if is_known else None
+    ]
+    leaders = raft_leaders(found) if reply.rev is not None else []
+    explained = cast("Sequence[Fields]", reply.explain["replicas"]) if reply.explain else ()
+    roles = {str(each["node"]): each["state"] for each in explained}
+    if leaders:
+        roles = {name: "leader" if name == leaders[partition] else "follower" for name in names}
+    return {
+        "values": [*map(json_bytes, reply.values)],
+        "ttls_ms": reply.ttls_ms,
+        "etag": entity_tag(reply.rev, reply.ctx if await uses_contexts(call) else None),
+        "rev": None if reply.rev is None else str(reply.rev),
+        "clock": vector_clock(mode, reply.ctx, nodes) if reply.ctx else [],
+        "degraded": reply.degraded,
+        "partition": partition,
+        "replicas": [{"node": name, "role": roles.get(name)} for name in dict.fromkeys([*names, *roles])],
+    }

@@ -1,0 +1,48 @@
+// Requests to the console's server.
+
+import { fromText, percentEncoded } from "./format.js";
+
+const TIMEOUT_MS = 15000;
+
+/** Moves the token from the URL into this tab's storage, so that it is not left in the address bar. */
+export function takeToken() {
+  const found = location.hash.match(/^#token=([\w-]*)/);
+  if (!found) return;
+  sessionStorage.setItem("token", found[1]);
+  history.replaceState(null, "", "#cluster");
+}
+
+export class ApiError extends Error {
+  constructor({ code, message, definite }) {
+    super(message);
+    this.code = code;
+    this.definite = definite;
+  }
+}
+
+/** Sends a request. `query` maps names to strings or bytes, and `node` names the coordinator. */
+export async function request(method, path, { query = {}, node, etag, body } = {}) {
+  const pairs = Object.entries(query)
+    .filter(([, value]) => value != null)
+    .map(([name, value]) => `${name}=${percentEncoded(value instanceof Uint8Array ? value : fromText(value))}`);
+  const headers = { Authorization: `Bearer ${sessionStorage.getItem("token") ?? ""}` };
+  if (node) headers["Kvbus-Node"] = node;
+  if (etag) headers["If-Match"] = etag;
+  let response, content;
+  try {
+    response = await fetch(`${path}?${pairs.join("&")}`, { method, headers, body, signal: AbortSignal.timeout(TIMEOUT_MS) });
+    content = response.status === 204 ? { degraded: response.headers.has("Kvbus-Degraded") } : await response.json();
+  } catch {
+    throw new ApiError({ code: "offline", message: "kvbus ui does not respond", definite: method === "GET" });
+  }
+  if (!response.ok) throw new ApiError(content.error);
+  return content;
+}
+
+/** Reads (GET), writes (PUT) or deletes (DELETE) a key. */
+export const keyRequest = (method, { keyspace, key, node }, { ttl_ms, ...options } = {}) =>
+  request(method, `console/key/${encodeURIComponent(keyspace)}`, { query: { key, ttl_ms }, node, ...options });
+
+/** Returns the message for a failed write, which must say whether the write may have happened. */
+export const writeFailure = (error) =>
+  `${error.definite === false ? "The outcome is unknown" : "Nothing was written"}: ${error.message}.`;

@@ -1,0 +1,174 @@
+// The view of one key: its version and replicas, its siblings, and the form that edits it.
+
+import { keyRequest, writeFailure } from "./api.js";
+import { byId, html, notice, onClick, render } from "./dom.js";
+import { duration, fromBase64, fromJson, fromText, readable, size, toBase64, toText } from "./format.js";
+import { colour } from "./ring.js";
+
+const [form, title, name, value, encoding, ttl] = ["editor", "key-name", "name", "value", "encoding", "ttl"].map(byId);
+let cluster;
+/** The open key: {place, onWritten, found, isBusy}. A new key has no `place.key`, and `found` is the last read. */
+let current = null;
+
+export function setCluster(latest) {
+  cluster = latest;
+}
+
+const say = (...notices) => render(byId("key-status"), notices);
+
+const fact = (term, ...content) => html("div", {}, html("dt", {}, term), html("dd", {}, content));
+
+const chip = (node, detail) =>
+  html("span", { class: "chip" }, html("i", { class: `swatch ${colour(cluster, node)}` }), node, detail && html("small", {}, detail));
+
+const lifetime = (ms) => (ms == null ? "no expiry" : `expires in ${duration(ms)}`);
+
+function facts(found) {
+  const [only] = found.values.length === 1 ? found.values : [];
+  return html("dl", { class: "facts" },
+    fact(`Replicas of partition ${found.partition}`, found.replicas.map(({ node, role }) => chip(node, role))),
+    found.clock.length > 0 && fact("Vector clock", found.clock.map(([node, writes]) => chip(node, String(writes)))),
+    found.rev !== null && fact("Revision", found.rev),
+    only !== undefined && [fact("TTL", lifetime(found.ttls_ms[0])), fact("Size", size(fromJson(only).length))]);
+}
+
+const sibling = (data, index) =>
+  html("li", {},
+    html("pre", { class: "text" }, readable(fromJson(data), { keepLines: true })),
+    html("div", {},
+      html("small", {}, lifetime(current.found.ttls_ms[index])),
+      html("button", { type: "button", "data-sibling": index, "aria-label": `Use sibling ${index + 1}` }, "Use this")));
+
+/** Returns the bytes as text if a text area would keep them unchanged. It would alter carriage returns. */
+function editable(bytes) {
+  const text = toText(bytes);
+  return text === null || /[\r\0]/.test(text) ? null : text;
+}
+
+function edit(bytes, ttlMs) {
+  const text = editable(bytes);
+  encoding.value = text === null ? "base64" : "text";
+  value.value = text ?? toBase64(bytes);
+  ttl.value = ttlMs == null ? "" : Math.ceil(ttlMs / 1000);
+}
+
+function decoded(as) {
+  try {
+    return as === "text" ? fromText(value.value) : fromBase64(value.value);
+  } catch {
+    throw new Error("the value is not valid Base64");
+  }
+}
+
+function draw() {
+  const found = current?.found;
+  const isNew = Boolean(current && !current.place.key);
+  const hasSiblings = found?.values.length > 1;
+  byId("no-key").hidden = Boolean(current);
+  title.hidden = byId("key-actions").hidden = !current;
+  form.hidden = byId("save").hidden = !isNew && !found;
+  byId("name-field").hidden = !isNew;
+  byId("reload").hidden = isNew;
+  byId("delete").hidden = !found?.values.length;
+  name.required = isNew;
+  title.classList.toggle("text", !isNew);
+  render(title, isNew ? "New key" : current && readable(current.place.key));
+  render(byId("save"), hasSiblings ? "Resolve siblings" : "Save");
+  render(byId("value-label"), hasSiblings ? "Merged value" : "Value");
+  render(byId("key-facts"), found && facts(found));
+  render(byId("siblings"), hasSiblings && [
+    notice("warn", `This key has ${found.values.length} siblings from concurrent writes. Choose one or merge them below.`),
+    html("ul", { class: "siblings", "aria-label": "Siblings" }, found.values.map(sibling)),
+  ]);
+}
+
+async function load(mine, ...notices) {
+  try {
+    const found = await keyRequest("GET", mine.place);
+    if (mine !== current) return;
+    mine.found = found;
+    edit(fromJson(found.values[0] ?? ""), found.ttls_ms[0]);
+    say(notices,
+      !found.values.length && !notices.length && notice("info", "This key does not exist."),
+      found.degraded && notice("warn", "Too few replicas responded, so this value may be stale."));
+    draw();
+  } catch (error) {
+    if (mine === current) say(notices, notice("bad", `The key cannot be read: ${error.message}.`));
+  }
+}
+
+function open(opened) {
+  current = opened;
+  say();
+  draw();
+}
+
+export const closeKey = () => open(null);
+
+/** Shows a key. `onWritten` is called with the key after each change. */
+export function openKey(place, onWritten, { takesFocus = true } = {}) {
+  open({ place, onWritten });
+  if (takesFocus) title.focus();
+  load(current);
+}
+
+export function newKey(place, prefix, onWritten) {
+  open({ place, onWritten });
+  edit(new Uint8Array(), null);
+  name.value = prefix;
+  name.focus();
+}
+
+/** Runs a write and shows its outcome. After a failure, the form keeps what the user has typed. */
+async function change(done, write) {
+  const mine = current;
+  if (mine.isBusy) return;
+  mine.isBusy = true;
+  try {
+    const { degraded } = await write(mine);
+    mine.onWritten(mine.place.key);
+    await load(mine, notice(degraded ? "warn" : "good", degraded ? `${done} on fewer replicas than the keyspace asks for.` : `${done}.`));
+    if (mine === current && !document.activeElement.checkVisibility()) title.focus();
+  } catch (error) {
+    say(notice("bad", error.code === "conflict" ? "Nothing was written, because the key has changed. Copy your text, then reload the key." : writeFailure(error)));
+  }
+  mine.isBusy = false;
+}
+
+form.addEventListener("submit", (event) => {
+  event.preventDefault();
+  change("Saved", async (mine) => {
+    const [body, ttl_ms] = [decoded(encoding.value), ttl.value ? Math.ceil(ttl.valueAsNumber * 1000) : null];
+    const place = { key: fromText(name.value), ...mine.place };
+    const { etag, values } = mine.found ?? (await keyRequest("GET", place).catch((error) => Promise.reject(new Error(error.message))));
+    if (!mine.found && values.length) throw new Error("this key exists already; open it from the list");
+    const written = await keyRequest("PUT", place, { body, ttl_ms, etag });
+    mine.place = place;
+    return written;
+  });
+});
+encoding.addEventListener("change", () => {
+  const previous = encoding.value === "text" ? "base64" : "text";
+  try {
+    const bytes = decoded(previous);
+    const converted = previous === "text" ? toBase64(bytes) : editable(bytes);
+    if (converted === null) throw new Error("the value is not plain text");
+    value.value = converted;
+  } catch (error) {
+    encoding.value = previous;
+    say(notice("warn", `The encoding stays Base64, because ${error.message}.`));
+  }
+});
+onClick(byId("siblings"), "data-sibling", ({ dataset: { sibling: index } }) => {
+  edit(fromJson(current.found.values[index]), current.found.ttls_ms[index]);
+  value.focus();
+});
+byId("reload").addEventListener("click", () => load(current));
+byId("delete").addEventListener("click", () => {
+  render(byId("confirm-key"), readable(current.place.key));
+  byId("confirm").returnValue = "";
+  byId("confirm").showModal();
+});
+byId("confirm").addEventListener("close", ({ target }) => {
+  if (target.returnValue) change("Deleted", ({ place, found }) => keyRequest("DELETE", place, { etag: found.etag }));
+});

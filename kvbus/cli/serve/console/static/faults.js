@@ -1,0 +1,152 @@
+// The page "Faults": partition the nodes, write on each side, and heal.
+
+import { keyRequest, request } from "./api.js";
+import { reveal } from "./data.js";
+import { byId, html, notice, onClick, pill, render, setOptions } from "./dom.js";
+import { fromJson, fromText, readable } from "./format.js";
+import { drawRing, isDown } from "./ring.js";
+
+const SIDES = ["a", "b"];
+const MODES = ["ap", "cp"];
+const keyInput = byId("demo-key");
+let cluster;
+let onSideB = null;
+/** The last write and the last read of each side and mode, by "side mode". */
+let cells = new Map();
+
+const formOf = (side) => document.querySelector(`form.side-${side}`);
+const keyspaceOf = (mode) => byId(`demo-${mode}`).value;
+const sideOf = (name) => (onSideB.has(name) ? "b" : "a");
+const nodesOn = (side) => cluster.nodes.filter((node) => sideOf(node.name) === side);
+const coordinatorOf = (side) => nodesOn(side).find((node) => !isDown(node) && !node.witness)?.name;
+const partitions = () => cluster.faults.filter((fault) => fault.startsWith("partition: "));
+const placeOf = (side, mode) => ({ keyspace: keyspaceOf(mode), key: fromText(keyInput.value), node: coordinatorOf(side) });
+const isUsable = ({ keyspace, key, node }) => keyspace && key.length > 0 && node;
+
+function cellOf(side, mode) {
+  const id = `${side} ${mode}`;
+  if (!cells.has(id)) cells.set(id, {});
+  return cells.get(id);
+}
+
+/** Follows a partition into two sides that is in force, even if it was created with kvbus partition. */
+function adoptSides() {
+  const sides = partitions()[0]?.match(/^partition: (?:[^|>]+\|)?([^|>]+)$/);
+  if (sides) onSideB = new Set(sides[1].split(",").map((name) => name.trim()));
+  onSideB ??= new Set(cluster.nodes.slice(Math.floor(cluster.nodes.length / 2) + 1).map((node) => node.name));
+}
+
+function outcome(side, mode) {
+  const { written, read } = cellOf(side, mode);
+  const failure = ({ error }) => html("span", { title: error.message },
+    error.definite ? pill("bad", "refused") : pill("warn", "unknown"), html("small", {}, error.code.replaceAll("_", " ")));
+  const values = () => (read.values.length ? read.values.map((data) => html("code", { class: "text" }, readable(fromJson(data)))) : html("small", {}, "no value"));
+  const stored = () => [pill("good", "stored"), written.degraded && html("small", {}, "degraded")];
+  return html("dl", { class: "outcome", "data-mode": mode },
+    html("dt", { class: "title" }, html("span", { class: `mode ${mode}` }, mode.toUpperCase()), keyspaceOf(mode)),
+    html("dt", {}, "Write"),
+    html("dd", { "aria-live": "polite" }, !written ? html("small", {}, "none yet") : written.isPending ? "…" : written.error ? failure(written) : stored()),
+    html("dt", {}, "Read"),
+    html("dd", {}, !read ? "…" : read.error ? failure(read) : values()));
+}
+
+function merge() {
+  const reads = SIDES.map((side) => cellOf(side, "ap").read?.values);
+  const siblings = Math.max(...reads.map((values) => values?.length ?? 0));
+  if (!partitions().length && siblings > 1) {
+    return [
+      notice("warn", `The AP keyspace has kept all ${siblings} concurrent writes as siblings.`),
+      html("button", { type: "button", class: "primary", "data-resolve": "" }, "Resolve in Data"),
+    ];
+  }
+  if (partitions().length && reads.every(Boolean) && JSON.stringify(reads[0]) !== JSON.stringify(reads[1])) {
+    return notice("info", "The sides have diverged. Heal the network to merge them.");
+  }
+  return html("p", { class: "hint" }, "After you heal the network, the replicas exchange their writes. Concurrent AP writes become siblings.");
+}
+
+function draw() {
+  const isSplit = partitions().length > 0;
+  // aria-disabled keeps the focus on a button, whereas disabled would drop it.
+  const chip = (node) => html("button", { type: "button", class: `side-${sideOf(node.name)}`, "data-node": node.name,
+    "aria-disabled": String(isSplit), "aria-label": `${node.name}, on side ${sideOf(node.name).toUpperCase()}` },
+  node.name, html("b", {}, sideOf(node.name).toUpperCase()));
+  render(byId("fault-ring"), drawRing(cluster, sideOf));
+  render(byId("sides"), cluster.nodes.map(chip));
+  byId("partition").setAttribute("aria-disabled", isSplit);
+  render(byId("active-faults"), cluster.faults.map((fault) => notice("info", `Injected ${fault}`)));
+  for (const side of SIDES) {
+    const node = coordinatorOf(side);
+    render(formOf(side).querySelector("h3"), `Side ${side.toUpperCase()}`, html("small", {}, node ? `through ${node}` : "has no running node"));
+    formOf(side).querySelector("button").disabled = !node;
+    render(formOf(side).querySelector(".outcomes"), node && MODES.filter(keyspaceOf).map((mode) => outcome(side, mode)));
+  }
+  render(byId("merge"), merge());
+}
+
+async function read(side, mode) {
+  const [cell, place] = [cellOf(side, mode), placeOf(side, mode)];
+  if (cell.isReading || !isUsable(place)) return;
+  cell.isReading = true;
+  cell.read = await keyRequest("GET", place).catch((error) => ({ error }));
+  cell.isReading = false;
+  draw();
+}
+
+async function write(side, mode) {
+  const [cell, place] = [cellOf(side, mode), placeOf(side, mode)];
+  if (!place.keyspace) return;
+  cell.written = { isPending: true };
+  draw();
+  const body = fromText(formOf(side).querySelector("input").value);
+  cell.written = await keyRequest("PUT", place, { body }).catch((error) => ({ error }));
+  draw();
+}
+
+async function inject(path, query) {
+  render(byId("fault-status"));
+  try {
+    const { failed } = await request("POST", path, { query });
+    render(byId("fault-status"), failed.map(({ message }) => notice("warn", `${message}. Retry when the node responds.`)));
+  } catch (error) {
+    render(byId("fault-status"), notice("bad", error.message));
+  }
+}
+
+function reset() {
+  cells = new Map();
+  draw();
+}
+
+export function show(latest) {
+  cluster = latest;
+  adoptSides();
+  for (const mode of MODES) {
+    const names = cluster.keyspaces.filter((each) => each.mode === mode).map(({ name }) => [name, name]);
+    setOptions(byId(`demo-${mode}`), names.length ? names : [["", "none"]]);
+    for (const side of SIDES) read(side, mode);
+  }
+  draw();
+}
+
+onClick(byId("faults-page"), "data-node", ({ dataset: { node } }) => {
+  const isSplit = partitions().length > 0;
+  render(byId("fault-status"), isSplit && notice("warn", "Heal the network before you move a node."));
+  if (isSplit) return;
+  if (!onSideB.delete(node)) onSideB.add(node);
+  reset();
+});
+byId("partition").addEventListener("click", () => {
+  const sides = SIDES.map((side) => nodesOn(side).map((node) => node.name).join(","));
+  if (!sides.every(Boolean)) render(byId("fault-status"), notice("warn", "Each side needs a node. Click one to move it."));
+  else if (!partitions().length) inject("console/partition", { sides: sides.join(" | ") });
+});
+byId("heal").addEventListener("click", () => inject("console/heal"));
+for (const side of SIDES) {
+  formOf(side).addEventListener("submit", (event) => {
+    event.preventDefault();
+    if (coordinatorOf(side) && keyInput.reportValidity()) for (const mode of MODES) write(side, mode);
+  });
+}
+for (const id of ["demo-key", "demo-ap", "demo-cp"]) byId(id).addEventListener("input", reset);
+onClick(byId("merge"), "data-resolve", () => reveal(cluster, keyspaceOf("ap"), fromText(keyInput.value)));

@@ -1,0 +1,118 @@
+"""A continuous survey of the cluster, which ``kvbus top`` and the web console display."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from time import monotonic, time
+from typing import TYPE_CHECKING, Self, cast
+
+from kvbus.cli.connection import Connection, NodeView, Target, node_views
+from kvbus.cli.status.survey import NodeReport, Survey, clock_offset, failed_report, majority_view
+from kvbus.cli.status.top.rates import StatsWindow
+from kvbus.client.api.member_id import MemberId
+from kvbus.errors import ClientError, Unsupported
+
+if TYPE_CHECKING:
+    from kvbus.client import AsyncClient
+
+POLL_SECONDS = 1.0
+_START_SECONDS = 0.1
+
+
+class Monitor:
+    """Polls every member during an ``async with`` block. Each member has its own task, so a slow node delays no other.
+
+    Attributes:
+        windows: The recent statistics of each member.
+        accept_faults: The members that had fault injection enabled when they last responded.
+    """
+
+    def __init__(self, link: Connection, deadline_ms: int) -> None:
+        self.cluster = str(link.hello["cluster"])
+        self.windows: dict[str, StatsWindow] = {}
+        self.accept_faults: set[str] = set()
+        self._key = link.key
+        self._deadline_ms = deadline_ms
+        self._newest = NodeReport(link.hello, link.topology, members=link.members)
+        self._reports: dict[str, NodeReport] = {}
+        self._pollers: dict[str, tuple[Target, asyncio.Task[None]]] = {}
+
+    async def __aenter__(self) -> Self:
+        """Start polling, and wait until each member has responded or timed out."""
+        self._update_pollers()
+        while not all(window.is_known for window in self.windows.values()):
+            await asyncio.sleep(_START_SECONDS)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        tasks = [task for _, task in self._pollers.values()]
+        self._pollers.clear()
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def survey(self) -> Survey:
+        """Return the latest replies of all members."""
+        newest, views = self._newest, [report.members for report in self._reports.values() if report.members]
+        members = majority_view(newest.members, views)
+        return Survey(str(newest.hello["node"]), newest.hello, newest.topology, members, dict(self._reports))
+
+    @property
+    def targets(self) -> dict[str, Target]:
+        """The connection details of each member."""
+        return {name: target for name, (target, _) in self._pollers.items()}
+
+    def _target(self, node: NodeView) -> Target:
+        return Target(node.client, MemberId(self.cluster, node.name, node.node_id), self._key)
+
+    def _update_pollers(self) -> None:
+        """Follow the members that have joined or left, or that have a new address or data directory."""
+        targets = {node.name: self._target(node) for node in self._newest.members}
+        for name, (target, task) in list(self._pollers.items()):
+            has_failed = self.windows[name].is_known and not self._reports[name].stats
+            if name not in targets or (has_failed and target != targets[name]):
+                task.cancel()
+                del self._pollers[name], self.windows[name], self._reports[name]
+                self.accept_faults.discard(name)
+        for name, target in targets.items():
+            if name not in self._pollers:
+                self.windows[name], self._reports[name] = StatsWindow(), NodeReport()
+                self._pollers[name] = target, asyncio.create_task(self._poll(name, target))
+
+    async def _poll(self, name: str, target: Target) -> None:
+        async with direct_client(target, self._deadline_ms) as client:
+            while True:
+                try:
+                    report = await self._query(name, target, client)
+                except ClientError as error:
+                    self._reports[name] = failed_report(error)
+                    self.windows[name].mark_unreachable()
+                else:
+                    self._reports[name] = report
+                    self.windows[name].add_sample(monotonic(), report.stats)
+                    if cast("int", report.topology["epoch"]) >= cast("int", self._newest.topology["epoch"]):
+                        self._newest = report
+                        self._update_pollers()
+                await asyncio.sleep(POLL_SECONDS)
+
+    async def _query(self, name: str, target: Target, client: AsyncClient) -> NodeReport:
+        hello, topology = await client.hello(), await client.topology()
+        try:
+            rules = cast("Sequence[Mapping[str, object]]", (await client.admin("faults"))["rules"])
+            self.accept_faults.add(name)
+        except Unsupported:
+            rules = ()
+            self.accept_faults.discard(name)
+        begun = time()
+        stats = cast("Mapping[str, int]", await client.stats())
+        members = [node for node in node_views(topology, target.address) if not node.is_gone]
+        return NodeReport(hello, topology, stats, members, rules, clock_ahead=clock_offset(stats, begun, time()))
+
+
+def direct_client(target: Target, deadline_ms: int) -> AsyncClient:
+    """Open a client that sends all its requests to one member."""
+    from kvbus.client import AsyncClient
+
+    address, member, key = target
+    return AsyncClient(address, routing="direct", deadline_ms=deadline_ms, expected={address: member}, key=key)

@@ -1,0 +1,242 @@
+"""The web console in headless Chromium, against one real cluster."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+from playwright.sync_api import expect, sync_playwright
+
+from kvbus import Client
+from kvbus.gateway.settings import Address
+from tests.live.http_gateway import Http
+from tests.live.local_cluster import local_cluster
+
+KEYSPACES = '[keyspaces.ledger]\nmode = "cp"\n'
+RED = "rgb(220, 47, 62)"
+expect.set_options(timeout=30_000)
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory):
+    with local_cluster(tmp_path_factory.mktemp("console") / "kv", settings=KEYSPACES) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def client(nodes):
+    with Client(nodes.addresses, deadline_ms=20_000) as opened:
+        yield opened
+
+
+@pytest.fixture(scope="module")
+def url(nodes):
+    command = [Path(sys.executable).with_name("kvbus"), "ui", "--listen", "127.0.0.1:0", "--dir", nodes.folder]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process.stdout.readline().strip()
+            process.terminate()
+            assert process.wait(20) == 0
+        finally:
+            process.kill()
+
+
+@pytest.fixture(scope="module")
+def tab():
+    if (chromium := shutil.which("chromium")) is None:
+        pytest.skip("chromium is not installed")
+    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=chromium) as browser:
+        yield browser.new_page()
+
+
+@pytest.fixture
+def page(tab, url):
+    """Open the console. Afterwards, assert that no script failed and that it asked no other server for anything."""
+    problems = []
+    listeners = {
+        "pageerror": lambda error: problems.append(error.stack),
+        "dialog": lambda dialog: problems.append(dialog.message),
+        # Chromium also logs each response with an error status, and some tests provoke those.
+        "console": lambda line: "status of" in line.text or problems.append(line.text),
+        "request": lambda request: request.url.startswith(url.partition("#")[0]) or problems.append(request.url),
+    }
+    tab.goto("about:blank")
+    for event, listener in listeners.items():
+        tab.on(event, listener)
+    tab.goto(url)
+    expect(tab.locator("#nodes")).to_contain_text("n3")
+    yield tab
+    for event, listener in listeners.items():
+        tab.remove_listener(event, listener)
+    assert problems == []
+
+
+def press(page, name):
+    page.get_by_role("button", name=name, exact=True).click()
+
+
+def open_key(page, name, keyspace="default"):
+    page.get_by_role("link", name="Data").click()
+    page.locator("#keyspace").select_option(keyspace)
+    press(page, name)
+    expect(page.locator("#key-facts")).to_contain_text("Replicas")
+
+
+def tab_to(page, selector):
+    for _ in range(25):
+        page.keyboard.press("Tab")
+        if page.evaluate("selector => document.activeElement.matches(selector)", selector):
+            return
+    raise AssertionError(f"Tab does not reach {selector}")
+
+
+def test_requests_without_the_token_are_refused(page, url, client):
+    parts = urlsplit(url)
+    http, token = Http(Address(parts.hostname, parts.port)), parts.fragment.removeprefix("token=")
+    for line in (
+        "GET /console/cluster",
+        "GET /v1/kv/default",
+        "GET /console/key/default?key=locked",
+        "PUT /console/key/default?key=locked",
+        "DELETE /console/key/default?key=locked",
+        "POST /console/partition?sides=n1",
+        "POST /console/heal",
+    ):
+        assert http(*line.split()).failure == (401, "unauthenticated")
+        assert http(*line.split(), authorization=f"Bearer {token[:-1]}").status == 401
+        assert http(*line.split(), authorization=f"Bearer {token}", origin="http://a.example").status == 403
+    assert client.get("locked").values == []
+    assert "script-src 'self';" in http("GET", "/").headers["Content-Security-Policy"]
+    assert token not in page.url
+    page.evaluate("sessionStorage.clear()")
+    expect(page.get_by_role("alert")).to_contain_text("needs a token")
+    expect(page.locator("#nodes")).to_be_hidden()
+
+
+def test_markup_in_keys_and_values_stays_text(page, client):
+    key, values = "<script>alert(1)</script>", ["<img src=x onerror=alert(2)>", "</textarea><h1>x"]
+    for value in values:
+        client.put(key, value, ctx=b"", w=3)
+    open_key(page, key)
+    expect(page.locator("#key-name")).to_have_text(key)
+    assert sorted(page.locator("#siblings pre").all_inner_texts()) == sorted(values)
+    press(page, "Delete")
+    expect(page.locator("#confirm-key")).to_have_text(key)
+    assert page.locator("body script, main img, h1").count() == 0
+
+
+@pytest.mark.parametrize(
+    ("key", "shown", "value"),
+    [(b"\xff/&#", r"\xff/&#", b"\xfe\0"), (b"..", "..", b"a\r\n"), (b"a\n", r"a\u{0a}", b"\xef\xbb\xbfa")],
+)
+def test_saving_keeps_unusual_bytes_and_the_ttl(page, client, key, shown, value):
+    before = client.put(key, value, ttl_ms=900_000).ctx
+    open_key(page, shown)
+    press(page, "Save")
+    expect(page.locator("#key-status")).to_contain_text("Saved")
+    after = client.get(key, with_ttl=True)
+    assert (after.value, after.ctx != before, 0 < after.ttl_ms <= 900_000) == (value, True, True)
+
+
+def test_editing_a_changed_cp_key_writes_nothing_and_keeps_the_text(page, client):
+    client.put("balance", "1", keyspace="ledger")
+    open_key(page, "balance", "ledger")
+    expect(page.locator("#key-facts")).to_contain_text("leader")
+    client.put("balance", "2", keyspace="ledger")
+    page.locator("#value").fill("3")
+    press(page, "Save")
+    expect(page.locator("#key-status")).to_contain_text("the key has changed")
+    expect(page.locator("#value")).to_have_value("3")
+    assert client.get("balance", keyspace="ledger").value == b"2"
+
+
+def test_keyboard_alone_creates_finds_and_deletes_a_key(page, client):
+    client.put("typed/1", "first")
+    keyboard = page.keyboard
+    for selector in ('a[href="#data"]', "#new-key"):
+        tab_to(page, selector)
+        keyboard.press("Enter")
+        expect(page.locator("#keys")).to_contain_text("typed/1")
+    keyboard.type("typed/2")
+    keyboard.press("Tab")
+    keyboard.type("second")
+    tab_to(page, "#save")
+    keyboard.press("Enter")
+    expect(page.locator("#key-status")).to_contain_text("Saved")
+    assert client.get("typed/2").value == b"second"
+    tab_to(page, "#prefix")
+    keyboard.type("typed/")
+    expect(page.locator("#keys button")).to_have_text(["typed/1", "typed/2"])
+    tab_to(page, "#keys button")
+    keyboard.press("ArrowUp")
+    keyboard.press("Enter")
+    expect(page.locator("#value")).to_have_value("first")
+    tab_to(page, "#delete")
+    for key in ("Enter", "Escape", "Enter"):
+        keyboard.press(key)
+    assert client.get("typed/1").value == b"first"
+    tab_to(page, "dialog .danger")
+    keyboard.press("Enter")
+    expect(page.locator("#keys button")).to_have_text(["typed/2"])
+    tab_to(page, 'a[href="#faults"]')
+    keyboard.press("Enter")
+    expect(page.locator("#sides")).to_be_visible()
+    tab_to(page, '#sides [data-node="n2"]')
+    keyboard.press("Enter")
+    # The focus must survive the next update of the page.
+    page.wait_for_event("response", lambda response: "/console/cluster" in response.url)
+    expect(page.get_by_role("button", name="n2, on side B")).to_be_focused()
+
+
+def test_pages_fit_a_phone(page):
+    page.set_viewport_size({"width": 400, "height": 800})
+    for name in ("Data", "Faults", "Cluster"):
+        page.get_by_role("link", name=name).click()
+        expect(page.get_by_role("region", name=name)).to_be_visible()
+        assert page.evaluate("document.documentElement.scrollWidth") == 400
+    page.set_viewport_size({"width": 1280, "height": 800})
+
+
+def test_partition_by_clicking_produces_siblings_that_can_be_resolved(page, client):
+    page.get_by_role("link", name="Faults").click()
+    for name in ("n3", "n1"):
+        page.locator(f'#fault-ring [data-node="{name}"]').click()
+    press(page, "Partition")
+    expect(page.locator("#active-faults")).to_contain_text("n2,n3 | n1")
+    expect(page.locator("#fault-ring .broken")).to_have_count(2)
+    expect(page.locator('form.side-b [data-mode="cp"]')).to_contain_text("no quorum")
+    expect(page.locator('form.side-a [data-mode="cp"]')).to_contain_text("no value")
+    press(page, "Write on A")
+    press(page, "Write on B")
+    for side, mode, outcome in (
+        ("a", "ap", "stored.*beer"),
+        ("b", "ap", "stored.*crisps"),
+        ("a", "cp", "stored.*beer"),
+        ("b", "cp", "refused.*refused"),
+    ):
+        expect(page.locator(f'form.side-{side} [data-mode="{mode}"]')).to_contain_text(re.compile(outcome))
+    press(page, "Heal")
+    for side in "ab":
+        expect(page.locator(f'form.side-{side} [data-mode="ap"] code')).to_have_count(2)
+    press(page, "Resolve in Data")
+    expect(page.locator("#siblings pre")).to_have_count(2)
+    page.locator("#value").fill("beer, crisps")
+    press(page, "Resolve siblings")
+    expect(page.locator("#key-status")).to_contain_text("Saved")
+    assert client.get("console/cart", r=3).values == [b"beer, crisps"]
+    assert client.get("console/cart", keyspace="ledger").value == b"beer"
+
+
+def test_killed_node_turns_red_within_ten_seconds(page, nodes):
+    marker = page.locator('#ring [data-node="n1"] > circle')
+    expect(marker).not_to_have_css("fill", RED)
+    nodes.kill("n1")
+    expect(marker).to_have_css("fill", RED, timeout=10_000)
+    expect(page.locator("#findings")).to_contain_text(re.compile("n1 .*does not answer"))
+    nodes.start("n1")
+    expect(marker).not_to_have_css("fill", RED)
