@@ -17,7 +17,7 @@ from kvbus.gateway.settings import Address
 from tests.live.http_gateway import Http
 from tests.live.local_cluster import local_cluster
 
-KEYSPACES = '[keyspaces.ledger]\nmode = "cp"\n'
+KEYSPACES = '[keyspaces.ledger]\nmode = "cp"\n[keyspaces.shop]\ntyped = true\n'
 RED = "rgb(220, 47, 62)"
 expect.set_options(timeout=30_000)
 
@@ -153,6 +153,18 @@ def test_editing_a_changed_cp_key_writes_nothing_and_keeps_the_text(page, client
     expect(page.locator("#key-status")).to_contain_text("the key has changed")
     expect(page.locator("#value")).to_have_value("3")
     assert client.get("balance", keyspace="ledger").value == b"2"
+
+
+def test_map_is_shown_as_text_and_a_new_key_does_not_replace_it(page, client):
+    client.set_fields("user", {"<b>city": "Oslo"}, keyspace="shop")
+    open_key(page, "user", "shop")
+    expect(page.locator("#collection td")).to_have_text(["<b>city", "Oslo"])
+    expect(page.locator("#save")).to_be_hidden()
+    press(page, "New key")
+    page.locator("#name").fill("user")
+    press(page, "Save")
+    expect(page.locator("#key-status")).to_contain_text("exists already")
+    assert client.fields("user", keyspace="shop") == {b"<b>city": b"Oslo"}
 
 
 def test_keyboard_alone_creates_finds_and_deletes_a_key(page, client):

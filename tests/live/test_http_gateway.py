@@ -35,6 +35,8 @@ mode = "cp"
 placement = "one"
 [keyspaces.cache]
 conflicts = "newest"
+[keyspaces.shop]
+typed = true
 """
 PAGE = (CHECKOUT / "docs" / "GATEWAY.md").read_text(encoding="utf-8")
 
@@ -77,7 +79,7 @@ def next_event(response):
     return name.removeprefix("event: "), json.loads(data.removeprefix("data: "))
 
 
-@pytest.mark.parametrize("keyspace", ["default", "ledger", "cache"])
+@pytest.mark.parametrize("keyspace", ["default", "ledger", "cache", "shop"])
 @pytest.mark.parametrize("key", [b"plain/a//b/", b"\xff\0\n+ %?#", "größe".encode(), b"k" * 1024])
 def test_any_bytes_round_trip_and_python_sees_them(http, admin, keyspace, key):
     path, value = f"/v1/kv/{keyspace}/{quote(key, safe='/+')}", b"<html>\xff\0"
@@ -115,6 +117,25 @@ def test_cp_conditions_are_compare_and_swap(http):
     assert http("DELETE", path, if_match=second).status == 204
 
 
+def test_sets_and_maps_are_json_in_reads_listings_and_watches(http, admin):
+    with Client(admin["nodes"], key=admin["key"], keyspace="shop") as client:
+        client.add("t/set", "beer", b"\xff", ttl_ms=600_000)
+        client.set_fields("t/map", {"city": "Oslo"})
+    read = http("GET", "/v1/kv/shop/t/set")
+    assert (read.status, read.headers["Content-Type"], read.headers["ETag"]) == (200, "application/json", None)
+    assert (read.json, "Kvbus-TTL-Ms" in read.headers) == ({"values": [], "members": ["beer", {"b64": "/w=="}]}, True)
+    assert http("GET", "/v1/kv/shop?prefix=t/map&with_values").json["entries"][0]["fields"] == [["city", "Oslo"]]
+    with closing(http.open()) as stream:
+        stream.request("GET", "/v1/watch/shop?prefix=t/map")
+        with stream.getresponse() as events:
+            assert next_event(events)[1] == {"key": "t/map", "values": [], "fields": [["city", "Oslo"]], "etag": None}
+    assert http("POST", "/v1/incr/shop/t/set").failure == (409, "wrong_type")
+    assert http("POST", "/v1/incr/shop/t/views?by=2&w=3").json == 2
+    assert http("GET", "/v1/kv/shop/t/views").body == b"2"
+    assert http("DELETE", "/v1/kv/shop/t/set").status == 204
+    assert http("GET", "/v1/kv/shop/t/set").status == 404
+
+
 def test_increment_with_an_id_is_applied_once(http):
     assert [http("POST", f"/v1/incr/ledger/n?{query}").json for query in ("", "by=5&id=a", "by=5&id=a")] == [1, 6, 6]
 
@@ -125,6 +146,7 @@ def test_increment_with_an_id_is_applied_once(http):
         ("PUT /v1/kv/default/no", {"if_none_match": "*"}, 422, "use a CP keyspace"),
         ("PUT /v1/kv/default/no", {"if_match": '"rev-1"'}, 422, "use a CP keyspace"),
         ("PUT /v1/kv/cache/no", {"if_match": '"ctx-"'}, 422, "leave out If-Match"),
+        ("PUT /v1/kv/shop/no", {"if_match": '"ctx-"'}, 422, "leave out If-Match"),
         ("PUT /v1/kv/ledger/no", {"if_match": '"ctx-"'}, 422, "ctx"),
         ("PUT /v1/kv/ledger/no?w=2", {"if_none_match": "*"}, 422, "leave out w"),
         ("PUT /v1/kv/ledger/no", {"if_match": "rev-0"}, 400, "with its quotes"),

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from starlette.responses import JSONResponse, Response
 
-from kvbus.client.replies import Fields, PutReply
+from kvbus.client.replies import Fields, HoldsCollection, PutReply
 from kvbus.core.quorum import LEVELS
 from kvbus.core.request import MAX_DEADLINE_MS
 from kvbus.errors import BadRequest, Conflict, TooLarge, Unsupported
@@ -26,7 +26,7 @@ from kvbus.gateway.http.operation import (
     matching,
     one_of,
 )
-from kvbus.gateway.http.responses import Refused, json_bytes
+from kvbus.gateway.http.responses import Refused, json_content
 
 MAX_KEY_BYTES = 1024
 RAW = "application/octet-stream"
@@ -86,7 +86,8 @@ async def checked_keyspace(call: Call) -> Fields:
 
 async def uses_contexts(call: Call) -> bool:
     """Return whether writes to the call's keyspace take a causal context into account."""
-    return (await call.user.keyspace(call.arguments["keyspace"])).get("conflicts") != "newest"
+    settings = await call.user.keyspace(call.arguments["keyspace"])
+    return settings.get("conflicts") != "newest" and not settings.get("typed")
 
 
 def entity_tag(rev: int | None, ctx: bytes | None) -> str | None:
@@ -102,17 +103,20 @@ async def _version_headers(call: Call, rev: int | None, ctx: bytes | None, is_de
 
 
 async def _get(call: Call) -> Response:
-    """Respond with a key's value, with its siblings, or with 404."""
+    """Respond with a key's value, set, map or siblings, or with 404."""
     key = call.arguments["key"]
-    await checked_keyspace(call)
-    reply = await call.user.client.get(key, with_ttl=True, **call.options(*READ_OPTIONS))
+    is_typed = bool((await checked_keyspace(call)).get("typed"))
+    reply = await call.user.client.get(key, with_ttl=True, any_type=is_typed, **call.options(*READ_OPTIONS))
     headers = await _version_headers(call, reply.rev, reply.ctx, reply.degraded)
-    if not reply.values:
+    is_collection = isinstance(reply, HoldsCollection)
+    if not (reply.values or is_collection):
         raise Refused(404, "not_found", "the key does not exist", headers)
     if len(reply.values) > 1:
-        return JSONResponse({"values": [*map(json_bytes, reply.values)], "ttls_ms": reply.ttls_ms}, 300, headers)
+        return JSONResponse({**json_content(reply), "ttls_ms": reply.ttls_ms}, 300, headers)
     if reply.ttl_ms is not None:
         headers["kvbus-ttl-ms"] = str(reply.ttl_ms)
+    if is_collection:
+        return JSONResponse(json_content(reply), headers=headers)
     return Response(reply.value, headers=headers, media_type=RAW)
 
 
@@ -136,7 +140,7 @@ async def _incr(call: Call) -> Response:
     """Add to a counter and respond with the new number."""
     given = call.arguments
     await checked_keyspace(call)
-    number = await call.user.client.incr(given["key"], given.get("by", 1), **call.options(_ID, _TTL, _DEADLINE))
+    number = await call.user.client.incr(given["key"], given.get("by", 1), **call.options(_ID, _TTL, *_WRITE_OPTIONS))
     return JSONResponse(number)
 
 
@@ -188,7 +192,7 @@ _PATH = "/v1/kv/{keyspace}/{key}"
 _VERSION = ("ETag", "Kvbus-Degraded")
 _WRITE_REPLIES = (
     Reply(204, "The write is acknowledged.", headers=_VERSION),
-    Reply(412, "The key is at another revision. Nothing was written.", JSON, "Error", ["ETag"]),
+    Reply(412, "The key is at another revision. Nothing was written.", [JSON], "Error", ["ETag"]),
 )
 GET = Operation(
     "get",
@@ -198,9 +202,9 @@ GET = Operation(
     "Read a key",
     (KEYSPACE, KEY, *READ_OPTIONS),
     (
-        Reply(200, "The value.", RAW, headers=(*_VERSION, "Kvbus-TTL-Ms")),
-        Reply(300, "The key has siblings. Merge them, and PUT with this ETag.", JSON, "Siblings", _VERSION),
-        Reply(404, "The key or the keyspace does not exist.", JSON, "Error", _VERSION),
+        Reply(200, "The raw value, or a set or a map as JSON.", (RAW, JSON), "Content", (*_VERSION, "Kvbus-TTL-Ms")),
+        Reply(300, "The key has siblings. Merge them, and PUT with this ETag.", [JSON], "Content", _VERSION),
+        Reply(404, "The key or the keyspace does not exist.", [JSON], "Error", _VERSION),
     ),
 )
 PUT = Operation(
@@ -222,6 +226,6 @@ INCR = Operation(
     "/v1/incr/{keyspace}/{key}",
     _incr,
     "Add to a counter",
-    (KEYSPACE, KEY, _BY, _ID, _TTL._replace(description="The TTL if the increment creates the key."), _DEADLINE),
-    (Reply(200, "The new number.", JSON, "Number"),),
+    (KEYSPACE, KEY, _BY, _ID, _TTL._replace(description="The TTL if the increment creates the key."), *_WRITE_OPTIONS),
+    (Reply(200, "The new number.", [JSON], "Number"),),
 )

@@ -7,7 +7,7 @@ from starlette.responses import JSONResponse, Response
 from kvbus.client.replies import ScanEntry
 from kvbus.gateway.http.keys import JSON, KEYSPACE, MAX_KEY_BYTES, READ_OPTIONS, checked_keyspace
 from kvbus.gateway.http.operation import FLAG, Call, Operation, Parameter, Reply, byte_string, integer, matching
-from kvbus.gateway.http.responses import json_bytes
+from kvbus.gateway.http.responses import json_bytes, json_content
 
 PREFIX = Parameter("prefix", "query", byte_string(0, MAX_KEY_BYTES), "The prefix of the keys. The default is all keys.")
 _BOUND = byte_string(0, MAX_KEY_BYTES + 1)
@@ -37,7 +37,7 @@ async def _list(call: Call) -> Response:
 
 
 def _entry(entry: ScanEntry) -> dict[str, object]:
-    return {"key": json_bytes(entry.key), "values": [*map(json_bytes, entry.values)], "ttls_ms": entry.ttls_ms}
+    return {"key": json_bytes(entry.key), **json_content(entry), "ttls_ms": entry.ttls_ms}
 
 
 LIST = Operation(
@@ -55,5 +55,5 @@ LIST = Operation(
         *_RANGE,
         *READ_OPTIONS,
     ),
-    (Reply(200, "One page. Only a null cursor marks the end, because a page may be empty.", JSON, "Page"),),
+    (Reply(200, "One page. Only a null cursor marks the end, because a page may be empty.", [JSON], "Page"),),
 )

@@ -22,7 +22,13 @@ def _array(items: Schema) -> Schema:
 
 
 _STRING, _INTEGER, _BOOLEAN = {"type": "string"}, {"type": "integer"}, {"type": "boolean"}
-_VALUES = {"values": _array(_named("Bytes")), "ttls_ms": _array({"type": ["integer", "null"]})}
+_STRINGS = _array(_named("Bytes"))
+_CONTENT = {
+    "values": _STRINGS,
+    "members": _STRINGS,
+    "fields": _array({**_STRINGS, "minItems": 2, "maxItems": 2}),
+    "ttls_ms": _array({"type": ["integer", "null"]}),
+}
 _SCHEMAS: Mapping[str, Schema] = {
     "Bytes": {
         "description": "A string if the bytes are valid UTF-8, and otherwise their Base64 encoding.",
@@ -40,10 +46,10 @@ _SCHEMAS: Mapping[str, Schema] = {
         }
     ),
     "Number": _INTEGER,
-    "Siblings": _object(_VALUES),
+    "Content": _object({"values": _STRINGS}, **_CONTENT),
     "Page": _object(
         {
-            "entries": _array(_object({"key": _named("Bytes")}, **_VALUES)),
+            "entries": _array(_object({"key": _named("Bytes")}, **_CONTENT)),
             "cursor": {"type": ["string", "null"]},
             "degraded": _BOOLEAN,
         }
@@ -94,7 +100,7 @@ def describe(operations: Sequence[Operation], *, needs_password: bool) -> dict[s
 
 
 def _operation(operation: Operation) -> dict[str, object]:
-    replies = [*(Reply(status, text, JSON, "Error") for status, text in _ERRORS.items()), *operation.replies]
+    replies = [*(Reply(status, text, [JSON], "Error") for status, text in _ERRORS.items()), *operation.replies]
     described: dict[str, object] = {
         "operationId": operation.name,
         "summary": operation.summary,
@@ -112,8 +118,10 @@ def _operation(operation: Operation) -> dict[str, object]:
 
 def _response(reply: Reply) -> dict[str, object]:
     described: dict[str, object] = {"description": reply.description}
-    if reply.media_type:
-        described["content"] = {reply.media_type: {"schema": _named(reply.schema)} if reply.schema else {}}
+    if reply.media_types:
+        described["content"] = {
+            each: {"schema": _named(reply.schema)} if each == JSON else {} for each in reply.media_types
+        }
     if reply.headers:
         described["headers"] = {name: {"description": _HEADERS[name], "schema": _STRING} for name in reply.headers}
     return described

@@ -92,11 +92,11 @@ class Call(NamedTuple):
 
 
 class Reply(NamedTuple):
-    """One documented response. ``schema`` names a JSON schema of the description."""
+    """One documented response. ``schema`` names the schema of its JSON form."""
 
     status: int
     description: str
-    media_type: str = ""
+    media_types: Sequence[str] = ()
     schema: str = ""
     headers: Sequence[str] = ()
 

@@ -36,5 +36,5 @@ STATUS = Operation(
     "/v1/status",
     _status,
     "Describe the cluster",
-    replies=(Reply(200, "The nodes, keyspaces and size limits.", JSON, "Status"),),
+    replies=(Reply(200, "The nodes, keyspaces and size limits.", [JSON], "Status"),),
 )

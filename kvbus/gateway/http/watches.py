@@ -15,7 +15,7 @@ from kvbus.errors import ClientError, Overloaded
 from kvbus.gateway.http.keys import KEYSPACE, entity_tag, uses_contexts
 from kvbus.gateway.http.listing import PREFIX
 from kvbus.gateway.http.operation import FLAG, Call, Operation, Parameter, Reply
-from kvbus.gateway.http.responses import error_body, json_bytes
+from kvbus.gateway.http.responses import error_body, json_bytes, json_content
 
 MAX_WATCHES = 256
 _EVENTS = "text/event-stream"
@@ -34,7 +34,7 @@ class Watches:
             self._watch,
             "Watch keys by prefix",
             (KEYSPACE, PREFIX, Parameter("initial", "query", FLAG, "Whether to begin with the current values (true).")),
-            (Reply(200, "An endless stream of the events change, synced and error.", _EVENTS),),
+            (Reply(200, "An endless stream of the events change, synced and error.", [_EVENTS]),),
         )
 
     async def close(self) -> None:
@@ -87,8 +87,7 @@ async def _events(changes: AsyncChanges, has_contexts: bool) -> AsyncGenerator[s
                 yield _event("synced", {})
                 continue
             tag = entity_tag(change.rev, change.ctx if has_contexts else None)
-            values = [*map(json_bytes, change.values)]
-            yield _event("change", {"key": json_bytes(change.key), "values": values, "etag": tag})
+            yield _event("change", {"key": json_bytes(change.key), **json_content(change), "etag": tag})
             # Neither step waits while changes are queued, so a long backlog would hold up all other clients.
             await asyncio.sleep(0)
     except ClientError as error:

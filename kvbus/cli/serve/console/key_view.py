@@ -13,7 +13,7 @@ from kvbus.core.placement.ring import partition_shift
 from kvbus.core.placement.tags import key_partition
 from kvbus.gateway.http.keys import entity_tag, uses_contexts
 from kvbus.gateway.http.operation import Call
-from kvbus.gateway.http.responses import json_bytes
+from kvbus.gateway.http.responses import json_content
 
 
 async def key_view(call: Call, found: Survey) -> dict[str, object]:
@@ -21,7 +21,9 @@ async def key_view(call: Call, found: Survey) -> dict[str, object]:
     keyspace, key = call.arguments["keyspace"], call.arguments["key"]
     settings = await call.user.keyspace(keyspace)
     mode, nodes = str(settings["mode"]), node_views(found.topology, "")
-    reply = await call.user.client.get(key, keyspace=keyspace, with_ttl=True, explain=mode == "ap")
+    reply = await call.user.client.get(
+        key, keyspace=keyspace, with_ttl=True, any_type=bool(settings.get("typed")), explain=mode == "ap"
+    )
 
     owners = cast("Sequence[Sequence[int]]", found.topology["owners"])
     partition = key_partition(keyspace, str(settings.get("placement", "keys")), key, partition_shift(len(owners)))
@@ -39,7 +41,7 @@ async def key_view(call: Call, found: Survey) -> dict[str, object]:
     if leaders:
         roles = {name: "leader" if name == leaders[partition] else "follower" for name in names}
     return {
-        "values": [*map(json_bytes, reply.values)],
+        **json_content(reply),
         "ttls_ms": reply.ttls_ms,
         "etag": entity_tag(reply.rev, reply.ctx if await uses_contexts(call) else None),
         "rev": None if reply.rev is None else str(reply.rev),

@@ -2,7 +2,7 @@
 
 import { keyRequest, writeFailure } from "./api.js";
 import { byId, html, notice, onClick, render } from "./dom.js";
-import { duration, fromBase64, fromJson, fromText, readable, size, toBase64, toText } from "./format.js";
+import { duration, fromBase64, fromJson, fromText, plural, readable, size, toBase64, toText } from "./format.js";
 import { colour } from "./ring.js";
 
 const [form, title, name, value, encoding, ttl] = ["editor", "key-name", "name", "value", "encoding", "ttl"].map(byId);
@@ -23,18 +23,37 @@ const chip = (node, detail) =>
 
 const lifetime = (ms) => (ms == null ? "no expiry" : `expires in ${duration(ms)}`);
 
+const isCollection = (found) => Boolean(found?.members || found?.fields);
+
+const exists = (found) => isCollection(found) || found?.values.length > 0;
+
+const shown = (data) => readable(fromJson(data), { keepLines: true });
+
+/** Shows a set or a map. After concurrent writes of different types, a key may have a plain value as well. */
+function collection({ values, members = [], fields = [] }) {
+  const part = (heading, rows) => rows.length > 0 &&
+    html("table", {}, html("caption", {}, heading), html("tbody", {}, rows.map((cells) =>
+      html("tr", {}, cells.map((data) => html("td", { class: "text" }, shown(data)))))));
+  return [
+    part("Value", values.map((data) => [data])),
+    part(`Set of ${plural(members.length, "member")}`, members.map((data) => [data])),
+    part(`Map of ${plural(fields.length, "field")}`, fields),
+  ];
+}
+
 function facts(found) {
-  const [only] = found.values.length === 1 ? found.values : [];
+  const isSingle = found.values.length === 1 && !isCollection(found);
   return html("dl", { class: "facts" },
     fact(`Replicas of partition ${found.partition}`, found.replicas.map(({ node, role }) => chip(node, role))),
     found.clock.length > 0 && fact("Vector clock", found.clock.map(([node, writes]) => chip(node, String(writes)))),
     found.rev !== null && fact("Revision", found.rev),
-    only !== undefined && [fact("TTL", lifetime(found.ttls_ms[0])), fact("Size", size(fromJson(only).length))]);
+    (isSingle || isCollection(found)) && fact("TTL", lifetime(found.ttls_ms[0])),
+    isSingle && fact("Size", size(fromJson(found.values[0]).length)));
 }
 
 const sibling = (data, index) =>
   html("li", {},
-    html("pre", { class: "text" }, readable(fromJson(data), { keepLines: true })),
+    html("pre", { class: "text" }, shown(data)),
     html("div", {},
       html("small", {}, lifetime(current.found.ttls_ms[index])),
       html("button", { type: "button", "data-sibling": index, "aria-label": `Use sibling ${index + 1}` }, "Use this")));
@@ -66,16 +85,17 @@ function draw() {
   const hasSiblings = found?.values.length > 1;
   byId("no-key").hidden = Boolean(current);
   title.hidden = byId("key-actions").hidden = !current;
-  form.hidden = byId("save").hidden = !isNew && !found;
+  form.hidden = byId("save").hidden = (!isNew && !found) || isCollection(found);
   byId("name-field").hidden = !isNew;
   byId("reload").hidden = isNew;
-  byId("delete").hidden = !found?.values.length;
+  byId("delete").hidden = !exists(found);
   name.required = isNew;
   title.classList.toggle("text", !isNew);
   render(title, isNew ? "New key" : current && readable(current.place.key));
   render(byId("save"), hasSiblings ? "Resolve siblings" : "Save");
   render(byId("value-label"), hasSiblings ? "Merged value" : "Value");
   render(byId("key-facts"), found && facts(found));
+  render(byId("collection"), isCollection(found) && collection(found));
   render(byId("siblings"), hasSiblings && [
     notice("warn", `This key has ${found.values.length} siblings from concurrent writes. Choose one or merge them below.`),
     html("ul", { class: "siblings", "aria-label": "Siblings" }, found.values.map(sibling)),
@@ -89,7 +109,7 @@ async function load(mine, ...notices) {
     mine.found = found;
     edit(fromJson(found.values[0] ?? ""), found.ttls_ms[0]);
     say(notices,
-      !found.values.length && !notices.length && notice("info", "This key does not exist."),
+      !exists(found) && !notices.length && notice("info", "This key does not exist."),
       found.degraded && notice("warn", "Too few replicas responded, so this value may be stale."));
     draw();
   } catch (error) {
@@ -140,9 +160,10 @@ form.addEventListener("submit", (event) => {
   change("Saved", async (mine) => {
     const [body, ttl_ms] = [decoded(encoding.value), ttl.value ? Math.ceil(ttl.valueAsNumber * 1000) : null];
     const place = { key: fromText(name.value), ...mine.place };
-    const { etag, values } = mine.found ?? (await keyRequest("GET", place).catch((error) => Promise.reject(new Error(error.message))));
-    if (!mine.found && values.length) throw new Error("this key exists already; open it from the list");
-    const written = await keyRequest("PUT", place, { body, ttl_ms, etag });
+    // A failed read is thrown as a plain error, because it leaves no doubt that nothing was written.
+    const found = mine.found ?? (await keyRequest("GET", place).catch((error) => Promise.reject(new Error(error.message))));
+    if (!mine.found && exists(found)) throw new Error("this key exists already; open it from the list");
+    const written = await keyRequest("PUT", place, { body, ttl_ms, etag: found.etag });
     mine.place = place;
     return written;
   });

@@ -62,7 +62,7 @@ function merge() {
   if (partitions().length && reads.every(Boolean) && JSON.stringify(reads[0]) !== JSON.stringify(reads[1])) {
     return notice("info", "The sides have diverged. Heal the network to merge them.");
   }
-  return html("p", { class: "hint" }, "After you heal the network, the replicas exchange their writes. Concurrent AP writes become siblings.");
+  return html("p", { class: "hint" }, "After you heal the network, the replicas exchange their writes. Concurrent AP writes become siblings, unless the keyspace resolves conflicts itself.");
 }
 
 function draw() {
