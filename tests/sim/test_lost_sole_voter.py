@@ -1,9 +1,12 @@
-"""A member whose vote every topology change needs can rejoin with an empty data directory."""
+"""A member whose vote every topology change needs can return with an empty or a restored data directory."""
+
+from copy import deepcopy
 
 import pytest
 
 from kvbus.sim.world import World
-from tests.sim.test_members import SPACES, end_moves, missing, write
+from tests.sim.test_lost_members import order
+from tests.sim.test_members import SPACES, ask, end_moves, missing, refusal, write
 
 
 def two_nodes(founders):
@@ -48,3 +51,46 @@ def test_the_only_voter_waits_for_a_member_that_may_have_a_newer_topology():
     end_moves(world)
     world.timeline.run(10)
     assert missing(world, "n1", b"1") == []
+
+
+def with_an_old_backup_of_the_only_voter():
+    """Return two nodes that have the keyspace "second". n1 is down, and its directory predates that keyspace."""
+    world = World(2, seed=1, partitions=2)
+    world.settle()
+    order(world, "n1", "keyspace", name="first")
+    world.kill("n1")
+    backup = deepcopy(world.processes["n1"].disk)
+    backup.stamped = "copy"
+    world.start("n1")
+    order(world, "n1", "keyspace", name="second")
+    world.timeline.run(1)
+    world.kill("n1")
+    world.processes["n1"].disk = backup
+    world.skip_directory_wait()
+    return world
+
+
+@pytest.mark.parametrize("is_isolated", [False, True])
+def test_the_restored_only_voter_does_not_decide_an_epoch_again(is_isolated):
+    world = with_an_old_backup_of_the_only_voter()
+    if is_isolated:
+        world.partition("n1")
+    world.start("n1")
+    if is_isolated:
+        code, message = refusal(ask(world, "n1", "admin.keyspace", name="third"))
+        assert code == "no_quorum"
+        assert "n2 may have a newer topology" in message
+        world.heal()
+    world.timeline.run(4)
+    first, second = world.processes.values()
+    assert first.topology.state == second.topology.state
+    assert "second" in first.node.keyspaces
+    assert world.topology.state.entries[0].voter == first.directory.kept.voter
+
+
+def test_the_restored_only_voter_can_force_remove_a_lost_member():
+    world = with_an_old_backup_of_the_only_voter()
+    world.kill("n2")
+    world.start("n1")
+    order(world, "n1", "leave", name="n2", lost=True)
+    order(world, "n1", "keyspace", name="third")

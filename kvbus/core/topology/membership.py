@@ -38,7 +38,7 @@ from kvbus.core.topology.paxos import (
 )
 from kvbus.core.topology.rebalance_estimate import RebalanceEstimate
 from kvbus.core.types import NodeIndex
-from kvbus.errors import BadRequest, ClientError, Overloaded, PeerProtocolError, Unsupported
+from kvbus.errors import BadRequest, ClientError, NoQuorum, Overloaded, PeerProtocolError, Unsupported
 from kvbus.ports.mode import Mode, ModeContext
 
 KNOWN = 0x31
@@ -184,7 +184,7 @@ class Membership:
         if fields.get("preview") is True:
             self._previews.append((call, apply))
             return
-        self._paxos.changes.append(Change(apply, partial(self._done, call), deadline))
+        self._paxos.changes.append(Change(partial(self._if_confirmed, apply), partial(self._done, call), deadline))
         # Put this node's own proposal last, so that it cannot block a force-removal. That proposal has no deadline, and
         # it may be waiting for the member that is to be removed.
         self._paxos.changes.sort(key=lambda change: change.deadline == inf)
@@ -214,6 +214,31 @@ class Membership:
         is_current = all(self._peer_epochs.get(each) == document.epoch for each in answers if each != self._me)
         return is_current and not document.is_decided_by(answers, after)
 
+    def _unconfirmed_by(self, document: Document) -> list[NodeIndex]:
+        """Return the members that may have a successor of ``document`` that this node decided alone and has forgotten.
+
+        The list is empty unless this node is the only voter and its data directory was restored or emptied. Deciding
+        before those members have reported their epochs could create two different documents with the same epoch.
+        """
+        if document.entries[self._me].voter == self._paxos.kept.voter or document.voters() != [self._me]:
+            return []
+        others = [node for node in document.living() if node != self._me]
+        return [node for node in others if self._peer_epochs.get(node, inf) > document.epoch]
+
+    def _if_confirmed(self, change: Callable[[Document], Document | None], document: Document) -> Document | None:
+        """Apply ``change``, unless a member that stays may have a newer document. See :meth:`_unconfirmed_by`."""
+        after = change(document)
+        if after is not None and (
+            absent := [each for each in self._unconfirmed_by(document) if each in after.living()]
+        ):
+            names, count = ", ".join(document.entries[node].member.name for node in absent), len(after.living())
+            raise NoQuorum(
+                f"this node's data directory was restored or emptied, so {names} may have a newer topology; start "
+                "them, or force-remove them through this node, then try again; nothing was changed",
+                details={"required": count, "alive": count - len(absent)},
+            )
+        return after
+
     def _done(self, call: Call, outcome: Document | ClientError) -> None:
         self._removals.pop(call, None)
         self._completed.append((call, outcome))
@@ -234,7 +259,7 @@ class Membership:
                 for removal in self._removals.values():
                     if removal.query == query:
                         removal.record_report(peer, report, now)
-            else:
+            elif not self._unconfirmed_by(self._paxos.kept.document):
                 self._paxos.receive(peer, frame, now, partial(self._send, out))
         except (ValueError, KeyError, TypeError, OverflowError, PeerProtocolError) as error:
             out.trace("peer_protocol_error", peer=peer, reason=str(error))
@@ -277,7 +302,7 @@ class Membership:
         self._estimate.update(len(changes.partitions_to_copy(document, self._me)) - len(self._copied(document)), now)
         if not self._has_own_change and (change := self._next_own_change(document, now)) is not None:
             self._has_own_change = True
-            self._paxos.changes.append(Change(change, self._own_change_done))
+            self._paxos.changes.append(Change(partial(self._if_confirmed, change), self._own_change_done))
 
     def _next_own_change(self, document: Document, now: float) -> Callable[[Document], Document] | None:
         me, modes, entry = self._me, self._modes.values(), document.entries[self._me]
