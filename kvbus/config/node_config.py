@@ -14,7 +14,7 @@ from kvbus.core.topology.document import Document
 from kvbus.errors import ConfigError
 from kvbus.plugins import mode_capabilities
 from kvbus.ports.engine import EngineSettings
-from kvbus.ports.mode import Limits
+from kvbus.ports.mode import PRUNABLE_ACTORS, Limits
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -58,6 +58,8 @@ class NodeConfig:
     repair_cpu_share: float = 1.0
     gossip_seconds: float = 1.0
     tombstone_grace_seconds: float = 600.0
+    prunable_actors: int = PRUNABLE_ACTORS
+    """The number of removable entries at which a key's vector clock is pruned. Only the simulator changes it."""
     limits: Limits = field(default_factory=Limits)
     insecure: bool = False
     keys: str = ""

@@ -53,6 +53,7 @@ class Metrics:
         self.merkle_exchanges_total = 0
         self.merkle_keys_repaired_total = 0
         self.collected_keys_total = 0
+        self.pruned_actors_total = 0
         # The start time (Unix ms) of the newest backup reported to this process, or 0.
         self.last_backup_ms = 0
 

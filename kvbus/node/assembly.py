@@ -141,6 +141,7 @@ def _context(
         repair_far_bytes_s=config.repair_far_bytes_s,
         pacer=Pacer(config.repair_cpu_share),
         tombstone_grace_seconds=config.tombstone_grace_seconds,
+        prunable_actors=config.prunable_actors,
         is_filling=identity.filling,
         is_copy=identity.copy_of > 0,
     )
@@ -251,7 +252,12 @@ def assemble(
     context = _context(config, keyspaces, topology, identity, engine, metrics)
     me, links = context.me, context.links
     readiness = Readiness(topology, links, is_rebuilding=context.is_filling, is_copy=context.is_copy)
-    context = replace(context, has_current_topology=readiness.has_current_topology)
+
+    def all_support(feature: str) -> bool:
+        # The gate is created after the modes, which call this function only in their steps.
+        return gate.all_have(feature)
+
+    context = replace(context, has_current_topology=readiness.has_current_topology, all_support=all_support)
     served = ServedModes(context, keyspaces, find_mode, readiness, installed_modes())
     hello = _hello(config, topology, identity, served.capabilities)
     handshake = Handshake(hello, topology.index, identity.known, joined=identity.joined, filling=identity.filling,

@@ -26,6 +26,9 @@ from kvbus.core.types import NodeIndex
 from kvbus.ports.engine import Engine
 from kvbus.ports.export import Exporter
 
+PRUNABLE_ACTORS = 4
+"""The default of ``ModeContext.prunable_actors``."""
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Limits:
@@ -90,6 +93,10 @@ class ModeContext:
 
     A mode must not end a rebuild until the function returns True.
     """
+    all_support: Callable[[str], bool] = lambda feature: True
+    """A function that returns whether every other member announced a feature when it last connected."""
+    prunable_actors: int = PRUNABLE_ACTORS
+    """The number of removable entries at which a key's vector clock is pruned."""
 
 
 class ReplicaState(NamedTuple):

@@ -265,6 +265,11 @@ def _repair_metrics(node: Node) -> Iterable[Metric]:
         "Deleted and expired keys that tombstone garbage collection has removed from this node.",
         value=metrics.collected_keys_total,
     )
+    yield CounterMetricFamily(
+        "kvbus_pruned_actors",
+        "Entries that pruning has removed from the vector clocks of this node's records.",
+        value=metrics.pruned_actors_total,
+    )
 
 
 _RUNTIME_HELP = {

@@ -25,7 +25,7 @@ from kvbus.errors import ConfigError, CorruptionError
 from kvbus.node.data_directory import Join, topology_of
 from kvbus.plugins import capabilities_of, mode_plugin
 from kvbus.ports.engine import EngineSettings
-from kvbus.ports.mode import Limits, ModePlugin
+from kvbus.ports.mode import PRUNABLE_ACTORS, Limits, ModePlugin
 from kvbus.sim.client import ClientShell, SimClient
 from kvbus.sim.greetings import Greetings
 from kvbus.sim.network import BadLine, Network
@@ -65,6 +65,7 @@ class World:
         repair_cpu_share: The largest share of a core that a node's background work may use.
         gossip_seconds: The gossip interval.
         tombstone_grace_seconds: The minimum time for which tombstones are kept.
+        prunable_actors: The number of removable entries at which a key's vector clock is pruned.
         grows: True if the cluster will grow, so ``replicas`` may exceed ``nodes``. If False, it is capped at ``nodes``.
         sites: The layout of the nodes in data centres.
         site_delay: The additional one-way latency between data centres, in seconds.
@@ -88,6 +89,7 @@ class World:
         repair_cpu_share: float = 1.0,
         gossip_seconds: float = 1.0,
         tombstone_grace_seconds: float = 600.0,
+        prunable_actors: int = PRUNABLE_ACTORS,
         grows: bool = False,
         sites: Sites | None = None,
         site_delay: float = 0.04,
@@ -117,7 +119,7 @@ class World:
             replicas=sites.replicas if sites else replicas if grows else n, members=members, keyspaces=spaces,
             storage=storage, repair_seconds=repair_seconds, tombstone_grace_seconds=tombstone_grace_seconds,
             gossip_seconds=gossip_seconds, limits=limits or Limits(), repair_far_bytes_s=repair_far_bytes_s,
-            repair_cpu_share=repair_cpu_share,
+            repair_cpu_share=repair_cpu_share, prunable_actors=prunable_actors,
         )  # fmt: skip
         first = topology_of(self._config, None)
         self._site_delay = site_delay

@@ -33,6 +33,8 @@ _REPAIR_SECONDS = 10.0
 _READING_SECONDS = 60.0
 _GRACE_SECONDS = 4.0
 """The tombstone grace period. It is short so that tombstone garbage collection runs during the faults."""
+_PRUNABLE_ACTORS = 1
+"""The threshold for pruning a vector clock. It is low so that a few crashes cause pruning during the faults."""
 _WAN_REPAIR_BYTES_S = 256 << 10
 """The bandwidth limit for repairs between data centres. It is low so that repairs are sometimes throttled."""
 _SIBLINGS = 4
@@ -79,7 +81,7 @@ def run_plan(plan: Plan, *, watch: Callable[[World], object] = lambda world: Non
         raft_groups=min(plan.raft_groups, plan.partitions), grows=is_swarm, copysets=plan.copysets,
         keyspaces=swarm_keyspaces(plan) if is_swarm else {"default": _keyspace(plan)},
         limits=Limits() if is_swarm else _limits(plan), tombstone_grace_seconds=_GRACE_SECONDS,
-        sites=plan.site_layout(),
+        sites=plan.site_layout(), prunable_actors=_PRUNABLE_ACTORS,
         repair_far_bytes_s=_WAN_REPAIR_BYTES_S,
     )  # fmt: skip
     watch(world)

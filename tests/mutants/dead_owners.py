@@ -8,10 +8,12 @@ from kvbus.core.types import NodeIndex
 from kvbus_modes.ap.coordinator import sloppy_quorum
 from kvbus_modes.ap.repair import anti_entropy_frames
 from kvbus_modes.ap.repair.background import PeerRequest
+from kvbus_modes.ap.repair.clock_pruning import ClockPruner
 from kvbus_modes.ap.repair.hinted_handoff import HintedHandoff
-from kvbus_modes.ap.repair.tombstone_gc import Fingerprints, TombstoneCollector
+from kvbus_modes.ap.repair.tombstone_gc import TombstoneCollector
+from kvbus_modes.ap.repair.two_rounds import Fingerprints
 from kvbus_modes.ap.replica.store import Replica
-from tests.mutants.planting import Mutant, replace_function, replace_method
+from tests.mutants.planting import Mutant, override_method, replace_function, replace_method
 
 
 def fallback_says_absent() -> None:
@@ -65,12 +67,28 @@ def owners_asked_only() -> None:
                 prints = {key: asked for key, asked in prints.items() if key not in refused}
         return prints
 
-    replace_method(TombstoneCollector, "_others", reachable)
-    replace_method(TombstoneCollector, "_ask", ask)
+    override_method(TombstoneCollector, "_others", reachable)
+    override_method(TombstoneCollector, "_ask", ask)
+
+
+def pruned_without_absent_members() -> None:
+    """Clock pruning ignores members that are down, although they may hold a write of a retired actor."""
+    others = ClockPruner._others
+
+    def reachable(self: ClockPruner) -> list[NodeIndex]:
+        return [peer for peer in others(self) if self._context.links.reachable() >> peer & 1]
+
+    override_method(ClockPruner, "_others", reachable)
 
 
 _SLOPPY_QUORUM, _COLLECTION = "tests/sim/test_sloppy_quorum.py::", "tests/sim/test_tombstone_gc.py::"
 MUTANTS = [
+    Mutant(
+        "pruned-without-absent",
+        "clock pruning loses a write that only an absent member holds",
+        pruned_without_absent_members,
+        test="tests/sim/test_clock_pruning.py::test_write_that_only_an_absent_member_holds_survives",
+    ),
     Mutant(
         "fallback-says-absent",
         "a fallback node reports an unknown key as absent",

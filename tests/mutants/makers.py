@@ -23,7 +23,7 @@ from kvbus_modes.ap.versions.record import assemble, spans
 from kvbus_storage.log import commit_log
 from kvbus_storage.log import recovery as log_recovery
 from kvbus_storage.sync_queue import SyncQueue
-from tests.mutants.planting import Mutant, replace_function, replace_method
+from tests.mutants.planting import Mutant, override_method, replace_function, replace_method
 
 
 def lost_dot() -> None:
@@ -157,7 +157,7 @@ def collected_by_timer() -> None:
     def others(self: TombstoneCollector) -> list[NodeIndex]:
         return []
 
-    replace_method(TombstoneCollector, "_others", others)
+    override_method(TombstoneCollector, "_others", others)
 
 
 MUTANTS = [

@@ -53,3 +53,14 @@ def replace_method(owner: type, name: str, planted: Callable[..., Any]) -> None:
     if name not in vars(owner):
         raise LookupError(f"{owner.__name__} has no {name}; has it been renamed?")
     setattr(owner, name, planted)
+
+
+def override_method(owner: type, name: str, planted: Callable[..., Any]) -> None:
+    """Override a method that ``owner`` inherits with ``planted``. Other subclasses keep the original.
+
+    Raises:
+        LookupError: The class has no such method, so the mutant must be updated to match the code.
+    """
+    if not hasattr(owner, name):
+        raise LookupError(f"{owner.__name__} has no {name}; has it been renamed?")
+    setattr(owner, name, planted)

@@ -71,7 +71,7 @@ def corrupt_source_is_kept() -> None:
 
 def touches_merge_by_bytes() -> None:
     """An AP replica chooses between two copies of a version by comparing their bytes, which can discard a touch."""
-    replace_function(record.precedence, lambda sibling: (0, 0.0, sibling))
+    replace_function(record.precedence, lambda sibling: (0, 0.0, 0, sibling))
 
 
 def reused_name_keeps_its_prefix() -> None:

@@ -49,6 +49,11 @@ class FeatureGate:
         """Return whether the latest hello of the peer called ``member`` announced ``feature``."""
         return not self._lacking(feature, [member])
 
+    def all_have(self, feature: str) -> bool:
+        """Return whether the latest hello of every other member announced ``feature``."""
+        connected, down = self._peers(self._topology.state)
+        return not self._lacking(feature, connected + down)
+
     def require(self, feature: str, document: Document) -> None:
         """Check that every member of ``document`` is connected and supports ``feature``.
 

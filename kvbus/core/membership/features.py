@@ -46,6 +46,7 @@ CANCEL_LEAVE = "cancel_leave"
 RAISE_REPLICAS = "raise_replicas"
 DROP_KEYSPACE = "drop_keyspace"
 COPYSETS = "copysets"
+PRUNE_CLOCKS = "prune_clocks"
 
 WATCH_RELAY = "watch_relay"
 FEATURES: dict[str, Feature] = {
@@ -61,6 +62,7 @@ FEATURES: dict[str, Feature] = {
     RAISE_REPLICAS: Feature(),
     DROP_KEYSPACE: Feature(),
     COPYSETS: Feature(),
+    PRUNE_CLOCKS: Feature(),
 }
 """The features of this version. Their names are sent to peers and stored, so they must never change."""
 MODE_PREFIX = "mode:"

@@ -86,7 +86,7 @@ class AntiEntropy:
         self.any_space = (spaces or [each.space for each in context.topology.state.dropped])[0]
         self._far = CrossDcPairs(context.me, context.topology)
         self._shared = self._shared_partitions()
-        self.trees = MerkleTrees(replica)
+        self.trees = MerkleTrees(replica, context.prunable_actors)
         self._filling = Rebuild(context, keyspaces, replica, self.trees, background, self._shared, EXCHANGE)
         # The peers with which a rebuild must start a new exchange. An exchange that began under an older topology is
         # not enough.

@@ -1,4 +1,4 @@
-"""The peer frames of anti-entropy and tombstone garbage collection. Source: PEER_PROTOCOL.md, "Anti-entropy"."""
+"""The peer frames of anti-entropy, tombstone collection and clock pruning. Source: PEER_PROTOCOL.md, "Anti-entropy"."""
 
 from __future__ import annotations
 
@@ -25,6 +25,8 @@ REQUESTS = (ROOTS, BUCKETS, WANTED, EQUAL, CHANGED)
 
 URGENT = 1
 """Flag of a request: the responder should handle it at high priority."""
+PRUNE = 1
+"""Flag of COLLECT and PURGE: the frame concerns the records' retired actors, and not the records themselves."""
 IN_PROGRESS = 1
 """Flag of ANSWER: this is a keep-alive, and the response is still being computed."""
 CANNOT_READ = 2

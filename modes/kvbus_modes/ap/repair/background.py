@@ -34,6 +34,7 @@ class PeerRequest(NamedTuple):
     payload: bytes
     peer: NodeIndex | None = None
     waits: bool = True
+    flags: int = 0
 
 
 Work: TypeAlias = Generator[PeerRequest | None, bytes, bytes]
@@ -224,7 +225,7 @@ class BackgroundTasks:
         if request.waits:
             task.heard_at = now
             self.open[batch] = task
-        self._send(task, request.kind, request.space, batch, request.payload, now, out)
+        self._send(task, request.kind, request.space, batch, request.payload, now, out, request.flags)
 
     def _pause(self, task: _Task, slices: int, now: float) -> None:
         due = self._pacer.charge(now, slices)

@@ -14,9 +14,11 @@ from math import inf
 from kvbus.core.keyspace import ENGINE_HEAD_BYTES
 from kvbus.core.merkle import Tree
 from kvbus.errors import CorruptionError
+from kvbus.ports.mode import PRUNABLE_ACTORS
 from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.replica.tree_changes import TrackedTree
 from kvbus_modes.ap.versions.expiry import earliest_dead_since
+from kvbus_modes.ap.versions.pruning import keys_to_prune
 
 DAMAGED = (1 << 64) - 1
 """The placeholder for the root of a replica that cannot be read."""
@@ -30,19 +32,25 @@ _RENEWED_KEYS_A_SECOND = 4000
 """The rate at which expired trees are built again, in keys per second. This takes about 1% of a core."""
 _MAX_TREES = 1024
 """The most trees that are kept in memory, at 8 KiB each. Evicted trees are built again on demand."""
+_MAX_PRUNABLE = 1 << 16
+"""The most keys that wait for pruning. Another key is noted again when it is written or its tree is built again."""
 
 
 class MerkleTrees:
     """Builds Merkle trees and scans the local replica for anti-entropy and tombstone garbage collection.
 
-    The generators yield None to end a time slice.
+    The generators yield None to end a time slice. A key is noted for pruning once ``prunable_actors`` entries of its
+    vector clock can be removed.
     """
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, prunable_actors: int = PRUNABLE_ACTORS) -> None:
         self._replica = replica
         self._changes = replica.changes
         # Maps each partition to the earliest deletion or expiry time (Unix ms) among the records read so far.
         self.earliest_expiry: dict[bytes, float] = {}
+        # The keys that had long vector clocks when they were read. Clock pruning removes keys from here.
+        self.prunable: dict[bytes, None] = {}
+        self._prunable_actors = prunable_actors
         # The number of records read in the current time slice.
         self._read_since = 0
         self._now = 0.0
@@ -89,6 +97,7 @@ class MerkleTrees:
             partition.tree.add(pairs)
             partition.reached = partition.end if len(pairs) < _SLICE_KEYS else pairs[-1][0] + b"\0"
             self._note_expiries(head, pairs)
+            self._note_prunable(pairs)
             if self._should_yield(len(pairs) + _SCAN_WORK):
                 yield None
         for _ in range(0, len(changes.noted), _SLICE_KEYS):
@@ -143,6 +152,7 @@ class MerkleTrees:
         """Apply one slice of pending changes to the trees, and return the cost in records."""
         noted = self._changes.take(_SLICE_KEYS)
         records = self._replica.present(list(noted))
+        changed: list[tuple[bytes, bytes]] = []
         for (key, old), new in zip(noted.items(), records, strict=True):
             head = key[:ENGINE_HEAD_BYTES]
             # Skip a partition whose tree was discarded because the read above encountered corruption.
@@ -150,10 +160,16 @@ class MerkleTrees:
                 self._changes.followed[head].tree.replace(key, old, new)
                 if new is not None:
                     self._note_expiries(head, [(key, new)])
+                    changed.append((key, new))
+        self._note_prunable(changed)
         return _SLICE_KEYS if noted else 0
 
     def _note_expiries(self, head: bytes, pairs: Sequence[tuple[bytes, bytes]]) -> None:
         self.earliest_expiry[head] = min(earliest_dead_since(pairs), self.earliest_expiry.get(head, inf))
+
+    def _note_prunable(self, pairs: Sequence[tuple[bytes, bytes]]) -> None:
+        if len(self.prunable) < _MAX_PRUNABLE:
+            self.prunable.update(dict.fromkeys(keys_to_prune(pairs, self._prunable_actors)))
 
     def _should_yield(self, count: int) -> bool:
         self._read_since += count

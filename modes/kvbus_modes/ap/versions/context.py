@@ -9,6 +9,9 @@ A dot consists of an *actor* and a counter. An actor is a node (*server*) togeth
 node begins a new epoch whenever it cannot be sure which counters it has used, so no dot is issued twice. Version epochs
 are unrelated to topology epochs.
 
+A vector entry with the counter ``MAX_COUNTER`` is a *watermark*. It stands for all dots of its actor and of the earlier
+epochs of the same server. :mod:`pruning` replaces the entries of old actors with one watermark for each server.
+
 Source: RECORD.md, "Context"; Preguiça et al., "Dotted Version Vectors" (2010).
 """
 
@@ -32,6 +35,8 @@ ACTOR_BYTES = 12
 VERSION = 1
 MAX_ENTRIES = 0xFFFF
 """The most entries that the decoder accepts. Contexts that are not forged are far smaller."""
+MAX_COUNTER = 0xFFFF_FFFF_FFFF_FFFF
+"""The counter of a watermark."""
 
 VECTOR_OF_ONE = b"\x01\x01\x00\x00\x00"
 """The header of a context that consists of one vector entry."""
@@ -41,21 +46,30 @@ SINGLE_DOT = b"\x01\x00\x00\x00\x00"
 _HEAD = Struct("<BI")
 _HEAD_BYTES = _HEAD.size
 _counter_at = Struct("<Q").unpack_from
+_actor_at = Struct("<IQ").unpack_from
+_WATERMARK = MAX_COUNTER.to_bytes(8, "little")
 
 _Events: TypeAlias = tuple[int, tuple[int, ...]]
 _NO_EVENTS: _Events = (0, ())
+_ALL_EVENTS: _Events = (MAX_COUNTER, ())
+
+Watermarks: TypeAlias = dict[int, int]
+"""Maps a server to the epoch of its watermark."""
 
 
 class Context:
     """An immutable, exact set of dots. ``EMPTY`` is the empty set."""
 
-    __slots__ = ("events",)
+    __slots__ = ("events", "watermarks")
 
     def __init__(self, events: dict[Actor, _Events]) -> None:
         # Maps each actor to (upto, singles), which stands for the counters 1 … upto plus the counters in singles. The
         # singles ascend, and the first is at least upto + 2. No entry is (0, ()). The caller must uphold this invariant
         # and must not change ``events`` afterwards. Other modules start from EMPTY or from bytes.
         self.events = events
+        self.watermarks: Watermarks = {}
+        if _ALL_EVENTS in events.values():
+            self.watermarks = dict(sorted(actor for actor, found in events.items() if found == _ALL_EVENTS))
 
     @staticmethod
     def from_bytes(data: bytes) -> Context:
@@ -82,7 +96,7 @@ class Context:
     def contains(self, dot: Dot) -> bool:
         actor, counter = dot
         upto, extra = self.events.get(actor, _NO_EVENTS)
-        if counter <= upto:
+        if counter <= upto or (self.watermarks and is_below(actor, self.watermarks)):
             return True
         place = bisect_left(extra, counter)
         return place < len(extra) and extra[place] == counter
@@ -95,6 +109,14 @@ class Context:
         """Return the set with ``dot`` added. The dot is folded into the vector only if it is contiguous with it."""
         return join_all((self,), (dot,))
 
+    def below(self, watermarks: Watermarks) -> Context:
+        """Return the entries that ``watermarks`` would replace."""
+        return Context({actor: found for actor, found in self.events.items() if is_below(actor, watermarks)})
+
+    def with_watermarks(self, watermarks: Watermarks) -> Context:
+        """Return the set with all dots up to ``watermarks`` added."""
+        return self.join(Context(dict.fromkeys(watermarks.items(), _ALL_EVENTS)))
+
     def latest(self) -> Iterator[Dot]:
         """Yield for each actor the dot with its largest counter, in no particular order."""
         for actor, (upto, extra) in self.events.items():
@@ -103,20 +125,23 @@ class Context:
     def clock(self) -> dict[int, int]:
         """Map each server to the number of its writes in the set, summed over epochs.
 
-        Servers are in ascending order.
+        Servers are in ascending order. The writes that a watermark stands for are not counted.
 
         This is the vector clock that the Dynamo paper writes as ``D([Sx, 2], [Sy, 1])``.
         """
         events: dict[int, int] = {}
         for (server, _), (upto, extra) in sorted(self.events.items()):
-            events[server] = events.get(server, 0) + upto + len(extra)
+            events[server] = events.get(server, 0) + (0 if upto == MAX_COUNTER else upto + len(extra))
         return events
 
     def dots(self) -> list[tuple[Actor, int, int]]:
-        """Return each range of dots as (actor, first counter, last counter), in ascending order, for debug output."""
+        """Return each range of dots as (actor, first counter, last counter), in ascending order, for debug output.
+
+        Watermarks are left out.
+        """
         runs: list[tuple[Actor, int, int]] = []
         for actor, (upto, extra) in self.events.items():
-            if upto:
+            if 0 < upto < MAX_COUNTER:
                 runs.append((actor, 1, upto))
             runs.extend((actor, counter, counter) for counter in extra)
         return sorted(runs)
@@ -128,14 +153,19 @@ class Context:
         return hash(self.to_bytes())
 
     def __repr__(self) -> str:
-        return f"Context({self.dots()})"
+        return f"Context({self.dots()}, {self.watermarks})" if self.watermarks else f"Context({self.dots()})"
 
 
 EMPTY = Context({})
 
 
+def is_below(actor: Actor, watermarks: Watermarks) -> bool:
+    """Return whether one of ``watermarks`` stands for the dots of ``actor``."""
+    return actor[1] <= watermarks.get(actor[0], -1)
+
+
 def join_all(contexts: Iterable[Context], dots: Iterable[Dot] = ()) -> Context:
-    """Return the union of all ``contexts`` and all ``dots``."""
+    """Return the union of all ``contexts`` and all ``dots``, without the entries that a watermark makes redundant."""
     events: dict[Actor, _Events] = {}
     for context in contexts:
         if not events:
@@ -155,7 +185,11 @@ def join_all(contexts: Iterable[Context], dots: Iterable[Dot] = ()) -> Context:
             events[actor] = _folded(upto, (*extra, counter))
         elif counter == upto + 1:
             events[actor] = (counter, ())
-    return Context(events)
+    joined = Context(events)
+    if watermarks := joined.watermarks:
+        for actor in [actor for actor in events if actor[1] < watermarks.get(actor[0], 0)]:
+            del events[actor]
+    return joined
 
 
 def covers(data: bytes, start: int, end: int, actor: bytes, counter: int) -> bool:
@@ -176,6 +210,14 @@ def covers(data: bytes, start: int, end: int, actor: bytes, counter: int) -> boo
         if counter < known and (place - first) // ENTRY_BYTES < _HEAD.unpack_from(data, start)[1]:
             return True
         place = data.find(actor, place + ENTRY_BYTES, end)
+    place = data.find(_WATERMARK, first + ACTOR_BYTES, end)
+    while place >= 0:
+        index, offset = divmod(place - first, ENTRY_BYTES)
+        if offset == ACTOR_BYTES and data.startswith(actor[:4], place - ACTOR_BYTES):
+            is_in_vector = index < _HEAD.unpack_from(data, start)[1]
+            if is_in_vector and _actor_at(actor) <= _actor_at(data, place - ACTOR_BYTES):
+                return True
+        place = data.find(_WATERMARK, place + 1, end)
     return False
 
 

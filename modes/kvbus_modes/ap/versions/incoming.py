@@ -10,11 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from kvbus_modes.ap.versions.context import ACTOR_BYTES
+from kvbus_modes.ap.versions.context import ACTOR_BYTES, covers
 from kvbus_modes.ap.versions.overwrites import MANY, all_simple, can_replace
 from kvbus_modes.ap.versions.record import DOT_BEGIN, HEAD_BYTES, ONE, ONE_BYTES, ONE_SIBLING, TOMBSTONE, decode_record
 from kvbus_modes.ap.versions.siblings import joined_vector, merge
-from kvbus_modes.ap.versions.version_vectors import counter_at, entry_at
 
 _MAX_SIBLINGS = 4096
 """The most siblings that an incoming record may have, which is four times the highest sibling cap.
@@ -90,5 +89,4 @@ def _follows_all(record: bytes, present: bytes) -> bool:
         return False
     # The incoming record's dot must not be in either record's context. The local context is a subset of the incoming
     # context, so checking the incoming context is enough.
-    seen: bool = counter <= counter_at(context, entry_at(context, record[DOT_BEGIN : DOT_BEGIN + ACTOR_BYTES]))
-    return not seen
+    return not covers(context, 0, context_bytes, record[DOT_BEGIN : DOT_BEGIN + ACTOR_BYTES], counter)

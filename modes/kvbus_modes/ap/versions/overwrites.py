@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from operator import gt, itemgetter
 from struct import Struct, pack
 
-from kvbus_modes.ap.versions.context import ACTOR_BYTES, ENTRY, ENTRY_BYTES, VECTOR_OF_ONE
+from kvbus_modes.ap.versions.context import ACTOR_BYTES, ENTRY, ENTRY_BYTES, MAX_COUNTER, VECTOR_OF_ONE
 from kvbus_modes.ap.versions.record import (
     DOT_BEGIN,
     DOT_END,
@@ -31,7 +31,7 @@ from kvbus_modes.ap.versions.record import (
     TOMBSTONE,
     VALUE,
 )
-from kvbus_modes.ap.versions.siblings import MAX_COUNTER, EpochLease, joined_vector
+from kvbus_modes.ap.versions.siblings import EpochLease, joined_vector
 
 _HEAD_BYTES = len(VECTOR_OF_ONE)
 _AFTER_EXPIRY = ONE_BYTES + EXPIRY_BYTES
@@ -242,6 +242,6 @@ def _is_vector_without(context: bytes, actor: bytes, counter: int) -> bool:
         if (server, epoch) <= last or not upto:
             return False
         last = (server, epoch)
-        if upto >= counter and last == _actor(actor):
+        if upto >= counter and (last == _actor(actor) or (upto == MAX_COUNTER and (server, 0) <= _actor(actor) < last)):
             return False
     return True

@@ -123,12 +123,13 @@ def timestamp_and_expiry(data: bytes, begin: int) -> tuple[int, float]:
     return timestamp, EXPIRY.unpack_from(data, begin + SIBLING_BYTES)[0] if flags == EXPIRING else inf
 
 
-def precedence(sibling: bytes) -> tuple[int, float, bytes]:
+def precedence(sibling: bytes) -> tuple[int, float, int, bytes]:
     """Return the sort key of encoded siblings that have the same dot. A merge keeps the highest.
 
-    Correct copies differ only in the timestamp and the expiry. The bytes make replicas converge in any other case.
+    A touch changes the timestamp or the expiry, and pruning makes a copy shorter. The bytes make replicas converge in
+    any other case.
     """
-    return *timestamp_and_expiry(sibling, 0), sibling
+    return *timestamp_and_expiry(sibling, 0), -len(sibling), sibling
 
 
 def without_values(record: bytes) -> bytes:

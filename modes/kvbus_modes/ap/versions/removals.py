@@ -6,7 +6,7 @@ and the local record has none. The record must then have been purged here. The i
 and deriving the next dot from that copy would issue those dots again. The node therefore ends the lease.
 
 Ending the lease on every purge would be equally safe. However, each new lease adds an entry to the context of every key
-that is written afterwards.
+that is written afterwards, until :mod:`pruning` removes the entry.
 """
 
 from __future__ import annotations

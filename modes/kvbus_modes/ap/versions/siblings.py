@@ -3,10 +3,11 @@
 The following rules apply:
 
 - A sibling is obsolete if and only if some sibling's context contains its dot. ``merge`` takes the union by dot and
-  removes the obsolete siblings. A touch (a TTL update) can leave replicas with different copies of one sibling, and
-  ``precedence`` chooses among those copies.
-- A dot is issued once, and its context never changes. A server therefore issues further dots of an epoch only within
-  the lease that began the epoch. A record that is read in a later lease may lack dots that were issued and then lost.
+  removes the obsolete siblings. A touch (a TTL update) or :mod:`pruning` can leave replicas with different copies of
+  one sibling, and ``precedence`` chooses among those copies.
+- A dot is issued once, and the versions that it replaces never change. A server therefore issues further dots of an
+  epoch only within the lease that began the epoch. A record that is read in a later lease may lack dots that were
+  issued and then lost.
 - A write replaces the versions that its context covers. A write without a context replaces all versions that its
   coordinator holds. Every write also replaces the coordinator's deleted and expired versions, along with the older
   versions that those had replaced.
@@ -34,6 +35,7 @@ from kvbus_modes.ap.versions.context import (
     EMPTY,
     ENTRY,
     ENTRY_BYTES,
+    MAX_COUNTER,
     SINGLE_DOT,
     VECTOR_OF_ONE,
     Context,
@@ -60,7 +62,6 @@ from kvbus_modes.ap.versions.record import (
 )
 from kvbus_modes.ap.versions.version_vectors import counter_at, newest_epoch, own_entry_at, with_next
 
-MAX_COUNTER = 0xFFFF_FFFF_FFFF_FFFF
 LOGICAL_BITS = 16
 """The number of low bits of a timestamp that hold a counter. The high bits hold Unix time in milliseconds."""
 
@@ -318,9 +319,17 @@ def _coordinate_any(
         seen, context = known, known.to_bytes()
     else:
         seen = _request_context(context, lease)
-        if current is not None and (dead := [span for span in spans(current) if _is_dead(current, span, wall_ms)]):
-            seen = seen.join(_joined(current, dead))
-            context = seen.to_bytes()
+        if current is not None:
+            # The client may have read the key before it was pruned. The write then inherits the watermarks of the
+            # versions that it replaces. Otherwise a client that reuses each reply's context would undo all pruning.
+            inherited = [
+                span
+                for span in spans(current)
+                if _is_dead(current, span, wall_ms) or (known.watermarks and seen.contains(span.dot))
+            ]
+            if inherited:
+                seen = seen.join(_joined(current, inherited))
+                context = seen.to_bytes()
     dot = _next_dot(known, seen, lease)
     (server, epoch), counter = dot
     record = encode_one(ENTRY.pack(server, epoch, counter), context, timestamp, expiry_ms, value)
@@ -358,7 +367,15 @@ def _next_dot(known: Context, seen: Context, lease: EpochLease) -> Dot:
 
     A forged context, in this request or accepted by another coordinator, may contain dots that were never issued. These
     dots are skipped, because the new version would be obsolete immediately.
+
+    Raises:
+        BadRequest: A forged watermark covers the epochs that this lease has yet to issue.
     """
+    if known.watermarks.get(lease.server, -1) > lease.next_epoch:
+        raise BadRequest(
+            f"the key was written with a forged ctx that covers future writes of server {lease.server}; "
+            "delete the key through another node, and write it again after tombstone_grace_s"
+        )
     epoch, counter = max(
         (
             (epoch, counter)

@@ -5,6 +5,7 @@ Each sibling holds the full state, which has two independent parts:
 - *Entries* form an observed-remove set. An entry is a set member, a map field or the plain value, together with the dot
   that wrote it. The sibling's context serves as the set of observed dots, so removed entries leave no trace.
 - *Shares* form a counter. Each actor has one share, with a floor that marks how much of it has been deleted.
+  :mod:`pruning` merges the shares of a server's retired actors into one, which belongs to the actor of the watermark.
 
 A read folds the siblings into one state. A write folds them too, and stores one sibling that replaces them all.
 
@@ -13,7 +14,7 @@ The terms *dot*, *actor* and *context* are defined in :mod:`context`. Source: RE
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
 from typing import NamedTuple, TypeAlias
@@ -22,7 +23,7 @@ import cbor2
 
 from kvbus.core.typed.values import TypedValue
 from kvbus.core.typed.writes import as_integer
-from kvbus_modes.ap.versions.context import Actor, Dot
+from kvbus_modes.ap.versions.context import Actor, Dot, Watermarks, is_below
 from kvbus_modes.ap.versions.record import Sibling, decode_record
 from kvbus_modes.ap.versions.siblings import EpochLease, coordinate
 
@@ -52,11 +53,15 @@ class Entry(NamedTuple):
 
 @dataclass(slots=True)
 class State:
-    """The entries by name and dot, the shares by actor, and the time (Unix ms) at which the state expires."""
+    """The entries by name and dot, the shares by actor, and the time (Unix ms) at which the state expires.
+
+    ``watermarks`` are those of the state's context. The share of a watermark's actor is a merged share.
+    """
 
     entries: dict[tuple[bytes, Dot], Entry] = field(default_factory=dict[tuple[bytes, Dot], Entry])
     shares: dict[Actor, Share] = field(default_factory=dict[Actor, Share])
     expiry_ms: float = 0
+    watermarks: Watermarks = field(default_factory=dict[int, int])
 
     @property
     def is_counter(self) -> bool:
@@ -108,7 +113,7 @@ def fold(record: bytes | None, wall_ms: int) -> State:
     if len(states) == 1 and living:
         return states[0]
     observed = [(state, sibling.context.with_dot(sibling.dot)) for state, sibling in zip(states, siblings, strict=True)]
-    joined = State()
+    joined = State(watermarks=_align_shares(states))
     for state in living:
         for key, entry in state.entries.items():
             if all(key in other.entries or not seen.contains(key[1]) for other, seen in observed):
@@ -121,6 +126,73 @@ def fold(record: bytes | None, wall_ms: int) -> State:
         joined.shares[actor] = Share(latest, floor if expiries else latest)
         joined.expiry_ms = max([joined.expiry_ms, *expiries])
     return joined
+
+
+def _align_shares(states: Sequence[State]) -> Watermarks:
+    """Merge the shares of all ``states`` up to their highest watermarks, and return these watermarks.
+
+    The pruned state has the final sum of the retired actors. A merged share cannot be split again, so a delete in
+    another state applies to it only if the delete saw exactly that sum. All members had the sum when they agreed to the
+    pruning, so only a state from a restored data directory can lack a part of it.
+    """
+    watermarks = dict(sorted(actor for state in states for actor in state.watermarks.items()))
+    if not watermarks:
+        return watermarks
+    for state in states:
+        state.shares = _merged(state.shares, watermarks)
+    for actor in watermarks.items():
+        pruned = [state for state in states if actor in state.watermarks.items()]
+        final = max(state.shares.get(actor, Share()).latest for state in pruned)
+        for state in states:
+            latest, floor = state.shares.pop(actor, Share())
+            if latest == final > _START and (floor == latest or actor in state.watermarks.items()):
+                state.shares[actor] = Share(latest, floor)
+            elif latest > floor and final > _START:
+                state.shares[actor] = Share(min(latest, final))
+    return watermarks
+
+
+def _merged(shares: Mapping[Actor, Share], watermarks: Watermarks) -> dict[Actor, Share]:
+    """Return ``shares`` with those below each watermark added up. The counters of the marks are added up too."""
+    merged: dict[Actor, Share] = {}
+    for actor, share in shares.items():
+        owner = (actor[0], watermarks[actor[0]]) if is_below(actor, watermarks) else actor
+        latest, floor = merged.get(owner, Share())
+        merged[owner] = Share(_add(latest, share.latest), _add(floor, share.floor))
+    return merged
+
+
+def _add(a: Mark, b: Mark) -> Mark:
+    return a[0] + b[0], a[1] + b[1]
+
+
+def encode_retired_shares(sibling: Sibling, watermarks: Watermarks) -> bytes:
+    """Return a canonical encoding of the sibling's shares that ``watermarks`` would merge.
+
+    Raises:
+        ValueError: As for :func:`decode`.
+    """
+    return cbor2.dumps(sorted(row for row in _rows(decode(sibling).shares) if is_below((row[0], row[1]), watermarks)))
+
+
+def with_merged_shares(value: bytes | None, watermarks: Watermarks) -> bytes | None:
+    """Return a sibling's well-formed value with the shares below each watermark merged into one."""
+    if value is None:
+        return None
+    actors, entries, rows, added, by = cbor2.loads(value[1:])
+    return VERSION + cbor2.dumps((actors, entries, _rows(_merged(_shares(rows), watermarks)), added, by))
+
+
+def _rows(shares: Mapping[Actor, Share]) -> list[tuple[int, ...]]:
+    return [(*actor, *latest, *floor) for actor, (latest, floor) in shares.items()]
+
+
+def _shares(rows: Iterable[Iterable[int]]) -> dict[Actor, Share]:
+    shares: dict[Actor, Share] = {}
+    for row in rows:
+        server, epoch, counter, total, floor_counter, floor_total = map(int, row)
+        shares[server, epoch] = Share((counter, total), (floor_counter, floor_total))
+    return shares
 
 
 def write(
@@ -159,9 +231,8 @@ def encode(state: State, new: Mapping[bytes, Entry], by: int | None) -> bytes:
         (name, actors.setdefault(actor, len(actors)), counter, *entry)
         for (name, (actor, counter)), entry in state.entries.items()
     ]
-    shares = [(*actor, *latest, *floor) for actor, (latest, floor) in state.shares.items()]
     added = [(name, *entry) for name, entry in new.items()]
-    return VERSION + cbor2.dumps((list(actors), entries, shares, added, by))
+    return VERSION + cbor2.dumps((list(actors), entries, _rows(state.shares), added, by))
 
 
 def decode(sibling: Sibling) -> State:
@@ -171,10 +242,12 @@ def decode(sibling: Sibling) -> State:
         ValueError: The value has an unknown version or is malformed.
     """
     if sibling.value is None:
-        return State()
+        return State(watermarks=sibling.context.watermarks)
     if not sibling.value.startswith(VERSION):
         raise ValueError(f"typed state version {sibling.value[:1].hex()} is unknown")
-    state = State(expiry_ms=inf if sibling.expiry_ms is None else sibling.expiry_ms)
+    state = State(
+        expiry_ms=inf if sibling.expiry_ms is None else sibling.expiry_ms, watermarks=sibling.context.watermarks
+    )
     try:
         pairs, entries, shares, added, by = cbor2.loads(sibling.value[1:])
         actors = [(int(server), int(epoch)) for server, epoch in pairs]
@@ -183,9 +256,7 @@ def decode(sibling: Sibling) -> State:
             state.entries[b"" + name, (actors[actor], int(counter))] = Entry(int(timestamp), b"" + value)
         for name, timestamp, value in added:
             state.entries[b"" + name, sibling.dot] = Entry(int(timestamp), b"" + value)
-        for share in shares:
-            server, epoch, counter, total, floor_counter, floor_total = map(int, share)
-            state.shares[server, epoch] = Share((counter, total), (floor_counter, floor_total))
+        state.shares = _shares(shares)
         if by is not None:
             actor, counter = sibling.dot
             latest, floor = state.shares.get(actor, Share())

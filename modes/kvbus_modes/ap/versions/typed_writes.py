@@ -14,7 +14,7 @@ from typing import NamedTuple
 from kvbus.core.typed.values import TypedValue
 from kvbus.core.typed.writes import Draft, Edit, Increment, Result, Touch, Write
 from kvbus.errors import ClientError
-from kvbus_modes.ap.versions.context import Dot
+from kvbus_modes.ap.versions.context import Actor, Dot, is_below
 from kvbus_modes.ap.versions.record import decode_record
 from kvbus_modes.ap.versions.siblings import EpochLease, merge
 from kvbus_modes.ap.versions.typed import FIELD, MEMBER, VALUE, Entry, Share, State, decode, fold, write
@@ -146,13 +146,15 @@ def repeat_removals(
 def _raise_floors(state: State, theirs: State, dot: Dot) -> bool:
     """Delete the increments in ``theirs`` from ``state``, and return whether there were any.
 
-    The coordinator knew all increments of its own actor, so those that remain are newer than the delete.
+    The coordinator knew all increments of its own actor, so those that remain are newer than the delete. The
+    increments below a watermark are deleted as a whole, because one of the states may have merged their shares.
     """
-    raised = {
-        actor: Share(share.latest, theirs.shares[actor].latest)
-        for actor, share in state.shares.items()
-        if actor != dot[0] and actor in theirs.shares and theirs.shares[actor].latest > share.floor
-    }
+    raised: dict[Actor, Share] = {}
+    for actor, (latest, floor) in state.shares.items():
+        is_retired = is_below(actor, state.watermarks) or is_below(actor, theirs.watermarks)
+        seen = latest if is_retired else theirs.shares.get(actor, Share()).latest
+        if actor != dot[0] and seen > floor:
+            raised[actor] = Share(latest, seen)
     state.shares |= raised
     return bool(raised)
 

@@ -1,0 +1,255 @@
+"""Agreement of all members in two rounds, which tombstone garbage collection and clock pruning both need.
+
+Both discard metadata, which is safe only if no node holds a version that still needs the metadata. The steps are:
+
+1. An owner sends a fingerprint for each key to *every* member. A member agrees if its record matches the fingerprint,
+   or if it has no record (the first round).
+2. The owner pauses, and waits until all frames that the members had sent by the first round have been delivered.
+3. The owner asks every member again (the second round).
+4. If all members agreed in both rounds, each member applies the decision to its record, provided that it still matches.
+
+Source: PEER_PROTOCOL.md, "Tombstone garbage collection".
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Generator, Sequence
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import ClassVar, TypeAlias
+
+from kvbus.core.keyspace import partition_of_key
+from kvbus.core.tick import Effects, Tick
+from kvbus.core.types import BatchId, NodeIndex
+from kvbus.errors import ReadOnly
+from kvbus.ports.mode import ModeContext
+from kvbus.wire.peer_frames import Head, pack_head
+from kvbus_modes.ap.repair import anti_entropy_frames as frames
+from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
+from kvbus_modes.ap.repair.background import BackgroundTasks, PeerRequest, Work
+from kvbus_modes.ap.repair.delivery_tracking import DeliveryTracker
+from kvbus_modes.ap.repair.durability import until_durable
+from kvbus_modes.ap.replica.ownership import Ownership
+from kvbus_modes.ap.replica.peer_requests import send_if_durable
+from kvbus_modes.ap.replica.store import Replica
+
+COLLECTION_JOB = "collection"
+_LONGEST_PAUSE_SECONDS = 30.0
+
+Fingerprints: TypeAlias = dict[bytes, int]
+"""Fingerprints by engine key."""
+Proposal: TypeAlias = Generator[None, bytes, Fingerprints]
+"""A background task that finds the keys for a first round."""
+
+
+class TwoRounds(ABC):
+    """Runs the rounds that this node initiates, and responds to those of other members."""
+
+    _TASK: ClassVar[str]
+    """The name of the background tasks."""
+    _FLAGS: ClassVar[int]
+    """The flags of the COLLECT and PURGE frames."""
+    _ASKED_KEYS: ClassVar[int]
+    """The number of keys in one COLLECT request. It should be about 1 ms of work for each member."""
+
+    def __init__(
+        self,
+        context: ModeContext,
+        replica: Replica,
+        background: BackgroundTasks,
+        anti_entropy: AntiEntropy,
+        ownership: Ownership,
+        new_batch: Callable[[], BatchId],
+    ) -> None:
+        self._context = context
+        self._replica = replica
+        self._background = background
+        self._trees = anti_entropy.trees
+        self._ownership = ownership
+        self._new_batch = new_batch
+        # The topology epoch under which the members agreed.
+        self._epoch = context.topology.epoch
+        self._pause_seconds = min(_LONGEST_PAUSE_SECONDS, context.tombstone_grace_seconds / 2)
+        self.every_seconds = self._pause_seconds / 2
+        # The keys that all members agreed to in the first round, and the time of the second round. The time is
+        # infinity until the second round is scheduled.
+        self._agreed: Fingerprints = {}
+        self._second_round_at = inf
+        # Maps each member to the time of its last COLLECT request. That member's second round can succeed only after
+        # all frames that this node sent before that time have been delivered.
+        self._asked_at: dict[NodeIndex, float] = {}
+        self._deliveries = DeliveryTracker(background, anti_entropy.any_space, f"{self._TASK} delivery")
+        # The keys that all members agreed to in both rounds.
+        self.decided: list[Fingerprints] = []
+        # Two node masks. ``_asked`` is the member whose response is awaited, and ``_waits_for`` holds the members that
+        # blocked the last round.
+        self._asked = 0
+        self._waits_for = 0
+
+    @abstractmethod
+    def _proposal(self, wall_ms: int) -> Proposal | None:
+        """Return the task that finds the keys for a first round, or None if no round is due."""
+
+    @abstractmethod
+    def _matches(self, key: bytes, record: bytes, expected: int, wall_ms: int) -> bool:
+        """Return whether this node, which holds ``record``, agrees to the fingerprint ``expected``."""
+
+    @abstractmethod
+    def _apply(self, fingerprints: Fingerprints, out: Effects) -> None:
+        """Apply a decision to the local records that still match.
+
+        Raises:
+            ReadOnly: The disk is full. Nothing was changed.
+        """
+
+    def _idle_work(self, now: float) -> Work | None:
+        """Return a task for a run of the periodic job in which no round is due."""
+        return None
+
+    def _report(self) -> bytes:
+        """Return the data that this node reports to the initiator before a second round."""
+        return b""
+
+    def _confirmed(self, fingerprints: Fingerprints, reports: dict[NodeIndex, bytes]) -> Fingerprints:
+        """Return the keys that enter the second round, given the :meth:`_report` of each member."""
+        return fingerprints
+
+    def begin(self, tick: Tick, out: Effects) -> None:
+        """Start the first or the second round, if one is due."""
+        if self._epoch != self._context.topology.epoch:
+            self._epoch, self._agreed = self._context.topology.epoch, {}
+        if COLLECTION_JOB not in tick.jobs:
+            return
+        if self._deliveries.proven_at < max(self._asked_at.values(), default=-inf):
+            self._deliveries.confirm(self._others(), tick.now, out)
+        if self._background.peers(self._TASK):
+            return
+        proposal = None if self._agreed else self._proposal(tick.wall_ms)
+        self._waits_for, self._asked = self._asked, 0
+        if proposal is None and not self._agreed:
+            self._waits_for = 0
+            if work := self._idle_work(tick.now):
+                self._begin(work, out)
+        elif away := self._unavailable():
+            self._waits_for, self._agreed = away, {}
+        elif proposal is not None:
+            self._begin(self._first_round(proposal), out)
+            self._second_round_at = inf
+        elif self._second_round_at == inf:
+            self._second_round_at = tick.now + self._pause_seconds
+            self._asked_at[self._context.me] = tick.now
+        elif tick.now >= self._second_round_at and self._has_delivered(self._context.me):
+            agreed, self._agreed = self._agreed, {}
+            self._begin(self._second_round(agreed), out)
+
+    def proceed(self, out: Effects) -> None:
+        """Apply the decisions of the second round on all members."""
+        while self.decided:
+            agreed = self.decided.pop()
+            frame = self._head(frames.PURGE, self._new_batch(), self._FLAGS) + frames.fingerprints_payload(agreed)
+            for peer in self._others():
+                out.send_peer(peer, frame)
+            with suppress(ReadOnly):
+                self._apply(agreed, out)
+
+    def serve(self, peer: NodeIndex, head: Head, frame: bytes, tick: Tick, out: Effects) -> None:
+        """Respond to COLLECT with the keys that this node agrees to, or carry out a PURGE.
+
+        A COLLECT without keys asks whether all frames that this node sent before the peer's last query have been
+        delivered.
+
+        Raises:
+            PeerProtocolError: The frame violates the protocol.
+        """
+        fingerprints = frames.read_fingerprints(frame)
+        if head.kind == frames.PURGE:
+            if head.epoch == self._context.topology.epoch:
+                # If the topology epochs differ, a member may have joined that was not asked, so the PURGE is ignored.
+                with suppress(ReadOnly):
+                    self._apply(fingerprints, out)
+            return
+        records, damage = self._replica.read(list(fingerprints), out)
+        if fingerprints:
+            self._asked_at[peer] = tick.now
+        is_same = head.epoch == self._context.topology.epoch
+        if (
+            damage
+            or self._ownership.pending_takeovers
+            or not is_same
+            or not (fingerprints or self._has_delivered(peer))
+        ):
+            out.send_peer(peer, self._head(frames.ANSWER, head.batch, frames.CANNOT_READ))
+            return
+        agreed = bytes(
+            record is None or self._matches(key, record, expected, tick.wall_ms)
+            for (key, expected), record in zip(fingerprints.items(), records, strict=True)
+        )
+        # Wait for the fsync before responding. Until a record or a purge is durable, a power failure could bring back
+        # the old value.
+        answer = self._head(frames.ANSWER, head.batch) + (agreed if fingerprints else self._report())
+        self._replica.when_synced(partial(send_if_durable, peer, answer), tick.now, out)
+
+    def _has_delivered(self, requester: NodeIndex) -> bool:
+        return self._deliveries.proven_at >= self._asked_at.get(requester, inf)
+
+    def _owners(self, head: bytes) -> Sequence[NodeIndex]:
+        return self._context.topology.owners[partition_of_key(head)]
+
+    def _unavailable(self) -> int:
+        """Return the mask of the members that cannot be asked, including this node if it is rebuilding."""
+        away = sum(1 << peer for peer in self._others()) & ~self._context.links.reachable()
+        return away | self._replica.is_filling << self._context.me
+
+    def _others(self) -> list[NodeIndex]:
+        return [node for node in self._context.topology.state.living() if node != self._context.me]
+
+    def _begin(self, work: Work, out: Effects) -> None:
+        self._background.begin(self._TASK, self._context.me, work, out, urgent=False)
+
+    def _first_round(self, proposal: Proposal) -> Work:
+        epoch, rollbacks = self._epoch, self._replica.rollbacks
+        found = yield from proposal
+        yield from until_durable(self._replica, rollbacks)
+        agreed: Fingerprints = {}
+        for part in self._parts(found):
+            agreed |= yield from self._ask(part)
+            yield None
+        self._agreed = agreed if epoch == self._epoch else {}
+        return b""
+
+    def _second_round(self, found: Fingerprints) -> Work:
+        epoch, reports = self._epoch, {self._context.me: self._report()}
+        for peer in self._others():
+            reports[peer] = yield self._request({}, peer)
+        for part in self._parts(found):
+            agreed = yield from self._ask(self._confirmed(part, reports))
+            if agreed and epoch == self._context.topology.epoch:
+                self.decided.append(agreed)
+            yield None
+        return b""
+
+    def _ask(self, fingerprints: Fingerprints) -> Generator[PeerRequest | None, bytes, Fingerprints]:
+        """Return the entries of ``fingerprints`` that every other member agrees to."""
+        for peer in self._others():
+            if fingerprints:
+                answer = yield self._request(fingerprints, peer)
+                fingerprints = {
+                    key: expected
+                    for (key, expected), agrees in zip(fingerprints.items(), answer, strict=False)
+                    if agrees
+                }
+        self._asked = 0
+        return fingerprints
+
+    def _request(self, fingerprints: Fingerprints, peer: NodeIndex) -> PeerRequest:
+        self._asked = 1 << peer
+        return PeerRequest(frames.COLLECT, 0, frames.fingerprints_payload(fingerprints), peer, flags=self._FLAGS)
+
+    def _parts(self, fingerprints: Fingerprints) -> list[Fingerprints]:
+        items = list(fingerprints.items())
+        return [dict(items[at : at + self._ASKED_KEYS]) for at in range(0, len(items), self._ASKED_KEYS)]
+
+    def _head(self, kind: int, batch: int, flags: int = 0) -> bytes:
+        return pack_head(kind, space=0, batch=batch, epoch=self._context.topology.epoch, flags=flags)
