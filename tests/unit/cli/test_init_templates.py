@@ -9,6 +9,7 @@ from ruamel.yaml import YAML
 from typer.testing import CliRunner
 
 from kvbus.cli.main import app
+from kvbus.local.folder import ClusterFolder, planned_node
 from tests.unit.cli.test_init import THREE, files, init
 
 
@@ -66,6 +67,12 @@ def test_monitoring_files_are_added_to_an_existing_directory_but_never_overwritt
     rmtree(tmp_path / "monitoring")
     assert run(tmp_path, "--monitoring").exit_code == 0
     assert targets(tmp_path) == ["10.0.0.1:7403", "10.0.0.2:7403", "10.0.0.3:7403"]
+
+
+def test_the_nodes_of_a_local_cluster_are_the_targets(tmp_path):
+    ClusterFolder(tmp_path).write([planned_node(tmp_path, number, 9000) for number in range(2)])
+    assert run(tmp_path, "--monitoring").exit_code == 0
+    assert targets(tmp_path) == ["127.0.0.1:9003", "127.0.0.1:9013"]
 
 
 def test_without_nodes_the_targets_are_the_default_local_cluster(tmp_path):

@@ -21,8 +21,8 @@ def scrape_targets(folder: Path) -> list[str]:
     Raises:
         ConfigError: A node's configuration cannot be read.
     """
-    if (folder / "cluster.json").exists():
-        return [node.http for node in ClusterFolder(folder).nodes()]
+    if (local := ClusterFolder(folder)).exists():
+        return [node.http for node in local.nodes()]
     return [_http_address(read_toml(path)) for machine in sorted(folder.glob("*")) for path in _config_files(machine)]
 
 
