@@ -41,7 +41,8 @@ def test_get_imports_no_heavy_library_and_no_other_command():
     assert output == "hello"
     assert modules & HEAVY == set()
     assert {name for name in modules if name.startswith("kvbus.cli.") and name.count(".") > 2} == {
-        "kvbus.cli.data.keys"
+        "kvbus.cli.data.keys",
+        "kvbus.cli.data.typed_output",
     }
 
 
