@@ -261,7 +261,8 @@ class TxnConflict(Conflict):
         return {key: _revised_get(values, revision) for key, revision, values in rows}
 
 
-Outcome = PutReply | GetReply | UpdateReply | TxnReply | int | set[bytes] | dict[bytes, bytes] | Fields | ClientError
+Outcome = PutReply | GetReply | UpdateReply | TxnReply | int | set[bytes] | Fields | ClientError
+"""The result of an operation. The result of ``fields`` is a dict like ``Fields``, but its keys are bytes."""
 _Plain = TypeVar("_Plain", GetReply, ScanEntry)
 
 
@@ -345,7 +346,7 @@ def _typed_outcome(shape: str, reply: Fields) -> Outcome:
         if shape == "set":
             return set(cast("list[bytes]", reply["members"]))
         if shape == "map":
-            return dict(cast("list[tuple[bytes, bytes]]", reply["fields"]))
+            return dict(cast("list[tuple[str, object]]", reply["fields"]))
         added, removed = cast("tuple[int, int]", (reply["added"], reply["removed"]))
     except (KeyError, TypeError, ValueError) as error:
         raise MalformedReply(f"the reply has no valid {shape}") from error

@@ -1,6 +1,6 @@
 """The calls of typed keyspaces, which behave the same in both modes while the cluster is healthy."""
 
-from itertools import count
+from itertools import accumulate, count
 
 import pytest
 
@@ -150,6 +150,27 @@ def test_pipeline_keeps_the_order_of_operations(client, key):
     assert sum(each.result().added for each in adds) == 3
     assert (members.result(), fields.result()) == ({b"a", b"c"}, {b"f": b"2"})
     assert sorted(each.result() for each in numbers) == list(range(1, 21))
+
+
+def test_equal_increments_share_a_request_and_keep_their_own_results(cluster, client, key):
+    def served():
+        return sum(process.node.stats()["answered_total"] for process in cluster.world.processes.values())
+
+    before, steps = served(), [-3] * 25 + [7] + [-3] * 25
+    with client.pipeline() as batch:
+        numbers = [batch.incr(key, step) for step in steps]
+    assert [each.result() for each in numbers] == list(accumulate(steps))
+    assert 0 < served() - before <= 8
+
+
+def test_only_the_increments_that_overflow_fail(client, key):
+    client.put(key, b"%d" % (2**63 - 4))
+    with client.pipeline(raise_on_error=False) as batch:
+        numbers = [batch.incr(key) for _ in range(6)]
+    assert [each.result() for each in numbers[:3]] == [2**63 - 3, 2**63 - 2, 2**63 - 1]
+    for each in numbers[3:]:
+        with pytest.raises(BadRequest, match="64 bits"):
+            each.result()
 
 
 @pytest.mark.parametrize("name", ["n1", "n2", "n3", "n4"])

@@ -1,5 +1,7 @@
 """Typed keyspaces under network partitions, fallbacks and tombstone collection, and the rules for creating them."""
 
+from itertools import accumulate
+
 import pytest
 
 from kvbus import NoQuorum, TooLarge, TypedValue
@@ -136,9 +138,10 @@ def test_operations_of_one_tick_form_one_version_per_key(monkeypatch):
 
     monkeypatch.setattr(Process, "take_frames", record)
     with world.client("n1").pipeline() as batch:
-        numbers = [batch.incr("hot") for _ in range(200)]
+        # The client does not sum increments whose amounts differ.
+        numbers = [batch.incr("hot", step) for step in range(200)]
         adds = [batch.add("set", b"%d" % number) for number in range(200)]
-    assert [each.result() for each in numbers] == list(range(1, 201))
+    assert [each.result() for each in numbers] == list(accumulate(range(200)))
     assert {each.result().added for each in adds} == {1}
     versions = [decode_record(record)[0].dot[1] for _, record in world.processes["n1"].engine.scan(b"", b"\xff" * 40)]
     assert sum(versions) == sum(rows) <= 20

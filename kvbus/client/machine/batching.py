@@ -1,7 +1,8 @@
 """Batching of operations into frames. A frame is one request message to one node.
 
-Gets share a frame if they have the same keyspace, options and coordinator node, and so do puts. Every other operation
-has its own frame. The state machine, not this module, orders the operations on a key.
+Gets share a frame if they have the same keyspace, options and coordinator node, and so do puts. Equal consecutive
+increments of one key share a frame too, which holds a single increment by their sum. Every other operation has its own
+frame. The state machine, not this module, orders the operations on a key.
 
 Source: PROTOCOL.md, "Body".
 """
@@ -9,6 +10,7 @@ Source: PROTOCOL.md, "Body".
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import cast
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
@@ -25,6 +27,9 @@ It is a quarter of a node's limit, because several smaller frames let the client
 """
 FRAME_BYTES = 1 << 20
 DEFAULT_DEADLINE_MS = 5000
+DEADLINE_SHARE = 0.1
+"""An operation joins an earlier one's frame only if that shortens its timeout by at most this fraction."""
+_MAX_SUMMED_STEP = 1 << 32
 
 Shared = tuple[str, RequestParams, int, float]
 """The properties that all operations in a frame share: kind, parameters, replica set and deadline."""
@@ -68,11 +73,18 @@ class Frame:
         if keyspace != DEFAULT_KEYSPACE:
             fields["ks"] = keyspace
         fields.update(options)
+        if first.kind == "incr" and len(operations) > 1:
+            fields["by"] = _step(first) * len(operations)
         left_ms = max(1, round((first.deadline - now) * 1000))
         deadline_ms = min(asked_ms, left_ms)
         if deadline_ms != DEFAULT_DEADLINE_MS:
             fields["deadline_ms"] = deadline_ms
         return dumps(fields)
+
+    def numbers(self, total: int) -> list[int]:
+        """Return the result of each increment in the frame, given the counter's value after all of them."""
+        step = _step(self.operations[0])
+        return [total - step * later for later in reversed(range(len(self.operations)))]
 
     def _encode_columns(self, fields: dict[str, object]) -> None:
         operations = self.operations
@@ -93,7 +105,7 @@ def pack(
     batch_keys: int = FRAME_KEYS,
     merged: Sequence[int] = (),
 ) -> list[Frame]:
-    """Group ``operations`` into frames. A key may occur more than once only among the gets.
+    """Group ``operations`` into frames. A key may occur more than once only among the gets and the increments.
 
     If ``table`` is None, the requests may go to any node. If ``packing`` is false, each operation has its own frame.
     The operations for replica set ``n`` are put into the frames of replica set ``merged[n]``.
@@ -102,6 +114,8 @@ def pack(
     open_frames: dict[Shared, Frame] = {}
     shared: Shared | None = None
     frame: Frame | None = None
+    # The latest frame of increments for each key. Joining an earlier frame would change the order of the results.
+    sums: dict[tuple[str, bytes | None], Frame] = {}
     everywhere = table is not None and len(table.groups) == 1
     for operation in operations:
         key, kind, terms = operation.key, operation.kind, operation.terms
@@ -114,7 +128,14 @@ def pack(
             if merged:
                 group = merged[group]
         if key is None or not packing or operation.alone or kind not in BATCH_FOR:
+            is_increment = kind == "incr" and packing
+            latest = sums.get((terms.keyspace, key)) if is_increment else None
+            if latest is not None and _can_add(latest, operation, batch_keys):
+                latest.operations.append(operation)
+                continue
             single = Frame(group)
+            if is_increment:
+                sums[terms.keyspace, key] = single
             frames.append(single)
             single.operations.append(operation)
             continue
@@ -131,3 +152,17 @@ def pack(
         if kind == "put":
             frame.size_bytes += len(operation.value or b"") + len(operation.ctx or b"")
     return frames
+
+
+def _step(increment: Operation) -> int:
+    return cast("int", dict(increment.terms.options).get("by", 1))
+
+
+def _can_add(frame: Frame, increment: Operation, batch_keys: int) -> bool:
+    """Return whether an increment may join a frame of equal increments. One with an idempotency key never may."""
+    first, terms = frame.operations[0], increment.terms
+    if first.alone or increment.alone or first.terms != terms or len(frame.operations) >= batch_keys:
+        return False
+    if not 0 <= increment.deadline - first.deadline <= terms.deadline_ms * 0.001 * DEADLINE_SHARE:
+        return False
+    return "once" not in dict(terms.options) and abs(_step(increment)) <= _MAX_SUMMED_STEP

@@ -18,13 +18,11 @@ from typing import cast
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
 from kvbus.client.api.requests import transaction_keys
-from kvbus.client.machine.batching import FRAME_BYTES, Frame
+from kvbus.client.machine.batching import DEADLINE_SHARE, FRAME_BYTES, Frame
 from kvbus.core.operations import OPERATIONS
 from kvbus.core.ordering.per_key_order import KeyOrder
 from kvbus.core.transaction import TXN
 
-_DEADLINE_SHARE = 0.1
-"""A put joins an earlier put's frame only if the frame's deadline shortens its timeout by at most this fraction."""
 _OVERLAP = {name: spec.overlap for name, spec in OPERATIONS.items()}
 
 
@@ -97,7 +95,7 @@ class KeyOrders:
         order = self._orders.get(first.terms.keyspace)
         if order is None or not order.has_waiting or first.kind != "put" or first.alone:
             return
-        latest = first.deadline + first.terms.deadline_ms * (0.001 * _DEADLINE_SHARE)
+        latest = first.deadline + first.terms.deadline_ms * (0.001 * DEADLINE_SHARE)
         for key in [operation.key or b"" for operation in frame.operations]:
             while len(frame.operations) < batch_keys and frame.size_bytes < FRAME_BYTES:
                 following = order.next(key)

@@ -268,6 +268,8 @@ class ClientMachine:
             found = outcomes("watch" if is_pinned else operations[0].kind, count, count > 1, reply)
         except MalformedReply as error:
             found = [Internal(f"{address} sent a reply that breaks the protocol: {error}") for _ in operations]
+        if len(found) < count and isinstance(total := found[0], int):
+            found = [*request.frame.numbers(total)]
         if operations[0].kind == "topology" and self._discovery is not None:
             self._discovery.observe(found[0])
         refused_whole = reply.get("ok") is not True

@@ -125,6 +125,11 @@ class Draft:
 
     __slots__ = ("_fields", "_members", "_size", "_value")
 
+    _value: bytes | None
+    _members: dict[bytes, bytes]
+    _fields: dict[bytes, bytes]
+    _size: int
+
     def __init__(self, typed: TypedValue) -> None:
         self._replace(typed)
 
