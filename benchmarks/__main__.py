@@ -41,6 +41,7 @@ _NOTES = (
     "Unpacked: a separate client with separate keys sends one operation per frame. By default, the client packs all "
     "operations from one iteration of its event loop into a frame.",
     "Incr: all callers share one client and increment one counter in a typed AP keyspace.",
+    "Gateway: eight connections send pipelines of 64 Redis commands to one gateway process.",
     "The etcd gets are linearizable. A Redis put is SET followed by WAIT 1, with an fsync on every write.",
     "Tags: a CP keyspace with hash tags. A txn checks the revisions of two keys and overwrites both, in etcd too. "
     "A scan returns the last 10 of {keys:,} keys under one tag, with their values.",

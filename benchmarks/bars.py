@@ -88,6 +88,17 @@ _TAG_BARS = (
         figure="p50_us",
     ),
 )
+_GATEWAY_BARS = tuple(
+    Bar(
+        name=f"gateway {mode}{command} / Python client {op}, 512",
+        ours=scenario(op, 512, "gateway"),
+        theirs=scenario(op, 512, "packed"),
+        floor=0.5,
+        goal=0.8,
+    )
+    for mode, scenario in (("", _kvbus), ("CP ", _kvbus_cp))
+    for command, op in zip(("SET", "GET"), _OPS, strict=True)
+)
 _HOT_COUNTER = _kvbus("incr", 64)
 
 BARS = (
@@ -172,6 +183,7 @@ BARS = (
     _plain_socket_cp("put", 512, floor=2.5, goal=5),
     _plain_socket_cp("get", 64, floor=2.5, goal=4),
     *_TAG_BARS,
+    *_GATEWAY_BARS,
     Bar(name="hot counter, 64 (thousands of increments per second)", ours=_HOT_COUNTER, theirs=None, floor=5, goal=10),
     Bar(name="put / ROUTER echo, 64", ours=_kvbus("put", 64), theirs=_ECHO, floor=0.15, goal=0.3),
     Bar(name="get / ROUTER echo, 64", ours=_kvbus("get", 64), theirs=_ECHO, floor=0.4, goal=0.8),
@@ -192,7 +204,7 @@ def scenarios() -> list[Scenario]:
     for outstanding in _OUTSTANDING:
         for op in _OPS:
             found += [Scenario(system, op, outstanding) for system in systems]
-            if outstanding == 1 or (op, outstanding) in _CP_WORKLOADS:
+            if outstanding in (1, 512) or (op, outstanding) in _CP_WORKLOADS:
                 found.append(_kvbus_cp(op, outstanding))
             if outstanding > 1:
                 found.append(_kvbus(op, outstanding, "unpacked"))
@@ -202,6 +214,8 @@ def scenarios() -> list[Scenario]:
                 found += [_kvbus_cp(each, outstanding, "bare DEALERs") for each in ("put", "mput")]
             if (op, outstanding) == ("get", 64):
                 found += [_kvbus(op, outstanding, "bare DEALERs"), _kvbus_cp(op, outstanding, "bare DEALERs")]
+            if outstanding == 512:
+                found += [_kvbus(op, outstanding, "gateway"), _kvbus_cp(op, outstanding, "gateway")]
             if outstanding == 64:
                 found.append(Scenario("redis", op, outstanding))
             if op == "put":

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import cast
 
 from benchmarks.measurement import GRACE_SECONDS, KEYS, OPEN_LOOP_KEYS, Sample, Scenario, SystemName, parse_open_loop
-from benchmarks.processes import Children, LoadProcess, free_ports, module, run
+from benchmarks.processes import HOST, Children, LoadProcess, free_ports, module, run
 
 _NODES = 3
 _PORTS_PER_NODE = 10
@@ -28,6 +28,7 @@ class Kvbus:
         self._engine = engine
         self._load: LoadProcess | None = None
         self._dealers: LoadProcess | None = None
+        self._gateway_load: LoadProcess | None = None
         self._pids: list[int] = []
 
     def missing(self) -> str | None:
@@ -56,6 +57,8 @@ class Kvbus:
 
     def measure(self, scenario: Scenario, seconds: float) -> Sample:
         load = self._dealers if scenario.way == "bare DEALERs" else self._load
+        if scenario.way == "gateway":
+            load = self._gateway_load = self._gateway_load or self._start_gateway()
         assert load is not None
         request = {
             "op": scenario.op,
@@ -82,6 +85,15 @@ class Kvbus:
         addresses = ",".join(str(node["client"]) for node in self._nodes())
         load = LoadProcess(self._children, f"{self._folder.name}-{name}", module(f"benchmarks.{name}", addresses))
         load.ask({"op": "fill", "keys": keys}, _FILL_SECONDS)
+        return load
+
+    def _start_gateway(self) -> LoadProcess:
+        """Start a gateway and its load generator, and write the generator's keys."""
+        name, port = f"{self._folder.name}-gateway", free_ports(1)
+        command = module("kvbus", "gateway", "--redis", f"{HOST}:{port}", "--dir", str(self._folder))
+        self._children.wait_for_port(name, self._children.spawn(name, command), port)
+        load = LoadProcess(self._children, f"{name}_load", module("benchmarks.gateway_load", str(port)))
+        load.ask({"op": "fill"}, _FILL_SECONDS)
         return load
 
     def _nodes(self) -> list[dict[str, object]]:

@@ -18,13 +18,14 @@ GRACE_SECONDS = 20.0
 
 SystemName = Literal["kvbus", "kvbus CP", "kvbus tags", "etcd", "echo", "redis"]
 Op = Literal["put", "get", "echo", "mput", "txn", "scan", "incr"]
-Way = Literal["packed", "unpacked", "with ctx", "bare DEALERs"]
+Way = Literal["packed", "unpacked", "with ctx", "bare DEALERs", "gateway"]
 """How requests are sent to kvbus.
 
 - ``packed``: The Python client packs the operations from one iteration of the event loop into one frame.
 - ``unpacked``: The Python client sends one operation per frame.
 - ``with ctx``: The Python client also sends the context of its last put to the key.
 - ``bare DEALERs``: The load generator uses plain sockets, as a client in any language could.
+- ``gateway``: The load generator sends pipelined Redis commands to ``kvbus gateway``.
 """
 
 

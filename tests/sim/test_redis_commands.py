@@ -85,6 +85,7 @@ def test_string_commands_edit_the_value_and_keep_its_ttl(redis):
         "SETEX k 100 ab", OK, "APPEND k c", 3, "SETRANGE k 4 e", 5, "GET k", b"abc\0e", "GETRANGE k -3 -2", b"c\0",
         "SETBIT k 6 1", 0, "GETBIT k 6", 1, "STRLEN k", 5, "TTL k", 100, "GETEX k PERSIST", b"cbc\0e", "TTL k", -1,
         "GETEX k EX 9", b"cbc\0e", "TTL k", 9, "GETSET k x", b"cbc\0e", "TTL k", -1, "GETDEL k", b"x", "GET k", None,
+        "GETEX k EX 0", None,
         "MSET a 1 b 2", OK, "MSETNX b 3 c 3", 0, "MGET a b c a", [b"1", b"2", None, b"1"], "DEL a b c a", 2,
     )
 

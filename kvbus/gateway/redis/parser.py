@@ -13,6 +13,7 @@ import re
 import hiredis
 
 from kvbus.errors import KvbusError
+from kvbus.gateway.redis.replies import encode
 
 MAX_ARGUMENTS = 16_384
 MAX_REQUEST_BYTES = 2 << 20
@@ -99,7 +100,7 @@ class RequestParser:
 
     def _take_back_surplus(self, request: list[bytes], start: int) -> None:
         """Move back to the end of ``request``, after hiredis was also fed the inline command that follows it."""
-        packed = hiredis.pack_command(tuple(request))
+        packed = encode(request, is_resp3=False)
         end = self._position - (self._fed - len(packed))
         if not start < end < self._position or not packed.endswith(self._buffer[start:end]):
             raise ProtocolError("a request must be an array of bulk strings")

@@ -23,13 +23,13 @@ _BAD_BIT_OFFSET = "bit offset is not an integer or out of range"
 
 
 class WriteOptions(NamedTuple):
-    """The options of ``SET`` or ``GETEX``."""
+    """The options of ``SET`` or ``GETEX``. ``time`` is a unit, such as ``EX``, and its argument."""
 
     flags: frozenset[bytes]
-    ttl_ms: int | None
+    time: tuple[bytes, bytes] | None
 
 
-def write_options(command: bytes, words: list[bytes], allowed: frozenset[bytes], now_ms: int) -> WriteOptions:
+def _write_options(words: list[bytes], allowed: frozenset[bytes]) -> WriteOptions:
     flags: set[bytes] = set()
     times: dict[bytes, bytes] = {}
     remaining = iter(words)
@@ -42,7 +42,7 @@ def write_options(command: bytes, words: list[bytes], allowed: frozenset[bytes],
             raise syntax_error()
     if len(times) + (b"KEEPTTL" in flags) + (b"PERSIST" in flags) > 1 or {b"NX", b"XX"} <= flags:
         raise syntax_error()
-    return WriteOptions(frozenset(flags), ttl_ms(command, *times.popitem(), now_ms) if times else None)
+    return WriteOptions(frozenset(flags), times.popitem() if times else None)
 
 
 def get(view: View, arguments: list[bytes]) -> Reply:
@@ -55,7 +55,8 @@ def mget(view: View, arguments: list[bytes]) -> Reply:
 
 def set_(view: View, arguments: list[bytes]) -> Reply:
     command, key, value, *words = arguments
-    flags, ttl = write_options(command, words, _SET_FLAGS, view.now_ms)
+    flags, time = _write_options(words, _SET_FLAGS)
+    ttl = None if time is None else ttl_ms(command, *time, view.now_ms)
     if flags:
         view.keyspace.require_cp(f"SET {b' '.join(sorted(flags)).decode()}")
     old = view.string(key) if b"GET" in flags else None
@@ -109,12 +110,12 @@ def getdel(view: View, arguments: list[bytes]) -> Reply:
 
 def getex(view: View, arguments: list[bytes]) -> Reply:
     command, key, *words = arguments
-    flags, ttl = write_options(command, words, _GETEX_FLAGS, view.now_ms)
+    flags, time = _write_options(words, _GETEX_FLAGS)
     if flags:
         view.keyspace.require_cp("GETEX PERSIST")
     value = view.string(key)
-    if value is not None and ttl is not None:
-        view.expire(key, ttl)
+    if value is not None and time is not None:
+        view.expire(key, ttl_ms(command, *time, view.now_ms))
     elif flags and view.ttl_ms(key) is not None:
         view.put(key, value)
     return value
