@@ -14,6 +14,7 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
 
 LOOPBACK = "127.0.0.1"
+REDIS_DEADLINE_MS = 2000
 _HOST_NAME = re.compile(r"[a-z0-9_.-]+")
 _HIGHEST_PORT = 65_535
 _HIGHEST_DATABASE = 1023
@@ -65,6 +66,8 @@ class Settings:
     http: Address | None = None
     databases: Mapping[int, str] = field(default_factory=lambda: {0: DEFAULT_KEYSPACE})
     """The keyspace of each Redis database number."""
+    redis_deadline_ms: int = REDIS_DEADLINE_MS
+    """The time after which a Redis command fails. Some clients resend a command after three seconds."""
     allow_flush: bool = False
     """Whether Redis clients may run ``FLUSHDB`` and ``FLUSHALL``."""
     key: str | Path | None = None

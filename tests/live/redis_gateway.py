@@ -22,6 +22,8 @@ from tests.interop.toolchains import node_command
 from tests.tidy.tree import CHECKOUT
 
 NODE_FOLDER = CHECKOUT / "tests" / "interop" / "redis"
+PATIENT = ("--redis-deadline-ms", "20000")
+"""The options for tests that must also pass on a busy machine."""
 SESSIONS = {"mode": "cp", "placement": "one", "typed": True}
 
 

@@ -54,7 +54,7 @@ def repeat_until(stop: Event, step) -> int:
 def test_clients_notice_no_error_while_nodes_are_killed_in_turn(nodes):
     stop, visitors = Event(), []
     with ExitStack() as stack:
-        gateway = stack.enter_context(redis_gateway(nodes.addresses, "--db", "1=cache"))
+        gateway = stack.enter_context(redis_gateway(nodes.addresses, "--db", "1=cache", "--redis-deadline-ms", "4500"))
         port = stack.enter_context(express_server(gateway))
         python, cache = (stack.enter_context(gateway.client(db=number)) for number in (0, 1))
         ioredis = stack.enter_context(running(ioredis_command(gateway), stdin=subprocess.PIPE))

@@ -17,6 +17,7 @@ import redis
 from tests.live.local_cluster import LocalCluster, run_kvbus
 from tests.live.ports import free_base_port
 from tests.live.redis_gateway import (
+    PATIENT,
     Visitor,
     express_server,
     ioredis_command,
@@ -44,7 +45,7 @@ def nodes(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def gateway(nodes):
-    with redis_gateway(nodes.addresses, key=str(nodes.folder / "keys/admin.key")) as running:
+    with redis_gateway(nodes.addresses, *PATIENT, key=str(nodes.folder / "keys/admin.key")) as running:
         yield running
 
 
@@ -156,7 +157,7 @@ def test_password_over_tls_selects_a_role(nodes, tmp_path):
     options = ("--tls-cert", certificate, "--tls-key", key, "--users", users)
     tls = {"ssl": True, "ssl_ca_certs": certificate}
     with (
-        redis_gateway(nodes.addresses, *options) as gateway,
+        redis_gateway(nodes.addresses, *PATIENT, *options) as gateway,
         gateway.client(password="w" * 16, **tls) as shop,
         gateway.client(username="reports", password="r" * 16, **tls) as reports,
         gateway.client(**tls) as stranger,

@@ -11,7 +11,7 @@ import pytest
 
 from kvbus.local.temporary import TemporaryCluster
 from tests.live.ports import free_base_port
-from tests.live.redis_gateway import SESSIONS, need, redis_gateway
+from tests.live.redis_gateway import PATIENT, SESSIONS, need, redis_gateway
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -26,8 +26,8 @@ def gateway():
         pytest.skip("set VALKEY_SOURCE to a checkout of Valkey")
     need("tclsh")
     with (
-        TemporaryCluster(keyspaces={"default": SESSIONS}) as cluster,
-        redis_gateway([node.client for node in cluster.nodes.values()], "--allow-flush") as running,
+        TemporaryCluster(1, {"default": SESSIONS}) as cluster,
+        redis_gateway([node.client for node in cluster.nodes.values()], "--allow-flush", *PATIENT) as running,
     ):
         yield running
 

@@ -178,12 +178,18 @@ def packed(command) -> bytes:
 class SimulatedGateway:
     """A gateway whose event loop runs only while a ``Wire`` waits."""
 
-    def __init__(self, cluster, loop, *, has_password=False, allow_flush=True, node=None) -> None:
+    def __init__(self, cluster, loop, *, has_password=False, allow_flush=True, node=None, deadline_ms=15_000) -> None:
         self.loop = loop
         self.client = AwaitableClient(cluster.client(node))
         user = User("shop", self.client)
         users = Users({PASSWORD: user}) if has_password else Users({}, user)
-        settings = Settings([], redis=Address("127.0.0.1", 0), databases=DATABASES, allow_flush=allow_flush)
+        settings = Settings(
+            [],
+            redis=Address("127.0.0.1", 0),
+            databases=DATABASES,
+            allow_flush=allow_flush,
+            redis_deadline_ms=deadline_ms,
+        )
         self.metrics = Metrics()
         self.service = Service(Gateway(settings, users, self.metrics, None))
 

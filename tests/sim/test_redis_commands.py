@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 from time import monotonic, time
 
 import pytest
 
 from kvbus.core.typed.values import TypedValue, encode_value
 from kvbus.errors import NoQuorum, RequestTimeout, Unauthorized
+from kvbus.gateway.redis import retries, scheduler, store
 from kvbus.gateway.redis.commands.table import COMMANDS
 from kvbus.gateway.redis.session import MAX_QUEUED_BYTES
 from kvbus.gateway.redis.session_commands import SESSION_COMMANDS
+from kvbus.gateway.settings import REDIS_DEADLINE_MS
 from tests.sim.redis_fuzzer import fuzz
 from tests.sim.redis_gateway import KEYSPACES, PASSWORD, Error, packed, simulated_cluster, simulated_gateway
 from tests.tidy.tree import CHECKOUT
@@ -342,6 +345,20 @@ def test_retried_write_stays_before_the_next_one(gateway, redis):
     assert redis.pipeline("SET k 1", "APPEND k 2", "GET k") == [OK, 2, b"12"]
 
 
+def test_wait_in_a_queue_counts_towards_the_deadline_only_behind_a_slow_command(gateway, redis, monkeypatch):
+    elapsed = [0]
+    for module in (store, scheduler, retries):
+        monkeypatch.setattr(module, "monotonic", lambda: elapsed[0])
+
+    def take(seconds):
+        elapsed[0] += seconds
+        gateway.client.after["txn"] = lambda: take(seconds)
+
+    for seconds, last in ((1, OK), (8, Fails("^TRYAGAIN earlier commands"))):
+        gateway.client.after["txn"] = partial(take, seconds)
+        assert redis.pipeline(*(f"MSET index 1 k{number} 1" for number in range(20)))[-1] == last
+
+
 def test_read_does_not_share_the_error_of_a_write(gateway, redis):
     gateway.client.before["txn"] = raising(Unauthorized("the role is read"))
     assert redis.pipeline("APPEND k x", "STRLEN k") == [Fails("^NOPERM"), 0]
@@ -349,7 +366,10 @@ def test_read_does_not_share_the_error_of_a_write(gateway, redis):
 
 def test_minority_side_refuses_a_lock_within_two_seconds():
     cluster = simulated_cluster(3)
-    with simulated_gateway(cluster, node="n1") as minority, simulated_gateway(cluster, node="n2") as majority:
+    with (
+        simulated_gateway(cluster, node="n1", deadline_ms=REDIS_DEADLINE_MS) as minority,
+        simulated_gateway(cluster, node="n2") as majority,
+    ):
         alone, together = minority.connect(), majority.connect()
         assert [alone("GET lock"), together("GET lock")] == [None, None]
         with cluster.partition("n1 | n2,n3"):

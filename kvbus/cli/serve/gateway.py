@@ -28,6 +28,12 @@ def gateway(
         list[str] | None,
         typer.Option(metavar="NUMBER=KEYSPACE", help="Keyspace of a Redis database (repeatable). 0 is default."),
     ] = None,
+    redis_deadline_ms: Annotated[
+        int | None,
+        typer.Option(
+            metavar="MS", min=500, max=60_000, help="Time after which a Redis command fails. The default is 2000."
+        ),
+    ] = None,
     allow_flush: Annotated[
         bool, typer.Option("--allow-flush", help="Let Redis clients delete all keys with FLUSHDB and FLUSHALL.")
     ] = False,
@@ -63,13 +69,13 @@ def gateway(
     The gateway stores nothing, so you can run one next to each application. It runs until SIGTERM or Ctrl-C.
     """
     from kvbus.gateway.server import run_until_signal, running
-    from kvbus.gateway.settings import Address, Settings, parse_databases
+    from kvbus.gateway.settings import REDIS_DEADLINE_MS, Address, Settings, parse_databases
     from kvbus.runtime.logs import configure_logs
     from kvbus.runtime.open_files import raise_open_files_limit
 
-    if (db or allow_flush) and redis is None:
-        option = "--db" if db else "--allow-flush"
-        raise typer.BadParameter(f"{option} applies only to Redis clients; add --redis 127.0.0.1:6379, or leave it out")
+    for option, given in {"--db": db, "--redis-deadline-ms": redis_deadline_ms, "--allow-flush": allow_flush}.items():
+        if given and redis is None:
+            raise typer.BadParameter(f"{option} applies only to Redis clients; add --redis 127.0.0.1:6379, or omit it")
 
     async def serve(stop: Event) -> None:
         async with running(settings) as listeners:
@@ -83,6 +89,7 @@ def gateway(
             redis=None if redis is None else Address.parse(redis, "--redis"),
             http=None if http is None else Address.parse(http, "--http"),
             databases=parse_databases(db or ()),
+            redis_deadline_ms=redis_deadline_ms or REDIS_DEADLINE_MS,
             allow_flush=allow_flush,
             key=key_for(folder, connect),
             users=users,

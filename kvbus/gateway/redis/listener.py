@@ -10,7 +10,6 @@ from contextlib import asynccontextmanager
 from kvbus.gateway.context import Gateway
 from kvbus.gateway.listeners import BACKLOG
 from kvbus.gateway.redis.connection import Connection
-from kvbus.gateway.redis.retries import DEADLINE_SECONDS
 from kvbus.gateway.redis.service import Service
 
 _HANDSHAKE_SECONDS = 10.0
@@ -40,7 +39,8 @@ async def serve_redis(gateway: Gateway, listener: socket.socket) -> AsyncGenerat
         for connection in list(connections):
             connection.finish()
         if connections:
-            await asyncio.wait([connection.closed for connection in connections], timeout=DEADLINE_SECONDS)
+            closed = [connection.closed for connection in connections]
+            await asyncio.wait(closed, timeout=gateway.settings.redis_deadline_ms / 1000)
         for connection in list(connections):
             connection.abort()
         await service.tasks.cancel_all()

@@ -14,8 +14,6 @@ from kvbus.gateway.redis.replies import RedisError, wrong_type
 T = TypeVar("T")
 Item = TypeVar("Item")
 
-DEADLINE_SECONDS = 1.9
-"""The time in which every command gets a reply. Redis clients resend a command after waiting for 3 to 5 seconds."""
 SHORTEST_ATTEMPT_SECONDS = 0.1
 _LONGEST_REPEATABLE_ATTEMPT_MS = 1000
 # Only requests with equal timeouts can share a frame.

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from secrets import randbelow
-from time import monotonic
 
 from kvbus.errors import ClientError
 from kvbus.gateway.redis.commands.arguments import ScanOptions
 from kvbus.gateway.redis.patterns import compile_pattern
 from kvbus.gateway.redis.replies import RedisError, Reply
-from kvbus.gateway.redis.retries import DEADLINE_SECONDS
 from kvbus.gateway.redis.store import Store
 from kvbus.gateway.redis.view import MAX_KEY_BYTES, type_name
 
@@ -32,7 +30,7 @@ class Scans:
         cursor = self._cursors.get(options.cursor)
         if options.cursor and cursor is None:
             raise RedisError("invalid cursor; it has expired or belongs to another gateway, so start again with 0")
-        deadline = monotonic() + DEADLINE_SECONDS
+        deadline = self._store.deadline()
         prefix = options.pattern.prefix[:MAX_KEY_BYTES]
         page = await self._store.scan(prefix, cursor, min(options.wanted_keys, _PAGE_KEYS), deadline)
         keys = [entry.key for entry in page.entries if options.pattern.matches(entry.key)]
@@ -56,14 +54,14 @@ class Scans:
     async def flush(self) -> None:
         keyspace = await self._store.describe()
         async for keys in self._pages(b""):
-            for outcome in await self._store.delete(keyspace, keys, monotonic() + DEADLINE_SECONDS):
+            for outcome in await self._store.delete(keyspace, keys, self._store.deadline()):
                 if isinstance(outcome, ClientError):
                     raise outcome
 
     async def _pages(self, prefix: bytes) -> AsyncIterator[list[bytes]]:
         cursor = None
         while True:
-            page = await self._store.scan(prefix, cursor, _PAGE_KEYS, monotonic() + DEADLINE_SECONDS)
+            page = await self._store.scan(prefix, cursor, _PAGE_KEYS, self._store.deadline())
             yield [entry.key for entry in page.entries]
             if (cursor := page.cursor) is None:
                 return

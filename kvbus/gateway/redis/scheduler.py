@@ -28,6 +28,7 @@ Group = list[Job]
 
 _DEADLINE_SPREAD_SECONDS = 0.25
 """Jobs share a request only if their deadlines are this close, because the earliest deadline applies to all of them."""
+_QUICK_SHARE = 0.25
 _LONG_QUEUE = 32
 """In a queue of this length, jobs of different kinds form one group. Otherwise each kind keeps its cheaper request."""
 _LARGEST_GROUP = 1024
@@ -46,6 +47,7 @@ class Scheduler:
         self._ready: list[Job] = []
 
     def submit(self, job: Job) -> None:
+        job.deadline = self.store.deadline()
         for key in job.keys:
             if (queue := self._queues.get(key)) is None:
                 self._queues[key] = [job]
@@ -171,6 +173,10 @@ class Scheduler:
             del queue[: len(group)]
             queue[0].blockers -= 1
             if not queue[0].blockers:
+                # A long queue that moves is not an outage, so the wait behind quick jobs does not count.
+                deadline = self.store.deadline()
+                if deadline - group[0].deadline < self.store.timeout_seconds * _QUICK_SHARE:
+                    queue[0].deadline = deadline
                 self._make_ready(queue[0])
 
 

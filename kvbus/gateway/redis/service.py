@@ -34,6 +34,6 @@ class Service:
     def database(self, user: User, number: int) -> Database:
         keyspace = self.gateway.settings.databases[number]
         if (user, keyspace) not in self._databases:
-            store = Store(user, keyspace)
+            store = Store(user, keyspace, self.gateway.settings.redis_deadline_ms)
             self._databases[user, keyspace] = Database(Scheduler(store, self.tasks), Scans(store))
         return self._databases[user, keyspace]

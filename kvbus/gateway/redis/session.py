@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from inspect import isawaitable
-from time import monotonic
 from typing import NamedTuple
 
 from kvbus.errors import ClientError
@@ -12,7 +11,7 @@ from kvbus.gateway.redis.commands.strings import incr
 from kvbus.gateway.redis.commands.table import COMMANDS, Command, unsupported
 from kvbus.gateway.redis.job import GET, INCREMENT, OTHER, SET, Call, Job, Pending, Transaction
 from kvbus.gateway.redis.replies import RedisError, Reply, arity_error, status
-from kvbus.gateway.redis.retries import DEADLINE_SECONDS, error_reply
+from kvbus.gateway.redis.retries import error_reply
 from kvbus.gateway.redis.service import Database, Service
 from kvbus.gateway.redis.view import MAX_KEY_BYTES
 from kvbus.gateway.users import User
@@ -99,7 +98,6 @@ class Session:
             return error.as_reply()
 
     def submit(self, job: Job) -> Job:
-        job.deadline = monotonic() + DEADLINE_SECONDS
         self.database.scheduler.submit(job)
         return job
 

@@ -15,7 +15,7 @@ from kvbus.gateway.redis.execution import refusal, run
 from kvbus.gateway.redis.job import Pending
 from kvbus.gateway.redis.patterns import compile_pattern
 from kvbus.gateway.redis.replies import OK, Encoded, RedisError, Reply, arity_error, shown, status, syntax_error
-from kvbus.gateway.redis.retries import DEADLINE_SECONDS, error_reply
+from kvbus.gateway.redis.retries import error_reply
 from kvbus.gateway.redis.session import Session, SessionCommand, checked_keys
 from kvbus.gateway.redis.view import View
 from kvbus.gateway.users import User
@@ -224,7 +224,7 @@ async def _watch(session: Session, arguments: list[bytes]) -> Reply:
     keyspace.require_cp("WATCH")
     if len({*session.watched, *keys}) > MAX_KEYS:
         raise RedisError(f"a transaction may watch {MAX_KEYS} keys; split it")
-    for key, stored in (await store.read(keyspace, keys, monotonic() + DEADLINE_SECONDS)).items():
+    for key, stored in (await store.read(keyspace, keys, store.deadline())).items():
         session.watched.setdefault(key, stored.rev)
     session.rejection = earlier
     return OK

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from os import urandom
+from time import monotonic
 from typing import NamedTuple
 
 from kvbus.client.api.scan import ScanPage
@@ -20,6 +21,8 @@ from kvbus.gateway.redis.view import Edit, Entry, Increment, KeyspaceInfo, Put, 
 from kvbus.gateway.users import User
 
 _ID_BYTES = 16
+_REPLY_SECONDS = 0.1
+"""The part of a command's time that is reserved for noticing a timeout and sending the reply."""
 
 
 class Stored(NamedTuple):
@@ -36,10 +39,15 @@ class Store:
     A method that returns a list puts errors into it. The other methods raise ``ClientError``.
     """
 
-    def __init__(self, user: User, keyspace: str) -> None:
+    def __init__(self, user: User, keyspace: str, deadline_ms: int) -> None:
+        self.timeout_seconds = deadline_ms / 1000 - _REPLY_SECONDS
         self._user = user
         self._client = user.client
         self._name = keyspace
+
+    def deadline(self) -> float:
+        """Return the deadline of a command that starts now."""
+        return monotonic() + self.timeout_seconds
 
     async def describe(self) -> KeyspaceInfo:
         settings, limits = await self._user.keyspace(self._name), (await self._user.describe()).limits
