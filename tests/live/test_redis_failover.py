@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -29,6 +30,8 @@ from tests.live.redis_gateway import (
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
+DEADLINE_MS = os.environ.get("KVBUS_TEST_REDIS_DEADLINE_MS", "4500")
+"""The manual recommends this deadline. A busy machine needs a longer one."""
 KEYSPACES = {
     "default": SESSIONS,
     "cache": {"mode": "ap", "conflicts": "newest"},
@@ -54,7 +57,9 @@ def repeat_until(stop: Event, step) -> int:
 def test_clients_notice_no_error_while_nodes_are_killed_in_turn(nodes):
     stop, visitors = Event(), []
     with ExitStack() as stack:
-        gateway = stack.enter_context(redis_gateway(nodes.addresses, "--db", "1=cache", "--redis-deadline-ms", "4500"))
+        gateway = stack.enter_context(
+            redis_gateway(nodes.addresses, "--db", "1=cache", "--redis-deadline-ms", DEADLINE_MS)
+        )
         port = stack.enter_context(express_server(gateway))
         python, cache = (stack.enter_context(gateway.client(db=number)) for number in (0, 1))
         ioredis = stack.enter_context(running(ioredis_command(gateway), stdin=subprocess.PIPE))

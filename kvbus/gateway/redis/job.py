@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from kvbus.gateway.redis.commands.table import Command
@@ -12,7 +13,8 @@ GET, SET, INCREMENT, OTHER = range(4)
 """The kinds of jobs. ``SET`` is an unconditional write whose TTL, if it has one, is relative."""
 
 
-class Call(NamedTuple):
+@dataclass(slots=True)
+class Call:
     """A command and its arguments."""
 
     command: Command
@@ -26,16 +28,14 @@ class Transaction(NamedTuple):
     watched: Mapping[bytes, int]
 
 
+@dataclass(slots=True, eq=False)
 class Pending:
     """A reply that is not known yet. ``on_done`` is set only while the connection waits for this reply."""
 
-    __slots__ = ("is_done", "on_done", "reply", "request_bytes")
-
-    def __init__(self) -> None:
-        self.is_done = False
-        self.reply: Reply = None
-        self.on_done: Callable[[], None] | None = None
-        self.request_bytes = 0
+    is_done: bool = field(default=False, init=False)
+    reply: Reply = field(default=None, init=False)
+    on_done: Callable[[], None] | None = field(default=None, init=False)
+    request_bytes: int = field(default=0, init=False)
 
     def finish(self, reply: Reply) -> None:
         self.reply, self.is_done = reply, True
@@ -43,6 +43,7 @@ class Pending:
             self.on_done()
 
 
+@dataclass(slots=True, eq=False)
 class Job(Pending):
     """One command or transaction on distinct ``keys``.
 
@@ -53,17 +54,13 @@ class Job(Pending):
         blockers: The number of its keys on which an earlier job has not finished.
     """
 
-    __slots__ = ("blockers", "deadline", "keys", "kind", "ttl_ms", "value", "work")
-
-    def __init__(self, kind: int, keys: tuple[bytes, ...], work: Call | Transaction) -> None:
-        super().__init__()
-        self.kind = kind
-        self.keys = keys
-        self.work = work
-        self.value = b""
-        self.ttl_ms: int | None = None
-        self.deadline = 0.0
-        self.blockers = 0
+    kind: int
+    keys: tuple[bytes, ...]
+    work: Call | Transaction
+    value: bytes = b""
+    ttl_ms: int | None = None
+    deadline: float = 0.0
+    blockers: int = 0
 
     @property
     def writes(self) -> bool:

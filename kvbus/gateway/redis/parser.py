@@ -9,6 +9,7 @@ checks first. Otherwise the byte is part of a string.
 from __future__ import annotations
 
 import re
+from typing import Literal
 
 import hiredis
 
@@ -23,7 +24,9 @@ _ARRAY = ord("*")
 _AGGREGATES = b"*%~>|"
 _ARRAY_HEADER = re.compile(rb"\*(0|-?[1-9][0-9]{0,18})\r\n")
 _LONGEST_HEADER = 23
-_POSSIBLE_HEADER = re.compile(rb"[*%~>|](?![^-+0-9])|\$[0-9]{5}")
+# An aggregate, or a string of 10,000 bytes or more. A pattern that starts with one class is searched much faster.
+_POSSIBLE_HEADER = re.compile(rb"[*%~>|$](?:(?<=\$)[0-9]{5}|(?<!\$)(?![^-+0-9]))")
+_COMMON_HEADERS = frozenset(b"*%d\r\n" % count for count in range(1, 10))
 _STRING_HEADER = re.compile(rb"\$([0-9]{1,19})")
 _HTTP = re.compile(rb"\S+ [/*]\S* HTTP/[0-9]|post\s|host:", re.IGNORECASE)
 _CONTROL_CHARACTER = re.compile(rb"[\x00-\x08\x0e-\x1f]")
@@ -64,39 +67,46 @@ class RequestParser:
             ProtocolError: The input is malformed, or the request exceeds a limit.
         """
         buffer, reader = self._buffer, self._reader
-        while (start := self._position) < len(buffer):
+        while (start := self._position) < (end := len(buffer)):
             if self._fed:
                 if not reader.has_data():
                     _check_argument_header(buffer, start, max_bytes)
-            elif buffer[start] != _ARRAY:
-                return self._inline_request(min(max_bytes, MAX_INLINE_BYTES))
-            elif (header := _ARRAY_HEADER.match(buffer, start)) is None:
-                if self.buffered_bytes < _LONGEST_HEADER and buffer.find(b"\n", start) < 0:
+            elif buffer[start : start + 4] not in _COMMON_HEADERS:
+                if buffer[start] != _ARRAY:
+                    return self._inline_request(min(max_bytes, MAX_INLINE_BYTES))
+                if (header := self._array_header()) is None:
                     return None
-                raise ProtocolError("invalid multibulk length")
-            elif (count := int(header[1])) <= 0:
-                self._position = header.end()
-                return []
-            elif count > MAX_ARGUMENTS:
-                raise ProtocolError(f"a request may have {MAX_ARGUMENTS} arguments; send several smaller requests")
-            following = _POSSIBLE_HEADER.search(buffer, start + 1)
-            end = self._position = following.start() if following else len(buffer)
-            reader.feed(buffer, start, end - start)
+                if int(header[1]) <= 0:
+                    self._position = header.end()
+                    return []
+            if following := _POSSIBLE_HEADER.search(buffer, start + 1):
+                end = following.start()
+            reader.feed(buffer[start:end])
+            self._position = end
             self._fed += end - start
             try:
-                request: list[bytes] | bool = reader.gets()
+                request: list[bytes] | Literal[False] = reader.gets()
                 # Joining is the quickest check that all items are strings.
-                size = self._fed if isinstance(request, bool) else len(b"".join(request))
+                size = self._fed if request is False else len(b"".join(request))
             except (hiredis.ProtocolError, TypeError, ValueError):
                 raise ProtocolError("a request must be an array of bulk strings") from None
             if size > max_bytes:
                 raise _too_large(max_bytes)
-            if not isinstance(request, bool):
+            if request is not False:
                 if reader.has_data():
                     self._take_back_surplus(request, start)
                 self.request_bytes, self._fed = size, 0
                 return request
         return None
+
+    def _array_header(self) -> re.Match[bytes] | None:
+        """Check the header of the next request, and return None if it is incomplete."""
+        header = _ARRAY_HEADER.match(self._buffer, self._position)
+        if header is None and (self.buffered_bytes >= _LONGEST_HEADER or b"\n" in self._buffer[self._position :]):
+            raise ProtocolError("invalid multibulk length")
+        if header is not None and int(header[1]) > MAX_ARGUMENTS:
+            raise ProtocolError(f"a request may have {MAX_ARGUMENTS} arguments; send several smaller requests")
+        return header
 
     def _take_back_surplus(self, request: list[bytes], start: int) -> None:
         """Move back to the end of ``request``, after hiredis was also fed the inline command that follows it."""

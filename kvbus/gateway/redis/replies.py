@@ -69,6 +69,8 @@ def encode(reply: Reply, is_resp3: bool) -> bytes:
     """Encode a reply. One that exceeds ``MAX_REPLY_BYTES`` is replaced by an error."""
     if type(reply) is bytes:
         return b"$%d\r\n%b\r\n" % (len(reply), reply)
+    if reply is None:
+        return b"_\r\n" if is_resp3 else b"$-1\r\n"
     if type(reply) is Encoded:
         return reply[is_resp3]
     parts: list[bytes] = []
@@ -83,12 +85,10 @@ def _append(reply: Reply, is_resp3: bool, parts: list[bytes]) -> None:
     if isinstance(reply, bytes):
         # The value is not copied yet, because the reply may turn out to be too large.
         parts += (b"$%d\r\n" % len(reply), reply, b"\r\n")
-    elif reply is None:
-        parts.append(b"_\r\n" if is_resp3 else b"$-1\r\n")
+    elif reply is None or isinstance(reply, Encoded):
+        parts.append(encode(reply, is_resp3))
     elif isinstance(reply, int):
         parts.append(b":%d\r\n" % reply)
-    elif isinstance(reply, Encoded):
-        parts.append(reply[is_resp3])
     elif isinstance(reply, RedisError):
         # A line break in the message would start another reply.
         text = f"-{reply.code} {reply.message}".replace("\r", " ").replace("\n", " ")

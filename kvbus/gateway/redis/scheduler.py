@@ -47,7 +47,7 @@ class Scheduler:
         self._ready: list[Job] = []
 
     def submit(self, job: Job) -> None:
-        job.deadline = self.store.deadline()
+        job.deadline = monotonic() + self.store.timeout_seconds
         for key in job.keys:
             if (queue := self._queues.get(key)) is None:
                 self._queues[key] = [job]
@@ -130,17 +130,14 @@ class Scheduler:
 
     async def _set(self, keyspace: KeyspaceInfo, groups: list[Group]) -> None:
         """Write the last value of each group. Nobody could have read the earlier values in between."""
-        plain: list[Group] = []
-        for group in groups:
-            if any(len(job.value) > keyspace.value_bytes for job in group):
-                self._start(self._execute, [group])
-            else:
-                plain.append(group)
-        # These groups now belong to other tasks, so a failure of this task must not finish them.
-        groups[:] = plain
+        if max([len(job.value) for group in groups for job in group]) > keyspace.value_bytes:
+            # The list is changed in place, so that a failure of this task does not finish the groups of other tasks.
+            groups[:] = self._without_oversized(keyspace, groups)
         by_tag: dict[bytes, list[Group]] = {}
         for group in groups if keyspace.is_cp else ():
             by_tag.setdefault(tag_of(keyspace.placement, group[0].keys[0]), []).append(group)
+            if len(by_tag) > _MOST_TRANSACTIONS:
+                break
         if 0 < len(by_tag) <= _MOST_TRANSACTIONS:
             await asyncio.gather(*(self._set_once(part) for each in by_tag.values() for part in _transactions(each)))
         elif groups:
@@ -148,6 +145,14 @@ class Scheduler:
             replies = await self.store.put(keyspace, items, groups[0][-1].ttl_ms, _deadline(groups))
             for group, reply in zip(groups, replies, strict=True):
                 self._finish(group, error_reply(reply, is_write=True) if isinstance(reply, ClientError) else OK)
+
+    def _without_oversized(self, keyspace: KeyspaceInfo, groups: list[Group]) -> Iterator[Group]:
+        """Pass the groups with an oversized value to the general path, which reports it, and yield the others."""
+        for group in groups:
+            if any(len(job.value) > keyspace.value_bytes for job in group):
+                self._start(self._execute, [group])
+            else:
+                yield group
 
     async def _set_once(self, groups: list[Group]) -> None:
         reply: Reply = OK

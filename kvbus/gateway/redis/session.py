@@ -20,6 +20,8 @@ MAX_QUEUED_COMMANDS = 16_384
 MAX_QUEUED_BYTES = 4 << 20
 QUEUED = status(b"QUEUED")
 
+_PLAIN_ARITIES = {b"GET": 2, b"SET": 3}
+"""The most frequent commands, which skip the general checks in this form."""
 # A longer TTL takes the general path, which limits it.
 _PLAIN_TTL_DIGITS = 10
 _TTL_SCALES = {b"EX": 1000, b"SETEX": 1000, b"PX": 1, b"PSETEX": 1}
@@ -83,6 +85,16 @@ class Session:
 
     def dispatch(self, name: bytes, arguments: list[bytes]) -> Reply | Pending:
         """Start a request whose command is ``name`` in upper case, and return its reply or a placeholder for it."""
+        if (
+            len(arguments) == _PLAIN_ARITIES.get(name)
+            and self.queued is None
+            and self._database is not None
+            and 0 < len(key := arguments[1]) <= MAX_KEY_BYTES
+        ):
+            call = Call(COMMANDS[name], arguments)
+            job = Job(GET, (key,), call) if len(arguments) == 2 else Job(SET, (key,), call, arguments[2])
+            self._database.scheduler.submit(job)
+            return job
         try:
             if (command := COMMANDS.get(name)) is None:
                 return self._dispatch_to_session(name, arguments)
@@ -151,14 +163,10 @@ def checked_keys(keys: list[bytes]) -> tuple[bytes, ...]:
 
 
 def _job(name: bytes, keys: tuple[bytes, ...], call: Call) -> Job:
-    """Return the job for one command. Only the common forms of ``GET`` and ``SET`` avoid the general path."""
+    """Return the job for one command. A ``SET`` with a relative TTL is batched like a plain one."""
     arguments = call.arguments
-    if name == b"GET":
-        return Job(GET, keys, call)
     job = Job(INCREMENT if call.command.run is incr else OTHER, keys, call)
-    if name == b"SET" and len(arguments) == 3:
-        job.kind, job.value = SET, arguments[2]
-    elif name == b"SET" and len(arguments) == 5 and (unit := arguments[3].upper()) in (b"EX", b"PX"):
+    if name == b"SET" and len(arguments) == 5 and (unit := arguments[3].upper()) in (b"EX", b"PX"):
         _make_expiring_set(job, arguments[2], unit, arguments[4])
     elif name in (b"SETEX", b"PSETEX"):
         _make_expiring_set(job, arguments[3], name, arguments[2])
