@@ -31,6 +31,13 @@ def test_no_update_is_lost_or_counted_twice_in_either_mode():
     assert next(each.judged for each in result.verdicts if each.checker == "typed") > 300
 
 
+@pytest.mark.parametrize("slow", [["n2 -> n1"], ["n2 -> n1", "n3 -> n2", "n1 -> n3"]], ids=["one", "all"])
+def test_removals_hold_while_replicas_lag(slow):
+    faults = tuple(Fault(0.0, "rule", {"ways": ways, "delay": 0.5}) for ways in slow)
+    plan = Plan(seed=1, theme=SWARM, nodes=3, seconds=10.0, rate=100.0, workloads=("typed",), faults=faults)
+    assert [each.reason for each in run_plan(plan).failed()] == []
+
+
 def test_the_cart_of_the_demo_merges():
     keyspaces = {"default": Keyspace(name="default"), cart.KEYSPACE: Keyspace(name=cart.KEYSPACE, **cart.SETTINGS)}
     world, printed = World(3, seed=1, partitions=4, keyspaces=keyspaces), StringIO()

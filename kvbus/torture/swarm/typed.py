@@ -35,10 +35,11 @@ class Typed:
         self._operations = TypedOperations(self._rng, mode)
         self._expected_errors = expected_errors
         self._unexpected: list[str] = []
+        self._end = 0.0
 
     def start(self, end: float) -> None:
         """Run random operations until the virtual time ``end``."""
-        timeline = self._timeline
+        timeline, self._end = self._timeline, end
         if timeline.now < end:
             node = self.session.choose_node()
             for operation in self._operations.draw():
@@ -75,6 +76,8 @@ class Typed:
         if reply is not None and operation.outcome == "ok":
             operation.end, operation.found = self._timeline.now, _found(operation, reply)
             operation.has_removed = operation.kind == "remove" and bool(reply["removed"])
+            if self._timeline.now < self._end and (following := self._operations.follow_up(operation)):
+                self._send(self.session.choose_node(), following)
 
 
 def _arguments(operation: TypedOperation) -> Fields:

@@ -42,6 +42,22 @@ class TypedOperations:
             self.history[-1].is_strict = is_strict
         return self.history[-count:]
 
+    def follow_up(self, done: TypedOperation) -> TypedOperation | None:
+        """Return the operation, if any, that another node should receive as soon as ``done`` is acknowledged.
+
+        That node may not have the write yet. It sometimes has to remove a new value, and always has to read a removal.
+        """
+        if not done.is_strict or done.kind == "read":
+            return None
+        if done.kind in ("remove", "delete"):
+            operation = TypedOperation(kind="read", key=done.key)
+        elif done.kind != "incr" and self._rng.random() < 0.25:
+            operation = TypedOperation(kind="remove", key=done.key, slot=done.slot)
+        else:
+            return None
+        self.history.append(operation)
+        return operation
+
     def final_reads(self) -> list[TypedOperation]:
         """Return a read of every key."""
         reads = [TypedOperation(kind="read", key=key, is_final=True) for key in self._slots]
@@ -50,14 +66,14 @@ class TypedOperations:
 
     def _operation(self, key: str, *, may_delete: bool) -> TypedOperation:
         rng, slots, draw = self._rng, self._slots[key], self._rng.random()
-        if draw < 0.25:
+        if draw < 0.2:
             return TypedOperation(kind="read", key=key)
-        if draw < 0.4 and may_delete:
+        if draw < 0.35 and may_delete:
             return TypedOperation(kind="delete", key=key)
         if type_of(key) == COUNTER:
             slots.append(str(rng.choice((1, 1, -1)) * BASE ** len(slots)))
             return TypedOperation(kind="incr", key=key, slot=slots[-1])
-        if draw > 0.75 and slots:
+        if draw > 0.85 and slots:
             return TypedOperation(kind="remove", key=key, slot=rng.choice(slots[-_RECENT_SLOTS:]))
         is_rewrite = slots and rng.random() < (0.2 if type_of(key) == SET else 0.6)
         slots.append(rng.choice(slots[-_RECENT_SLOTS:]) if is_rewrite else f"s{len(slots)}")
