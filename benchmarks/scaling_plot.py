@@ -61,7 +61,7 @@ def draw(results: Sequence[Result], cores: int, path: Path) -> None:
 
 
 def main() -> None:
-    """Print the table and write the plot."""
+    """Print the Markdown for the performance page and write the plot."""
     parser = ArgumentParser(prog="python -m benchmarks.scaling_plot", description="Plot capacity and print a table.")
     parser.add_argument("result", type=Path, help="the file that python -m benchmarks.scaling --json wrote")
     default = Path(__file__).resolve().parents[1] / "docs" / "scaling.svg"
@@ -70,7 +70,7 @@ def main() -> None:
     try:
         report = json.loads(arguments.result.read_text(encoding="utf-8"))
         results, cores = report["results"], report["machine"]["cores"]
-        print(markdown(results))
+        print(f"![Projected capacity of 3, 6 and 12 nodes]({arguments.output.name})\n\n{markdown(results)}")
     except (OSError, ValueError, KeyError, TypeError) as error:
         sys.exit(f"cannot read {arguments.result} ({error}); write it with python -m benchmarks.scaling --json FILE")
     try:
