@@ -88,9 +88,10 @@ def test_the_restored_only_voter_does_not_decide_an_epoch_again(is_isolated):
     assert world.topology.state.entries[0].voter == first.directory.kept.voter
 
 
-def test_the_restored_only_voter_can_force_remove_a_lost_member():
+def test_the_restored_only_voter_needs_force_to_remove_a_lost_member():
     world = with_an_old_backup_of_the_only_voter()
     world.kill("n2")
     world.start("n1")
-    order(world, "n1", "leave", name="n2", lost=True)
+    assert "kvbus leave n2 --lost --force" in refusal(ask(world, "n1", "admin.leave", name="n2", lost=True))[1]
+    order(world, "n1", "leave", name="n2", lost=True, force=True)
     order(world, "n1", "keyspace", name="third")

@@ -184,7 +184,8 @@ class Membership:
         if fields.get("preview") is True:
             self._previews.append((call, apply))
             return
-        self._paxos.changes.append(Change(partial(self._if_confirmed, apply), partial(self._done, call), deadline))
+        confirmed = partial(self._if_confirmed, apply, is_forced=fields.get("force") is True)
+        self._paxos.changes.append(Change(confirmed, partial(self._done, call), deadline))
         # Put this node's own proposal last, so that it cannot block a force-removal. That proposal has no deadline, and
         # it may be waiting for the member that is to be removed.
         self._paxos.changes.sort(key=lambda change: change.deadline == inf)
@@ -225,17 +226,20 @@ class Membership:
         others = [node for node in document.living() if node != self._me]
         return [node for node in others if self._peer_epochs.get(node, inf) > document.epoch]
 
-    def _if_confirmed(self, change: Callable[[Document], Document | None], document: Document) -> Document | None:
-        """Apply ``change``, unless a member that stays may have a newer document. See :meth:`_unconfirmed_by`."""
+    def _if_confirmed(
+        self, change: Callable[[Document], Document | None], document: Document, *, is_forced: bool = False
+    ) -> Document | None:
+        """Apply ``change``, unless a member may have a newer document. A forced removal ignores the removed members."""
         after = change(document)
-        if after is not None and (
-            absent := [each for each in self._unconfirmed_by(document) if each in after.living()]
-        ):
-            names, count = ", ".join(document.entries[node].member.name for node in absent), len(after.living())
+        if after is None:
+            return None
+        needed = (after if is_forced else document).living()
+        if absent := [node for node in self._unconfirmed_by(document) if node in needed]:
+            names = ",".join(document.entries[node].member.name for node in absent)
             raise NoQuorum(
-                f"this node's data directory was restored or emptied, so {names} may have a newer topology; start "
-                "them, or force-remove them through this node, then try again; nothing was changed",
-                details={"required": count, "alive": count - len(absent)},
+                f"this node's data directory was restored or emptied, and {names} may have a newer topology; nothing "
+                f"was changed; start every member and try again, or send this node kvbus leave {names} --lost --force",
+                details={"required": len(needed), "alive": len(needed) - len(absent)},
             )
         return after
 
