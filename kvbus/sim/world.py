@@ -264,9 +264,9 @@ class World:
         return [entry.member.name for entry in self.topology.state.entries if entry.is_leaving and not entry.is_gone]
 
     def is_agreed(self) -> bool:
-        """Return whether all members have the newest topology."""
-        epoch, processes = self.topology.epoch, self.processes
-        return all(name in processes and processes[name].topology.epoch == epoch for name in self.members())
+        """Return whether all members have the newest topology, with the same contents and not only the same epoch."""
+        newest, processes = self.topology.state.encode(), self.processes
+        return all(name in processes and processes[name].topology.state.encode() == newest for name in self.members())
 
     def is_moving(self) -> bool:
         """Return whether rebalancing is in progress."""
