@@ -98,12 +98,14 @@ class Monitor:
 
     async def _query(self, name: str, target: Target, client: AsyncClient) -> NodeReport:
         hello, topology = await client.hello(), await client.topology()
-        try:
-            rules = cast("Sequence[Mapping[str, object]]", (await client.admin("faults"))["rules"])
-            self.accept_faults.add(name)
-        except Unsupported:
-            rules = ()
-            self.accept_faults.discard(name)
+        rules: Sequence[Mapping[str, object]] = ()
+        # Each rejection counts as an error in the node's metrics, so ask again only if the node may have restarted.
+        if name in self.accept_faults or not self._reports[name].stats:
+            try:
+                rules = cast("Sequence[Mapping[str, object]]", (await client.admin("faults"))["rules"])
+                self.accept_faults.add(name)
+            except Unsupported:
+                self.accept_faults.discard(name)
         begun = time()
         stats = cast("Mapping[str, int]", await client.stats())
         members = [node for node in node_views(topology, target.address) if not node.is_gone]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
 from pathlib import Path
 
 import pytest
@@ -12,6 +14,7 @@ from kvbus.cli.main import app
 from kvbus.client.aio.client import AsyncClient
 from kvbus.errors import ConfigError
 from kvbus.gateway.listeners import bound_address, listen, tls_context
+from kvbus.gateway.server import running
 from kvbus.gateway.settings import Address, Settings, parse_databases
 from kvbus.gateway.users import Users
 from tests.tidy.tree import CHECKOUT
@@ -94,6 +97,12 @@ def test_mistake_in_the_users_file_is_named_without_the_password(tmp_path, text,
 def test_users_file_that_others_can_read_is_rejected(tmp_path):
     with pytest.raises(ConfigError, match="chmod 600"):
         load(tmp_path, f'[a]\npassword = "{PASSWORD}"', mode=0o644)
+
+
+def test_missing_hiredis_names_the_extra(monkeypatch):
+    monkeypatch.setitem(sys.modules, "hiredis", None)
+    with pytest.raises(ConfigError, match=r"kvbus\[gateway\]"):
+        asyncio.run(running(Settings((), redis=Address("127.0.0.1", 0))).__aenter__())
 
 
 def test_compose_service_has_valid_options_and_publishes_only_on_loopback():
