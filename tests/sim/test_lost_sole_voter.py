@@ -95,3 +95,13 @@ def test_the_restored_only_voter_needs_force_to_remove_a_lost_member():
     assert "kvbus leave n2 --lost --force" in refusal(ask(world, "n1", "admin.leave", name="n2", lost=True))[1]
     order(world, "n1", "leave", name="n2", lost=True, force=True)
     order(world, "n1", "keyspace", name="third")
+
+
+def test_the_restored_only_voter_admits_a_member_that_has_lost_its_directory():
+    world = with_an_old_backup_of_the_only_voter()
+    world.kill("n2")
+    world.start("n1")
+    world.join("n2", via="n1")
+    world.timeline.run(15)
+    assert world.processes["n2"].is_up
+    order(world, "n2", "keyspace", name="third")

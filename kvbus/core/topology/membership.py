@@ -229,11 +229,19 @@ class Membership:
     def _if_confirmed(
         self, change: Callable[[Document], Document | None], document: Document, *, is_forced: bool = False
     ) -> Document | None:
-        """Apply ``change``, unless a member may have a newer document. A forced removal ignores the removed members."""
+        """Apply ``change``, unless a member may have a newer document.
+
+        Members are exempt if the change registers a new data directory for them, or removes them with ``is_forced``.
+        """
         after = change(document)
-        if after is None:
-            return None
-        needed = (after if is_forced else document).living()
+        if after is None or after is document:
+            return after
+        needed = [
+            node
+            for node in document.living()
+            if after.entries[node].voter == document.entries[node].voter
+            and not (is_forced and after.entries[node].is_gone)
+        ]
         if absent := [node for node in self._unconfirmed_by(document) if node in needed]:
             names = ",".join(document.entries[node].member.name for node in absent)
             raise NoQuorum(
