@@ -44,6 +44,10 @@ def makes_no_second_write() -> None:
 _LAG = "tests/sim/test_typed_workload.py::test_removals_hold_while_replicas_lag"
 MUTANTS = [
     Mutant("set-is-a-union", "a removed member reappears", unites_the_siblings, by=("typed",), theme=SWARM),
-    Mutant("counter-tombstone", "deleted increments return", deletes_a_counter_with_a_tombstone, test=f"{_LAG}[all]"),
-    Mutant("removal-not-repeated", "a removal misses an acknowledged add", makes_no_second_write, test=f"{_LAG}[one]"),
+    Mutant(
+        "counter-tombstone", "deleted increments return", deletes_a_counter_with_a_tombstone, test=f"{_LAG}[delays]"
+    ),
+    Mutant(
+        "removal-not-repeated", "a removal misses an acknowledged add", makes_no_second_write, test=f"{_LAG}[bridge]"
+    ),
 ]

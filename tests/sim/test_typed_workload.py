@@ -31,9 +31,12 @@ def test_no_update_is_lost_or_counted_twice_in_either_mode():
     assert next(each.judged for each in result.verdicts if each.checker == "typed") > 300
 
 
-@pytest.mark.parametrize("slow", [["n2 -> n1"], ["n2 -> n1", "n3 -> n2", "n1 -> n3"]], ids=["one", "all"])
-def test_removals_hold_while_replicas_lag(slow):
-    faults = tuple(Fault(0.0, "rule", {"ways": ways, "delay": 0.5}) for ways in slow)
+SLOW_RING = tuple(Fault(0.0, "rule", {"ways": ways, "delay": 0.5}) for ways in ("n2 -> n1", "n3 -> n2", "n1 -> n3"))
+BRIDGE = (Fault(0.0, "partition", {"sides": "n1,n3 | n2,n3"}),)
+
+
+@pytest.mark.parametrize("faults", [SLOW_RING, BRIDGE], ids=["delays", "bridge"])
+def test_removals_hold_while_replicas_lag(faults):
     plan = Plan(seed=1, theme=SWARM, nodes=3, seconds=10.0, rate=100.0, workloads=("typed",), faults=faults)
     assert [each.reason for each in run_plan(plan).failed()] == []
 
