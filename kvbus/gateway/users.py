@@ -59,7 +59,9 @@ class User:
         if self._refresh is None or self._refresh.done():
             self._asked_at = monotonic()
             self._refresh = asyncio.create_task(self._ask())
-        outcome = known or await asyncio.shield(self._refresh)
+        if known is not None:
+            return known
+        outcome = await asyncio.shield(self._refresh)
         if isinstance(outcome, ClientError):
             raise outcome
         return outcome

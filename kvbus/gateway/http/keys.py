@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from starlette.responses import JSONResponse, Response
 
-from kvbus.client.replies import Fields, HoldsCollection, PutReply
+from kvbus.client.replies import CollectionGet, Fields, PutReply
 from kvbus.core.quorum import LEVELS
 from kvbus.core.request import MAX_DEADLINE_MS
 from kvbus.errors import BadRequest, Conflict, TooLarge, Unsupported
@@ -108,7 +108,7 @@ async def _get(call: Call) -> Response:
     is_typed = bool((await checked_keyspace(call)).get("typed"))
     reply = await call.user.client.get(key, with_ttl=True, any_type=is_typed, **call.options(*READ_OPTIONS))
     headers = await _version_headers(call, reply.rev, reply.ctx, reply.degraded)
-    is_collection = isinstance(reply, HoldsCollection)
+    is_collection = isinstance(reply, CollectionGet)
     if not (reply.values or is_collection):
         raise Refused(404, "not_found", "the key does not exist", headers)
     if len(reply.values) > 1:

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 
 from starlette.responses import JSONResponse
 
-from kvbus.client.api.watch import Change
-from kvbus.client.replies import GetReply, HoldsCollection, ScanEntry
+from kvbus.client.api.watch import Change, CollectionChange
+from kvbus.client.replies import CollectionEntry, CollectionGet, GetReply, ScanEntry
 from kvbus.errors import ClientError
 
 SAFETY_HEADERS: Mapping[str, str] = {
@@ -74,7 +74,7 @@ def json_bytes(data: bytes) -> str | dict[str, str]:
 def json_content(read: GetReply | ScanEntry | Change) -> dict[str, object]:
     """Return a key's ``values``, and the ``members`` of a set or the ``fields`` of a map if it has any."""
     content: dict[str, object] = {"values": [*map(json_bytes, read.values)]}
-    if isinstance(read, HoldsCollection):
+    if isinstance(read, CollectionGet | CollectionEntry | CollectionChange):
         members, fields = sorted(read.collection.members), sorted(read.collection.fields.items())
         # Fields are pairs, because a name may not be text.
         parts = {"members": [*map(json_bytes, members)], "fields": [[*map(json_bytes, pair)] for pair in fields]}
