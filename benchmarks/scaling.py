@@ -92,6 +92,11 @@ class Cluster:
         """Run ``kvbus cluster`` with ``arguments``."""
         run(module("kvbus", "cluster", *arguments, "--dir", str(self._folder)), _COMMAND_SECONDS)
 
+    def stop(self) -> None:
+        """Stop the nodes, if any were started."""
+        if (self._folder / "cluster.json").exists():
+            self.command("down")
+
     def replica_sets(self) -> int:
         """Return the number of distinct sets of nodes that own a partition."""
         with Client(self.addresses, deadline_ms=_DEADLINE_MS) as client:
@@ -122,7 +127,7 @@ def _new_cluster(parent: Path, size: int, *, copysets: bool) -> Generator[Cluste
             encoding="utf-8",
         )
         cluster = Cluster(folder)
-        children.cleanup.callback(lambda: (folder / "cluster.json").exists() and cluster.command("down"))
+        children.cleanup.callback(cluster.stop)
         base = free_ports(_LARGEST * PORTS_PER_NODE)
         cluster.command("up", "--nodes", str(size), "--base-port", str(base), "--config", str(settings))
         for keyspace in ("default", "strong"):

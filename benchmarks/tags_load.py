@@ -92,7 +92,8 @@ async def serve(addresses: str) -> None:
 
         async def answer(request: Request) -> Sample | None:
             if request["op"] == "fill":
-                return await load.fill()
+                await load.fill()
+                return None
             outstanding = int(number(request, "outstanding"))
             return await load.measure(str(request["op"]), outstanding, number(request, "seconds"))
 
