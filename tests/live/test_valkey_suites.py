@@ -1,9 +1,13 @@
-"""Valkey's own test suites against the gateway. ``VALKEY_SOURCE`` is the directory of a checkout of Valkey 8.0.1."""
+"""Valkey's own test suites against the gateway.
+
+``VALKEY_SOURCE`` is the directory of a checkout of Valkey 8.0.1. ``VALKEY_OPTIONS`` has more options for ``runtest``.
+"""
 
 from __future__ import annotations
 
 import os
 import re
+import shlex
 import subprocess
 from collections import Counter
 
@@ -38,6 +42,7 @@ def test_every_test_passes_unless_it_uses_an_unsupported_command(gateway, suite)
         "./runtest", "--host", "127.0.0.1", "--port", str(gateway.port), "--baseport", str(free_base_port(4) + 32),
         "--singledb", "--ignore-encoding", "--ignore-digest", "--durable", "--tags", "-needs:debug -needs:repl",
         "--clients", "1", "--single", suite, *(word for name in OVERSIZED for word in ("--skiptest", name)),
+        *shlex.split(os.environ.get("VALKEY_OPTIONS", "")),
     ]  # fmt: skip
     done = subprocess.run(
         command, cwd=os.environ["VALKEY_SOURCE"], env={**os.environ, "TERM": "dumb"}, capture_output=True, check=False

@@ -35,7 +35,7 @@ async def retry_each(
     outcome, because a later rejection says nothing about the earlier attempt.
     """
     outcomes = list(await send(list(items), _timeout_ms(deadline, is_repeatable)))
-    failed = [index for index, outcome in enumerate(outcomes) if isinstance(outcome, ClientError)]
+    failed: list[int] = [index for index, outcome in enumerate(outcomes) if isinstance(outcome, ClientError)]
     failed = [index for index in failed if _should_retry(outcomes[index], is_repeatable)]
     pause = _FIRST_PAUSE_SECONDS
     while failed and monotonic() + pause + SHORTEST_ATTEMPT_SECONDS < deadline:
