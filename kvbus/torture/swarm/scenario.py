@@ -179,8 +179,10 @@ class SwarmScenario:
             self._wait(_RECOVERY_SECONDS, lambda: not self._backups.running)
             self._backups.take()
             self._wait(_RECOVERY_SECONDS, lambda: not self._backups.running)
-        for workload in (*self._workloads, *self._typed):
+        for workload in self._workloads:
             workload.read_all()
+        for typed in self._typed:
+            typed.read_all()
         if self._scratch is not None:
             self._scratch.read_all()
         if self._bank is not None:
