@@ -5,11 +5,15 @@ from random import Random
 
 import pytest
 
+from kvbus.client.api.watch import covers
+from kvbus.client.failures import Siblings
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.membership.features import FEATURES, PRUNE_CLOCKS
+from kvbus.errors import BadRequest
+from kvbus.plugins import token_dots
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
-from kvbus_modes.ap.versions.context import ENTRY, Context
+from kvbus_modes.ap.versions.context import EMPTY, ENTRY, Context
 from kvbus_modes.ap.versions.record import encode_one
 from tests.sim.old_members import run_old_version
 
@@ -167,3 +171,49 @@ def test_epoch_that_was_never_issued_retires_no_actor():
         client.put(KEY, b"foreign", ctx=seen.with_dot(foreign).to_bytes())
     world.timeline.run(PRUNING_SECONDS)
     assert not pruned_actors(world)
+
+
+def prune_key(world, name):
+    """Write the key through crashes until it is pruned, and return its context from before the pruning."""
+    write_through_crashes(world, name)
+    with world.client(name) as client:
+        ctx = client.get(KEY).ctx
+    world.timeline.run(PRUNING_SECONDS, until=lambda: pruned_actors(world) == 3 * 6)
+    assert pruned_actors(world) == 3 * 6
+    return ctx
+
+
+def test_context_of_another_key_replaces_nothing():
+    world = started()
+    with world.client("n2") as client:
+        client.put(b"other", b"unseen")
+    prune_key(world, "n2")
+    with world.client("n1") as client:
+        client.put(b"other", b"mistake", ctx=client.get(KEY).ctx)
+        assert sorted(client.get(b"other").values) == [b"mistake", b"unseen"]
+
+
+def test_made_up_watermark_is_rejected_and_changes_nothing():
+    world = started()
+    put(world, "n2", b"unseen")
+    made_up = EMPTY.with_watermarks({world.processes["n2"].index: 1 << 63}).to_bytes()
+    with pytest.raises(BadRequest, match="read the key again"):
+        put(world, "n1", b"made up", ctx=made_up)
+    assert values(world, "n1") == [b"unseen"]
+
+
+def test_released_clients_can_list_and_compare_the_contexts_of_a_pruned_key():
+    """A released command line lists every dot of a vector entry, and a watch ignores a subset of a known context."""
+    world = started()
+    before = prune_key(world, "n2")
+    with world.client("n2") as client:
+        read = client.get(KEY).ctx
+        contexts = [read, client.put(KEY, b"a", ctx=read).ctx, client.put(KEY, b"b").ctx]
+        contexts.append(client.put(KEY, b"c", ctx=contexts[-1]).ctx)
+        assert client.get(KEY).values == [b"c"]
+        client.put(KEY, b"sibling", ctx=b"")
+        with pytest.raises(Siblings) as refused:
+            client.touch(KEY, ttl_ms=1000)
+        contexts.append(refused.value.ctx)
+    assert all(upto < 10 for ctx in contexts for upto, _ in Context.from_bytes(ctx).events.values())
+    assert not covers(token_dots("ap", before), token_dots("ap", read))

@@ -11,6 +11,7 @@ from kvbus_modes.ap.versions.context import EMPTY, ENTRY, Context, covers, join_
 from kvbus_modes.ap.versions.incoming import accept
 from kvbus_modes.ap.versions.pruning import find_retired, keys_to_prune
 from kvbus_modes.ap.versions.record import encode_one
+from kvbus_modes.ap.versions.seals import seal_all, unseal
 from kvbus_modes.ap.versions.siblings import EpochLease, coordinate, joined_vector, merge, read
 from kvbus_modes.ap.versions.typed import fold
 from kvbus_modes.ap.versions.typed_writes import WriteContext, apply_writes, repeat_removals
@@ -145,3 +146,30 @@ def test_pruned_counter_expires():
     assert fold(short, 1999).number == 5
     again = change(short, Increment(1), lease(2, 1), now=2000)
     assert all(fold(merge(again, old), 2000).number == 1 for old in records)
+
+
+def test_seal_becomes_a_watermark_again_only_for_its_own_key():
+    random = Random(2)
+    actors = [(server, epoch) for server in (0, 1, 255) for epoch in (1, 2, 0xFF << 56, (1 << 64) - 1)]
+    for _ in range(100):
+        dots = [(random.choice(actors), random.randint(1, 4)) for _ in range(random.randrange(6))]
+        context = join_all([], dots).with_watermarks(dict(random.sample(actors, random.randrange(3))))
+        sealed, absent, empty = seal_all([b"key", b"a", b"b"], [context.to_bytes(), None, b""])
+        assert (absent, empty) == (None, b"")
+        assert not Context.from_bytes(sealed).watermarks
+        assert unseal(b"key", sealed) == context.to_bytes()
+        rest = {actor: found for actor, found in context.events.items() if actor not in context.watermarks.items()}
+        assert unseal(b"other", sealed) == Context(rest).to_bytes()
+
+
+def test_made_up_entry_just_below_a_watermark_is_rejected():
+    """The actor's next write would turn the entry into a watermark."""
+    with pytest.raises(BadRequest, match="read the key again"):
+        unseal(b"key", Context({(1, 100): ((1 << 64) - 2, ())}).to_bytes())
+
+
+def test_delete_of_a_part_of_a_merged_share_leaves_the_share_until_the_next_delete():
+    records = counted(6)
+    record = merge(pruned(records[-1], is_typed=True), change(records[1], ABSENT, lease(2, 1)))
+    assert fold(record, NOW).number == 6
+    assert not fold(change(record, ABSENT, lease(3, 1)), NOW).exists

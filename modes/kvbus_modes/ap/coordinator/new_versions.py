@@ -11,6 +11,7 @@ from kvbus_modes.ap.coordinator.write_batch import Versions
 from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.versions.overwrites import overwrite
 from kvbus_modes.ap.versions.record import ONE_SIBLING
+from kvbus_modes.ap.versions.seals import seal_all, unseal
 from kvbus_modes.ap.versions.siblings import EpochLease, coordinate, live_count
 
 
@@ -47,8 +48,8 @@ class VersionFactory:
             fresh.update({key: record for key, record in zip(keys, records, strict=True) if record})
         for index in others:
             present = current[index] if fresh is None else fresh.get(keys[index], current[index])
-            context, value = columns.contexts[index], columns.values[index]
             try:
+                context, value = unseal(keys[index], columns.contexts[index]), columns.values[index]
                 records[index], tokens[index] = coordinate(
                     present, context, value, expiry_ms, timestamp, self._lease, self._sibling_cap
                 )
@@ -60,7 +61,7 @@ class VersionFactory:
                 siblings.observe(1 if record.startswith(ONE_SIBLING) else live_count(record, wall_ms))
                 if fresh is not None:
                     fresh[keys[index]] = records[index]
-        versions = Versions(located, tokens, records, wall_ms, current)
+        versions = Versions(located, seal_all(keys, tokens), records, wall_ms, current)
         if refused:
             versions = versions.select([index for index in range(len(keys)) if index not in refused])
         return versions

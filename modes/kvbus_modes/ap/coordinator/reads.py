@@ -51,6 +51,7 @@ from kvbus_modes.ap.frames import (
 from kvbus_modes.ap.replica.ownership import mark_unreadable
 from kvbus_modes.ap.versions.expiry import remaining_ttls
 from kvbus_modes.ap.versions.incoming import all_valid
+from kvbus_modes.ap.versions.seals import seal_all
 from kvbus_modes.ap.versions.siblings import read_column
 from kvbus_modes.ap.versions.typed_reads import read_typed
 
@@ -385,6 +386,7 @@ class ReadCoordinator:
                 call.explain = explained
         newest = batch.keyspace.conflicts == "newest"
         values, tokens = read_column(records, wall_ms, newest)
+        tokens = seal_all(batch.keys, tokens)
         if batch.keyspace.typed:
             values, tokens = self._fold(batch, records, tokens, wall_ms, out)
         elif batch.columns.options.with_ttl:

@@ -10,6 +10,7 @@ from kvbus.core.request import RequestColumns
 from kvbus.core.tick import Effects
 from kvbus_modes.ap.coordinator.reads import ReadBatch, Records
 from kvbus_modes.ap.coordinator.replies import TOKEN, Replies
+from kvbus_modes.ap.versions.seals import seal_all
 from kvbus_modes.ap.versions.siblings import read_column
 from kvbus_modes.ap.versions.touches import touch
 
@@ -25,6 +26,7 @@ def touch_records(
     assert columns.options.ttl_ms is not None, "the request parser requires the TTL of a touch"
     expiry_ms = wall_ms + columns.options.ttl_ms
     values, contexts = read_column(records, wall_ms, newest)
+    contexts = seal_all(batch.keys, contexts)
     touched: dict[bytes, bytes] = {}
     for call, key, record, found, context in zip(columns.calls, batch.keys, records, values, contexts, strict=True):
         call.fields = {"touched": len(found) == 1}

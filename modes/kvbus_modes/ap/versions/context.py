@@ -11,6 +11,7 @@ are unrelated to topology epochs.
 
 A vector entry with the counter ``MAX_COUNTER`` is a *watermark*. It stands for all dots of its actor and of the earlier
 epochs of the same server. :mod:`pruning` replaces the entries of old actors with one watermark for each server.
+Clients receive a watermark in another form (see :mod:`seals`).
 
 Source: RECORD.md, "Context"; Preguiça et al., "Dotted Version Vectors" (2010).
 """
