@@ -29,7 +29,7 @@ def seal_all(keys: Sequence[bytes], contexts: list[_Token]) -> list[_Token]:
     """Return the contexts of the engine keys ``keys`` in the form that clients receive."""
     if _WATERMARK not in b"".join(filter(None, contexts)):
         return contexts
-    return cast("list[_Token]", [each and _seal(key, each) for key, each in zip(keys, contexts, strict=True)])
+    return cast("list[_Token]", [_seal(key, each) for key, each in zip(keys, contexts, strict=True)])
 
 
 def unseal(key: bytes, context: bytes | None) -> bytes | None:
@@ -57,8 +57,8 @@ def unseal(key: bytes, context: bytes | None) -> bytes | None:
     return Context(events).to_bytes()
 
 
-def _seal(key: bytes, context: bytes) -> bytes:
-    if _WATERMARK not in context:
+def _seal(key: bytes, context: bytes | None) -> bytes | None:
+    if context is None or _WATERMARK not in context:
         return context
     plain = Context.from_bytes(context)
     return Context(
