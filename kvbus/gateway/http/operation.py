@@ -21,7 +21,8 @@ _CONDITIONS = ("If-Match", "If-None-Match", "If-Unmodified-Since")
 _FLAGS = {b"true": True, b"1": True, b"": True, b"false": False, b"0": False}
 
 
-class Kind(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Kind:
     """The type of a parameter. ``parse`` returns None for a value that is not what ``expected`` describes."""
 
     parse: Callable[[bytes], object]
