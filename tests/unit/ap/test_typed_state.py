@@ -1,7 +1,7 @@
 """The state of typed keys: concurrent writes, removals, TTLs, the size limit and the codec."""
 
-from functools import reduce
-from itertools import count
+from functools import partial, reduce
+from itertools import count, permutations, product
 from math import inf
 
 import pytest
@@ -29,6 +29,10 @@ def remove(*members):
 
 def set_field(name, value):
     return Edit(True, {name: value})
+
+
+def only_member(member):
+    return TypedValue(members=frozenset([member]))
 
 
 class Replica:
@@ -230,6 +234,60 @@ def test_concurrent_repeats_do_not_remove_each_other(a, b, one, other):
     b.repeat(records[0])
     sync(a, b)
     assert a.read()
+
+
+@pytest.mark.parametrize("write", [partial(set_field, b"f"), TypedValue, only_member], ids=["field", "value", "set"])
+@pytest.mark.parametrize("count", [2, 3])
+def test_no_order_of_concurrent_repeats_empties_the_key(write, count):
+    for order, reports in product(permutations(range(count)), product(range(2 * count), repeat=count)):
+        replicas = [Replica(server + 1) for server in range(count)]
+        for at, replica in enumerate(replicas):
+            replica.write(write(b"%d" % at))
+        firsts = [replica.record for replica in replicas]
+        for at in order:
+            replicas[at].repeat([*firsts, *[replica.record for replica in replicas]][reports[at]])
+        sync(*replicas)
+        assert replicas[0].read(), (order, reports)
+
+
+@pytest.mark.parametrize(
+    ("old", "write", "removal"),
+    [
+        (set_field(b"f", b"old"), set_field(b"f", b"new"), set_field(b"f", None)),
+        (TypedValue(b"old"), TypedValue(b"new"), ABSENT),
+        (add(b"old"), only_member(b"new"), remove(b"new")),
+        (add(b"x"), Edit(False, {b"x": b"", b"y": None}), remove(b"x")),
+    ],
+)
+def test_repeat_does_not_revive_what_a_later_write_removed(a, b, old, write, removal):
+    b.write(old)
+    a.write(write)
+    reported = b.record = merge(b.record, a.record)
+    b.write(removal)
+    a.repeat(reported)
+    sync(a, b)
+    assert not a.read()
+
+
+@pytest.mark.parametrize("write", [partial(set_field, b"f"), TypedValue], ids=["field", "value"])
+@pytest.mark.parametrize("is_rival_newer", [False, True])
+def test_repeat_does_not_undo_a_later_write(a, b, write, is_rival_newer):
+    for replica in (a, b) if is_rival_newer else (b, a):
+        replica.write(write(b"first" if replica is a else b"rival"))
+    reported = b.record = merge(b.record, a.record)
+    b.write(write(b"later"))
+    expected = b.read()
+    a.repeat(reported)
+    sync(a, b)
+    assert a.read() == expected
+
+
+def test_repeat_replaces_a_field_from_a_clock_that_is_ahead(a, b):
+    a.write(set_field(b"f", b"new"))
+    b.write(set_field(b"f", b"old"))
+    a.repeat(b.record)
+    sync(a, b)
+    assert b.read().fields == {b"f": b"new"}
 
 
 @pytest.mark.parametrize("value", [b"", b"\x02", b"\x01", b"\x01\x80", b"\x01\x85\x80\x81\x01\x80\x80\xf6"])

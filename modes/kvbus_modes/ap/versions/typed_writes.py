@@ -63,7 +63,13 @@ def apply_writes(
         return None, results
     if changed:
         state.entries = {key: entry for key, entry in state.entries.items() if key[0] not in changed}
-    new = {name: _entry(name, value, context) for name, value in changed.items() if value is not None}
+    is_put = any(isinstance(each, TypedValue) for each in writes)
+    # Only the repeat of a put compares the timestamps of members, so an added member saves their space.
+    new = {
+        name: Entry(context.timestamp if is_put or name[:1] != MEMBER else 0, value)
+        for name, value in changed.items()
+        if value is not None
+    }
     return write(record, state, new, by, context.lease, context.timestamp, context.wall_ms), results
 
 
@@ -92,8 +98,11 @@ def repeat_removals(
     """Apply the removals and the TTL of ``writes`` to the state that replicas have reported.
 
     Only reported entries and increments are removed, so writes that this node has coordinated in the meantime survive.
-    If a removed entry has a replacement in the first version, that replacement is written again. Otherwise two
-    concurrent writes of one field would remove each other's entries and leave nothing.
+
+    An entry that replaces a removed one must have a higher timestamp. Otherwise concurrent writes of one field could
+    remove each other's entries and leave nothing. If its timestamp is not higher, the replacement is written again with
+    the lowest timestamp that is. No other entry is written again, because a new dot escapes the removals that have seen
+    the first version.
 
     Args:
         present: The coordinator's current record.
@@ -113,8 +122,8 @@ def repeat_removals(
     dot, written = sibling.dot, decode(sibling)
     record = merge(present, reported)
     state, theirs = fold(record, context.wall_ms), fold(reported, context.wall_ms)
-    own = {name: entry.value for (name, each), entry in written.entries.items() if each == dot}
-    surviving = {name: value for name, value in own.items() if (name, dot) in state.entries}
+    own = {name: entry for (name, each), entry in written.entries.items() if each == dot}
+    surviving = {name: entry for name, entry in own.items() if (name, dot) in state.entries}
     missed = [key for key in theirs.entries if key[1] != dot and key in state.entries]
     results = [_corrected(*pair, missed, state) for pair in zip(writes, results, strict=True)]
     if any(isinstance(each, TypedValue) for each in writes):
@@ -123,23 +132,25 @@ def repeat_removals(
             return None, results
         if not (_raise_floors(state, theirs, dot) or missed):
             return None, results
-        rewritten = surviving if missed else {}
+        rivals = dict.fromkeys(surviving, max(state.entries[key].timestamp for key in missed)) if missed else {}
         # The TTL of the removed state must not apply to the state that remains.
         local = written if own else fold(present, context.wall_ms)
         if local.exists:
             state.expiry_ms = local.expiry_ms
     else:
         names = {name: None for each in writes if isinstance(each, Edit) for name in _edited(each)}
-        missed = [key for key in missed if key[0] in names and (key[0] in surviving or key[0] not in own)]
-        rewritten = {name: surviving[name] for name, _ in missed if name in surviving}
+        # An added member replaces nothing, because all entries of a member are equal.
+        replacing = {name: None for name in surviving if name[:1] == FIELD}
+        missed = [key for key in missed if key[0] in names and (key[0] in replacing or key[0] not in own)]
+        rivals = dict(sorted((key[0], state.entries[key].timestamp) for key in missed if key[0] in replacing))
         is_touched = state.exists and any(isinstance(each, Touch) for each in writes)
         if not (missed or is_touched):
             return None, results
         if context.expiry_ms is not None:
             state.expiry_ms = context.expiry_ms
-    for key in (*missed, *[(name, dot) for name in rewritten]):
+    new = {name: Entry(rival + 1, own[name].value) for name, rival in rivals.items() if rival >= own[name].timestamp}
+    for key in (*missed, *[(name, dot) for name in new]):
         del state.entries[key]
-    new = {name: _entry(name, value, context) for name, value in rewritten.items()}
     return write(record, state, new, None, context.lease, context.timestamp, context.wall_ms), results
 
 
@@ -179,7 +190,3 @@ def _edited(edit: Edit) -> dict[bytes, bytes | None]:
 def _names(typed: TypedValue) -> dict[bytes, bytes | None]:
     members = {MEMBER + member: b"" for member in sorted(typed.members)}
     return {VALUE: typed.value, **members, **{FIELD + name: value for name, value in typed.fields.items()}}
-
-
-def _entry(name: bytes, value: bytes, context: WriteContext) -> Entry:
-    return Entry(0 if name[:1] == MEMBER else context.timestamp, value)
