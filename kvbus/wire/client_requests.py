@@ -30,7 +30,7 @@ from kvbus.core.request import (
 )
 from kvbus.core.tick import Tick
 from kvbus.core.transaction import TXN, TransactionCall
-from kvbus.core.typed.writes import INCREMENT
+from kvbus.core.typed.writes import INCREMENT, max_put_bytes
 from kvbus.core.watch.handler import WATCH
 from kvbus.errors import BadRequest, ClientError, Overloaded, TooLarge, UnknownKeyspace, UnknownOp, Unsupported
 from kvbus.ports.mode import Limits
@@ -209,8 +209,12 @@ class Intake:
             columns.contexts.append(revision)
         else:
             is_delete = op == "delete" or (op == "cas" and fields.get("value") is None)
-            read_value = request_fields.typed_value if keyspace.typed else request_fields.value
-            value = None if is_delete else read_value(fields.get("value"), self._limits)
+            if is_delete:
+                value = None
+            elif keyspace.typed:
+                value = request_fields.typed_value(fields.get("value"), self._limits, max_put_bytes(keyspace.mode))
+            else:
+                value = request_fields.value(fields.get("value"), self._limits)
             context = request_fields.revision(fields) if op == "cas" else request_fields.context(fields.get("ctx"))
             columns = self._column_for(call, name, options, [key])
             columns.values.append(value)
@@ -248,8 +252,12 @@ class Intake:
         if op == "mget":
             columns = self._column_for(call, name, options, keys)
         else:
-            read_values = request_fields.typed_values if keyspace.typed else request_fields.values
-            values = read_values(fields.get("values"), count, self._limits, from_peer=isinstance(origin, PeerOrigin))
+            given, from_peer = fields.get("values"), isinstance(origin, PeerOrigin)
+            if keyspace.typed:
+                max_bytes = max_put_bytes(keyspace.mode)
+                values = request_fields.typed_values(given, count, self._limits, max_bytes, from_peer=from_peer)
+            else:
+                values = request_fields.values(given, count, self._limits, from_peer=from_peer)
             contexts = request_fields.contexts(fields.get("ctxs"), count)
             room = self._limits.reply_bytes // 2
             if sum(map(len, filter(None, contexts))) > room:

@@ -119,31 +119,31 @@ def value(found: object, limits: Limits) -> bytes:
     return found
 
 
-def typed_value(found: object, limits: Limits) -> bytes:
+def typed_value(found: object, limits: Limits, max_bytes: int = MAX_ENCODED_BYTES) -> bytes:
     """Return the encoded value of one put in a typed keyspace, which is a plain value or a collection."""
     if type(found) is not dict:
         return PLAIN + value(found, limits)
     typed = from_collection(cast("dict[object, object]", found))
-    return _within_limit(encode_value(typed), len(value(typed.value or b"", limits)), "a set or a map")
+    return _within_limit(encode_value(typed), len(value(typed.value or b"", limits)), max_bytes, "a set or a map")
 
 
 def edit(fields: Mapping[str, object]) -> bytes:
     """Return the encoded edit of an ``update``."""
-    return _within_limit(read_edit(fields).encode(), 0, "an update")
+    return _within_limit(read_edit(fields).encode(), 0, MAX_ENCODED_BYTES, "an update")
 
 
-def _within_limit(encoded: bytes, plain_bytes: int, name: str) -> bytes:
-    if (size := len(encoded) - plain_bytes) > MAX_ENCODED_BYTES:
-        raise TooLarge(f"{name} may have {MAX_ENCODED_BYTES} bytes, this one has {size}; send fewer members or fields")
+def _within_limit(encoded: bytes, plain_bytes: int, max_bytes: int, name: str) -> bytes:
+    if (size := len(encoded) - plain_bytes) > max_bytes:
+        raise TooLarge(f"{name} may have {max_bytes} bytes, this one has {size}; send fewer members or fields")
     return encoded
 
 
-def typed_values(found: object, count: int, limits: Limits, *, from_peer: bool) -> list[bytes | None]:
+def typed_values(found: object, count: int, limits: Limits, max_bytes: int, *, from_peer: bool) -> list[bytes | None]:
     """Return the encoded values of a batch in a typed keyspace. A peer sends encoded writes, or null for a delete."""
     items = cast("list[bytes | None]", found) if type(found) is list else []
     if len(items) != count or (from_peer and not set(map(type, items)) <= _BYTES_OR_NONE):
         raise BadRequest(f"values must be an array of {count} values, one for each key")
-    return items if from_peer else [typed_value(item, limits) for item in items]
+    return items if from_peer else [typed_value(item, limits, max_bytes) for item in items]
 
 
 def values(found: object, count: int, limits: Limits, *, from_peer: bool) -> list[bytes | None]:

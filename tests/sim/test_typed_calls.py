@@ -8,9 +8,11 @@ from kvbus import BadRequest, TooLarge, TxnConflict, TypedValue, Unsupported, Wr
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.typed.values import encode_value
 from kvbus.testing.harness.simulated import SimulatedCluster
+from kvbus.wire.client_requests import Intake
 
 KEYSPACES = {
     "default": Keyspace(name="default"),
+    "untyped-cp": Keyspace(name="untyped-cp", mode="cp"),
     "ap": Keyspace(name="ap", typed=True),
     "cp": Keyspace(name="cp", mode="cp", placement="tags", typed=True),
 }
@@ -161,6 +163,44 @@ def test_equal_increments_share_a_request_and_keep_their_own_results(cluster, cl
         numbers = [batch.incr(key, step) for step in steps]
     assert [each.result() for each in numbers] == list(accumulate(steps))
     assert 0 < served() - before <= 8
+
+
+def test_untyped_keyspace_receives_each_increment(cluster, key):
+    def served():
+        return sum(process.node.stats()["answered_total"] for process in cluster.world.processes.values())
+
+    before = served()
+    with cluster.client(keyspace="untyped-cp").pipeline() as batch:
+        numbers = [batch.incr(key) for _ in range(50)]
+    assert [each.result() for each in numbers] == list(range(1, 51))
+    assert served() - before >= 50
+
+
+def test_summed_increments_keep_their_order_when_a_node_is_overloaded(client, key, monkeypatch):
+    add, shed = Intake.add, []
+
+    def shed_the_second_round(intake, origin, body):
+        if b"incr" in body and len(shed) < 4:
+            shed.append(body)
+            if len(shed) > 1:
+                return intake.shed(origin, body)
+        return add(intake, origin, body)
+
+    monkeypatch.setattr(Intake, "add", shed_the_second_round)
+    steps = [1, 1, 1, 1, 100, 1, 1, 1]
+    with client.pipeline() as batch:
+        numbers = [batch.incr(key, step) for step in steps]
+    assert len(shed) == 4
+    assert [each.result() for each in numbers] == list(accumulate(steps))
+
+
+def test_put_has_room_for_merged_sets_only_where_sets_merge(cluster, key):
+    for keyspace, limit in (("ap", 1 << 20), ("cp", 1 << 16)):
+        client = cluster.client(keyspace=keyspace)
+        client.put(key, TypedValue(members=frozenset([bytes(limit - 100)])))
+        with pytest.raises(TooLarge, match=f"a set or a map may have {limit} bytes"):
+            client.put(key, TypedValue(members=frozenset([bytes(limit)])))
+        assert client.members(key) == {bytes(limit - 100)}
 
 
 def test_only_the_increments_that_overflow_fail(client, key):

@@ -117,6 +117,7 @@ class PageWriter:
         """Read the keys, and write those that do not exist.
 
         Each write carries the read's context or revision, so it cannot replace a value that was written in between.
+        A typed AP keyspace has neither, so its writes are unconditional.
         """
         get = partial(self._client.get, keyspace=self._keyspace, any_type=self._into_typed)
         found = await with_retries([partial(get, row.key) for row in rows])
@@ -129,7 +130,7 @@ class PageWriter:
 
     def _create(self, row: _Row, read: GetReply) -> Awaitable[PutReply]:
         if read.rev is None:
-            return self._put(row, read.ctx or b"")
+            return self._put(row, None if self._into_typed else read.ctx or b"")
         return self._client.cas(row.key, row.value, rev=0, keyspace=self._keyspace, ttl_ms=_ttl_ms(row))
 
     def _put(self, row: _Row, ctx: bytes | None) -> Awaitable[PutReply]:

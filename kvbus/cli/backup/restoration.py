@@ -24,7 +24,7 @@ from kvbus.cli.connection import Connection
 from kvbus.cli.output import print_stderr, readable, waiting
 from kvbus.client import AsyncClient
 from kvbus.core.typed.values import decode_value
-from kvbus.core.typed.writes import MAX_ENCODED_BYTES
+from kvbus.core.typed.writes import max_put_bytes
 from kvbus.errors import BadRequest, ClientError, NoQuorum, TooLarge
 
 _PAGES_IN_FLIGHT = 3
@@ -78,12 +78,6 @@ class Restoration:
     def _verify(self, found: Survey, value_bytes: int) -> None:
         """Read every object, and check that the cluster can store the selected values."""
         pages = self._pages()
-        for target in self.targets:
-            if self.if_absent and target.backup.mode == "ap" and _is_typed(target, found):
-                raise BadRequest(
-                    f"--if-absent needs conditional writes, which the typed AP keyspace {target.name} lacks; use "
-                    "--overwrite, or restore it with --into NAME"
-                )
         with waiting("verifying", "objects") as progress:
             for number, (target, stored) in enumerate(pages):
                 progress(number, len(pages))
@@ -185,9 +179,9 @@ def _plain_bytes(target: Target, key: bytes, value: bytes) -> int:
     if not target.backup.typed:
         return len(value)
     size = len(decode_value(value).value or b"")
-    if len(value) - size > MAX_ENCODED_BYTES:
+    if len(value) - size > (limit := max_put_bytes(target.backup.mode)):
         raise TooLarge(
-            f"the key {readable(key)} of {target.source} has a set or a map of more than {MAX_ENCODED_BYTES} bytes, "
+            f"the key {readable(key)} of {target.source} has a set or a map of more than {limit} bytes, "
             "which a put cannot store; restore the other keys with --prefix"
         )
     return size

@@ -1,15 +1,15 @@
 """Batching of operations into frames. A frame is one request message to one node.
 
-Gets share a frame if they have the same keyspace, options and coordinator node, and so do puts. Equal consecutive
-increments of one key share a frame too, which holds a single increment by their sum. Every other operation has its own
-frame. The state machine, not this module, orders the operations on a key.
+Gets share a frame if they have the same keyspace, options and coordinator node, and so do puts. In a typed
+keyspace, equal consecutive increments of one key share a frame too, which holds a single increment by their sum. Every
+other operation has its own frame. The state machine, not this module, orders the operations on a key.
 
 Source: PROTOCOL.md, "Body".
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import cast
 
 from kvbus.client.api.operation import Operation
@@ -104,11 +104,13 @@ def pack(
     packing: bool,
     batch_keys: int = FRAME_KEYS,
     merged: Sequence[int] = (),
+    typed: Container[str] = (),
 ) -> list[Frame]:
     """Group ``operations`` into frames. A key may occur more than once only among the gets and the increments.
 
     If ``table`` is None, the requests may go to any node. If ``packing`` is false, each operation has its own frame.
-    The operations for replica set ``n`` are put into the frames of replica set ``merged[n]``.
+    The operations for replica set ``n`` are put into the frames of replica set ``merged[n]``. Increments are
+    summed only in the keyspaces ``typed``, because a node's metrics count a sum as one operation.
     """
     frames: list[Frame] = []
     open_frames: dict[Shared, Frame] = {}
@@ -128,7 +130,7 @@ def pack(
             if merged:
                 group = merged[group]
         if key is None or not packing or operation.alone or kind not in BATCH_FOR:
-            is_increment = kind == "incr" and packing
+            is_increment = kind == "incr" and packing and terms.keyspace in typed
             latest = sums.get((terms.keyspace, key)) if is_increment else None
             if latest is not None and _can_add(latest, operation, batch_keys):
                 latest.operations.append(operation)

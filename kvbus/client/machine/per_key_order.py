@@ -113,7 +113,7 @@ class KeyOrders:
         firsts: dict[bytes | None, Operation] = {}
         for operation in operations:
             firsts.setdefault(operation.key, operation)
-        if len(firsts) == len(operations) or operations[0].kind == "get":
+        if len(firsts) == len(operations) or operations[0].kind in ("get", "incr"):
             return list(operations)
         for operation in reversed(operations):
             if operation.key is not None and firsts[operation.key] is not operation:

@@ -144,6 +144,8 @@ class ClientMachine:
         self._in_flight: dict[int, _Request] = {}
         self._open_operations = 0
         self._next_id = 0
+        # The keyspaces that were typed according to the reply to their latest successful increment.
+        self._typed: set[str] = set()
         self._first_home = first_home
         # This is None if there is at most one replica set.
         self._coordinators: Coordinators | None = None
@@ -216,7 +218,9 @@ class ClientMachine:
         table = self._discovery.table if self._discovery is not None else None
         merged = () if self._coordinators is None or len(operations) == 1 else self._merged(self._coordinators, now)
         batch_keys = self._handshakes.batch_keys
-        for frame in pack(operations, table, packing=self._packing, batch_keys=batch_keys, merged=merged):
+        for frame in pack(
+            operations, table, packing=self._packing, batch_keys=batch_keys, merged=merged, typed=self._typed
+        ):
             group = frame.group
             if group not in homes:
                 homes[group] = self._choose_node(group, now)
@@ -268,7 +272,8 @@ class ClientMachine:
             found = outcomes("watch" if is_pinned else operations[0].kind, count, count > 1, reply)
         except MalformedReply as error:
             found = [Internal(f"{address} sent a reply that breaks the protocol: {error}") for _ in operations]
-        if len(found) < count and isinstance(total := found[0], int):
+        if operations[0].kind == "incr" and isinstance(total := found[0], int):
+            (self._typed.add if reply.get("typed") is True else self._typed.discard)(operations[0].terms.keyspace)
             found = [*request.frame.numbers(total)]
         if operations[0].kind == "topology" and self._discovery is not None:
             self._discovery.observe(found[0])

@@ -17,7 +17,9 @@ from kvbus.errors import BadRequest, TooLarge
 MAX_COLLECTION_BYTES = 10_240
 """The size beyond which an edit may not grow a set or a map. Every write rewrites the whole key."""
 MAX_ENCODED_BYTES = 1 << 16
-"""The limit on an edit, and on a whole set or map in a put. A restore needs room for sets that have been merged."""
+"""The limit on an edit, and on a whole set or map in a put to a keyspace that does not merge concurrent writes."""
+MAX_MERGED_BYTES = 1 << 20
+"""The limit on a whole set or map in a put to an AP keyspace. A restore needs room for sets that have been merged."""
 ITEM_OVERHEAD_BYTES = 16
 """The bytes that each member or field counts in addition to its name and its value."""
 
@@ -81,7 +83,14 @@ class Result(NamedTuple):
         """Return the fields that the reply to an operation of this ``kind`` has."""
         if kind == "update":
             return {"added": self.added, "removed": self.removed}
-        return {"number": self.number} if kind == "incr" else {"touched": bool(self.number)} if kind == "touch" else {}
+        if kind == "incr":
+            return {"number": self.number, "typed": True}
+        return {"touched": bool(self.number)} if kind == "touch" else {}
+
+
+def max_put_bytes(mode: str) -> int:
+    """Return the limit on the encoding of a whole set or map in a put to a keyspace of this mode."""
+    return MAX_MERGED_BYTES if mode == "ap" else MAX_ENCODED_BYTES
 
 
 def decode_write(data: bytes | None) -> Write:

@@ -3,7 +3,7 @@
 import asyncio
 import json
 from contextlib import contextmanager
-from functools import partial
+from functools import partial, reduce
 from random import Random
 from types import SimpleNamespace
 
@@ -16,6 +16,7 @@ from kvbus.backup.procedure import Backup, BackupOptions
 from kvbus.backup.survey import survey
 from kvbus.backup.targets import Target, check_targets, prepare_targets
 from kvbus.cli.backup.page_writer import PageWriter
+from kvbus.cli.backup.restoration import _plain_bytes
 from kvbus.cli.cluster import keyspace
 from kvbus.cli.connection import Connection
 from kvbus.cli.data import keys, scan, sets_and_maps, txn, watch
@@ -25,9 +26,11 @@ from kvbus.cli.transfer import dump, load
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.world import World
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
+from kvbus_modes.ap.versions.siblings import merge
 from tests.sim.test_backup import NOW_MS, perform
 from tests.sim.test_client_watches import start
 from tests.sim.test_members import ask, refusal
+from tests.unit.ap.test_typed_state import Replica, add
 
 STORED = {
     b"d/counter": TypedValue(b"-3"),
@@ -145,7 +148,7 @@ def awaitable(client):
     return SimpleNamespace(**{name: partial(call, name) for name in ("get", "put", "put_many", "cas")})
 
 
-@pytest.mark.parametrize(("mode", "if_absent"), [("ap", False), ("cp", False), ("cp", True)])
+@pytest.mark.parametrize(("mode", "if_absent"), [("ap", False), ("ap", True), ("cp", False), ("cp", True)])
 def test_backup_restores_into_a_new_typed_keyspace(world, mode, if_absent):
     driver, name = SimulatedDriver(world, Random(1)), f"restored-{mode}-{if_absent}"
     options = BackupOptions(run_id=name.encode()[-10:], keyspaces=(mode,))
@@ -167,6 +170,40 @@ def test_backup_restores_into_a_new_typed_keyspace(world, mode, if_absent):
         page.expiries_ms[:] = [expiry and 1 << 45 for expiry in page.expiries_ms]
         asyncio.run(writer.write(page))
     assert content(world, name) == expected
+
+
+def test_set_that_merged_beyond_64_kib_can_be_loaded_and_restored(world, tmp_path):
+    kvbus("keyspace", "add", "merged", "--typed")
+    world.timeline.run(2)
+    client, members = world.client(keyspace="merged"), {b"%010000d" % number for number in range(16)}
+    # Concurrent adds leave one sibling each, which a coordinator would have folded.
+    record = reduce(merge, [written_alone(100 + at, member) for at, member in enumerate(sorted(members))])
+    client.add("big", "placeholder", w=3)
+    for name in world.owners("merged", b"big"):
+        engine = world.processes[name].engine
+        (key,) = [key for key, _ in engine.scan(b"", b"\xff" * 40) if key.endswith(b"big")]
+        engine.apply([key], [record])
+    assert client.members("big") == members
+    driver = SimulatedDriver(world, Random(1))
+    backup = Backup(BackupOptions(run_id=b"merged", keyspaces=("merged",)), lambda done, total: None)
+    entry = perform(world, backup.run(), driver)["merged"]
+    for suffix in ("jsonl", "csv"):
+        kvbus("dump", "--ks", "merged", "--output", tmp_path / f"dump.{suffix}")
+        client.delete("big")
+        kvbus("load", tmp_path / f"dump.{suffix}", "--ks", "merged")
+        assert client.members("big") == members
+    client.delete("big")
+    writer = PageWriter(awaitable(client), "merged", b"", if_absent=False, from_typed=True, into_typed=True)
+    for page in driver.pages(entry):
+        assert [_plain_bytes(Target("merged", "merged", entry), b"big", value) for value in page.values] == [0]
+        asyncio.run(writer.write(page))
+    assert client.members("big") == members
+
+
+def written_alone(server, member):
+    replica = Replica(server)
+    replica.write(add(member))
+    return replica.record
 
 
 def test_client_that_predates_typed_keyspaces_cannot_back_them_up(world):
