@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 from ruamel.yaml import YAML
-from typer import Context
 from typer.main import get_command
 
 from kvbus.cli.main import app
@@ -109,8 +108,7 @@ def test_missing_hiredis_names_the_extra(monkeypatch):
 def test_compose_service_has_valid_options_and_publishes_only_on_loopback():
     service = YAML(typ="safe").load(CHECKOUT / "compose" / "compose.yaml")["services"]["gateway"]
     name, *arguments = service["command"]
-    group = get_command(app)
-    given = group.get_command(Context(group), name).make_context(name, arguments).params
+    given = get_command(app).load(name).make_context(name, arguments).params
     listeners = {protocol: Address.parse(given[protocol], protocol) for protocol in ("redis", "http")}
     Settings((), **listeners, insecure=given["insecure"], hosts=given["allow_host"])
     assert service["ports"] == [f"127.0.0.1:{each.port}:{each.port}" for each in listeners.values()]
