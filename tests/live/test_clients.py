@@ -151,7 +151,7 @@ def test_wrong_types_and_unknown_options_are_refused_before_anything_is_sent(nod
             (client.put, (1, b"v"), {}, "key must be bytes or str, not int"),
             (client.put, (b"k", bytearray(b"v")), {}, "value must be bytes or str, not bytearray"),
             (client.put, (b"k", b"v"), {"ctx": "00"}, "ctx must be bytes, not str"),
-            (client.get, (b"k",), {"w": 2}, r"get\(\) takes no option 'w'; it takes cl, "),
+            (client.get, (b"k",), {"w": 2}, r"get\(\) takes no option 'w'; it takes any_type, cl, "),
             (client.delete, (b"k",), {"ttl_ms": 2}, r"delete\(\) takes no option 'ttl_ms'"),
             (client.get_many, ([1],), {}, "key must be bytes or str, not int"),
         ]

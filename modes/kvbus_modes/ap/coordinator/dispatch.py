@@ -147,7 +147,8 @@ class Coordinator:
             columns.contexts = [None] * len(columns.contexts)
         is_read = columns.kind in READ_FIRST
         if keyspace.typed and columns.kind == "touch":
-            columns.values, is_read = [TOUCH] * len(columns.keys), False
+            columns.values = [TOUCH] * len(columns.keys)
+            is_read = False
         for located, required in self._locate(columns, keyspace, is_read, now, out):
             if is_read:
                 self.reads.start(located, keyspace, required, now, wall_ms, out)
