@@ -14,7 +14,7 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
 
 LOOPBACK = "127.0.0.1"
-REDIS_DEADLINE_MS = 2000
+REDIS_DEADLINE_MS = 4500
 _HOST_NAME = re.compile(r"[a-z0-9_.-]+")
 _HIGHEST_PORT = 65_535
 _HIGHEST_DATABASE = 1023

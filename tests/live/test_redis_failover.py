@@ -31,7 +31,7 @@ from tests.live.redis_gateway import (
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 DEADLINE_MS = os.environ.get("KVBUS_TEST_REDIS_DEADLINE_MS", "4500")
-"""The manual recommends this deadline. A busy machine needs a longer one."""
+"""This is the default deadline. A busy machine needs a longer one."""
 KEYSPACES = {
     "default": SESSIONS,
     "cache": {"mode": "ap", "conflicts": "newest"},

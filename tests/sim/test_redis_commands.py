@@ -14,7 +14,6 @@ from kvbus.gateway.redis import retries, scheduler, store
 from kvbus.gateway.redis.commands.table import COMMANDS
 from kvbus.gateway.redis.session import MAX_QUEUED_BYTES
 from kvbus.gateway.redis.session_commands import SESSION_COMMANDS
-from kvbus.gateway.settings import REDIS_DEADLINE_MS
 from tests.sim.redis_fuzzer import fuzz
 from tests.sim.redis_gateway import KEYSPACES, PASSWORD, Error, packed, simulated_cluster, simulated_gateway
 from tests.tidy.tree import CHECKOUT
@@ -364,10 +363,10 @@ def test_read_does_not_share_the_error_of_a_write(gateway, redis):
     assert redis.pipeline("APPEND k x", "STRLEN k") == [Fails("^NOPERM"), 0]
 
 
-def test_minority_side_refuses_a_lock_within_two_seconds():
+def test_minority_side_refuses_a_lock_within_the_deadline():
     cluster = simulated_cluster(3)
     with (
-        simulated_gateway(cluster, node="n1", deadline_ms=REDIS_DEADLINE_MS) as minority,
+        simulated_gateway(cluster, node="n1", deadline_ms=2000) as minority,
         simulated_gateway(cluster, node="n2") as majority,
     ):
         alone, together = minority.connect(), majority.connect()

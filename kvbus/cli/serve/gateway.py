@@ -31,7 +31,7 @@ def gateway(
     redis_deadline_ms: Annotated[
         int | None,
         typer.Option(
-            metavar="MS", min=500, max=60_000, help="Time after which a Redis command fails. The default is 2000."
+            metavar="MS", min=500, max=60_000, help="Time after which a Redis command fails. The default is 4500."
         ),
     ] = None,
     allow_flush: Annotated[
