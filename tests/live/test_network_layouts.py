@@ -19,6 +19,7 @@ from kvbus.core.placement.ring import key_hash, partition_of, partition_shift
 from tests.live.placed_nodes import DIE_WITH_PARENT, placed_nodes
 
 SETTINGS = '[keyspaces.default]\nmode = "ap"\n[keyspaces.bank]\nmode = "cp"\n'
+SETTINGS += '[keyspaces.shop]\nmode = "ap"\ntyped = true\n'
 LIFECYCLE = {"from_url", "close"}
 
 
@@ -85,6 +86,21 @@ async def check_touch(client, key):
 async def check_scan(client, key):
     await done(client.put(key, "v"))
     assert (await following(client.scan(key))).key == key
+    page = await done(client.scan_page(key))
+    while not page.entries and page.cursor is not None:
+        page = await done(client.scan_page(key, cursor=page.cursor))
+    assert [entry.key for entry in page.entries] == [key]
+
+
+async def check_set(client, key):
+    await done(client.add(key, "a", "b", keyspace="shop"))
+    await done(client.remove(key, "a", keyspace="shop"))
+    assert await done(client.members(key, keyspace="shop")) == {b"b"}
+
+
+async def check_map(client, key):
+    await done(client.set_fields(key, {"city": "Oslo"}, keyspace="shop"))
+    assert await done(client.fields(key, keyspace="shop")) == {b"city": b"Oslo"}
 
 
 async def check_pipeline(client, key):
@@ -129,7 +145,9 @@ CHECKS = {
     **dict.fromkeys(("put_many", "get_many", "delete_many"), check_batches),
     "modify": check_modify,
     "touch": check_touch,
-    "scan": check_scan,
+    **dict.fromkeys(("scan", "scan_page"), check_scan),
+    **dict.fromkeys(("add", "remove", "members"), check_set),
+    **dict.fromkeys(("set_fields", "fields"), check_map),
     "pipeline": check_pipeline,
     "watch": check_watch,
     "lock": check_lock,

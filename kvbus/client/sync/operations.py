@@ -27,7 +27,7 @@ from kvbus.client.api.options import (
 )
 from kvbus.client.api.procedures import Caller, Pause, Procedure, Turn
 from kvbus.client.api.requests import FieldChanges, Items, Puts, Revisions, Text, Value
-from kvbus.client.api.scan import Entries, Scan
+from kvbus.client.api.scan import Entries, Scan, ScanPage
 from kvbus.client.api.transactions import Transaction, TransactLoop
 from kvbus.client.pipeline import Pipeline
 from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
@@ -497,6 +497,45 @@ class BlockingOperations(ABC):
             limit=limit,
         )
         return Entries(scan, self._pages(scan))
+
+    def scan_page(
+        self,
+        prefix: Text = b"",
+        *,
+        cursor: bytes | None = None,
+        start: Text | None = None,
+        end: Text | None = None,
+        reverse: bool = False,
+        with_values: bool = False,
+        with_ttl: bool = False,
+        page_keys: int | None = None,
+        **options: Unpack[ReadOptions],
+    ) -> ScanPage:
+        """Fetch one page of a :meth:`scan`. Any client can continue the scan with the page's cursor.
+
+        Args:
+            prefix: The key prefix. The default matches all keys.
+            cursor: The cursor of the previous page, or None for the first page. Repeat the other arguments.
+            start: The lowest key to return, including its prefix.
+            end: The exclusive upper bound of the keys, including its prefix.
+            reverse: Whether to return the keys in descending order.
+            with_values: Whether to return the values as well as the keys.
+            with_ttl: Whether to return the remaining TTLs. Use it with ``with_values``.
+            page_keys: The maximum number of keys in the page, at most 1000.
+            **options: See :class:`~kvbus.client.api.options.ReadOptions`.
+
+        Returns:
+            The entries of the page and the cursor of the next page.
+
+        Raises:
+            ClientError: The operation failed.
+        """
+        scan = Scan(
+            self._terms, prefix, with_values, page_keys, options, with_ttl, start=start, end=end, reverse=reverse
+        )
+        scan.cursor = cursor
+        entries = scan.on_page(cast("Fields", self._one(scan.next_page(Operation))))
+        return ScanPage(entries, scan.cursor, scan.degraded)
 
     def pipeline(self, *, raise_on_error: bool | None = None) -> Pipeline:
         """Create a pipeline, which collects operations and sends them together when its ``with`` block exits.
