@@ -27,7 +27,9 @@ def test_clients_and_pipeline_have_the_same_signatures() -> None:
     blocking["transact"] = [owner, awaiting, *others]
     assert asynchronous == blocking
     # A pipeline sends single requests, and touch may need several when it falls back to rewriting the value.
-    assert pipelined == {name: blocking[name] for name in KEY_KINDS - {"touch"}}
+    # The calls for sets and maps send the operations update and get.
+    names = KEY_KINDS - {"touch", "update"} | {"add", "remove", "members", "set_fields", "fields"}
+    assert pipelined == {name: blocking[name] for name in names}
 
 
 def test_stop_iteration_from_a_merge_function_reaches_the_caller() -> None:
