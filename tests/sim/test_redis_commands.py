@@ -8,6 +8,7 @@ from time import monotonic, time
 
 import pytest
 
+from kvbus.core.transaction import MAX_BYTES
 from kvbus.core.typed.values import TypedValue, encode_value
 from kvbus.errors import NoQuorum, RequestTimeout, Unauthorized
 from kvbus.gateway.redis import retries, scheduler, store
@@ -307,6 +308,13 @@ def test_pipelined_gets_and_sets_share_a_few_requests(gateway, keyspace, write):
     assert redis.pipeline(*(f"GET k{number}" for number in range(200))) == [b"%d" % number for number in range(200)]
     assert set(gateway.client.calls) - {"hello"} == {write, "get_many"}
     assert len(gateway.client.calls) <= 5
+
+
+def test_sets_that_fill_a_transaction_succeed_in_a_typed_keyspace(gateway, monkeypatch):
+    monkeypatch.setattr(scheduler, "_DEADLINE_SPREAD_SECONDS", float("inf"))
+    keys = [b"%04d" % number for number in range(128)]
+    value = b"v" * (MAX_BYTES // len(keys) - len(keys[0]))
+    assert gateway.connect("typed").pipeline(*(("SET", key, value) for key in keys)) == [OK] * len(keys)
 
 
 def test_long_pipeline_on_one_key_takes_effect_in_order(redis):

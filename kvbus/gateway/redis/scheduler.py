@@ -15,6 +15,7 @@ from time import monotonic
 
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.transaction import MAX_BYTES, MAX_KEYS
+from kvbus.core.typed.values import PLAIN
 from kvbus.errors import ClientError
 from kvbus.gateway.redis.execution import execute, refusal
 from kvbus.gateway.redis.job import GET, SET, Job, Transaction
@@ -34,6 +35,8 @@ _LONG_QUEUE = 32
 _LARGEST_GROUP = 1024
 _MOST_TRANSACTIONS = 8
 """A batch of ``SET`` commands with more tags is sent without idempotency ids, which need a request for each tag."""
+_TYPE_BYTES = len(PLAIN)
+"""A typed keyspace prefixes each value with its type, which counts towards the size of a transaction."""
 
 
 class Scheduler:
@@ -194,7 +197,7 @@ def _transactions(groups: Sequence[Group]) -> Iterator[list[Group]]:
     part: list[Group] = []
     part_bytes = 0
     for group in groups:
-        size = len(group[0].keys[0]) + len(group[-1].value)
+        size = len(group[0].keys[0]) + len(group[-1].value) + _TYPE_BYTES
         if part and (len(part) == MAX_KEYS or part_bytes + size > MAX_BYTES):
             yield part
             part, part_bytes = [], 0
