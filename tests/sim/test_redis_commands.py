@@ -366,9 +366,23 @@ def test_wait_in_a_queue_counts_towards_the_deadline_only_behind_a_slow_command(
         assert redis.pipeline(*(f"MSET index 1 k{number} 1" for number in range(20)))[-1] == last
 
 
-def test_read_does_not_share_the_error_of_a_write(gateway, redis):
+@pytest.mark.parametrize(("write", "read"), [("APPEND k x", "STRLEN k"), ("MSET k 1 j 1", "EXISTS k j")])
+def test_read_does_not_share_the_error_of_a_write(gateway, redis, write, read):
     gateway.client.before["txn"] = raising(Unauthorized("the role is read"))
-    assert redis.pipeline("APPEND k x", "STRLEN k") == [Fails("^NOPERM"), 0]
+    assert redis.pipeline(write, read) == [Fails("^NOPERM"), 0]
+
+
+@pytest.mark.parametrize("is_last_read_refused", [False, True])
+def test_write_does_not_share_the_error_of_an_oversized_one(gateway, monkeypatch, is_last_read_refused):
+    monkeypatch.setattr(scheduler, "_DEADLINE_SPREAD_SECONDS", float("inf"))
+    modest, greedy = gateway.connect(), gateway.connect()
+    for client, value in ((modest, b"small"), (greedy, b"v" * 10_000)):
+        client.send(packed(("MSET", *(each for number in range(110) for each in (f"k{number}", value)))))
+    if is_last_read_refused:
+        gateway.client.after["txn"] = lambda: gateway.client.before.update(get_many=raising(Unauthorized("revoked")))
+    assert modest.replies(1) == [OK]
+    assert greedy.replies(1) == [Fails("^NOPERM" if is_last_read_refused else "^ERR a transaction may have")]
+    assert modest("GET k109") == b"small"
 
 
 def test_minority_side_refuses_a_lock_within_the_deadline():

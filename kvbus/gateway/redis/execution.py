@@ -9,7 +9,7 @@ from time import monotonic, time
 
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.transaction import MAX_KEYS
-from kvbus.errors import ClientError, Conflict
+from kvbus.errors import ClientError, Conflict, TooLarge
 from kvbus.gateway.redis.job import INCREMENT, Call, Job, Transaction
 from kvbus.gateway.redis.replies import NULL_ARRAY, RedisError, Reply
 from kvbus.gateway.redis.retries import SHORTEST_ATTEMPT_SECONDS, error_reply
@@ -65,12 +65,27 @@ async def execute(store: Store, keyspace: KeyspaceInfo, jobs: Sequence[Job]) -> 
                 continue
             failure = RedisError("other clients kept changing the keys, and nothing was written", "TRYAGAIN")
         except ClientError as error:
+            if isinstance(error, TooLarge) and len(jobs) > 1:
+                return await _execute_in_halves(store, keyspace, jobs)
             failure = error_reply(error, is_write=any(job.writes for job in jobs))
         else:
             return replies
         # A read must not fail, for example with NOPERM, only because it shared a commit with a write.
         view = _view(keyspace, stored)
-        return [failure if job.writes or len(keys) > 1 else run(job.work, view) for job in jobs]
+        return [failure if _needs_commit(job) else run(job.work, view) for job in jobs]
+
+
+async def _execute_in_halves(store: Store, keyspace: KeyspaceInfo, jobs: Sequence[Job]) -> list[Reply]:
+    """Run jobs whose common write was rejected, so that only those fail that are too large by themselves."""
+    replies: list[Reply] = []
+    middle = len(jobs) // 2
+    for half in (jobs[:middle], jobs[middle:]):
+        try:
+            replies += await execute(store, keyspace, half)
+        except ClientError as error:
+            # The error must not replace the replies of the other half, which may have written.
+            replies += [error_reply(error, is_write=False)] * len(half)
+    return replies
 
 
 def run(work: Call | Transaction, view: View) -> Reply:
@@ -93,6 +108,11 @@ def _view(keyspace: KeyspaceInfo, stored: Mapping[bytes, Stored]) -> View:
 
 def _spreads(job: Job) -> bool:
     return isinstance(job.work, Call) and job.work.command.spreads
+
+
+def _needs_commit(job: Job) -> bool:
+    """Return whether a job writes, or must read several keys atomically."""
+    return job.writes or (len(job.keys) > 1 and not _spreads(job))
 
 
 def _share_tag(keys: Sequence[bytes], keyspace: KeyspaceInfo) -> bool:
