@@ -288,6 +288,16 @@ def test_exec_fails_after_a_failed_watch_or_another_database(gateway, redis):
     assert redis.pipeline("WATCH k", "SELECT 1", "MULTI", "SET k 1", "EXEC")[-1] == Fails("^EXECABORT")
 
 
+@pytest.mark.parametrize(("again", "reply"), [("WATCH j k", [OK]), ("WATCH k", Fails("^EXECABORT.*WATCH"))])
+def test_failed_watch_can_be_repeated_for_all_its_keys(gateway, redis, again, reply):
+    gateway.client.before["get_many"] = raising(Unauthorized("no"))
+    assert redis.pipeline("WATCH k j", again, "MULTI", "SET k 1", "EXEC") == [Fails("^NOPERM"), OK, OK, QUEUED, reply]
+
+
+def test_second_watch_of_a_key_does_not_hide_a_change(redis):
+    assert redis.pipeline("WATCH k", "SET k 1", "WATCH k", "MULTI", "SET k 2", "EXEC", "GET k")[-2:] == [None, b"1"]
+
+
 def test_command_runs_again_after_a_conflict(gateway, redis, cluster):
     gateway.client.before["txn"] = lambda: cluster.client(keyspace="one").put("lock", "other")
     assert redis.pipeline("SET lock mine NX", "GET lock") == [None, b"other"]

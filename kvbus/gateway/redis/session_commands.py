@@ -27,6 +27,9 @@ _CLIENT_NAME = re.compile(rb"[!-~]{0,1024}")
 # redis-benchmark asks for the first two of these settings.
 _CONFIGURATION = {b"save": b"", b"appendonly": b"yes", b"maxmemory": b"0", b"maxmemory-policy": b"noeviction"}
 _MOST_CONFIG_PATTERNS = 16
+_NOT_READ = -1
+"""The revision of a watched key until ``WATCH`` has read it."""
+_WATCH_FAILED = RedisError("WATCH has failed")
 
 
 def _ping(session: Session, arguments: list[bytes]) -> Reply:
@@ -189,7 +192,8 @@ def _multi(session: Session, arguments: list[bytes]) -> Reply:
 def _exec(session: Session, arguments: list[bytes]) -> Reply | Pending:
     if session.queued is None:
         raise RedisError("EXEC without MULTI")
-    rejection, job = session.rejection, session.transaction_job()
+    rejection = _WATCH_FAILED if _NOT_READ in session.watched.values() else session.rejection
+    job = session.transaction_job()
     session.end_transaction()
     if rejection is not None:
         raise RedisError(f"Transaction discarded because of previous errors: {rejection.message}", "EXECABORT")
@@ -218,15 +222,17 @@ def _discard(session: Session, arguments: list[bytes]) -> Reply:
 
 async def _watch(session: Session, arguments: list[bytes]) -> Reply:
     # A client that has pipelined its transaction does not see an error in time, so EXEC must fail as well.
-    earlier, session.rejection = session.rejection, RedisError("WATCH has failed")
+    earlier, session.rejection = session.rejection, _WATCH_FAILED
     store, keys = session.database.scheduler.store, checked_keys(arguments[1:])
-    keyspace = await store.describe()
-    keyspace.require_cp("WATCH")
     if len({*session.watched, *keys}) > MAX_KEYS:
         raise RedisError(f"a transaction may watch {MAX_KEYS} keys; split it")
+    # From here on, the client can make up for a failure by watching the keys again.
+    session.rejection, session.watched = earlier, dict.fromkeys(keys, _NOT_READ) | session.watched
+    keyspace = await store.describe()
+    keyspace.require_cp("WATCH")
     for key, stored in (await store.read(keyspace, keys, store.deadline())).items():
-        session.watched.setdefault(key, stored.rev)
-    session.rejection = earlier
+        if session.watched[key] == _NOT_READ:
+            session.watched[key] = stored.rev
     return OK
 
 
