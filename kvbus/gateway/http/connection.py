@@ -115,6 +115,9 @@ async def serving(app: App, listener: socket.socket, tls: SSLContext | None) -> 
         yield
     finally:
         server.close()
+        # Otherwise a kept-alive connection could start a write that is then cut off without a response.
+        for connection in list(state.connections):
+            connection.shutdown()
         if state.tasks:
             await asyncio.wait(state.tasks, timeout=_DRAIN_SECONDS)
         for connection in list(state.connections):
