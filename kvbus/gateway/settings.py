@@ -15,6 +15,7 @@ from kvbus.errors import ConfigError
 
 LOOPBACK = "127.0.0.1"
 REDIS_DEADLINE_MS = 4500
+REDIS_MAX_CLIENTS = 10_000
 _HOST_NAME = re.compile(r"[a-z0-9_.-]+")
 _HIGHEST_PORT = 65_535
 _HIGHEST_DATABASE = 1023
@@ -68,6 +69,8 @@ class Settings:
     """The keyspace of each Redis database number."""
     redis_deadline_ms: int = REDIS_DEADLINE_MS
     """The time after which a Redis command fails. Some clients resend a command after three seconds."""
+    redis_max_clients: int = REDIS_MAX_CLIENTS
+    """The number of Redis connections above which new ones are rejected."""
     allow_flush: bool = False
     """Whether Redis clients may run ``FLUSHDB`` and ``FLUSHALL``."""
     key: str | Path | None = None

@@ -34,6 +34,9 @@ def gateway(
             metavar="MS", min=500, max=60_000, help="Time after which a Redis command fails. The default is 4500."
         ),
     ] = None,
+    redis_max_clients: Annotated[
+        int | None, typer.Option(metavar="N", min=1, help="Maximum number of Redis connections. The default is 10000.")
+    ] = None,
     allow_flush: Annotated[
         bool, typer.Option("--allow-flush", help="Let Redis clients delete all keys with FLUSHDB and FLUSHALL.")
     ] = False,
@@ -69,11 +72,17 @@ def gateway(
     The gateway stores nothing, so you can run one next to each application. It runs until SIGTERM or Ctrl-C.
     """
     from kvbus.gateway.server import run_until_signal, running
-    from kvbus.gateway.settings import REDIS_DEADLINE_MS, Address, Settings, parse_databases
+    from kvbus.gateway.settings import REDIS_DEADLINE_MS, REDIS_MAX_CLIENTS, Address, Settings, parse_databases
     from kvbus.runtime.logs import configure_logs
     from kvbus.runtime.open_files import raise_open_files_limit
 
-    for option, given in {"--db": db, "--redis-deadline-ms": redis_deadline_ms, "--allow-flush": allow_flush}.items():
+    redis_options = {
+        "--db": db,
+        "--redis-deadline-ms": redis_deadline_ms,
+        "--redis-max-clients": redis_max_clients,
+        "--allow-flush": allow_flush,
+    }
+    for option, given in redis_options.items():
         if given and redis is None:
             raise typer.BadParameter(f"{option} applies only to Redis clients; add --redis 127.0.0.1:6379, or omit it")
 
@@ -90,6 +99,7 @@ def gateway(
             http=None if http is None else Address.parse(http, "--http"),
             databases=parse_databases(db or ()),
             redis_deadline_ms=redis_deadline_ms or REDIS_DEADLINE_MS,
+            redis_max_clients=redis_max_clients or REDIS_MAX_CLIENTS,
             allow_flush=allow_flush,
             key=key_for(folder, connect),
             users=users,

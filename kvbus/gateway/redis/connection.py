@@ -27,10 +27,12 @@ _MAX_UNPARSED_BYTES = 256 << 10
 _WRITE_BYTES = 256 << 10
 _LINGER_SECONDS = 2.0
 _PROTOCOL = "redis"
+# Clients such as redis-py recognize only this exact message.
+_TOO_MANY_CLIENTS = RedisError("max number of clients reached")
 
 
 class Connection(asyncio.Protocol):
-    """The connection of a Redis client. It is a member of ``connections`` while it is open."""
+    """The connection of a Redis client. Unless it is rejected, it is a member of ``connections`` while it is open."""
 
     _transport: asyncio.Transport
 
@@ -38,6 +40,7 @@ class Connection(asyncio.Protocol):
         self._metrics = service.gateway.metrics
         self._is_tls = service.gateway.tls is not None
         self._connections = connections
+        self._max_clients = service.max_clients
         self._loop = asyncio.get_running_loop()
         self._session = Session(service, SESSION_COMMANDS)
         self._parser = RequestParser()
@@ -57,6 +60,12 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
+        if len(self._connections) >= self._max_clients:
+            self._is_finishing = self._has_ended = True
+            self._metrics.errors.labels(_PROTOCOL, _TOO_MANY_CLIENTS.code).inc()
+            self._transport.write(encode(_TOO_MANY_CLIENTS, is_resp3=False))
+            self._transport.close()
+            return
         self._transport.set_write_buffer_limits(MAX_UNREAD_BYTES)
         self._connections.add(self)
         self._metrics.connections.labels(_PROTOCOL).inc()
@@ -65,8 +74,9 @@ class Connection(asyncio.Protocol):
         self._is_finishing = self._has_ended = True
         self._cancel_timer()
         self._replies.clear()
-        self._connections.remove(self)
-        self._metrics.connections.labels(_PROTOCOL).dec()
+        if self in self._connections:
+            self._connections.remove(self)
+            self._metrics.connections.labels(_PROTOCOL).dec()
         self.closed.set_result(None)
 
     def data_received(self, data: bytes) -> None:

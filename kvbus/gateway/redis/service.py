@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import resource
 from itertools import count
 from time import monotonic
 from typing import NamedTuple
+
+import structlog
 
 from kvbus.gateway.context import Gateway
 from kvbus.gateway.redis.scans import Scans
@@ -26,6 +29,7 @@ class Service:
 
     def __init__(self, gateway: Gateway) -> None:
         self.gateway = gateway
+        self.max_clients = _affordable_clients(gateway.settings.redis_max_clients)
         self.tasks = Tasks()
         self.started = monotonic()
         self.client_ids = count(1)
@@ -37,3 +41,16 @@ class Service:
             store = Store(user, keyspace, self.gateway.settings.redis_deadline_ms)
             self._databases[user, keyspace] = Database(Scheduler(store, self.tasks), Scans(store))
         return self._databases[user, keyspace]
+
+
+def _affordable_clients(wanted: int) -> int:
+    """Leave half of the process's open files to HTTP clients and to the connections to the nodes."""
+    open_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if not 0 <= open_files < 2 * wanted:
+        return wanted
+    structlog.get_logger().warning(
+        "redis_max_clients_reduced",
+        max_clients=open_files // 2,
+        advice=f"allow {2 * wanted} open files (ulimit -n, LimitNOFILE), or lower --redis-max-clients",
+    )
+    return open_files // 2

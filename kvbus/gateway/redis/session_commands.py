@@ -133,7 +133,8 @@ def _config(session: Session, arguments: list[bytes]) -> Reply:
     if arguments[1].upper() != b"GET" or not 0 < len(arguments) - 2 <= _MOST_CONFIG_PATTERNS:
         raise _unknown_subcommand(arguments, f"CONFIG GET with up to {_MOST_CONFIG_PATTERNS} patterns")
     patterns = [compile_pattern(text.lower()) for text in arguments[2:]]
-    return {name: value for name, value in _CONFIGURATION.items() if any(each.matches(name) for each in patterns)}
+    settings = {**_CONFIGURATION, b"maxclients": b"%d" % session.service.max_clients}
+    return {name: value for name, value in settings.items() if any(each.matches(name) for each in patterns)}
 
 
 def _function(session: Session, arguments: list[bytes]) -> Reply:

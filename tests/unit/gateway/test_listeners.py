@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import resource
 from contextlib import AsyncExitStack, closing
 
+import pytest
 from starlette.responses import Response
+from structlog.testing import capture_logs
 
+from kvbus.gateway.context import Gateway
 from kvbus.gateway.http.app import App
 from kvbus.gateway.http.connection import serving
 from kvbus.gateway.http.operation import Operation
 from kvbus.gateway.listeners import bound_address, listen
 from kvbus.gateway.metrics import Metrics
-from kvbus.gateway.settings import Address
+from kvbus.gateway.redis.listener import serve_redis
+from kvbus.gateway.redis.service import Service
+from kvbus.gateway.settings import Address, Settings
+from kvbus.gateway.users import User, Users
 
 ANY_PORT = Address("127.0.0.1", 0)
 PATIENCE_SECONDS = 20
@@ -58,3 +65,43 @@ def test_stopping_http_listener_finishes_the_request_in_flight_and_starts_no_oth
         assert started.empty()
 
     run(scenario)
+
+
+def redis_gateway(max_clients: int) -> Gateway:
+    settings = Settings((), redis=ANY_PORT, redis_max_clients=max_clients)
+    return Gateway(settings, Users({}, User("default", client=None)), Metrics(), None)
+
+
+def test_redis_connection_above_the_limit_is_rejected_until_another_one_closes():
+    gateway = redis_gateway(2)
+
+    def open_connections():
+        return gateway.metrics.registry.get_sample_value("kvbus_gateway_connections", {"protocol": "redis"})
+
+    async def ping(reader, writer):
+        writer.write(b"PING\r\n")
+        return await reader.readline()
+
+    async def scenario(listener, connect, server):
+        await server.enter_async_context(serve_redis(gateway, listener))
+        first, second = await connect(), await connect()
+        assert [await ping(*first), await ping(*second)] == [b"+PONG\r\n"] * 2
+        rejected, _ = await connect()
+        assert await rejected.read() == b"-ERR max number of clients reached\r\n"
+        assert (await ping(*first), open_connections()) == (b"+PONG\r\n", 2)
+        first[1].write_eof()
+        await first[0].read()
+        reader, writer = await connect()
+        writer.write(b"CONFIG GET maxclients\r\nQUIT\r\n")
+        assert await reader.read() == b"*2\r\n$10\r\nmaxclients\r\n$1\r\n2\r\n+OK\r\n"
+        writer.close()
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("open_files", "clients"), [(1024, 512), (20_000, 10_000), (-1, 10_000)])
+def test_redis_clients_get_at_most_half_of_the_open_files(monkeypatch, open_files, clients):
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (open_files, open_files))
+    with capture_logs() as logs:
+        assert Service(redis_gateway(10_000)).max_clients == clients
+    assert [each["event"] for each in logs] == ["redis_max_clients_reduced"] * (clients < 10_000)
