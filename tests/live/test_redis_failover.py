@@ -166,7 +166,9 @@ def test_histories_on_two_gateways_are_linearizable_under_network_partitions(nod
     seed, stop, recorder = randrange(1 << 32), Event(), Recorder()
     print(f"\nseed {seed}")
     with ExitStack() as stack:
-        gateways = [stack.enter_context(redis_gateway([at], "--db", f"0={keyspace}")) for at in nodes.addresses[:2]]
+        # The deadline is shorter than a network partition, so that commands on the minority side fail.
+        options = ("--db", f"0={keyspace}", "--redis-deadline-ms", "2000")
+        gateways = [stack.enter_context(redis_gateway([at], *options)) for at in nodes.addresses[:2]]
         clients = [
             HistoryClient(stack.enter_context(gateways[number % 2].client()), number, recorder, seed)
             for number in range(8)
