@@ -186,7 +186,7 @@ class Node:
         if tick.links or tick.reached_by or tick.is_filling:
             self._readiness.record_handshakes(tick)
             self._update_gate()
-        is_about_members = bool(tick.links or tick.jobs)
+        is_about_members = bool(tick.links or tick.jobs or tick.offer)
         heard: NodeIndex | None = None
         senders = 0
         for peer, frame in tick.frames:

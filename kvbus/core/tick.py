@@ -19,6 +19,7 @@ class Tick:
         peer_epochs: ``(peer, topology epoch)`` for each peer that has just accepted this node's handshake.
         reached_by: The peers whose handshake this node has just accepted.
         fences: The reasons that peers gave for rejecting this process as a member.
+        offer: An encoded topology document from a node that this node does not know as a member, or empty.
         frames: The frames from peers. Each peer's frames are in the order they were sent.
         jobs: The names of the periodic jobs that are due.
         gossip: The gossip frames that were published to this node.
@@ -50,6 +51,7 @@ class Tick:
         "links",
         "node_requests",
         "now",
+        "offer",
         "peer_epochs",
         "persisted",
         "reached_by",
@@ -66,6 +68,7 @@ class Tick:
         self.peer_epochs: list[tuple[NodeIndex, int]] = []
         self.reached_by: list[NodeIndex] = []
         self.fences: list[str] = []
+        self.offer = b""
         self.frames: list[tuple[NodeIndex, bytes]] = []
         self.requests: list[RequestColumns] = []
         self.scans: list[ScanRequest] = []
@@ -86,6 +89,7 @@ class Tick:
             or self.links
             or self.reached_by
             or self.fences
+            or self.offer
             or self.has_left
             or self.node_requests
             or self.scans

@@ -30,11 +30,14 @@ class Arrivals:
         self.peer_epochs: list[tuple[NodeIndex, int]] = []
         self.reached_by: list[NodeIndex] = []
         self.fences: list[str] = []
+        self.offer = b""
         self.jobs: list[str] = []
         self.gossip: list[bytes] = []
 
     def __bool__(self) -> bool:
-        return bool(self.links or self.reached_by or self.fences or self.frames or self._has_requests or self.jobs)
+        return bool(
+            self.links or self.reached_by or self.fences or self.offer or self.frames or self._has_requests or self.jobs
+        )
 
     def take_requests(self, routing_id: bytes, bodies: list[bytes]) -> None:
         """Buffer a batch of requests from one client."""
@@ -44,7 +47,7 @@ class Arrivals:
 
     def hand_over(self, tick: Tick) -> list[Call]:
         """Move all buffered input into ``tick``, and return the requests that are rejected immediately."""
-        tick.links, tick.frames, tick.fences = self.links, self.frames, self.fences
+        tick.links, tick.frames, tick.fences, tick.offer = self.links, self.frames, self.fences, self.offer
         tick.jobs, tick.gossip, tick.peer_epochs = self.jobs, self.gossip, self.peer_epochs
         tick.is_filling, tick.has_left, tick.reached_by = self.is_filling, self.has_left, self.reached_by
         has_requests, self._has_requests, self.is_filling = self._has_requests, False, False

@@ -34,6 +34,8 @@ class Greetings:
                 greeter.arrivals.has_left = True
             if refusal.fences:
                 greeter.take_fence(refusal.reason)
+            if refusal.is_outdated:
+                greeted.take_offer(greeter.assembly.handshake.offer())
             return False
         greeted.take_hello(near)
         welcome = greeted.assembly.handshake.hello_to(greeter.config.name)

@@ -255,6 +255,11 @@ class Process:
         self.arrivals.fences.append(reason)
         self._process_input()
 
+    def take_offer(self, document: bytes) -> None:
+        """Deliver the encoded topology document of a peer that this process does not know as a member."""
+        self.arrivals.offer = document
+        self._process_input()
+
     def take_hello(self, peer: NodeIndex) -> None:
         """Record that ``peer`` has connected to this process and has been accepted."""
         self.arrivals.reached_by.append(peer)

@@ -33,12 +33,14 @@ class Refusal(NamedTuple):
     """The reason for rejecting a hello.
 
     ``fences`` means that the sending process is not the member that it claims to be. ``has_left`` means that the member
-    was force-removed or decommissioned, even if the sender does not know this.
+    was force-removed or decommissioned, even if the sender does not know this. ``is_outdated`` means that this node
+    lacks the topology in which the sender joined, and asks the sender for it.
     """
 
     reason: str
     fences: bool = False
     has_left: bool = False
+    is_outdated: bool = False
 
 
 class Handshake:
@@ -111,6 +113,10 @@ class Handshake:
         known = self.known.get(member)
         return replace(self.own, to=member, knows="" if known is None else known.node_id)
 
+    def offer(self) -> bytes:
+        """Return the encoded topology document for a member that does not know this node yet."""
+        return b"" if self._topology is None else self._topology.state.encode()
+
     def check_hello(self, hello: Hello) -> Refusal | None:
         """Return the reason for rejecting a hello, or None if it is accepted. An accepted peer is recorded."""
         own = self._own
@@ -127,7 +133,8 @@ class Handshake:
         if hello.epoch > self._epoch and not self._is_member(hello.name):
             return Refusal(
                 f"{hello.name} joined in a topology that {own.name} has not received yet; if none of its known "
-                f"members remain, start {own.name} with an empty data directory and [cluster] join"
+                f"members remain, start {own.name} with an empty data directory and [cluster] join",
+                is_outdated=True,
             )
         if hello.name not in self._members or hello.name == own.name:
             return Refusal(f"{hello.name!r} is not another member of this cluster; correct [cluster] initial_members")

@@ -25,6 +25,8 @@ WELCOME = 2
 REFUSED = 3
 FENCED = 4
 LEFT = 5
+OUTDATED = 6
+"""Follows a REFUSED, and asks the refused node for its topology document."""
 FILLS = 1
 """A flag of WELCOME: the receiver's data directory replaces another one, so the receiver must rebuild its data."""
 

@@ -1,6 +1,7 @@
 """A member whose vote every topology change needs can return with an empty or a restored data directory."""
 
 from copy import deepcopy
+from dataclasses import replace
 
 import pytest
 
@@ -105,3 +106,42 @@ def test_the_restored_only_voter_admits_a_member_that_has_lost_its_directory():
     world.timeline.run(15)
     assert world.processes["n2"].is_up
     order(world, "n2", "keyspace", name="third")
+
+
+def with_a_member_that_missed_a_join():
+    """Return three nodes. n1 is down, and n2 has been down since before n3 joined."""
+    world = World(2, seed=1, partitions=2, grows=True)
+    world.settle()
+    order(world, "n1", "keyspace", name="first")
+    world.timeline.run(1)
+    world.kill("n2")
+    world.join("n3", via="n1")
+    world.timeline.run(5)
+    world.kill("n1")
+    return world
+
+
+def test_a_member_learns_the_topology_from_a_member_that_it_does_not_know():
+    world = with_a_member_that_missed_a_join()
+    world.start("n2")
+    world.timeline.run(3)
+    assert world.processes["n2"].topology.state == world.processes["n3"].topology.state
+
+
+@pytest.mark.parametrize("flaw", ["another directory", "another member", "no such member", "corrupt"])
+def test_a_member_ignores_an_offered_topology_that_does_not_continue_its_own(flaw):
+    world = with_a_member_that_missed_a_join()
+    world.kill("n3")
+    world.start("n2")
+    world.timeline.run(1)
+    process, newer = world.processes["n2"], world.processes["n3"].topology.state
+    first, second, third = newer.entries
+    entries = {
+        "another directory": (first, replace(second, voter="other"), third),
+        "another member": (replace(first, member=replace(first.member, name="other")), second, third),
+        "no such member": (first,),
+    }
+    before = process.topology.state
+    process.take_offer(replace(newer, entries=entries[flaw]).encode() if flaw in entries else b"{")
+    world.timeline.run(1)
+    assert process.topology.state == before

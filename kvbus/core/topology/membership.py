@@ -107,6 +107,8 @@ class Membership:
             if frame[:1] in KINDS:
                 self._handle_frame(peer, frame, tick.now, out)
         tick.frames = [each for each in tick.frames if each[1][:1] not in KINDS]
+        if tick.offer:
+            self._learn_offer(tick.offer, out)
         for peer, is_up in tick.links:
             self._peer_epochs.pop(peer, None)
             if is_up and self._paxos.kept.document.epoch > 1:
@@ -276,6 +278,22 @@ class Membership:
         except (ValueError, KeyError, TypeError, OverflowError, PeerProtocolError) as error:
             out.trace("peer_protocol_error", peer=peer, reason=str(error))
             self._metrics.peer_protocol_errors_total += 1
+
+    def _learn_offer(self, offer: bytes, out: Effects) -> None:
+        """Learn a document from an unknown node, if the document continues this node's own.
+
+        The document must register this data directory's voter name, which proves that it is from the same cluster.
+        """
+        try:
+            document = decode_document(offer)
+        except ValueError as error:
+            out.trace("topology_offer_ignored", reason=str(error))
+            self._metrics.peer_protocol_errors_total += 1
+            return
+        kept = self._paxos.kept
+        known, offered = ([entry.member.name for entry in each.entries] for each in (kept.document, document))
+        if offered[: len(known)] == known and document.entries[self._me].voter == kept.voter:
+            self._paxos.learn(document)
 
     def _adopt_newest(self, tick: Tick, out: Effects) -> None:
         """Apply the newest document that is on disk, and announce the newest decided document.

@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 import zmq
 
 from kvbus.core.tick import Tick
+from kvbus.core.topology.paxos import DOCUMENT
 from kvbus.core.types import NodeIndex
 from kvbus.errors import PeerProtocolError
 from kvbus.runtime.transport.dialing import Dialer
@@ -27,6 +28,7 @@ from kvbus.wire.peer_frames import (
     LEFT,
     MAX_FRAME_BYTES,
     MAX_FRAMES,
+    OUTDATED,
     REFUSED,
     WELCOME,
     Hello,
@@ -41,6 +43,7 @@ _MESSAGES_A_TICK = 512
 # are not starved. A larger message is therefore the last one in its tick.
 _BYTES_A_TICK = 256 << 10
 _HELLO_BYTE = bytes([HELLO])
+_DOCUMENT_BYTE = bytes([DOCUMENT])
 # These are plain integers, because combining pyzmq's flag enums costs more than sending a frame.
 _NOBLOCK = int(zmq.NOBLOCK)
 _NOBLOCK_SNDMORE = int(zmq.NOBLOCK | zmq.SNDMORE)
@@ -101,6 +104,9 @@ class PeerPort:
         self._peer_epochs: list[tuple[NodeIndex, int]] = []
         self._reached_by: list[NodeIndex] = []
         self._fences: list[str] = []
+        # The refused connections that were asked for their topology document, and the latest document that one sent.
+        self._asked: set[bytes] = set()
+        self._offer = b""
         # True if this node must be rebuilt because it has lost data, according to a handshake since the last tick.
         self.is_filling = False
         # True if a peer has reported that this node is no longer a member. The next tick resets the flag.
@@ -134,6 +140,7 @@ class PeerPort:
         more_waits = False
         if has_message(self._router):
             more_waits = self._drain(tick.frames)
+            tick.offer, self._offer = self._offer, b""
         if self._reached_by:
             tick.reached_by, self._reached_by = self._reached_by, []
         if self._changes:
@@ -247,6 +254,14 @@ class PeerPort:
             elif frame[:1] in (bytes([REFUSED]), bytes([FENCED]), bytes([LEFT])):
                 self._on_refusal(self._names[peer], frame[0], frame[1:].decode(errors="replace"))
                 self._mark_down(peer, "refused")
+            elif frame == bytes([OUTDATED]):
+                self._send_offer(link)
+
+    def _send_offer(self, link: PeerSocket) -> None:
+        try:
+            link.socket.send(_DOCUMENT_BYTE + self._handshake.offer(), zmq.NOBLOCK)
+        except zmq.ZMQError:
+            self.dropped_messages_total += 1
 
     def _on_welcome(self, peer: NodeIndex, link: PeerSocket, frame: bytes) -> None:
         """Process a peer's welcome, and mark the link as up if this node also accepts the peer."""
@@ -318,8 +333,12 @@ class PeerPort:
         """Answer a hello with a welcome or a refusal.
 
         This also handles any other message on a connection whose hello has not been accepted. Such a message is
-        refused.
+        refused, unless it is a topology document that this node has asked for.
         """
+        if first[:1] == _DOCUMENT_BYTE and routing_id in self._asked:
+            self._asked.remove(routing_id)
+            self._offer = first[1:]
+            return
         if first[:1] != _HELLO_BYTE:
             self.dropped_messages_total += 1
             self._refuse(routing_id, _UNKNOWN_PEER, Refusal("say hello first"))
@@ -352,7 +371,12 @@ class PeerPort:
     def _refuse(self, routing_id: bytes, name: str, refusal: Refusal) -> None:
         self.refusals_total += 1
         self._log_refusal(_THIS_NODE, name, refusal.reason)
-        self._answer(routing_id, encode_refusal(*refusal))
+        self._answer(routing_id, encode_refusal(refusal.reason, refusal.fences, refusal.has_left))
+        if refusal.is_outdated:
+            if len(self._asked) >= _MAX_CONNECTIONS:
+                self._asked.clear()
+            self._asked.add(routing_id)
+            self._answer(routing_id, bytes([OUTDATED]))
 
     def _answer(self, routing_id: bytes, frame: bytes) -> None:
         try:

@@ -1,0 +1,65 @@
+"""A peer port asks an unknown member for its newer topology document."""
+
+from dataclasses import replace
+from unittest.mock import Mock
+
+import zmq
+
+from kvbus.core.tick import Tick
+from kvbus.core.topology.changes import add_member
+from kvbus.runtime.transport.peer_port import PeerPort, PeerSocket
+from kvbus.wire.handshake import Handshake
+from tests.unit.wire.test_handshake import OWN, topology
+
+
+class Socket:
+    """One end of an in-memory connection. It acts as a ROUTER or as a DEALER."""
+
+    def __init__(self):
+        self.inbox, self.far = [], self
+
+    def getsockopt(self, option):
+        return zmq.POLLIN if self.inbox else 0
+
+    def recv(self, flags, copy=True):
+        frame = self.inbox.pop(0)
+        return frame if copy else Mock(bytes=frame, more=False)
+
+    def send(self, frame, flags):
+        self.far.inbox += [b"routing id", frame]
+
+    def send_multipart(self, frames, flags):
+        self.far.inbox += frames[1:]
+
+
+def open_port(name, known, router):
+    handshake = Handshake(replace(OWN, name=name), known.index, {}, joined=True, topology=known)
+    return PeerPort(
+        Mock(), router, Mock(), names=list(known.index), dialer=Mock(), handshake=handshake, log=Mock(), on_known=Mock()
+    )
+
+
+def offer_at(port):
+    tick = Tick(0.0, 0)
+    port.receive(tick)
+    assert not tick.frames
+    return tick.offer
+
+
+def test_a_document_is_taken_only_from_a_connection_that_was_asked_for_it(monkeypatch):
+    monkeypatch.setattr("kvbus.runtime.transport.peer_port.plain_send", lambda socket: socket.send)
+    router, dealer = Socket(), Socket()
+    router.far, dealer.far = dealer, router
+    newer = topology("n1", "n2")
+    newer.renew(add_member(newer.state, replace(newer.members[0], name="n3"), "v3"))
+    outdated, newcomer = open_port("n1", topology("n1", "n2"), router), open_port("n3", newer, Socket())
+    newcomer.sockets[0] = PeerSocket(
+        dealer, Mock(events=Mock(side_effect=[[True], []]), watch=Mock(return_value=False))
+    )
+    newcomer.watch(0.0)
+    assert offer_at(outdated) == b""
+    newcomer.watch(0.1)
+    unasked = list(router.inbox)
+    assert offer_at(outdated) == newer.state.encode()
+    router.inbox += unasked
+    assert offer_at(outdated) == b""
