@@ -72,6 +72,23 @@ def test_a_corrupt_target_copies_the_partition_again(monkeypatch, phase):
     assert_replicas_have(world, VALUES)
 
 
+def test_a_target_whose_copies_of_changed_keys_are_corrupt_copies_the_partition_again(monkeypatch):
+    world = cluster("ap")
+    (_, _, source), target = roles(world)
+    with monkeypatch.context() as patch:
+        patch.setattr(ApMode, "has_copied", lambda *given: False)
+        leave(world, source)
+        wait_for(world, lambda: world.processes[target].node.modes["ap"]._moving.copied)
+        write(world, ONLY_COPIES, source)
+        world.kill(target)
+        world.start(target)
+        wait_for(world, lambda: world.processes[target].node.modes["ap"]._moving.copied)
+        corrupt(world, target, 0.7)
+        assert unreadable(world, target, list(ONLY_COPIES))
+    finish(world)
+    assert_replicas_have(world, VALUES | ONLY_COPIES)
+
+
 @pytest.mark.parametrize("corrupt_rank", [0, 1])
 def test_a_lost_replica_is_rebuilt_although_another_owner_is_corrupt(corrupt_rank):
     world = cluster("ap")

@@ -140,7 +140,7 @@ class Rebalancer:
                 continue
             try:
                 for keyspace in list(self._keyspaces.values()):
-                    name = yield PeerRequest(CHANGED, keyspace.space, numbers([partition]))
+                    name = yield from self._fetch_changed(keyspace, partition)
                     yield from self._anti_entropy.copy(keyspace, partition)
                     progress.lists[peer, keyspace.space] = name
             except PeerCorrupt:
@@ -151,6 +151,21 @@ class Rebalancer:
                 if self._progress.get(partition) is progress:
                     self.copied.add(partition)
         return b""
+
+    def _fetch_changed(self, keyspace: Keyspace, partition: int) -> Generator[PeerRequest | None, bytes, bytes]:
+        """Fetch the records in the peer's list of changed keys, and return the ID of that list.
+
+        Raises:
+            CorruptionError: The request failed, and the local replica is corrupt.
+            PeerCannotServe: The request failed for another reason.
+        """
+        try:
+            return (yield PeerRequest(CHANGED, keyspace.space, numbers([partition])))
+        except PeerCannotServe:
+            # This node rejects a record whose local copy is corrupt, and only an owner repairs such records. Every
+            # retry would fail in the same way, so check the local replica.
+            yield from self._anti_entropy.trees.tree(keyspace.engine_head(partition))
+            raise
 
     def _take_over(self, peer: NodeIndex) -> Work:
         for partition in list(self._ownership.pending_takeovers):
