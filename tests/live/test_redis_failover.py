@@ -139,18 +139,18 @@ class HistoryClient:
 
     def _record(self, op: str, key: str, send, **asked) -> None:
         begun = monotonic()
-        number, told = self._recorder.begin(begun, self._number, op, key, **asked), {}
+        number, reported = self._recorder.begin(begun, self._number, op, key, **asked), {}
         try:
             reply, outcome = send(), "ok"
         except redis.ResponseError as error:
             outcome = outcome_of(error)
         else:
             if op == "get":
-                told = {"found": [] if reply is None else [reply.decode()]}
+                reported = {"found": [] if reply is None else [reply.decode()]}
             elif op == "cas" and reply is None:
-                outcome, told = "failed", {"error": "conflict"}
-        self._recorder.end(number, monotonic(), outcome, **told)
-        self.outcomes[told.get("error", outcome)] += 1
+                outcome, reported = "failed", {"error": "conflict"}
+        self._recorder.end(number, monotonic(), outcome, **reported)
+        self.outcomes[reported.get("error", outcome)] += 1
         self.longest_seconds = max(self.longest_seconds, monotonic() - begun)
 
 

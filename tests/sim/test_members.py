@@ -134,8 +134,8 @@ def test_move_resumes_after_its_target_and_source_crash(seed: int) -> None:
     write(world, "n1", b"1")
     world.join("n4")
     world.timeline.run(30, until=lambda: bool(world.topology.state.moves))
-    givers = [move.source for move in world.topology.state.moves.values() if move.source is not None]
-    source = world.name_of(givers[0])
+    sources = [move.source for move in world.topology.state.moves.values() if move.source is not None]
+    source = world.name_of(sources[0])
     for name in ("n4", source):
         world.kill(name)
         world.timeline.run(1)
