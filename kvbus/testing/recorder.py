@@ -74,7 +74,7 @@ class Recorder:
             return number
 
     def end(
-        self, number: int, at: float, outcome: Outcome, *, found: Iterable[str] | None = None, **told: Unpack[Told]
+        self, number: int, at: float, outcome: Outcome, *, found: Iterable[str] | None = None, **reply: Unpack[Told]
     ) -> Operation:
         """Record the completion of an operation.
 
@@ -83,7 +83,7 @@ class Recorder:
             at: The current time, in seconds.
             outcome: The outcome. Use ``unknown`` if the client timed out.
             found: The values that a read returned, or the elements that a remove had seen.
-            **told: Further reply fields of :class:`Operation`.
+            **reply: Further reply fields of :class:`Operation`.
 
         Returns:
             The completed operation.
@@ -105,7 +105,7 @@ class Recorder:
                 outcome=outcome,
                 found=None if found is None else tuple(found),
                 **asked,
-                **told,
+                **reply,
             )
             del self._in_flight[number]
             self._operations[number] = operation

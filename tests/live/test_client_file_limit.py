@@ -51,7 +51,7 @@ def refused(client):
         raise AssertionError("there was a file for it")
 
 
-def told(what):
+def ask_parent_to(what):
     print(what, flush=True)
     sys.stdin.readline()
 
@@ -76,7 +76,7 @@ client = make(sys.argv[2])
 put(client, 5000)
 take_all(but=0)
 put(client, 5000)
-told("stop the node")
+ask_parent_to("stop the node")
 try:
     put(client, 200)
 except Exception:
@@ -85,7 +85,7 @@ except Exception:
 for _ in range(20):
     take_all(but=0)
     time.sleep(0.01)
-told("start the node")
+ask_parent_to("start the node")
 refused(client)
 give_back()
 put(client, 5000)

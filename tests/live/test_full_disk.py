@@ -13,10 +13,10 @@ import pytest
 
 from kvbus.client import Client
 from kvbus.errors import ClientError, ReadOnly
+from tests.live.issued_versions import IssuedVersions
 from tests.live.local_cluster import run_kvbus
 from tests.live.placed_nodes import PlacedNodes, placed_nodes
 from tests.live.private_mounts import PrivateMounts, make_image, need_images, need_mounts
-from tests.live.told_versions import ToldVersions
 
 # The small budget causes constant flushes and compactions. With the large one, the commit log append fails first.
 _MUCH_UPKEEP = '[storage]\nmemory_budget = "1MiB"\n'
@@ -75,7 +75,7 @@ class Writer:
         self._blind = blind
         self._number = 0
         self._contexts: dict[bytes, bytes | None] = {}
-        self.versions = ToldVersions()
+        self.versions = IssuedVersions()
         # These hold the values that must be readable and the values of puts with an unknown outcome.
         self.acknowledged: dict[bytes, set[bytes]] = {}
         self.unknown: dict[bytes, set[bytes]] = {}

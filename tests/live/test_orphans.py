@@ -23,8 +23,8 @@ with TemporaryCluster(2) as cluster:
         time.sleep(30)
         os._exit(0)
     nodes = cluster.nodes.values()
-    told = [str(cluster.folder), *[node.pid for node in nodes], *[node.client for node in nodes]]
-    print(json.dumps(told), flush=True)
+    started = [str(cluster.folder), *[node.pid for node in nodes], *[node.client for node in nodes]]
+    print(json.dumps(started), flush=True)
     sys.stdin.read()
 """
 TORTURE = [sys.executable, "-m", "kvbus", "torture", "--seeds", "1-500", "--jobs", "2"]

@@ -104,15 +104,15 @@ def test_watch_fails_over_to_another_node(cluster: LocalCluster) -> None:
 
 
 def test_the_command_prints_a_line_for_each_change(unharmed_cluster: LocalCluster) -> None:
-    arguments = ["watch", "told/", "--connect", unharmed_cluster.addresses[0], "-o", "json"]
+    arguments = ["watch", "printed/", "--connect", unharmed_cluster.addresses[0], "-o", "json"]
     command = [sys.executable, "-P", "-m", "kvbus", *arguments]
     with Client(unharmed_cluster.addresses) as client:
-        client.put("told/1", "a")
+        client.put("printed/1", "a")
         with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment(), encoding="utf-8") as process:
             assert process.stdout is not None
             watchdog = Thread(target=process.wait, args=(30,), daemon=True)
             watchdog.start()
-            assert json.loads(process.stdout.readline()) == {"key": "told/1", "values": ["a"]}
-            client.delete("told/1")
-            assert json.loads(process.stdout.readline()) == {"key": "told/1", "values": []}
+            assert json.loads(process.stdout.readline()) == {"key": "printed/1", "values": ["a"]}
+            client.delete("printed/1")
+            assert json.loads(process.stdout.readline()) == {"key": "printed/1", "values": []}
             process.terminate()

@@ -65,10 +65,10 @@ class AvailabilityRecorder(Recorder):
         return trouble.is_steady(node, owners) if op in _WRITES else trouble.reachable_owner_count(node, owners) > 0
 
     def end(
-        self, number: int, at: float, outcome: Outcome, *, found: Iterable[str] | None = None, **told: Unpack[Told]
+        self, number: int, at: float, outcome: Outcome, *, found: Iterable[str] | None = None, **reply: Unpack[Told]
     ) -> Operation:
         """Record the completion of an operation. See :meth:`Recorder.end`."""
-        operation = super().end(number, at, outcome, found=found, **told)
+        operation = super().end(number, at, outcome, found=found, **reply)
         owed = self._since.pop(number, None)
         if owed is not None and owed[1] == self._injector.changed_at(owed[0]):
             self._required += 1

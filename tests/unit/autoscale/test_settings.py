@@ -75,13 +75,13 @@ def test_add_command_receives_the_new_nodes_environment(tmp_path: Path) -> None:
     script = tmp_path / "add.py"
     script.write_text(
         "import os, sys\n"
-        "told = [os.environ[name] for name in ('KVBUS_NODE__NAME', 'KVBUS_CLUSTER__JOIN', 'KVBUS_CONNECT')]\n"
-        "open(sys.argv[1], 'w').write('\\n'.join(told))\n"
+        "variables = [os.environ[name] for name in ('KVBUS_NODE__NAME', 'KVBUS_CLUSTER__JOIN', 'KVBUS_CONNECT')]\n"
+        "open(sys.argv[1], 'w').write('\\n'.join(variables))\n"
     )
-    provider = CommandProvider(f"{sys.executable} '{script}' '{tmp_path / 'told'}'", "true")
+    provider = CommandProvider(f"{sys.executable} '{script}' '{tmp_path / 'variables'}'", "true")
     view = members("db1", "db2")
     provider.add(provider.new_name(view), view)
-    assert (tmp_path / "told").read_text().splitlines() == [
+    assert (tmp_path / "variables").read_text().splitlines() == [
         "db3",
         '["tcp://db1:7400", "tcp://db2:7400"]',
         "tcp://db1:7400,tcp://db2:7400",

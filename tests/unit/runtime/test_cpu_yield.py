@@ -16,7 +16,7 @@ from tests.unit.storage.lsm_workload import LateWorker, drain, settle
 _PARTS = 1000
 
 
-class Processor:
+class FakeCpu:
     """A fake clock and CPU. Other processes use the CPU for ``taken_s`` on each yield."""
 
     def __init__(self, taken_s: float) -> None:
@@ -33,9 +33,9 @@ class Processor:
 
 
 @pytest.fixture
-def cpu(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], Processor]:
-    def make(taken_s: float) -> Processor:
-        found = Processor(taken_s)
+def cpu(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], FakeCpu]:
+    def make(taken_s: float) -> FakeCpu:
+        found = FakeCpu(taken_s)
         monkeypatch.setattr(cpu_yield, "perf_counter", found.clock)
         monkeypatch.setattr(cpu_yield, "_yield", found.give)
         return found
@@ -43,7 +43,7 @@ def cpu(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], Processor]:
     return make
 
 
-def work(cpu: Processor) -> float:
+def work(cpu: FakeCpu) -> float:
     """Run a job of many 1 ms parts and return its duration in seconds."""
     give_way = CpuYield()
     begun = cpu.now_s
@@ -53,13 +53,13 @@ def work(cpu: Processor) -> float:
     return cpu.now_s - begun
 
 
-def test_job_always_yields_on_an_idle_cpu(cpu: Callable[[float], Processor]) -> None:
+def test_job_always_yields_on_an_idle_cpu(cpu: Callable[[float], FakeCpu]) -> None:
     idle = cpu(0.0001)
     work(idle)
     assert idle.yields == _PARTS
 
 
-def test_job_does_not_starve_on_a_busy_cpu(cpu: Callable[[float], Processor]) -> None:
+def test_job_does_not_starve_on_a_busy_cpu(cpu: Callable[[float], FakeCpu]) -> None:
     """The job yields a quarter of its time and works for the rest."""
     crowded = cpu(0.01)
     taken_s = work(crowded)
@@ -67,7 +67,7 @@ def test_job_does_not_starve_on_a_busy_cpu(cpu: Callable[[float], Processor]) ->
     assert taken_s == pytest.approx(_PARTS * 0.001 / 0.75, rel=0.02)
 
 
-def test_copied_cpu_yield_still_yields(cpu: Callable[[float], Processor]) -> None:
+def test_copied_cpu_yield_still_yields(cpu: Callable[[float], FakeCpu]) -> None:
     idle = cpu(0.0)
     sent = copy(CpuYield())
     sent()

@@ -14,17 +14,17 @@ from kvbus.sim.timeline import Timeline
 class Pair:
     """Endpoints 0 and 1, and the connection from 0 to 1.
 
-    ``told`` holds the connection events reported to endpoint 0, and ``got`` holds the numbers that were received.
+    ``link_events`` holds the connection events reported to endpoint 0. ``received`` holds the numbers that arrived.
     """
 
     def __init__(self, seed: int = 1) -> None:
         self.timeline = Timeline()
         self.network = Network(self.timeline, Random(seed))
-        self.told: list[bool] = []
-        self.got: list[int] = []
+        self.link_events: list[bool] = []
+        self.received: list[int] = []
         self.welcomes = True
         self.connection: Connection = self.network.connect(
-            0, 1, greet=lambda: self.welcomes, on_change=self.told.append
+            0, 1, greet=lambda: self.welcomes, on_change=self.link_events.append
         )
         self.network.appear(0)
         self.network.appear(1)
@@ -32,17 +32,17 @@ class Pair:
 
     def send(self, *numbers: int, forth: bool = True) -> list[bool]:
         def arrival(number: int) -> Callable[[], object]:
-            return lambda: self.got.append(number)
+            return lambda: self.received.append(number)
 
         return [self.network.send(self.connection, forth, arrival(number)) for number in numbers]
 
 
 def test_connection_opens_when_both_endpoints_exist() -> None:
     pair = Pair()
-    assert pair.told == [True]
+    assert pair.link_events == [True]
     pair.send(*range(50))
     pair.timeline.run(0.1)
-    assert pair.got == list(range(50))
+    assert pair.received == list(range(50))
 
 
 def test_rejected_endpoint_reconnects() -> None:
@@ -51,10 +51,10 @@ def test_rejected_endpoint_reconnects() -> None:
     pair.network.vanish(1, says_goodbye=True)
     pair.network.appear(1)
     pair.timeline.run(2.0)
-    assert pair.told == [True, False]
+    assert pair.link_events == [True, False]
     pair.welcomes = True
     pair.timeline.run(1.0)
-    assert pair.told == [True, False, True]
+    assert pair.link_events == [True, False, True]
 
 
 @pytest.mark.parametrize(("says_goodbye", "least", "most"), [(True, 0.0005, 0.01), (False, SILENCE_SECONDS, 2.1)])
@@ -64,7 +64,7 @@ def test_kill_closes_the_connection_and_power_loss_leaves_it_silent(
     pair = Pair()
     begun = pair.timeline.now
     pair.network.vanish(1, says_goodbye=says_goodbye)
-    pair.timeline.run(10.0, until=lambda: pair.told == [True, False])
+    pair.timeline.run(10.0, until=lambda: pair.link_events == [True, False])
     assert least <= pair.timeline.now - begun <= most
 
 
@@ -73,11 +73,11 @@ def test_one_way_partition_times_out_the_connection_and_drops_frames_in_flight()
     pair.network.cut([(0, 1)])
     assert pair.send(1) == [True]
     pair.timeline.run(SILENCE_SECONDS + 1)
-    assert pair.told == [True, False]
+    assert pair.link_events == [True, False]
     assert pair.send(2) == [False]
     pair.network.heal()
     pair.timeline.run(1.0)
-    assert (pair.told, pair.got) == ([True, False, True], [])
+    assert (pair.link_events, pair.received) == ([True, False, True], [])
 
 
 def test_short_partition_delays_messages_in_order_like_tcp() -> None:
@@ -86,13 +86,13 @@ def test_short_partition_delays_messages_in_order_like_tcp() -> None:
     pair.network.cut([(0, 1), (1, 0)])
     pair.send(2, 3)
     pair.timeline.run(0.5)
-    assert pair.got == []
+    assert pair.received == []
     pair.network.heal()
     pair.send(4)
     pair.timeline.run(0.1)
-    assert pair.got == []
+    assert pair.received == []
     pair.timeline.run(1.0)
-    assert (pair.told, pair.got) == ([True], [1, 2, 3, 4])
+    assert (pair.link_events, pair.received) == ([True], [1, 2, 3, 4])
 
 
 def test_one_way_partition_blocks_only_its_own_direction() -> None:
@@ -101,7 +101,7 @@ def test_one_way_partition_blocks_only_its_own_direction() -> None:
     pair.send(1)
     pair.send(2, forth=False)
     pair.timeline.run(0.5)
-    assert pair.got == [2]
+    assert pair.received == [2]
 
 
 def test_only_a_pause_longer_than_the_timeout_closes_the_connection() -> None:
@@ -109,10 +109,10 @@ def test_only_a_pause_longer_than_the_timeout_closes_the_connection() -> None:
         pair = Pair()
         pair.network.pause(1)
         pair.timeline.run(seconds)
-        assert pair.told == expected
+        assert pair.link_events == expected
         pair.network.resume(1)
         pair.timeline.run(1.0)
-        assert pair.told[-1]
+        assert pair.link_events[-1]
 
 
 def test_endpoint_is_partitioned_only_with_the_node_that_hosts_it() -> None:
@@ -122,7 +122,7 @@ def test_endpoint_is_partitioned_only_with_the_node_that_hosts_it() -> None:
         pair.network.cut([(5, 1)])
         pair.send(7)
         pair.timeline.run(0.5)
-        assert (pair.got == [7]) is arrives
+        assert (pair.received == [7]) is arrives
 
 
 @pytest.mark.parametrize(
@@ -141,7 +141,7 @@ def test_fault_rules_break_tcp_delivery_guarantees(rule: BadLine, seen: Callable
     pair.send(*range(200))
     # A duplicate may arrive much later.
     pair.timeline.run(2.4 if rule.duplicate else 0.4)
-    assert seen(pair.got)
+    assert seen(pair.received)
 
 
 def test_clogged_link_stays_up_and_delivers_in_order_after_healing() -> None:
@@ -149,10 +149,10 @@ def test_clogged_link_stays_up_and_delivers_in_order_after_healing() -> None:
     pair.network.rule([(0, 1)], BadLine(clog=True))
     pair.send(*range(20))
     pair.timeline.run(10.0)
-    assert (pair.told, pair.got) == ([True], [])
+    assert (pair.link_events, pair.received) == ([True], [])
     pair.network.heal()
     pair.timeline.run(1.0)
-    assert pair.got == list(range(20))
+    assert pair.received == list(range(20))
 
 
 def test_nothing_arrives_on_an_abandoned_connection() -> None:
@@ -160,4 +160,4 @@ def test_nothing_arrives_on_an_abandoned_connection() -> None:
     pair.send(1)
     pair.network.disconnect(pair.connection)
     pair.timeline.run(3.0)
-    assert (pair.got, pair.send(2)) == ([], [False])
+    assert (pair.received, pair.send(2)) == ([], [False])

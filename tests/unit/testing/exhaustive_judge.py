@@ -21,7 +21,7 @@ class Stage:
     """One state of the key: its value, and the revisions that replies have confirmed or ruled out."""
 
     value: str | None
-    told: set[int] = field(default_factory=set[int])
+    reported: set[int] = field(default_factory=set[int])
     denied: set[int] = field(default_factory=set[int])
 
 
@@ -48,18 +48,18 @@ def _precedes(first: Operation, second: Operation) -> bool:
 
 def is_legal(order: Sequence[Operation]) -> bool:
     """Return whether running the operations sequentially produces the recorded replies."""
-    stages = [Stage(None, told={0})]
+    stages = [Stage(None, reported={0})]
     for each in order:
         last = stages[-1]
         if each.op == "get":
             if each.found != (() if last.value is None else (last.value,)):
                 return False
-            last.told |= {each.rev} - {None, 0} if each.rev is not None else set()
+            last.reported |= {each.rev} - {None, 0} if each.rev is not None else set()
         elif each.conflicted:
             if each.rev == 0 and last.value is not None:
                 return False
             if each.rev:
-                last.told.add(each.rev)
+                last.reported.add(each.rev)
             if each.expected == 0 and last.value is None:
                 return False
             if each.expected and last.value is not None:
@@ -69,14 +69,14 @@ def is_legal(order: Sequence[Operation]) -> bool:
                 if (each.expected == 0) != (last.value is None):
                     return False
                 if each.expected:
-                    last.told.add(each.expected)
-            stages.append(Stage(each.value, told=set() if each.rev is None else {each.rev}))
+                    last.reported.add(each.expected)
+            stages.append(Stage(each.value, reported=set() if each.rev is None else {each.rev}))
     return _revisions_grow(stages)
 
 
 def _revisions_grow(stages: Sequence[Stage]) -> bool:
-    revision_sets = [stage.told for stage in stages if stage.told]
-    if any(len(revisions) > 1 for revisions in revision_sets) or any(stage.told & stage.denied for stage in stages):
+    revision_sets = [stage.reported for stage in stages if stage.reported]
+    if any(len(revisions) > 1 for revisions in revision_sets) or any(stage.reported & stage.denied for stage in stages):
         return False
     line = [min(revisions) for revisions in revision_sets]
     return all(earlier < later for earlier, later in pairwise(line))

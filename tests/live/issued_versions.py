@@ -7,7 +7,7 @@ from kvbus.plugins import token_dots
 Dot = tuple[int, int, int]
 
 
-class ToldVersions:
+class IssuedVersions:
     """A map from each key's dots (server, epoch, counter) to their values, derived from put contexts."""
 
     def __init__(self) -> None:
