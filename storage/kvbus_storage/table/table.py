@@ -116,6 +116,9 @@ class Table:
 
     def visible(self, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
         """Return the parts of the half-open range ``start`` to ``end`` that have not been deleted, in order."""
+        if self.hidden:
+            # A part outside the table's keys is empty, but reading it would fail if the table is corrupt.
+            start, end = max(start, self.first_key), min(end, self.last_key + b"\0")
         parts: list[tuple[bytes, bytes]] = []
         for hidden_from, hidden_to in sorted(self.hidden):
             if start < hidden_from:

@@ -241,6 +241,26 @@ def test_dropping_a_range_of_a_corrupt_table_clears_its_corruption(place: int) -
     assert [table["found"] for table in engine.explain(b"b")["sstables"]] == [False]
 
 
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("dropped", [(b"b", b"c"), (b"y", b"z")], ids=["start", "end"])
+def test_scan_skips_a_corrupt_table_whose_keys_in_the_range_were_dropped(dropped, reverse):
+    """The scan extends beyond the table's keys, into a range that no range deletion hides in this table."""
+    disk = MemoryDisk()
+    engine, worker = opened(disk, OPTIONS)
+    engine.apply([b"b/1", b"m", b"y/1"], [b"one"] * 3)
+    engine.flush()
+    settle(engine, worker)
+    engine.close()
+    files = contents(disk)
+    (name,) = [name for name in files if name.startswith("table-")]
+    engine, _ = opened(disk_of({**files, name: bytes(len(files[name]) - 72) + files[name][-72:]}), OPTIONS)
+    with pytest.raises(CorruptionError):
+        engine.get(b"m")
+    engine.drop_range(*dropped)
+    start, end = (b"a", b"c") if dropped[0] == b"b" else (b"y", b"zz")
+    assert [*engine.iterate(start, end, reverse=reverse)] == []
+
+
 @pytest.mark.parametrize("kind", ["table", "manifest"])
 def test_newer_version_is_rejected_and_changes_nothing(kind: str) -> None:
     files, _ = small_directory()
