@@ -92,6 +92,7 @@ def prepare_targets(targets: Sequence[Target], found: Survey, taken_at_ms: int, 
             fields["placement"] = backup.placement
         if existing is None and backup.typed:
             fields["typed"] = True
+            fields.pop("conflicts", None)
         bases[name] = 0
         if _uses_rev_base(backup.mode, found):
             highest = max(backup.max_rev, 0 if existing is None else existing["rev_base"])

@@ -27,6 +27,7 @@ EXIT_NOT_FOUND = 3
 EXIT_REFUSED = 4
 EXIT_UNKNOWN = 5
 EXIT_INTERRUPTED = 130
+DEGRADED_WRITE = "degraded: too few of the key's owners responded to meet the keyspace's quorum"
 _PIPED_WIDTH = 120
 _GAP = 3
 _LEAST_WIDTH = 8

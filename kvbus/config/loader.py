@@ -261,7 +261,7 @@ class _Checker:
         if section.typed and not capabilities.supports_typed:
             problem = f"mode {section.mode} has no typed keyspaces; remove this setting"
             raise self._origin.error(("keyspaces", name, "typed"), problem)
-        if section.typed and section.conflicts != "siblings":
+        if section.typed and "conflicts" in section.model_fields_set:
             problem = "a typed keyspace merges concurrent writes by their type; remove this setting"
             raise self._origin.error(("keyspaces", name, "conflicts"), problem)
         for other in earlier.values() if capabilities.uses_raft_groups else ():

@@ -175,6 +175,11 @@ class SimClient(BlockingOperations):
             self._closed = True
             self._shell.close()
 
+    @property
+    def degraded_writes(self) -> int:
+        """The number of this client's writes that were acknowledged by fewer replicas than the keyspace's W."""
+        return self._shell.machine.degraded_writes
+
     def _rest(self, seconds: float) -> None:
         timeline = self._shell.timeline
         end = timeline.now + seconds

@@ -155,6 +155,8 @@ def _keyspace(name: str, said: object, n: int) -> Keyspace:
     except ValidationError as error:
         first = error.errors()[0]
         raise pytest.UsageError(f"keyspaces[{name!r}] {first['loc'][0]}: {first['msg']}") from None
+    if section.typed and "conflicts" in section.model_fields_set:
+        raise pytest.UsageError(f"keyspaces[{name!r}] is typed, so it merges concurrent writes; omit conflicts")
     r, w = (min(2, n) if size is None else size for size in (section.r, section.w))
     return Keyspace(
         name=name,

@@ -351,7 +351,7 @@ class Intake:
                 f"no keyspace {request_fields.clipped(name)}; there are: {', '.join(self._keyspaces)}"
             )
         if KIND_OF[op] not in keyspace.operations:
-            hint = OPERATIONS[op].unsupported_hint
+            hint = OPERATIONS[op].unsupported_hint + " --typed" * (op == TXN and keyspace.typed)
             instead = f": {hint}" if hint else ""
             raise Unsupported(f"{op} is not served by keyspaces of mode {keyspace.mode}{instead}")
         if not keyspace.typed and op in ("members", "fields"):

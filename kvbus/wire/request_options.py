@@ -26,6 +26,7 @@ _MODE_INDEPENDENT_FIELDS = frozenset(
     {"id", "op", "ks", "key", "value", "keys", "values", "prefix", "limit", "cursor", "with_values", "with_ttl"}
     | {"start", "end", "reverse"}
 )
+_COMMAND_LINE_OPTIONS = frozenset({"r", "w", "pr", "pw", "cl", "ctx", "rev", "ttl_ms", "stale", "receipt", "explain"})
 
 
 class ServedKeyspace(NamedTuple):
@@ -57,7 +58,7 @@ def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> 
                 # If touch is unsupported, a client falls back to rewriting the value. Naming the field shows the client
                 # that only this field is unsupported, so it does not fall back.
                 details = {"field": name} if op == "touch" else {}
-                raise Unsupported(_unsupported_option(op, name, keyspace), details=details)
+                raise Unsupported(_unsupported_option(_call_name(op, fields), name, keyspace), details=details)
     if not fields.keys() <= _FIELDS[op]:
         check_names(fields, op)
     if plain and "with_ttl" not in fields:
@@ -82,7 +83,14 @@ def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> 
     )
 
 
-def _unsupported_option(op: str, name: str, keyspace: ServedKeyspace) -> str:
+def _call_name(op: str, fields: Mapping[str, object]) -> str:
+    """Return the name of the call that the user made. Clients send an update or a batch under another name."""
+    if op == "update":
+        return next((name for name in ("add", "remove") if name in fields), "set_fields")
+    return OPERATIONS[op].batch_of or op
+
+
+def _unsupported_option(call: str, name: str, keyspace: ServedKeyspace) -> str:
     if name == "any_type":
         return f"only typed keyspaces have any_type; omit the field, or {TYPED_HINT}"
     if keyspace.typed and name in ("ctx", "ctxs") and keyspace.token_name == "ctx":
@@ -90,7 +98,13 @@ def _unsupported_option(op: str, name: str, keyspace: ServedKeyspace) -> str:
             "a typed keyspace merges concurrent writes itself, so it has no ctx or modify; use incr, add or set_fields"
         )
     kind = "typed keyspaces" if keyspace.typed else "keyspaces"
-    return f"{op} has no {name} in {kind} of mode {keyspace.mode}; omit the field"
+    where = f"in {kind} of mode {keyspace.mode}"
+    if name == "once":
+        fix = "omit once (id in Python, --id on the command line), or use a CP keyspace"
+        return f"{call} has no idempotency key {where}; {fix}"
+    name = "ctx" if name == "ctxs" else name
+    flag = f" (--{name.replace('_', '-')} on the command line)" * (name in _COMMAND_LINE_OPTIONS)
+    return f"{call} has no {name} {where}; omit {name}{flag}"
 
 
 def check_names(fields: Mapping[str, object], op: str) -> None:

@@ -22,6 +22,8 @@ def read_transaction(fields: Mapping[str, object], ttl_ms: int | None, limits: L
     """
     conditions = [_condition(item, limits) for item in _array(fields, "expect")]
     writes = [_put(item, ttl_ms, limits, typed) for item in _array(fields, "put")]
+    if ttl_ms is not None and not writes:
+        raise BadRequest("ttl_ms applies only to puts, and this transaction has none; add a put or omit ttl_ms")
     writes += [(request_fields.key(item, limits), Write(None)) for item in _array(fields, "delete")]
     reads = [request_fields.key(item, limits) for item in _array(fields, "get")]
     expected, written = dict(conditions), dict(writes)

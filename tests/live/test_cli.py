@@ -139,8 +139,8 @@ def test_a_deleted_and_an_absent_key_are_not_found(cluster: LocalCluster) -> Non
 def test_all_keys_with_a_prefix_are_deleted_and_no_others(cluster: LocalCluster) -> None:
     with Client(cluster.addresses) as client:
         client.put_many([(f"cli-all/{number}", "v") for number in range(5)] + [("cli-al", "v")], raise_on_error=True)
-    assert as_json(cluster, "delete", "cli-all/", "--prefix") == {"deleted": 5}
-    assert as_json(cluster, "delete", "cli-all/", "--prefix") == {"deleted": 0}
+    assert as_json(cluster, "delete", "cli-all/", "--prefix") == {"deleted": 5, "degraded": False}
+    assert as_json(cluster, "delete", "cli-all/", "--prefix") == {"deleted": 0, "degraded": False}
     assert kvbus(cluster, "get", "cli-al").returncode == 0
     assert kvbus(cluster, "delete", "cli-al", "--prefix", "--receipt").returncode == 2
 
@@ -153,11 +153,13 @@ def test_incr_in_an_ap_keyspace_is_rejected_with_advice(cluster: LocalCluster) -
 
 def test_get_shows_remaining_ttl_and_touch_extends_it(cluster: LocalCluster) -> None:
     as_json(cluster, "put", "cli-life", "x", "--ttl-ms", "600000")
-    assert as_json(cluster, "touch", "cli-life", "9000000") == {"key": "cli-life", "touched": True}
+    touched = as_json(cluster, "touch", "cli-life", "9000000")
+    assert touched == {"key": "cli-life", "touched": True, "degraded": False}
     (left,) = as_json(cluster, "get", "cli-life")["ttls_ms"]
     assert 600_000 < left <= 9_000_000
     assert "expires in" in kvbus(cluster, "get", "cli-life", "-o", "table").stdout
-    assert as_json(cluster, "touch", "cli-never", "1000", code=3) == {"key": "cli-never", "touched": False}
+    absent = as_json(cluster, "touch", "cli-never", "1000", code=3)
+    assert absent == {"key": "cli-never", "touched": False, "degraded": False}
 
 
 def test_receipt_and_explain_are_printed_on_request(cluster: LocalCluster) -> None:

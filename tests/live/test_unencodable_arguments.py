@@ -27,4 +27,4 @@ def test_unencodable_host_name_is_reported_in_one_line(host):
 def test_incr_prints_a_binary_key_as_base64(tmp_path):
     with local_cluster(tmp_path / "cluster", nodes=1, mode="cp") as cluster:
         result = kvbus("incr", b"\xff", "--connect", cluster.addresses[0], "-o", "json")
-    assert json.loads(result.stdout) == {"key": {"b64": "/w=="}, "number": 1}
+    assert json.loads(result.stdout) == {"key": {"b64": "/w=="}, "number": 1, "degraded": False}

@@ -251,7 +251,7 @@ def test_ap_rejects_contexts_and_ids(cluster, key):
         (lambda: client.put(key, "2", ctx=b""), "no ctx or modify"),
         (lambda: client.delete(key, ctx=client.get(key).ctx), "no ctx or modify"),
         (lambda: client.modify(key, lambda found: b"2"), "no ctx or modify"),
-        (lambda: client.incr(key, id="once"), "incr has no once"),
+        (lambda: client.incr(key, id="once"), "incr has no idempotency key"),
     ):
         with pytest.raises(Unsupported, match=reason):
             call()

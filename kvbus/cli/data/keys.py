@@ -34,6 +34,7 @@ from kvbus.cli.options import (
     WriteQuorumOption,
 )
 from kvbus.cli.output import (
+    DEGRADED_WRITE,
     EXIT_ERROR,
     EXIT_NOT_FOUND,
     Output,
@@ -150,15 +151,20 @@ def _delete_all(
 ) -> None:
     count = 0
     with report_errors(output), connected(folder, connect, ks, "topology") as link:
-        keys = [entry.key for entry in link.client.scan(_bytes(prefix))]
+        entries = link.client.scan(_bytes(prefix))
+        keys = [entry.key for entry in entries]
         for start in range(0, len(keys), _DELETE_BATCH_KEYS):
             count += len(
                 link.client.delete_many(keys[start : start + _DELETE_BATCH_KEYS], raise_on_error=True, **options)
             )
         if output is Output.JSON:
-            print_json({"deleted": count})
-        else:
-            say(f"deleted {count} key{'' if count == 1 else 's'}" if count else f"no key in {ks} begins with {prefix}")
+            print_json({"deleted": count, "degraded": entries.degraded or link.client.degraded_writes > 0})
+            return
+        say(f"deleted {count} key{'' if count == 1 else 's'}" if count else f"no key in {ks} begins with {prefix}")
+        if entries.degraded:
+            print_stderr("degraded: too few replicas answered, so keys may remain; repeat the command later")
+        elif link.client.degraded_writes:
+            print_stderr(DEGRADED_WRITE)
 
 
 def get(
@@ -267,10 +273,13 @@ def incr(
     """
     with report_errors(output), connected(folder, connect, ks) as link:
         number = link.client.incr(_bytes(key), by, id=once, ttl_ms=ttl_ms, w=w, pw=pw, cl=cl, deadline_ms=deadline_ms)
+        is_degraded = link.client.degraded_writes > 0
     if output is Output.JSON:
-        print_json({"key": bytes_for_json(_bytes(key)), "number": number})
-    else:
-        say(str(number))
+        print_json({"key": bytes_for_json(_bytes(key)), "number": number, "degraded": is_degraded})
+        return
+    say(str(number))
+    if is_degraded:
+        print_stderr(DEGRADED_WRITE)
 
 
 def touch(
@@ -284,21 +293,27 @@ def touch(
     rev: Annotated[
         int | None, typer.Option("--rev", min=1, help="Set the TTL only if the key is at this revision (CP only).")
     ] = None,
+    w: WriteQuorumOption = None,
+    pw: WritePrimariesOption = None,
+    cl: LevelOption = None,
 ) -> None:
     """Set a key's TTL in milliseconds.
 
     The get command shows the remaining TTL.
     """
     with report_errors(output), connected(folder, connect, ks) as link:
-        is_there = link.client.touch(_bytes(key), ttl_ms, rev=rev, deadline_ms=deadline_ms)
+        is_there = link.client.touch(_bytes(key), ttl_ms, rev=rev, w=w, pw=pw, cl=cl, deadline_ms=deadline_ms)
+        is_degraded = link.client.degraded_writes > 0
         if output is Output.JSON:
-            print_json({"key": bytes_for_json(_bytes(key)), "touched": is_there})
+            print_json({"key": bytes_for_json(_bytes(key)), "touched": is_there, "degraded": is_degraded})
         elif is_there:
             say(f"{readable(_bytes(key))} expires in {ttl_ms / 1000:,.1f} s")
         elif rev is not None:
             print_stderr(f"kvbus: {readable(_bytes(key))} has no value at revision {rev} in keyspace {link.keyspace}")
         else:
             _print_not_found(link, key)
+        if is_degraded and output is not Output.JSON:
+            print_stderr(DEGRADED_WRITE)
         if not is_there:
             raise typer.Exit(EXIT_NOT_FOUND)
 

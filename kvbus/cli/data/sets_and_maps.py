@@ -26,6 +26,7 @@ from kvbus.cli.options import (
     WriteQuorumOption,
 )
 from kvbus.cli.output import (
+    DEGRADED_WRITE,
     EXIT_NOT_FOUND,
     Output,
     bytes_for_json,
@@ -182,7 +183,7 @@ def _print_update(key: str, reply: UpdateReply, done: str, output: Output) -> No
         return
     say(f"{done} {readable(fsencode(key))}" + ("" if reply.rev is None else f"   rev {reply.rev}"))
     if reply.degraded:
-        print_stderr("degraded: too few of the key's owners responded to meet the keyspace's quorum")
+        print_stderr(DEGRADED_WRITE)
 
 
 def _print_part(key: str, keyspace: str, part: str, typed: TypedValue, output: Output) -> None:

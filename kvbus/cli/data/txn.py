@@ -60,6 +60,8 @@ def txn(
 
     revisions, ttls = _numbers(expect, "--expect", "KEY=REV"), _numbers(key_ttl, "--key-ttl-ms", "KEY=MS")
     values = _values(put)
+    if ttl_ms is not None and not values:
+        raise typer.BadParameter("add a --put, or use kvbus touch to set the TTL of a key", param_hint="--ttl-ms")
     if unwritten := [key for key in ttls if key not in values]:
         raise typer.BadParameter(f"add a --put for {readable(unwritten[0])}", param_hint="--key-ttl-ms")
     puts = {key: (value, ttls.get(key, ttl_ms)) for key, value in values.items()}

@@ -49,7 +49,7 @@ from kvbus.client.api.options import (
 from kvbus.client.api.procedures import Caller, Pause, Procedure, Turn
 from kvbus.client.api.requests import FieldChanges, Items, Puts, Revisions, Text, Value
 from kvbus.client.api.scan import AsyncEntries, Scan, ScanPage
-from kvbus.client.api.transactions import AsyncTransaction, TransactLoop
+from kvbus.client.api.transactions import AsyncTransaction, TransactLoop, reject_lazy_result
 from kvbus.client.api.watch import Watch
 from kvbus.client.machine.batching import FRAME_KEYS
 from kvbus.client.machine.state_machine import ClientMachine, Routing
@@ -188,6 +188,14 @@ class AsyncClient:
         await self.close()
         if kind is None:
             self._caller.unread.raise_error()
+
+    @property
+    def degraded_writes(self) -> int:
+        """The number of this client's writes that were acknowledged by fewer replicas than the keyspace's W.
+
+        ``incr`` and ``touch`` have no reply object, so only this number shows that one of them was degraded.
+        """
+        return self._machine.degraded_writes
 
     def put(
         self, key: Text, value: Value, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]
@@ -462,6 +470,7 @@ class AsyncClient:
             The result of ``fn``, or None if an earlier call with the same ``id`` had already committed.
 
         Raises:
+            TypeError: ``fn`` is a generator. Nothing was written.
             TxnConflict: Competing writes used up the deadline. Nothing was written.
             RequestTimeout: The outcome is unknown. The writes may still be applied, but only all together.
             ClientError: The operation failed for another reason.
@@ -474,6 +483,7 @@ class AsyncClient:
                 result = cast("T", await returned if isawaitable(returned) else returned)
             except Exception as raised:
                 error = raised
+            reject_lazy_result(result)
             if await self._perform(loop.finish(error)):
                 return None if loop.is_replayed else result
 

@@ -112,11 +112,15 @@ class TouchOptions(TypedDict, total=False):
 
     Attributes:
         rev: In a CP keyspace, set the TTL only if the key is still at this revision.
+        w: In an AP keyspace, a strict quorum as in :class:`WriteOptions`. The same applies to ``pw`` and ``cl``.
         deadline_ms: The timeout in milliseconds.
         keyspace: The keyspace to use instead of the client's default.
     """
 
     rev: int | None
+    w: int | None
+    pw: int | None
+    cl: str | None
     deadline_ms: int | None
     keyspace: str | None
 
@@ -137,7 +141,7 @@ class TxnOptions(TransactOptions, total=False):
     """The options of ``txn``, which include those of :class:`TransactOptions`.
 
     Attributes:
-        ttl_ms: The TTL in milliseconds of the puts that do not state their own.
+        ttl_ms: The TTL in milliseconds of the puts that do not state their own. It requires at least one put.
     """
 
     ttl_ms: int | None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from inspect import isasyncgen, iscoroutine, isgenerator
 from typing import cast
 
 from kvbus.client.api import requests
@@ -123,6 +124,18 @@ class AsyncTransaction(_Writer):
             ClientError: The read failed.
         """
         return await self._perform(self._attempt.read(self._attempt.key(key)))
+
+
+def reject_lazy_result(result: object) -> None:
+    """Raise ``TypeError`` if the function returned a generator or a coroutine, whose code would never run."""
+    if isgenerator(result) or isasyncgen(result):
+        raise TypeError("transact() cannot run a generator; return a list instead of using yield; nothing was written")
+    if iscoroutine(result):
+        result.close()
+        raise TypeError(
+            "the function of transact() returned a coroutine; use AsyncClient for an async function, and await the "
+            "calls inside it; nothing was written"
+        )
 
 
 class TransactLoop:

@@ -129,6 +129,7 @@ class ClientMachine:
     ) -> None:
         self.links = NodeConnections(addresses)
         self.unmatched_replies = 0
+        self.degraded_writes = 0
         self.watches = Watches(self)
         self._direct = routing == "direct"
         self._packing = packing
@@ -275,6 +276,8 @@ class ClientMachine:
         if operations[0].kind == "incr" and isinstance(total := found[0], int):
             (self._typed.add if reply.get("typed") is True else self._typed.discard)(operations[0].terms.keyspace)
             found = [*request.frame.numbers(total)]
+        if reply.get("degraded") is True and operations[0].kind in WRITES:
+            self.degraded_writes += sum(not isinstance(outcome, ClientError) for outcome in found)
         if operations[0].kind == "topology" and self._discovery is not None:
             self._discovery.observe(found[0])
         refused_whole = reply.get("ok") is not True

@@ -200,6 +200,14 @@ class Client(BlockingOperations):
             call.has_ended = True
             turns.leave()
 
+    @property
+    def degraded_writes(self) -> int:
+        """The number of this client's writes that were acknowledged by fewer replicas than the keyspace's W.
+
+        ``incr`` and ``touch`` have no reply object, so only this number shows that one of them was degraded.
+        """
+        return self._machine.degraded_writes
+
     def _connect(self) -> None:
         self._machine = ClientMachine(
             self._addresses,
@@ -226,9 +234,10 @@ class Client(BlockingOperations):
         """
         if self._is_changing:
             self._wiring.abandon()
-            watches = self._machine.watches
+            abandoned = self._machine
             self._connect()
-            self._machine.watches.take_over(watches)
+            self._machine.watches.take_over(abandoned.watches)
+            self._machine.degraded_writes = abandoned.degraded_writes
             for operation in turns.in_flight():
                 if operation.kind in WRITES:
                     operation.settle(unknown_outcome("a signal handler interrupted the client", "interrupted"))

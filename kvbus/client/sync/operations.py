@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Sequence
-from inspect import iscoroutine
 from types import TracebackType
 from typing import Self, TypeVar, Unpack, cast, overload
 
@@ -28,7 +27,7 @@ from kvbus.client.api.options import (
 from kvbus.client.api.procedures import Caller, Pause, Procedure, Turn
 from kvbus.client.api.requests import FieldChanges, Items, Puts, Revisions, Text, Value
 from kvbus.client.api.scan import Entries, Scan, ScanPage
-from kvbus.client.api.transactions import Transaction, TransactLoop
+from kvbus.client.api.transactions import Transaction, TransactLoop, reject_lazy_result
 from kvbus.client.pipeline import Pipeline
 from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
 from kvbus.client.sync.modify_locks import ModifyLocks
@@ -316,6 +315,7 @@ class BlockingOperations(ABC):
             The result of ``fn``, or None if an earlier call with the same ``id`` had already committed.
 
         Raises:
+            TypeError: ``fn`` is a generator or an async function. Nothing was written.
             TxnConflict: Competing writes used up the deadline. Nothing was written.
             RequestTimeout: The outcome is unknown. The writes may still be applied, but only all together.
             ClientError: The operation failed for another reason.
@@ -327,9 +327,7 @@ class BlockingOperations(ABC):
                 result = fn(Transaction(loop.attempt, self._perform))
             except Exception as raised:
                 error = raised
-            if iscoroutine(result):
-                result.close()
-                raise TypeError("Client.transact() needs a plain function; use AsyncClient for an async function")
+            reject_lazy_result(result)
             if self._perform(loop.finish(error)):
                 return None if loop.is_replayed else result
 

@@ -270,7 +270,7 @@ class ChangeRequests:
             )
         if gated["typed"] and not capabilities.supports_typed:
             raise Unsupported(f"mode {mode} has no typed keyspaces; omit typed")
-        if gated["typed"] and keyspace.conflicts != "siblings":
+        if gated["typed"] and "conflicts" in fields:
             raise BadRequest("a typed keyspace merges concurrent writes by their type; omit conflicts")
         after = changes.set_keyspace(document, replace(keyspace, **gated))
         if not (is_first or capabilities.opens_keyspaces or after is document):

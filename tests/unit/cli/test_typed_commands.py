@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from typer.testing import CliRunner
 
-from kvbus import BadRequest, TypedValue
+from kvbus import BadRequest, NoQuorum, TypedValue
 from kvbus.backup.manifest import Manifest
 from kvbus.backup.procedure import Backup, BackupOptions
 from kvbus.backup.survey import survey
@@ -54,8 +54,7 @@ def cluster():
     return world
 
 
-@pytest.fixture
-def world(cluster, monkeypatch):
+def connect_commands(cluster, monkeypatch):
     @contextmanager
     def connected(folder, connect, name, routing="direct"):
         with cluster.client("n1", keyspace=name) as client:
@@ -63,6 +62,11 @@ def world(cluster, monkeypatch):
 
     for module in (keyspace, keys, scan, sets_and_maps, txn, dump, load):
         monkeypatch.setattr(module, "connected", connected)
+
+
+@pytest.fixture
+def world(cluster, monkeypatch):
+    connect_commands(cluster, monkeypatch)
     return cluster
 
 
@@ -233,3 +237,98 @@ def test_watch_delivers_every_type_also_through_a_relay(world, mode, capsys):
         watch._show(changes[0], Output.TABLE)
         assert capsys.readouterr().out.endswith(f"  {shown}\n")
     watched.close()
+
+
+@pytest.fixture(scope="module")
+def split_cluster():
+    typed = {"default": Keyspace(name="default"), "ap": Keyspace(name="ap", typed=True)}
+    world = World(3, seed=1, partitions=4, keyspaces=typed)
+    world.settle()
+    world.timeline.run(3)
+    world.partition("n1 | n2,n3")
+    world.timeline.run(10)
+    return world
+
+
+@pytest.fixture
+def minority(split_cluster, monkeypatch):
+    """Connect the commands to a node that is cut off from the other replicas."""
+    connect_commands(split_cluster, monkeypatch)
+    return split_cluster
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "put k 1 --ks ap",
+        "incr k --ks ap",
+        "touch k 9000 --ks ap",
+        "touch k 9000",
+        "delete k --ks ap",
+        "delete k --prefix --ks ap",
+        "add set a --ks ap",
+        "remove set a --ks ap",
+        "set-fields map f=1 --ks ap",
+    ],
+)
+def test_every_write_command_reports_a_degraded_write(minority, command):
+    def run(*more):
+        for name in ("default", "ap"):
+            kvbus("put", "k", "1", "--ks", name)
+        return CliRunner().invoke(app, [*command.split(), *more])
+
+    shown = run()
+    assert (shown.exit_code, "degraded" in shown.stdout, "degraded: " in shown.stderr) == (0, False, True)
+    assert json.loads(run("-o", "json").stdout)["degraded"] is True
+
+
+def test_a_touch_that_may_have_missed_the_key_is_degraded(minority):
+    assert "degraded: " in kvbus("touch", "absent", 9000, code=3)
+    assert "degraded: " in kvbus("delete", "absent", "--prefix")
+
+
+@pytest.mark.parametrize("command", ["incr h/k", "touch h/k 9000", "delete h/k --prefix"])
+def test_a_write_that_meets_the_quorum_is_not_degraded(world, command):
+    kvbus("put", "h/k", "1", "--ks", "ap")
+    assert json.loads(kvbus(*command.split(), "--ks", "ap", "-o", "json"))["degraded"] is False
+
+
+def test_a_python_caller_can_count_and_prevent_degraded_writes(minority):
+    with minority.client("n1", keyspace="ap") as client:
+        assert type(client.incr("counted")) is int
+        assert client.touch("counted", 9000) is True
+        assert client.get("counted").degraded
+        assert client.degraded_writes == 2
+        for strict in ({"w": 2}, {"cl": "quorum"}):
+            with pytest.raises(NoQuorum):
+                client.incr("counted", **strict)
+            with pytest.raises(NoQuorum):
+                client.touch("counted", 9000, **strict)
+        assert (client.degraded_writes, client.get("counted").value) == (2, b"1")
+    kvbus("touch", "counted", 9000, "--w", 2, "--ks", "ap", code=4)
+
+
+@pytest.mark.parametrize(
+    ("command", "advice"),
+    [
+        ("incr views --id x --ks ap", "incr has no idempotency key in typed keyspaces of mode ap; omit once (id in"),
+        ("incr views --id x --ks ap", "--id on the command line), or use a CP keyspace"),
+        ("add s a --w 3 --ks cp", "add has no w in typed keyspaces of mode cp; omit w (--w on the command line)"),
+        ("remove s a --cl all --ks cp", "remove has no cl in"),
+        ("set-fields m f=1 --pw 1 --ks cp", "set_fields has no pw in"),
+        ("txn --put k=1 --ks ap", "--mode cp --placement tags --typed"),
+        ("keyspace add x --typed --conflicts siblings", "omit conflicts"),
+        ("keyspace set ap --conflicts siblings", "omit conflicts"),
+    ],
+)
+def test_a_refusal_names_the_command_and_the_option_that_were_used(world, command, advice):
+    assert advice in kvbus(*command.split(), code=1)
+
+
+def test_a_transaction_rejects_a_ttl_without_a_put(world):
+    kvbus("put", "t/kept", "1", "--ks", "cp")
+    assert "add a --put" in kvbus("txn", "--delete", "t/kept", "--ttl-ms", 100, "--ks", "cp", code=2)
+    with world.client(keyspace="cp") as client:
+        with pytest.raises(BadRequest, match="ttl_ms applies only to puts"):
+            client.txn(delete=["t/kept"], ttl_ms=100)
+        assert client.get("t/kept").value == b"1"

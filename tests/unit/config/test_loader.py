@@ -150,6 +150,11 @@ def test_members_may_come_from_the_environment(tmp_path: Path) -> None:
     ("text", "message"),
     [
         ("[cluster]\npartitons = 3", "FILE: [cluster] partitons: unknown key partitons; did you mean partitions?"),
+        (
+            "[keyspaces.a]\ntyped = true\nconflicts = 'siblings'",
+            "FILE: [keyspaces.a] conflicts: a typed keyspace merges concurrent writes by their type; "
+            "remove this setting",
+        ),
         ("[clutser]\nname = 'x'", "FILE: [clutser]: unknown section clutser; did you mean cluster?"),
         (
             "[keyspaces.a]\nwrites = 1",
