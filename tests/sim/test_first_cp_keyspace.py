@@ -51,3 +51,24 @@ def test_groups_that_never_had_a_leader_form_after_a_force_removal(nodes, dead):
     client = world.client("n1", keyspace="ledger")
     client.put_many(dict.fromkeys(KEYS, b"v"))
     assert [client.get(key).values for key in KEYS] == [[b"v"]] * len(KEYS)
+
+
+@pytest.mark.parametrize(("leaving", "dead"), [(0, [2]), (1, [2]), (2, [0]), (0, [1, 2])])
+def test_a_group_that_never_had_a_leader_loses_one_owner_and_decommissions_another(leaving, dead):
+    """The departing owner has nothing to hand over until the group has a leader, which needs all of its members."""
+    world = World(6, seed=1, partitions=8)
+    world.settle()
+    owners = [world.name_of(node) for node in world.topology.owners[0]]
+    via = next(name for name in world.names if name not in owners)
+    order(world, via, "keyspace", name="ledger", mode="cp")
+    for position in dead:
+        world.kill(owners[position])
+    world.timeline.run(3)
+    order(world, via, "leave", name=owners[leaving])
+    order(world, via, "leave", name=",".join(owners[position] for position in dead), lost=True, force=True)
+    end_moves(world)
+    world.timeline.run(10)
+    assert all(world.processes[name].node.is_ready() for name in world.members())
+    client = world.client(via, keyspace="ledger")
+    client.put_many(dict.fromkeys(KEYS, b"v"))
+    assert [client.get(key).values for key in KEYS] == [[b"v"]] * len(KEYS)

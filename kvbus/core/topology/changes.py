@@ -203,24 +203,38 @@ def source_of(document: Document, partition: int, target: NodeIndex) -> NodeInde
     return None if source is None or document.entries[source].is_gone else source
 
 
+def may_be_source(document: Document, partition: int, target: NodeIndex, node: NodeIndex) -> bool:
+    """Return whether ``target`` may be waiting to take over the replica of ``node``.
+
+    A target on an older release always chooses the first departing owner, even if a later one was force-removed. Only
+    a cluster without copysets can have such members.
+    """
+    is_first = not document.copysets and _departing_owners(document, partition)[:1] == [node]
+    return is_first or source_of(document, partition, target) == node
+
+
+def _departing_owners(document: Document, partition: int) -> list[NodeIndex]:
+    return [owner for owner in document.owners[partition] if owner not in document.goal[partition]]
+
+
 def _replaced_owner(document: Document, partition: int, target: NodeIndex) -> NodeIndex | None:
     """Return the owner whose replica ``target`` takes over, or None if the move adds a replica.
 
-    With copysets, several replicas of a partition often move in turn. A force-removed owner is replaced first. If there
-    is none, the target replaces an owner in its own data centre and rack where possible. The replicas then stay spread
-    over racks and data centres between the moves.
+    A force-removed owner is replaced first. A Raft group without a majority of voters needs all its members to elect a
+    leader, and its other departing owners may have no data to hand over until it has one.
 
-    Without copysets, the first departing owner is chosen. Such a cluster may have members on older releases, which
-    always make that choice.
+    With copysets, several replicas of a partition often move in turn, and the target replaces an owner in its own data
+    centre and rack where possible. The replicas then stay spread over racks and data centres between the moves. Without
+    copysets, the target replaces the first departing owner, which is the one that older releases expect.
     """
-    leaving = [owner for owner in document.owners[partition] if owner not in document.goal[partition]]
     new = document.entries[target].member
 
-    def distance(owner: NodeIndex) -> tuple[bool, bool, bool]:
+    def distance(owner: NodeIndex) -> tuple[bool, ...]:
         entry = document.entries[owner]
-        return not entry.is_gone, entry.member.dc != new.dc, entry.member.rack != new.rack
+        location = (entry.member.dc != new.dc, entry.member.rack != new.rack) if document.copysets else ()
+        return not entry.is_gone, *location
 
-    return min(leaving, key=distance, default=None) if document.copysets else next(iter(leaving), None)
+    return min(_departing_owners(document, partition), key=distance, default=None)
 
 
 def transfer_ownership(document: Document, target: NodeIndex, partitions: Iterable[int]) -> Document:

@@ -15,9 +15,11 @@ from kvbus.core.topology.changes import (
     finish_decommission,
     finish_moves,
     force_remove_members,
+    may_be_source,
     partitions_to_copy,
     pending_moves,
     set_weight,
+    source_of,
     transfer_ownership,
 )
 from kvbus.core.topology.document import Document, Move
@@ -160,3 +162,26 @@ def test_invalid_change_is_rejected_with_the_fix() -> None:
         force_remove_members(alone, "n1")
     with pytest.raises(BadRequest, match=r"it is the only member"):
         decommission(alone, "n1")
+
+
+def with_two_departing_owners():
+    """Return a document in which a partition's first owner is leaving and its last owner was force-removed."""
+    document = first(5)
+    leaving, staying, gone = document.owners[0]
+    document = force_remove_members(decommission(document, f"n{leaving + 1}"), f"n{gone + 1}")
+    return document, leaving, staying, [node for node in document.goal[0] if node != staying]
+
+
+def test_a_force_removed_owner_is_replaced_before_a_running_one():
+    document, leaving, staying, (target, second) = with_two_departing_owners()
+    assert source_of(document, 0, target) is None
+    document = transfer_ownership(document, target, [0])
+    assert document.owners[0] == (leaving, staying, target)
+    assert document.least == document.epoch
+    assert source_of(finish_moves(document, target, [0]), 0, second) == leaving
+
+
+def test_the_first_departing_owner_still_serves_as_the_source_for_an_older_release():
+    document, leaving, staying, (target, _) = with_two_departing_owners()
+    assert may_be_source(document, 0, target, leaving)
+    assert not may_be_source(document, 0, target, staying)

@@ -21,7 +21,7 @@ from kvbus.consensus.log import GroupLog
 from kvbus.core.range_removal import RangeRemoval
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
-from kvbus.core.topology.changes import source_of
+from kvbus.core.topology.changes import may_be_source
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.engine import Engine
@@ -125,7 +125,7 @@ class TransferSource:
             out.trace("damaged", reason=str(error))
             self._reject(peer, number, request, LEADS * is_leader, out)
             has_more = False
-        if is_leader and not has_more and source_of(self._topology.state, number, peer) == self._me:
+        if is_leader and not has_more and may_be_source(self._topology.state, number, peer, self._me):
             step_down(number)
 
     def due_at(self) -> float:
