@@ -87,7 +87,7 @@ def token_clock(mode: str, token: bytes) -> dict[int, int]:
     Raises:
         ConfigError: No such mode is installed.
     """
-    reader = _token_reader(mode)
+    reader = token_reader(mode)
     return reader.clock(token) if reader is not None else {}
 
 
@@ -99,7 +99,7 @@ def token_dots(mode: str, token: bytes) -> Sequence[tuple[int, int, int, int]]:
     Raises:
         ConfigError: No such mode is installed.
     """
-    reader = _token_reader(mode)
+    reader = token_reader(mode)
     return reader.dots(token) if reader is not None else []
 
 
@@ -121,7 +121,7 @@ def engine_tools(name: str) -> EngineTools:
     return cast("EngineTools", _find("kvbus.storage_tools", _ENGINE_TOOLS, name, "inspection tool for engine"))
 
 
-def _token_reader(mode: str) -> VersionedPlugin | None:
+def token_reader(mode: str) -> VersionedPlugin | None:
     """Return the object that reads a mode's tokens. For a built-in mode, this avoids importing the whole mode."""
     if mode in _TOKENS:
         return cast("VersionedPlugin", _find("kvbus.modes", _TOKENS, mode, "mode"))

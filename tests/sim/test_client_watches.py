@@ -13,6 +13,7 @@ from kvbus.client.machine import watches
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.membership.feature_gate import FeatureGate
 from kvbus.errors import BadRequest, ReadOnly, UnknownKeyspace, Unsupported
+from kvbus.sim.disk import MemoryDisk
 from kvbus.testing.harness.simulated import SimulatedCluster
 from kvbus.wire.watch_relay import WatchRelay
 
@@ -161,3 +162,42 @@ def test_watches_that_outnumber_the_window_take_turns(monkeypatch):
     assert [read(watch) for watch in started] == [[(b"%d/k" % number, b"v")] for number in range(24)]
     shell.close()
     assert all(watch.is_over for watch in started)
+
+
+@pytest.mark.parametrize(
+    ("old", "value"), [(b"old", b"new"), (b"old", None), (None, b"new")], ids=["replaced", "deleted", "created"]
+)
+@pytest.mark.parametrize("is_lost", [False, True], ids=["returns", "is-emptied"])
+def test_watch_reverts_a_state_from_an_unreachable_node_only_if_the_state_is_lost(old, value, is_lost):
+    cluster = SimulatedCluster(3, {"default": KEYSPACES["default"]})
+    if old is not None:
+        cluster.client().put(b"k", old)
+    cluster.wait_converged()
+    shell = cluster.world.open_shell(routing="topology")
+    watch = start(shell)
+    cluster.sleep(2)
+    ((feed,),) = [running.feeds for running in shell.machine.watches.running]
+    source = feed.source.member.name
+    with cluster.partition(source):
+        cluster.sleep(3)
+        client = cluster.client(source)
+        client.delete(b"k") if value is None else client.put(b"k", value)
+        cluster.sleep(1)
+        assert read(watch)[-1] == (b"k", value)
+        cluster.kill(source)
+    cluster.sleep(15)
+    assert cluster.client().get(b"k").value == old
+    assert read(watch) == []
+    cluster.client().put(b"other", b"1")
+    cluster.sleep(1.5)
+    assert read(watch) == [(b"other", b"1")]
+    if is_lost:
+        cluster.world.processes[source].disk = MemoryDisk()
+    cluster.start(source)
+    cluster.sleep(15)
+    assert read(watch) == [(b"k", old)] * is_lost
+
+
+def test_contexts_of_an_unknown_mode_are_never_considered_older():
+    assert not watches._is_older("not-installed", b"1", b"2")
+    assert not watches._is_older("cp", b"1", b"2")

@@ -7,6 +7,10 @@ Changes may be missed when the watch moves to another node, when the node restar
 overflows. The client then resynchronizes: it reads all watched keys on the node and compares them with the state that
 it has delivered.
 
+In an AP keyspace, a read can return an older state than the watch has delivered, because the nodes with the newer state
+are unreachable. The watch ignores that state. It goes back to the older state only if a read of all replicas confirms
+it, because the newer state has then been lost.
+
 A node's *change log* lists its recently written keys, and a *position* is a bookmark in that log. A *context*
 identifies the versions of a key in an AP keyspace.
 
@@ -43,6 +47,9 @@ _READ_BATCH_KEYS = 1024
 _MAX_DELETED_KEYS = 65_536
 """The maximum number of deleted keys whose last delivered context is remembered."""
 _REREAD_SECONDS = 2.0
+ALL_REPLICAS = ("cl", "all")
+"""The option of a read that must reach every replica. The failure of such a read does not end the polling of a node."""
+_ALL_REPLICAS_DEADLINE_MS = 1000
 _LONGEST_WAIT_SECONDS = 3.0
 _POLL_MARGIN_MS = 5000
 """The time by which a long poll's timeout exceeds its wait.
@@ -282,12 +289,12 @@ class WatchState:
         wanted, keyspace = set(partitions), self.terms.keyspace
         return {key for key in self._tokens if key_partition(keyspace, placement, key, self._shift) in wanted}
 
-    def record(self, key: bytes, reply: GetReply, *, delivers: bool, may_be_older: bool) -> bool:
+    def record(self, key: bytes, reply: GetReply, *, delivers: bool, is_conclusive: bool = False) -> bool:
         """Record the state of a key. If the state is new and ``delivers`` is true, queue a change for the caller.
 
         Return False if the reply is older than the recorded state. This happens if the responding nodes missed a write
-        while they were down, or if the nodes that have the write are down now. The age is checked only if
-        ``may_be_older`` is true or the reply is degraded.
+        while they were down, or if the nodes that have the write are down now. An older state is accepted if the
+        reply ``is_conclusive``, which means that all replicas have responded.
         """
         count = _value_count(reply)
         token = (reply.ctx if reply.rev is None else reply.rev), count
@@ -296,7 +303,7 @@ class WatchState:
             return True
         known = before[0] if before else self._gone.get(key)
         if isinstance(known, bytes):
-            if (may_be_older or reply.degraded) and self._is_behind(reply, known, is_gone=before is None):
+            if not is_conclusive and self._is_behind(reply, known, is_gone=before is None):
                 return False
             self._gone.pop(key, None)
             if not count:
@@ -325,8 +332,9 @@ class WatchState:
             # With equal contexts, only expiry can explain the difference. If the value was already reported as expired,
             # a node whose clock is behind must not bring it back.
             return is_gone
-        # A deleted key has no context once all nodes have garbage-collected its tombstone.
-        return bool(reply.ctx or reply.degraded) and self._is_older(reply.ctx, known)
+        # An empty context counts as older. Only a read of all replicas can tell a key that the responding nodes have
+        # missed from a key whose tombstone has been garbage-collected.
+        return self._is_older(reply.ctx, known)
 
 
 class NodeWatch:
@@ -346,7 +354,8 @@ class NodeWatch:
         self._make = make
         self._clock = clock
         self._delivers = tells_first
-        self._may_be_older = True
+        # The keys whose last read returned an older state than the watch has delivered.
+        self._behind: set[bytes] = set()
         # A heap of the times at which to reread keys, because the node may not report that a value has expired. A key
         # may be in the heap several times. Only the entry that matches ``_reread_at`` counts.
         self._rereads: list[tuple[float, bytes]] = []
@@ -367,7 +376,7 @@ class NodeWatch:
             position = yield from self._resync()
             if self._clock() > covered_from + LAG_SECONDS:
                 self._state.lagged_at = self._clock()
-            self._delivers, self._may_be_older = True, False
+            self._delivers = True
             yield []
             quiet_since = self._clock()
             while position is not None:
@@ -378,13 +387,12 @@ class NodeWatch:
                 reply = yield from self._request("position", position, int(wait * 1000))
                 position, written = reply.get("position"), cast("Sequence[bytes]", reply.get("keys", ()))
                 yield from self._read(written, written_since=covered_from)
-                yield from self._read(self._due())
+                yield from self._reread(self._due())
                 if len(written) < _PAGE_KEYS:
                     covered_from = sent_at
                 if position is not None and self._clock() >= max(quiet_since, self._changed_at) + beat_seconds:
                     yield []
                     quiet_since = self._clock()
-            self._may_be_older = True
 
     def _resync(self) -> Generator[Sequence[Operation], Sequence[Outcome], object]:
         """Read every watched key that the node lists, and return the change-log position to poll from.
@@ -434,6 +442,25 @@ class NodeWatch:
                 found.append(key)
         return found
 
+    def _reread(self, keys: Sequence[bytes]) -> Steps:
+        """Read the keys again. Read those that are still behind from all replicas, in case the newer state is lost."""
+        yield from self._read(keys)
+        if behind := [key for key in keys if key in self._behind][:_READ_BATCH_KEYS]:
+            asked = dict((ALL_REPLICAS,), with_ttl=True, deadline_ms=_ALL_REPLICAS_DEADLINE_MS)
+            outcomes = yield requests.gets(self._make, self._state.terms, behind, asked)
+            for key, outcome in zip(behind, outcomes, strict=True):
+                if isinstance(outcome, GetReply):
+                    self._record(key, outcome, is_conclusive=not outcome.degraded)
+
+    def _record(self, key: bytes, reply: GetReply, *, is_conclusive: bool = False) -> None:
+        if lives := [life for life in reply.ttls_ms if life is not None]:
+            self._schedule_reread(key, min(lives) / 1000)
+        if self._state.record(key, reply, delivers=self._delivers, is_conclusive=is_conclusive):
+            self._behind.discard(key)
+        else:
+            self._behind.add(key)
+            self._schedule_reread(key, _REREAD_SECONDS)
+
     def _read(self, keys: Sequence[bytes], written_since: float = inf) -> Steps:
         """Read the keys and record their changes.
 
@@ -447,11 +474,8 @@ class NodeWatch:
                 if isinstance(outcome, ClientError):
                     raise outcome
                 reply = cast("GetReply", outcome)
-                if lives := [life for life in reply.ttls_ms if life is not None]:
-                    self._schedule_reread(key, min(lives) / 1000)
                 if self._state.lagged_at >= written_since:
                     self._state.record_if_missed(key, reply)
-                if not self._state.record(key, reply, delivers=self._delivers, may_be_older=self._may_be_older):
-                    self._schedule_reread(key, _REREAD_SECONDS)
+                self._record(key, reply)
             if len(self._state.pending) > count:
                 self._changed_at = self._clock()

@@ -14,19 +14,29 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Generator, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from math import inf
-from typing import Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import NO_OPTIONS, RequestParams
-from kvbus.client.api.watch import LAG_SECONDS, NodeWatch, Source, Watch, WatchState, choose_sources, covers
+from kvbus.client.api.watch import (
+    ALL_REPLICAS,
+    LAG_SECONDS,
+    NodeWatch,
+    Source,
+    Watch,
+    WatchState,
+    choose_sources,
+    covers,
+)
 from kvbus.client.failures import Unreachable
 from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import (
     BadRequest,
     ClientError,
+    ConfigError,
     Internal,
     TooLarge,
     Unauthorized,
@@ -34,6 +44,9 @@ from kvbus.errors import (
     Unsupported,
     WrongType,
 )
+
+if TYPE_CHECKING:
+    from kvbus.ports.mode import VersionedPlugin
 
 logger = logging.getLogger("kvbus.client")
 
@@ -328,7 +341,8 @@ class Watches:
         relay = (("member", feed.source.member.name),) if feed.is_relayed else NO_OPTIONS
         keyspaces = cast("Mapping[str, Fields]", self._description["hello"]["keyspaces"])
         is_typed = keyspaces.get(feed.owner.watch.params.keyspace, {}).get("typed") is True
-        read_options = (*(relay or (("with_ttl", True),)), *[("any_type", True)] * is_typed)
+        any_type = (("any_type", True),) * is_typed
+        read_options = (*(relay or (("with_ttl", True),)), *any_type)
         steps = node.steps(feed.owner.watch.beat_seconds)
         operations = next(steps)
         while True:
@@ -339,8 +353,16 @@ class Watches:
                 results.append((yield "watch", operations[0].terms.with_fields(relay)))
             while len(results) < len(operations):
                 keys = tuple(each.key for each in operations[len(results) :][: self._transport.batch_keys])
-                params = feed.owner.watch.params.with_fields((("keys", keys), *read_options))
-                reply = yield "watch" if relay else "mget", params
+                if ALL_REPLICAS in operations[0].terms.options:
+                    # Any node can coordinate this read, so it is not relayed.
+                    try:
+                        reply = yield "mget", operations[0].terms.with_fields((("keys", keys), *any_type))
+                    except ClientError as error:
+                        results += [error] * (len(operations) - len(results))
+                        break
+                else:
+                    params = feed.owner.watch.params.with_fields((("keys", keys), *read_options))
+                    reply = yield "watch" if relay else "mget", params
                 found = outcomes("get", len(keys), True, {**reply, "ok": True})
                 # If the reply had no room for some values, the next request starts at the first omitted key.
                 full = (index for index, each in enumerate(found) if index and isinstance(each, TooLarge))
@@ -368,14 +390,16 @@ class Watches:
         running, watch = feed.owner, feed.owner.watch
         if watch.is_over or running.state is None:
             return
-        failure = outcome if isinstance(outcome, ClientError) else None
-        if failure is None:
-            try:
+        failure: ClientError | None = None
+        try:
+            if isinstance(outcome, ClientError):
+                feed.request = feed.steps.throw(outcome)
+            else:
                 feed.request = feed.steps.send(cast("Fields", outcome))
-            except ClientError as error:
-                failure = error
-            except MalformedReply as error:
-                failure = Internal(f"{feed.address} sent a reply that breaks the protocol: {error}")
+        except ClientError as error:
+            failure = error
+        except MalformedReply as error:
+            failure = Internal(f"{feed.address} sent a reply that breaks the protocol: {error}")
         watch.changes += running.state.pending
         running.state.pending.clear()
         if failure is not None:
@@ -426,7 +450,21 @@ class Watches:
 
 
 def _is_older(mode: str, one: bytes | None, other: bytes | None) -> bool:
-    # Import lazily, because a mode's package is large and this comparison is rarely needed.
-    from kvbus.plugins import token_dots
+    """Return whether the context ``one`` is older than ``other``. Return False if the contexts cannot be compared."""
+    reader = _context_reader(mode)
+    if reader is None:
+        return False
+    known = reader.dots(other or b"")
+    return bool(known) and covers(known, reader.dots(one or b""))
 
-    return covers(token_dots(mode, other or b""), token_dots(mode, one or b""))
+
+@cache
+def _context_reader(mode: str) -> VersionedPlugin | None:
+    # Import lazily, because only a watch in an AP keyspace needs a mode's package.
+    from kvbus.plugins import token_reader
+
+    try:
+        return token_reader(mode)
+    except ConfigError:
+        # A client need not have the mode's plug-in.
+        return None
