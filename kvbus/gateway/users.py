@@ -7,15 +7,15 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from hashlib import sha256
 from pathlib import Path
 from time import monotonic
-from typing import NamedTuple, cast
+from typing import NamedTuple, TypeVar, cast
 
 from kvbus.client.aio.client import AsyncClient
 from kvbus.client.replies import Fields
-from kvbus.errors import ClientError, ConfigError, UnknownKeyspace
+from kvbus.errors import BadRequest, ClientError, ConfigError, UnknownKeyspace, Unsupported, WrongType
 from kvbus.security.key_files import read_secret
 
 DEFAULT_USER = "default"
@@ -26,6 +26,10 @@ _PASSWORD = re.compile(rf"[!-~]{{{_SHORTEST_PASSWORD},512}}")
 _FRESH_SECONDS = 5.0
 _HELLO_DEADLINE_MS = 1500
 
+SETTINGS_ERRORS = (BadRequest, Unsupported, WrongType)
+"""The errors that outdated keyspace settings can cause, for example after a keyspace was dropped and added again."""
+
+T = TypeVar("T")
 Connect = Callable[[str | Path | None], AsyncClient]
 """Opens a client with the given credentials file."""
 
@@ -79,6 +83,23 @@ class User:
         if name not in keyspaces:
             raise UnknownKeyspace(f"no keyspace {name!r}; there are: {', '.join(sorted(keyspaces))}")
         return keyspaces[name]
+
+    async def refresh(self) -> Description:
+        """Return a fresh description, or the last one if no node responds."""
+        try:
+            return await self.describe(fresh=True)
+        except ClientError:
+            return await self.describe()
+
+    async def with_current_settings(self, step: Callable[[], Awaitable[T]]) -> T:
+        """Run a step that writes nothing. If it is refused and the description was outdated, run it again."""
+        known = await self.describe()
+        try:
+            return await step()
+        except SETTINGS_ERRORS:
+            if await self.refresh() == known:
+                raise
+        return await step()
 
     async def close(self) -> None:
         """Close the user's client."""

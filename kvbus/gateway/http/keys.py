@@ -6,11 +6,12 @@ Source: docs/GATEWAY.md, "HTTP".
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from functools import partial
 from typing import NamedTuple
 
 from starlette.responses import JSONResponse, Response
 
-from kvbus.client.replies import CollectionGet, Fields, PutReply
+from kvbus.client.replies import CollectionGet, Fields, GetReply, PutReply
 from kvbus.core.quorum import LEVELS
 from kvbus.core.request import MAX_DEADLINE_MS
 from kvbus.errors import BadRequest, Conflict, TooLarge, Unsupported
@@ -80,6 +81,9 @@ async def checked_keyspace(call: Call) -> Fields:
     settings = await call.user.keyspace(call.arguments["keyspace"])
     for name in ("r", "pr", "w", "pw"):
         if call.arguments.get(name, 0) > settings["n"]:
+            await call.user.refresh()
+            settings = await call.user.keyspace(call.arguments["keyspace"])
+        if call.arguments.get(name, 0) > settings["n"]:
             raise BadRequest(f"{name} must be at most {settings['n']}, which is the number of replicas")
     return settings
 
@@ -102,11 +106,14 @@ async def _version_headers(call: Call, rev: int | None, ctx: bytes | None, is_de
     return ({"etag": tag} if tag else {}) | ({"kvbus-degraded": "true"} if is_degraded else {})
 
 
+async def _read(call: Call) -> GetReply:
+    key, is_typed = call.arguments["key"], bool((await checked_keyspace(call)).get("typed"))
+    return await call.user.client.get(key, with_ttl=True, any_type=is_typed, **call.options(*READ_OPTIONS))
+
+
 async def _get(call: Call) -> Response:
     """Respond with a key's value, set, map or siblings, or with 404."""
-    key = call.arguments["key"]
-    is_typed = bool((await checked_keyspace(call)).get("typed"))
-    reply = await call.user.client.get(key, with_ttl=True, any_type=is_typed, **call.options(*READ_OPTIONS))
+    reply = await call.user.with_current_settings(partial(_read, call))
     headers = await _version_headers(call, reply.rev, reply.ctx, reply.degraded)
     is_collection = isinstance(reply, CollectionGet)
     if not (reply.values or is_collection):
@@ -145,6 +152,10 @@ async def _incr(call: Call) -> Response:
 
 
 async def _condition(call: Call) -> Condition:
+    return await call.user.with_current_settings(partial(_parse_condition, call))
+
+
+async def _parse_condition(call: Call) -> Condition:
     keyspace, tag = call.arguments["keyspace"], call.arguments.get(_IF_MATCH.name)
     settings = await checked_keyspace(call)
     if _IF_ABSENT.name in call.arguments:
@@ -167,8 +178,11 @@ async def _condition(call: Call) -> Condition:
 
 async def _body(call: Call) -> bytes:
     limit = (await call.user.describe()).limits["value_bytes"]
+    length = int(call.request.headers.get("content-length", 0))
+    if length > limit:
+        limit = (await call.user.refresh()).limits["value_bytes"]
     message = f"a value may have at most {limit} bytes; raise [limits] value_bytes on the nodes, or store less"
-    if int(call.request.headers.get("content-length", 0)) > limit:
+    if length > limit:
         raise TooLarge(message)
     body = bytearray()
     async for chunk in call.request.stream():

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from random import random
 from time import monotonic, time
+from typing import cast
 
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.transaction import MAX_KEYS
@@ -14,9 +15,17 @@ from kvbus.gateway.redis.job import INCREMENT, Call, Job, Transaction
 from kvbus.gateway.redis.replies import NULL_ARRAY, RedisError, Reply
 from kvbus.gateway.redis.retries import SHORTEST_ATTEMPT_SECONDS, error_reply
 from kvbus.gateway.redis.store import Store, Stored
-from kvbus.gateway.redis.view import Entry, Increment, KeyspaceInfo, Put, View
+from kvbus.gateway.redis.view import Entry, Increment, KeyspaceInfo, KeyspaceRefusal, Put, View
+from kvbus.gateway.users import SETTINGS_ERRORS
 
 _LONGEST_BACKOFF_SECONDS = 0.1
+
+
+class _OutdatedSettings(Exception):
+    """The jobs were refused because of settings that have changed. Nothing was written."""
+
+    def __init__(self, current: KeyspaceInfo) -> None:
+        self.current = current
 
 
 def refusal(job: Job, keyspace: KeyspaceInfo) -> RedisError | None:
@@ -43,16 +52,49 @@ def refusal(job: Job, keyspace: KeyspaceInfo) -> RedisError | None:
 async def execute(store: Store, keyspace: KeyspaceInfo, jobs: Sequence[Job]) -> list[Reply]:
     """Run jobs that have the same keys in order, commit their changes together, and return their replies.
 
+    A refusal that depends on the keyspace's settings is confirmed with a node first, because they may be outdated.
+
     Raises:
         ClientError: The keys could not be read.
     """
+    try:
+        refusals = [refusal(job, keyspace) for job in jobs]
+        if any(refusals):
+            await _confirm_settings(store, keyspace)
+        accepted = [job for job, error in zip(jobs, refusals, strict=True) if error is None]
+        replies = iter(await _execute_accepted(store, keyspace, accepted) if accepted else ())
+    except _OutdatedSettings as outdated:
+        return await execute(store, outdated.current, jobs)
+    return [error or next(replies) for error in refusals]
+
+
+async def _confirm_settings(store: Store, keyspace: KeyspaceInfo) -> None:
+    if current := await store.changed(keyspace):
+        raise _OutdatedSettings(current)
+
+
+def _has_keyspace_refusal(replies: Sequence[Reply], jobs: Sequence[Job]) -> bool:
+    for job, reply in zip(jobs, replies, strict=True):
+        parts = cast("list[Reply]", reply) if isinstance(job.work, Transaction) and type(reply) is list else (reply,)
+        if any(isinstance(part, KeyspaceRefusal) for part in parts):
+            return True
+    return False
+
+
+async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence[Job]) -> list[Reply]:
     keys, deadline = jobs[0].keys, jobs[0].deadline
     conflicts = 0
     while True:
         begun = monotonic()
-        stored = await store.read(keyspace, keys, deadline)
+        try:
+            stored = await store.read(keyspace, keys, deadline)
+        except SETTINGS_ERRORS:
+            await _confirm_settings(store, keyspace)
+            raise
         view = _view(keyspace, stored)
         replies = [run(job.work, view) for job in jobs]
+        if _has_keyspace_refusal(replies, jobs):
+            await _confirm_settings(store, keyspace)
         try:
             if _is_one_increment(jobs, view):
                 return await _increment(store, view, jobs)
@@ -67,6 +109,8 @@ async def execute(store: Store, keyspace: KeyspaceInfo, jobs: Sequence[Job]) -> 
         except ClientError as error:
             if isinstance(error, TooLarge) and len(jobs) > 1:
                 return await _execute_in_halves(store, keyspace, jobs)
+            if isinstance(error, SETTINGS_ERRORS):
+                await _confirm_settings(store, keyspace)
             failure = error_reply(error, is_write=any(job.writes for job in jobs))
         else:
             return replies

@@ -35,7 +35,7 @@ class Scans:
         page = await self._store.scan(prefix, cursor, min(options.wanted_keys, _PAGE_KEYS), deadline)
         keys = [entry.key for entry in page.entries if options.pattern.matches(entry.key)]
         if options.type_name is not None:
-            stored = await self._store.read(await self._store.describe(), keys, deadline)
+            stored = await self._store.read_with_current_settings(keys, deadline)
             keys = [key for key in keys if type_name(stored[key].value) == options.type_name]
         return [b"0" if page.cursor is None else b"%d" % self._remember(page.cursor), keys]
 

@@ -17,13 +17,14 @@ from kvbus.core.placement.tags import tag_of
 from kvbus.core.transaction import MAX_BYTES, MAX_KEYS
 from kvbus.core.typed.values import PLAIN
 from kvbus.errors import ClientError
-from kvbus.gateway.redis.execution import execute, refusal
+from kvbus.gateway.redis.execution import execute
 from kvbus.gateway.redis.job import GET, SET, Job, Transaction
 from kvbus.gateway.redis.replies import OK, RedisError, Reply
 from kvbus.gateway.redis.retries import SHORTEST_ATTEMPT_SECONDS, error_reply
 from kvbus.gateway.redis.store import Store, chosen_sibling
 from kvbus.gateway.redis.tasks import Tasks
 from kvbus.gateway.redis.view import KeyspaceInfo
+from kvbus.gateway.users import SETTINGS_ERRORS
 
 Group = list[Job]
 
@@ -116,11 +117,8 @@ class Scheduler:
 
     async def _execute(self, keyspace: KeyspaceInfo, groups: list[Group]) -> None:
         (group,) = groups
-        refusals = [refusal(job, keyspace) for job in group]
-        accepted = [job for job, error in zip(group, refusals, strict=True) if error is None]
-        replies = iter(await execute(self.store, keyspace, accepted) if accepted else ())
-        for job, error in zip(group, refusals, strict=True):
-            job.finish(error or next(replies))
+        for job, reply in zip(group, await execute(self.store, keyspace, group), strict=True):
+            job.finish(reply)
         self._release(group)
 
     async def _get(self, keyspace: KeyspaceInfo, groups: list[Group]) -> None:
@@ -142,7 +140,8 @@ class Scheduler:
             if len(by_tag) > _MOST_TRANSACTIONS:
                 break
         if 0 < len(by_tag) <= _MOST_TRANSACTIONS:
-            await asyncio.gather(*(self._set_once(part) for each in by_tag.values() for part in _transactions(each)))
+            parts = [part for each in by_tag.values() for part in _transactions(each)]
+            await asyncio.gather(*(self._set_once(keyspace, part) for part in parts))
         elif groups:
             items = [(group[0].keys[0], group[-1].value) for group in groups]
             replies = await self.store.put(keyspace, items, groups[0][-1].ttl_ms, _deadline(groups))
@@ -157,12 +156,15 @@ class Scheduler:
             else:
                 yield group
 
-    async def _set_once(self, groups: list[Group]) -> None:
+    async def _set_once(self, keyspace: KeyspaceInfo, groups: list[Group]) -> None:
         reply: Reply = OK
         try:
             items = {group[0].keys[0]: group[-1].value for group in groups}
             await self.store.put_once(items, groups[0][-1].ttl_ms, _deadline(groups))
         except ClientError as error:
+            if isinstance(error, SETTINGS_ERRORS) and (current := await self.store.changed(keyspace)):
+                await self._set(current, groups)
+                return
             reply = error_reply(error, is_write=True)
         for group in groups:
             self._finish(group, reply)

@@ -203,7 +203,7 @@ def _exec(session: Session, arguments: list[bytes]) -> Reply | Pending:
 
     async def run_without_keys() -> None:
         try:
-            keyspace = await store.describe()
+            keyspace = await store.describe_as_cp()
         except ClientError as error:
             job.finish(error_reply(error, is_write=False))
         else:
@@ -229,9 +229,8 @@ async def _watch(session: Session, arguments: list[bytes]) -> Reply:
         raise RedisError(f"a transaction may watch {MAX_KEYS} keys; split it")
     # From here on, the client can make up for a failure by watching the keys again.
     session.rejection, session.watched = earlier, dict.fromkeys(keys, _NOT_READ) | session.watched
-    keyspace = await store.describe()
-    keyspace.require_cp("WATCH")
-    for key, stored in (await store.read(keyspace, keys, store.deadline())).items():
+    (await store.describe_as_cp()).require_cp("WATCH")
+    for key, stored in (await store.read_with_current_settings(keys, store.deadline())).items():
         if session.watched[key] == _NOT_READ:
             session.watched[key] = stored.rev
     return OK

@@ -59,6 +59,20 @@ class Store:
             value_bytes=limits["value_bytes"],
         )
 
+    async def changed(self, known: KeyspaceInfo) -> KeyspaceInfo | None:
+        """Ask a node for the keyspace's settings, and return them if they differ from ``known``."""
+        try:
+            await self._user.describe(fresh=True)
+            current = await self.describe()
+        except ClientError:
+            return None
+        return None if current == known else current
+
+    async def describe_as_cp(self) -> KeyspaceInfo:
+        """Return the settings for a command that needs a CP keyspace. Any other mode is confirmed with a node."""
+        known = await self.describe()
+        return known if known.is_cp else await self.changed(known) or known
+
     async def get(
         self, keys: Sequence[bytes], deadline: float, *, with_ttl: bool = False, any_type: bool = False
     ) -> list[GetReply | ClientError]:
@@ -82,6 +96,12 @@ class Store:
                 raise reply
             found[key] = _stored(reply)
         return found
+
+    async def read_with_current_settings(self, keys: Sequence[bytes], deadline: float) -> dict[bytes, Stored]:
+        async def read() -> dict[bytes, Stored]:
+            return await self.read(await self.describe(), keys, deadline)
+
+        return await self._user.with_current_settings(read)
 
     async def scan(self, prefix: bytes, cursor: bytes | None, page_keys: int, deadline: float) -> ScanPage:
         return await retry(

@@ -11,8 +11,14 @@ from kvbus.gateway.redis.replies import RedisError, wrong_type
 
 MAX_KEY_BYTES = 1024
 MAX_TTL_MS = 1 << 46
+# Only this kind of keyspace serves every command, so the advice never leads to a second refusal.
+_ADVICE = "create one with: kvbus keyspace add NAME --mode cp --placement one --typed"
 Value: TypeAlias = bytes | frozenset[bytes] | Mapping[bytes, bytes] | None
 """A string, a set, a hash, or None for a key that does not exist."""
+
+
+class KeyspaceRefusal(RedisError):
+    """The keyspace's settings do not allow a command."""
 
 
 class KeyspaceInfo(NamedTuple):
@@ -26,21 +32,17 @@ class KeyspaceInfo(NamedTuple):
 
     def require_cp(self, feature: str) -> None:
         if not self.is_cp:
-            raise RedisError(
-                f"{feature} needs a CP keyspace, because it cannot be atomic in keyspace '{self.name}'; "
-                "create one with: kvbus keyspace add NAME --mode cp --placement one"
+            raise KeyspaceRefusal(
+                f"{feature} needs a CP keyspace, because it cannot be atomic in keyspace '{self.name}'; {_ADVICE}"
             )
 
     def require_typed(self, feature: str) -> None:
         if not self.is_typed:
-            raise RedisError(
-                f"{feature} needs a typed keyspace, which '{self.name}' is not; "
-                "create one with: kvbus keyspace add NAME --mode cp --placement one --typed"
-            )
+            raise KeyspaceRefusal(f"{feature} needs a typed keyspace, which '{self.name}' is not; {_ADVICE}")
 
     def check_size(self, size: int) -> None:
         if size > self.value_bytes:
-            raise RedisError(
+            raise KeyspaceRefusal(
                 f"string exceeds maximum allowed size of {self.value_bytes} bytes; "
                 "raise [limits] value_bytes on the nodes"
             )

@@ -1,0 +1,101 @@
+"""The gateway checks that its keyspace settings are current before it refuses a request because of them."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from starlette.requests import Request
+
+from kvbus.errors import RequestTimeout
+from kvbus.gateway.http import keys
+from kvbus.gateway.http.operation import Call
+from kvbus.gateway.users import User
+from tests.sim.redis_gateway import AwaitableClient, simulated_cluster, simulated_gateway
+from tests.sim.test_redis_commands import OK, QUEUED, Fails, raising
+
+AP, TYPED_AP = {"mode": "ap"}, {"mode": "ap", "typed": True}
+CP, ONE = {"mode": "cp"}, {"mode": "cp", "placement": "one"}
+TYPED = ONE | {"typed": True}
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    return simulated_cluster()
+
+
+def recreate(cluster, settings):
+    with cluster.client() as client:
+        client.admin("drop_keyspace", {"name": "tags"})
+        client.admin("keyspace", {"name": "tags", **settings})
+    cluster.sleep(3)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "commands", "replies"),
+    [
+        (AP, TYPED, ["HSET h f 1", "HGET h f"], [1, b"1"]),
+        (ONE, TYPED, ["SET a 1", "MULTI", "INCR a", "HSET h f 1", "EXEC"], [OK, OK, QUEUED, QUEUED, [2, 1]]),
+        (AP, ONE, ["SET k 1 NX"], [OK]),
+        (AP, ONE, ["INCR n", "INCR n"], [1, 2]),
+        (AP, ONE, ["WATCH k"], [OK]),
+        (AP, ONE, ["MULTI", "EXEC"], [OK, []]),
+        (CP, ONE, ["MSET a 1 b 2"], [OK]),
+        (TYPED, AP, ["SET k 1", "GET k"], [OK, b"1"]),
+        (TYPED, AP, ["EXISTS k"], [0]),
+        (TYPED, ONE, ["WATCH k"], [OK]),
+        (TYPED, ONE, ["HSET h f 1"], [Fails("needs a typed keyspace")]),
+        (TYPED, TYPED_AP, ["INCR n", "INCR n"], [1, 2]),
+        (ONE, AP, ["SETNX k 1"], [Fails("SETNX needs a CP keyspace")]),
+        (ONE, CP, ["SET a 1", "SET b 2"], [OK, OK]),
+        (ONE, CP, ["MSET a 1 b 2"], [Fails("^CROSSSLOT")]),
+    ],
+)
+def test_the_first_redis_command_follows_the_new_settings(cluster, before, after, commands, replies):
+    recreate(cluster, before)
+    with simulated_gateway(cluster) as gateway:
+        redis = gateway.connect("tags")
+        assert redis("GET", "k") is None
+        recreate(cluster, after)
+        assert redis.pipeline(*commands) == replies
+
+
+def test_a_refusal_stands_if_no_node_describes_the_keyspace(cluster):
+    with simulated_gateway(cluster) as gateway:
+        redis = gateway.connect("default")
+        assert redis("GET", "k") is None
+        gateway.client.before["hello"] = raising(RequestTimeout("no reply"))
+        assert redis("HSET", "h", "f", 1) == Fails("needs a typed keyspace")
+        assert not gateway.client.before
+
+
+@pytest.mark.parametrize("keyspace", ["default", "typed-ap"])
+def test_the_recommended_keyspace_serves_the_refused_command(cluster, keyspace):
+    with simulated_gateway(cluster) as gateway:
+        assert gateway.connect(keyspace)("HINCRBY h f 1") == Fails("--mode cp --placement one --typed$")
+        assert gateway.connect("typed")(f"HINCRBY {keyspace} f 1") == 1
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "operation", "arguments", "status"),
+    [
+        (AP, CP, keys.DELETE, {keys._IF_MATCH.name: '"rev-0"'}, 204),
+        (TYPED, AP, keys.GET, {}, 200),
+        (AP, TYPED_AP, keys.GET, {"key": b"set"}, 200),
+    ],
+)
+def test_the_first_http_request_follows_the_new_settings(cluster, before, after, operation, arguments, status):
+    async def run(client):
+        user = User("shop", AwaitableClient(client))
+        await user.describe()
+        recreate(cluster, after)
+        if operation is keys.GET:
+            client.put("k", "1")
+        if after.get("typed"):
+            client.add("set", "a")
+        call = Call(Request({"type": "http", "headers": []}), user, {"keyspace": "tags", "key": b"k", **arguments})
+        return (await operation.handle(call)).status_code
+
+    recreate(cluster, before)
+    with cluster.client(keyspace="tags") as client:
+        assert asyncio.run(run(client)) == status
