@@ -6,6 +6,7 @@ import json
 import re
 from contextlib import nullcontext
 from importlib import import_module
+from shutil import copy, rmtree
 
 import pytest
 from typer.testing import CliRunner
@@ -88,3 +89,71 @@ def test_check_warns_without_failing(monkeypatch, host, warns):
     done = CliRunner().invoke(app, ["check", "--output", "json"])
     assert (done.exit_code, json.loads(done.stdout)["ok"]) == (0, True)
     assert ("1 of 2 partitions have several replicas" in done.stderr) == warns
+
+
+def test_the_actual_number_of_nodes_chooses_the_partitions(tmp_path):
+    init(tmp_path, THREE, "--nodes-per-machine", "8")
+    assert load_config(tmp_path / "a" / "kvbus-1.toml", {}).partitions == 256
+
+
+def test_many_machines_keep_the_partitions_that_earlier_versions_chose(tmp_path):
+    init(tmp_path, ",".join(f"m{number}=10.0.0.{number}" for number in range(1, 25)))
+    assert load_config(tmp_path / "m1" / "kvbus.toml", {}).partitions == 64
+
+
+@pytest.mark.parametrize("name", ["kvbus.toml", "kvbus-1.toml", "kvbus-3.toml"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        '[storage]\nmemory_budget = "512MiB"\n',
+        "",
+        "cluster = 1\nlisten = 2\n",
+        '[node]\nname = "a-1"\ndata_dir = "/d"\n',
+        '[node]\nname = "a-1"\ndata_dir = "/d"\n[cluster]\nname = "x"\ninitial_members = [{ name = "a-1" }]\n',
+        "[node\n",
+    ],
+)
+def test_an_invalid_file_is_named_with_the_fix(tmp_path, name, text):
+    init(tmp_path, THREE, "--nodes-per-machine", "2")
+    (tmp_path / "a" / name).write_text(text)
+    result = init(tmp_path, "d=10.0.0.4")
+    assert (result.exit_code, f"{tmp_path / 'a' / name} " in result.stderr.replace(":", " ")) == (1, True)
+    assert "or remove the file" in result.stderr
+    assert not (tmp_path / "d").exists()
+
+
+def test_a_file_that_has_lost_its_last_sections_is_not_copied_to_a_new_node(tmp_path):
+    init(tmp_path, THREE)
+    path = tmp_path / "a" / "kvbus.toml"
+    path.write_text(path.read_text().partition("[security]")[0])
+    assert f"{path} has no [security]" in init(tmp_path, "d=10.0.0.4").output
+
+
+def test_a_stray_file_does_not_become_a_scrape_target(tmp_path):
+    init(tmp_path, THREE, "--nodes-per-machine", "2")
+    rmtree(tmp_path / "monitoring")
+    (tmp_path / "a" / "kvbus.toml").write_text("[storage]\n")
+    result = CliRunner().invoke(app, ["init", "--monitoring", "--dir", str(tmp_path)])
+    assert (result.exit_code, "a/kvbus.toml" in result.stderr) == (1, True)
+
+
+def test_copies_of_a_numbered_file_are_not_taken_for_nodes(tmp_path):
+    init(tmp_path, THREE, "--nodes-per-machine", "2")
+    copy(tmp_path / "a" / "kvbus-1.toml", tmp_path / "a" / "kvbus-1.old.toml")
+    init(tmp_path, "d=10.0.0.4")
+    assert len(configs(tmp_path, "d")) == 2
+    copy(tmp_path / "a" / "kvbus-1.toml", tmp_path / "a" / "kvbus.toml")
+    assert "a/kvbus.toml" in init(tmp_path, "e=10.0.0.5").stderr
+
+
+def test_a_replacement_with_fewer_nodes_names_the_nodes_to_remove(tmp_path):
+    init(tmp_path, THREE, "--nodes-per-machine", "3")
+    rmtree(tmp_path / "b")
+    replaced = init(tmp_path, "b=10.0.0.22", "--nodes-per-machine", "1").output
+    assert "  kvbus leave b-2,b-3 --lost\n" in replaced
+    added = init(tmp_path, "d=10.0.0.4").output
+    assert "--lost" not in added
+    assert "10.0.0.2:" not in replaced + added
+    # The directory keeps no record of the nodes of a machine that joined later.
+    rmtree(tmp_path / "d")
+    assert "kvbus leave NAME --lost" in init(tmp_path, "d=10.0.0.44", "--nodes-per-machine", "2").output

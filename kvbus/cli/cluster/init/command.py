@@ -139,7 +139,8 @@ def _print_monitoring(folder: Path) -> None:
 
 def _print_steps(folder: Path, made: Plan) -> None:
     """Print deployment commands that a user with root access can run unchanged."""
-    from kvbus.cli.cluster.init.plan import CONFIG_FILE, KEYS, TEMPLATE_UNIT_FILE, UNIT_FILE
+    from kvbus.cli.cluster.init.node_files import CONFIG_FILE
+    from kvbus.cli.cluster.init.plan import KEYS, TEMPLATE_UNIT_FILE, UNIT_FILE
     from kvbus.security.key_files import FIRST_CLIENT
 
     where = shell_word(folder)
@@ -162,3 +163,9 @@ def _print_steps(folder: Path, made: Plan) -> None:
     say("On this machine:")
     say(f"  export {key}KVBUS_CONNECT={','.join(clients).replace('tcp://', '')}")
     say("  kvbus status")
+    if made.orphans:
+        say("No new node replaces the following members, so force-remove them if they are still in the cluster:")
+        say(f"  kvbus leave {shell_word(','.join(made.orphans))} --lost")
+    if made.may_have_orphans:
+        say("If a new machine replaces one that ran more nodes, force-remove each node that has no replacement:")
+        say("  kvbus leave NAME --lost")

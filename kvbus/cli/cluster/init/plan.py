@@ -10,24 +10,30 @@ from pathlib import Path
 from typing import cast
 
 from kvbus.cli.cluster.init.machines import Machine, Node, check_data_centres, nodes_on
+from kvbus.cli.cluster.init.node_files import (
+    CONFIG_FILE,
+    NUMBERED_CONFIG_FILE,
+    NodeFiles,
+    check_complete,
+    read_node_files,
+    section,
+)
 from kvbus.cli.cluster.init.scrape_targets import scrape_targets
 from kvbus.cli.cluster.init.staging import check_absent, staging
 from kvbus.cli.cluster.init.templates import MONITORING, has_own_targets, write_monitoring, write_targets
 from kvbus.config.loader import load_config
-from kvbus.config.schema import read_toml
 from kvbus.errors import ConfigError
 from kvbus.local.config_files import cluster_name
 from kvbus.local.toml_writer import toml_text
 from kvbus.security.key_files import CLIENTS_FILE, CLUSTER_FILE, client_grants, cluster_keys
 from kvbus.security.new_keys import make_cluster
 
-CONFIG_FILE, UNIT_FILE, KEYS = "kvbus.toml", "kvbus.service", "keys"
+UNIT_FILE, KEYS = "kvbus.service", "keys"
 TEMPLATE_UNIT_FILE = "kvbus@.service"
-_NUMBERED_CONFIG_FILE = "kvbus-{}.toml"
 _TEMPLATE_CHANGES = {
     "systemctl edit kvbus": "systemctl edit kvbus@",
     "Description=kvbus node": "Description=kvbus node %i",
-    CONFIG_FILE: _NUMBERED_CONFIG_FILE.format("%i"),
+    CONFIG_FILE: NUMBERED_CONFIG_FILE.format("%i"),
     "StateDirectory=kvbus": "StateDirectory=kvbus/%i",
 }
 """The replacements that turn the systemd unit into a template unit, whose instance name is the node's number."""
@@ -45,11 +51,16 @@ class Plan:
 
     ``shared`` holds the configuration sections that are the same on all ``nodes``. ``join_addresses`` holds the
     addresses of the existing nodes through which the new ones join, and is empty for a new cluster.
+
+    ``orphans`` names the members of replaced machines that no new node takes over. The directory keeps no record of a
+    machine that joined later, so ``may_have_orphans`` says that such a machine may have had more nodes.
     """
 
     nodes: Sequence[Node]
     shared: Mapping[str, object]
     join_addresses: Sequence[str] = ()
+    orphans: Sequence[str] = ()
+    may_have_orphans: bool = False
 
     @property
     def machines(self) -> list[Machine]:
@@ -64,7 +75,7 @@ class Plan:
     @property
     def is_secured(self) -> bool:
         """Whether the nodes read credentials from the directory of their configuration file."""
-        return _table(self.shared, "security").get("keys") == "."
+        return section(self.shared, "security").get("keys") == "."
 
     def reuses_keys(self, folder: Path) -> bool:
         """Return whether a new cluster uses credentials that are already in ``folder``."""
@@ -108,7 +119,7 @@ class Plan:
         place.mkdir()
         for node in (node for node in self.nodes if node.machine == machine):
             settings = toml_text({**node.own_settings(joins=bool(self.join_addresses)), **self.shared})
-            name = _NUMBERED_CONFIG_FILE.format(node.number) if node.number else CONFIG_FILE
+            name = NUMBERED_CONFIG_FILE.format(node.number) if node.number else CONFIG_FILE
             (place / name).write_text(_HEADING.format(node.name) + settings, encoding="utf-8")
         unit = files("kvbus.cli.cluster.init").joinpath(UNIT_FILE).read_text(encoding="utf-8")
         for plain, templated in _TEMPLATE_CHANGES.items() if self.instances else ():
@@ -134,15 +145,16 @@ def plan(
     Raises:
         ConfigError: An existing file cannot be read, or the nodes cannot join the existing cluster.
     """
-    numbered = sorted(folder.glob(f"*/{_NUMBERED_CONFIG_FILE.format('[1-9]*')}"))
-    plain = sorted(folder.glob(f"*/{CONFIG_FILE}"))
-    configs = {path: read_toml(path) for path in plain or numbered}
+    configs = read_node_files(folder)
+    check_complete(configs)
+    plain = any(path.name == CONFIG_FILE for path in configs)
     if plain and (nodes_per_machine or 1) > 1:
         # The existing nodes are all in one rack, and the new machine would be a second rack. Replicas are spread over
         # racks, so the new machine would receive a replica of every key.
         raise ConfigError(f"{folder} contains a cluster with one node per machine; omit --nodes-per-machine")
-    count = nodes_per_machine or max(Counter(path.parent for path in configs).values(), default=1)
-    is_numbered = not plain and (count > 1 or bool(numbered))
+    usual_count = max(Counter(path.parent for path in configs).values(), default=1)
+    count = nodes_per_machine or usual_count
+    is_numbered = not plain and (count > 1 or bool(configs))
     nodes = nodes_on(machines, range(1, count + 1) if is_numbered else [0])
     if not configs:
         name = cluster_name(folder.absolute())
@@ -155,7 +167,7 @@ def plan(
         raise ConfigError(
             f"{folder} already contains a cluster, and new nodes inherit its security settings; omit --insecure"
         )
-    return _join_plan(configs, nodes)
+    return _join_plan(configs, nodes, has_fewer_nodes=count < usual_count)
 
 
 def _new_cluster_settings(
@@ -167,7 +179,10 @@ def _new_cluster_settings(
     groups = _RAFT_GROUPS
     while groups * _NODES_PER_GROUP_SET < (expected_nodes or len(nodes)) * _RAFT_GROUPS:
         groups *= 2
-    partitions = {"partitions": max(_PARTITIONS_FOR_MANY, groups)} if (expected_nodes or 0) >= _MANY_NODES else {}
+    # With one node per machine, the partitions depend only on --expect-nodes. A repeated command, for example after a
+    # disaster, must write the number that earlier versions wrote, because the data directories require it.
+    size = expected_nodes or (len(nodes) if nodes[0].number else 0)
+    partitions = {"partitions": max(_PARTITIONS_FOR_MANY, groups)} if size >= _MANY_NODES else {}
     dcs = [each.dc for each in dict.fromkeys(node.machine for node in nodes) if each.dc]
     copies = {"replicas": {dc: min(_MAX_REPLICAS, dcs.count(dc)) for dc in dict.fromkeys(dcs)}} if dcs else {}
     members = [each.member() for each in nodes]
@@ -179,12 +194,12 @@ def _new_cluster_settings(
     }
 
 
-def _join_plan(configs: Mapping[Path, Mapping[str, object]], nodes: Sequence[Node]) -> Plan:
+def _join_plan(configs: NodeFiles, nodes: Sequence[Node], *, has_fewer_nodes: bool) -> Plan:
     """Plan joining nodes that have the same settings as the existing nodes."""
-    came_later = [load_config(path, {}) for path, each in configs.items() if "join" in _table(each, "cluster")]
-    had = next((each for each in configs.values() if "initial_members" in _table(each, "cluster")), None)
+    came_later = [load_config(path, {}) for path, each in configs.items() if "join" in section(each, "cluster")]
+    had = next((each for each in configs.values() if "initial_members" in section(each, "cluster")), None)
     had = had or next(iter(configs.values()))
-    cluster = _table(had, "cluster")
+    cluster = section(had, "cluster")
     members = cast("Sequence[Mapping[str, str]]", cluster.get("initial_members", ()))
     founders = (Machine(each["name"], "", each.get("dc", "")) for each in members)
     check_data_centres([*(node.machine for node in nodes), *founders])
@@ -194,14 +209,23 @@ def _join_plan(configs: Mapping[Path, Mapping[str, object]], nodes: Sequence[Nod
     clients = {each["name"]: each["client"] for each in members}
     clients |= {member.name: member.client for config in came_later for member in config.members}
     new = {node.client: node.machine for node in nodes}
-    for owner in (str(_table(each, "node").get("name")) for each in configs.values()):
+    owners = [str(section(each, "node")["name"]) for each in configs.values()]
+    for owner in owners:
         if owner not in names and (same := new.get(clients.get(owner, ""))):
             raise ConfigError(f"--members: {same.host} is the address of {owner}; give {same.name} its own address")
+    # A machine that was replaced by one with fewer nodes leaves members behind that never run again.
+    machine_of = {name: name.rpartition("-")[0] for name in clients} if nodes[0].number else {}
+    running = {*names, *owners}
+    machines = {name.rpartition("-")[0] for name in running}
+    dead = [name for name, machine in machine_of.items() if machine in machines and name not in running]
+    replaced = {node.machine.name for node in nodes}
     # A new machine may reuse the address of a force-removed member, so do not join through a new node's address.
-    asked = [client for name, client in clients.items() if name not in names and client not in new]
-    shared = {name: section for name, section in had.items() if name not in ("node", "listen", "cluster")}
-    return Plan(nodes, {"cluster": {"name": cluster["name"], "join": asked}, **shared}, asked)
-
-
-def _table(settings: Mapping[str, object], name: str) -> Mapping[str, object]:
-    return cast("Mapping[str, object]", settings.get(name, {}))
+    asked = [client for name, client in clients.items() if name not in (*names, *dead) and client not in new]
+    shared = {name: table for name, table in had.items() if name not in ("node", "listen", "cluster")}
+    return Plan(
+        nodes,
+        {"cluster": {"name": cluster["name"], "join": asked}, **shared},
+        asked,
+        orphans=[name for name in dead if machine_of[name] in replaced],
+        may_have_orphans=has_fewer_nodes and not replaced <= set(machine_of.values()),
+    )

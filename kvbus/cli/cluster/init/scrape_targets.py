@@ -6,13 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from kvbus.cli.cluster.init.machines import HTTP_PORT
-from kvbus.config.schema import read_toml
+from kvbus.cli.cluster.init.node_files import read_node_files
 from kvbus.core.membership.addresses import is_wildcard
 from kvbus.local.folder import ClusterFolder
-
-
-def _config_files(machine: Path) -> list[Path]:
-    return [*machine.glob("kvbus.toml"), *sorted(machine.glob("kvbus-[1-9]*.toml"))]
 
 
 def scrape_targets(folder: Path) -> list[str]:
@@ -23,7 +19,7 @@ def scrape_targets(folder: Path) -> list[str]:
     """
     if (local := ClusterFolder(folder)).exists():
         return [node.http for node in local.nodes()]
-    return [_http_address(read_toml(path)) for machine in sorted(folder.glob("*")) for path in _config_files(machine)]
+    return [_http_address(config) for config in read_node_files(folder).values()]
 
 
 def _http_address(config: Any) -> str:
