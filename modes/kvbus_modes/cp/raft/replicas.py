@@ -124,6 +124,11 @@ class Replicas:
         if self.engine.applied_lsn > self.engine.durable_lsn:
             # The state that the replica has just loaded may not be durable, so its votes and acknowledgements wait.
             group.log.state_lsn = self.engine.applied_lsn
+        if self.moves.source.cancel_removal(number):
+            # The data directory was restored from a time before the replica moved back to this node. The replica's
+            # later votes and entries are lost.
+            self._unrecorded_lost_votes[number] = None
+            self._record_lost_votes()
         with suppress(ReadOnly, CorruptionError):
             self.snapshots.recover(number)
         return group

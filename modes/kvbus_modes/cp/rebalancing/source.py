@@ -200,6 +200,15 @@ class TransferSource:
                 del self.stopped[number]
                 self.left_over[number] = None
 
+    def cancel_removal(self, number: int) -> bool:
+        """Stop removing a group's left-over data, and return whether such a removal was pending."""
+        if number not in self.left_over:
+            return False
+        del self.left_over[number]
+        if self._removal is not None and self._removal[0] == number:
+            self._removal = None
+        return True
+
     def close_idle_snapshot(self, now: float) -> None:
         """Close the snapshot if its target has stopped requesting parts.
 
