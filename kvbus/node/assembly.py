@@ -127,6 +127,12 @@ def _context(
         # Reject clients until a peer accepts this node. The directory may have been emptied, which only the other
         # members can detect.
         links.fenced("its data directory is new")
+    elif identity.copy_of and topology.living != 1 << me and any(list(row) == [me] for row in topology.owners):
+        # The node would serve such a partition alone, although it may have moved or gained replicas since the copy was
+        # made.
+        links.fenced(
+            "its data directory is a copy that may be outdated; start another member, even with an empty data directory"
+        )
     return ModeContext(
         me=me,
         topology=topology,

@@ -1,10 +1,23 @@
-"""A data directory is restored from a time when its replica had moved away. The replica has since moved back."""
+"""A data directory is restored from a time when its node had other replicas than it has now."""
 
 from copy import deepcopy
 
 import pytest
 
-from tests.sim.rebalancing import VALUES, assert_replicas_have, cluster, finish, leave, roles, wait_for, write
+from kvbus.errors import ShuttingDown
+from kvbus.sim.disk import MemoryDisk
+from tests.sim.rebalancing import (
+    VALUES,
+    assert_readable,
+    assert_replicas_have,
+    cluster,
+    finish,
+    leave,
+    replicas_of,
+    roles,
+    wait_for,
+    write,
+)
 
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])
@@ -32,3 +45,66 @@ def test_restored_node_keeps_the_replica_that_moved_back(mode, seed):
     world.timeline.run(10)
     write(world, {b"last": b"value"})
     assert_replicas_have(world, VALUES | later | {b"last": b"value"})
+
+
+def restored_former_sole_owner(mode):
+    """Return a cluster whose isolated node was restored from the time when it had the only replica, and that node."""
+    world = cluster(mode, 3, replicas=1, grows=True)
+    (old,), _ = roles(world)
+    world.kill(old)
+    backup = deepcopy(world.processes[old].disk)
+    backup.stamped = "restored"
+    world.start(old)
+    world.change_members("admin.weigh", {"name": old, "weight": 0.001})
+    wait_for(world, lambda: old not in roles(world)[0])
+    finish(world)
+    write(world, {b"later": b"value"})
+    world.kill(old)
+    world.processes[old].disk = backup
+    world.skip_directory_wait()
+    world.partition(old)
+    world.start(old)
+    world.timeline.run(10)
+    return world, old
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_restored_sole_replica_serves_no_request_until_a_peer_accepts_it(mode):
+    world, old = restored_former_sole_owner(mode)
+    with world.client(old) as client:
+        with pytest.raises(ShuttingDown, match="copy that may be outdated"):
+            client.put(b"lost", b"value")
+        with pytest.raises(ShuttingDown, match="copy that may be outdated"):
+            client.get(b"later")
+        world.heal()
+        world.timeline.run(10)
+        assert client.get(b"later").value == b"value"
+
+
+def test_restored_sole_replica_does_not_elect_itself_under_its_old_topology():
+    world, old = restored_former_sole_owner("cp")
+    assert replicas_of(world, old).leading() == 0
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+@pytest.mark.parametrize("peer_state", ["intact", "restored", "emptied", "rejoining"])
+def test_restored_sole_replica_serves_its_data_once_a_peer_responds(mode, peer_state):
+    world = cluster(mode, 2, replicas=1, grows=True)
+    (owner,), peer = roles(world)
+    world.change_members("admin.weigh", {"name": owner, "weight": 2.0})
+    world.timeline.run(2)
+    world.kill(owner)
+    world.kill(peer)
+    world.processes[owner].disk.stamped = "restored"
+    if peer_state == "restored":
+        world.processes[peer].disk.stamped = "restored"
+    elif peer_state == "emptied":
+        world.processes[peer].disk = MemoryDisk()
+    world.skip_directory_wait()
+    world.start(owner)
+    if peer_state == "rejoining":
+        world.join(peer, via=owner)
+    else:
+        world.start(peer)
+    world.timeline.run(20)
+    assert_readable(world, VALUES)

@@ -177,6 +177,8 @@ class Replicas:
             self._polled_at = tick.now
             durable, due_at = self.engine.durable_lsn, inf
             for number, group in self.groups.items():
+                if group.log.learner and self._awaits_topology(group):
+                    continue
                 due_at = min(due_at, group.tick(tick.now, output))
                 if group.log.is_unsynced(durable):
                     self._unsynced[number] = None
@@ -186,6 +188,15 @@ class Replicas:
             if self.background_at == inf:
                 self._run_background_work(tick.now, output, out)
             self._schedule_poll(tick.now, due_at)
+
+    def _awaits_topology(self, group: Group) -> bool:
+        """Return whether a learner is its group's only member according to a topology that may be outdated.
+
+        Such a replica must not elect itself. The group may have moved or gained members since the data directory was
+        copied, and no other member would take part in the election and notice that.
+        """
+        is_alone = len(self._context.topology.raft_voters[group.number]) == 1
+        return is_alone and group.lead is None and not self._context.has_current_topology()
 
     def _run_background_work(self, now: float, output: Output, out: Effects) -> None:
         """Run one short step of background work. This is scheduled separately from the polling of the groups."""
