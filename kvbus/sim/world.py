@@ -480,8 +480,9 @@ class World:
             return {-1: str(error)}
 
     def name_of(self, node: NodeIndex) -> str:
-        """Return the name of the node with the given index."""
-        return self._process_of[node].config.name
+        """Return the name of the node with the given index, even if it has been admitted but has not started yet."""
+        process = self._process_of.get(node)
+        return self.topology.members[node].name if process is None else process.config.name
 
     def index_of(self, address: str) -> int:
         """Return the index of the node at a client address. This implements :class:`~kvbus.sim.client.Port`."""
@@ -523,9 +524,10 @@ class World:
                 process.take_link(far, False)
 
     def _send_peer(self, me: NodeIndex, peer: NodeIndex, frames: list[bytes]) -> None:
-        processes = self._process_of
-        if peer in processes[me].peers:
-            self.network.send(processes[me].peers[peer], True, partial(processes[peer].take_frames, me, frames))
+        """Send frames to a peer. As in a real cluster, they are dropped if an admitted peer has not started yet."""
+        receiver = self._process_of.get(peer)
+        if receiver is not None and (connection := self._process_of[me].peers.get(peer)) is not None:
+            self.network.send(connection, True, partial(receiver.take_frames, me, frames))
 
     def _publish(self, me: NodeIndex, topic: bytes, frame: bytes) -> None:
         """Send gossip over the peer connection, so that it suffers the same faults as other messages."""

@@ -7,7 +7,8 @@ from functools import partial
 import pytest
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.sim.world import World
+from kvbus.core.membership.features import FEATURES
+from kvbus.sim.world import World, address_of
 
 
 def has_member(world: World, name: str) -> bool:
@@ -31,3 +32,18 @@ def test_one_node_cluster_grows_beyond_its_replication_factor(mode: str) -> None
         assert {len(row) for row in world.topology.owners} == {copies}
     held = [sum(node in row for row in world.topology.owners) for node in range(4)]
     assert held == [6, 6, 6, 6]
+
+
+def world_whose_new_member_has_not_started() -> World:
+    world = World(1, seed=3, partitions=8, replicas=3, grows=True)
+    world.settle()
+    fields = {"name": "n2", "client": address_of("n2"), "peer": "n2", "gossip": "n2", "voter": "2" * 32}
+    world.change_members("admin.join", {**fields, "features": list(FEATURES)})
+    world.timeline.run(5.0, until=partial(has_member, world, "n2"))
+    assert world.members() == ["n1", "n2"]
+    return world
+
+
+def test_a_member_that_has_not_started_has_a_name() -> None:
+    world = world_whose_new_member_has_not_started()
+    assert world.name_of(world.topology.index["n2"]) == "n2"
