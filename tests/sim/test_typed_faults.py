@@ -4,8 +4,9 @@ from itertools import accumulate
 
 import pytest
 
-from kvbus import NoQuorum, TooLarge, TypedValue
+from kvbus import NoQuorum, RequestTimeout, TooLarge, TypedValue
 from kvbus.core.keyspace import Keyspace
+from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.process import Process
 from kvbus.sim.world import World
 from kvbus_modes.ap import frames
@@ -184,3 +185,28 @@ def test_typed_needs_every_member_and_is_permanent(monkeypatch):
     world.timeline.run(5)
     assert ask(world, "n2", "hello", v=1)["keyspaces"]["shop"]["typed"] is True
     assert world.client("n2", keyspace="shop").members("cart", r=1) == {b"beer"}
+
+
+@pytest.mark.parametrize("coordinator", ["n1", "n2"], ids=["rebuilding", "stale"])
+def test_rebuilding_replica_does_not_count_towards_the_quorum_of_a_removal(coordinator):
+    world = started()
+    world.partition("n2")
+    world.timeline.run(1)
+    world.client("n3").add("cart", "beer", cl="quorum")
+    world.kill("n3")
+    world.kill("n1")
+    world.heal()
+    world.processes["n1"].disk = MemoryDisk()
+    world.skip_directory_wait()
+    world.start("n1")
+    world.timeline.run(5)
+    client = world.client(coordinator)
+    with pytest.raises(RequestTimeout):
+        client.remove("cart", "beer", cl="quorum")
+    assert client.remove("cart", "beer").degraded
+    assert not client.add("cart", "crisps", cl="quorum").degraded
+    world.start("n3")
+    world.timeline.run(1)
+    assert client.remove("cart", "beer", cl="quorum").removed == 1
+    heal(world)
+    assert client.members("cart", cl="all") == {b"crisps"}

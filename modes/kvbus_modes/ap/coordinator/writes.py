@@ -65,7 +65,7 @@ _NOTHING_TO_DELETE = (
 )
 
 _MAY_APPLY = "the write may still be applied"
-_REFUSED = ", because a node's record of the key is corrupt and being repaired, or its disk is full"
+_REFUSED = ", because a node's record of the key is corrupt or being rebuilt, or its disk is full"
 
 
 class WriteCoordinator:
@@ -231,6 +231,12 @@ class WriteCoordinator:
             # This node does not count as a replica for these keys. Any records that it has stored will be handed off to
             # the owners.
             batch.awaited &= ~(1 << self._me)
+        elif keyspace.typed and self._replica.is_filling and None in columns.contexts and not versions.again:
+            # A removal relies on its quorum to know the earlier writes, which this node may have lost. If no other
+            # replica is available, a best-effort write still succeeds.
+            others = batch.awaited & ~(1 << self._me)
+            if others or requirement.demanded:
+                batch.awaited = others
         batch.lost = located.replicas.mask & ~batch.awaited
         self.open[batch.id] = batch
         self._alarm.wake_by(batch.deadline)

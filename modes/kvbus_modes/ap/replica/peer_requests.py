@@ -58,6 +58,9 @@ class PeerRequestHandler:
         else:
             if head.flags & frames.COUNTS and (not_owned := self._ownership.refused(keys, head.epoch)):
                 damaged = sorted({*damaged, *not_owned})
+            if self._replica.is_filling and head.flags & frames.WITH_VALUES:
+                # A typed removal relies on its quorum to report the earlier writes, which this node may have lost.
+                damaged = list(range(len(keys)))
             reported = kept if head.flags & frames.REPLACES else {}
             if reported and not head.flags & frames.WITH_VALUES:
                 reported = {key: without_values(record) for key, record in reported.items()}
