@@ -331,6 +331,9 @@ class AntiEntropy:
         head = keyspace.engine_head(partition)
         for _ in range(_MAX_ROUNDS):
             tree = yield from self.trees.tree(head)
+            if all(each.space != keyspace.space for each in self._keyspaces.values()):
+                # The keyspace was dropped. Its records are removed without updating the tree, so the tree is invalid.
+                raise PeerCannotServe
             payload = frames.partition_payload(partition, tree.keys, tree.sums)
             buckets, peer_fingerprints = frames.read_differing(
                 (yield PeerRequest(frames.BUCKETS, keyspace.space, payload))
