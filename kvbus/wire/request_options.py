@@ -102,7 +102,8 @@ def _unsupported_option(call: str, name: str, keyspace: ServedKeyspace) -> str:
     if name == "once":
         fix = "omit once (id in Python, --id on the command line), or use a CP keyspace"
         return f"{call} has no idempotency key {where}; {fix}"
-    name = "ctx" if name == "ctxs" else name
+    if name == "ctxs":
+        return f"{call} has no ctx {where}; omit ctxs (ctx in Python, --ctx on the command line)"
     flag = f" (--{name.replace('_', '-')} on the command line)" * (name in _COMMAND_LINE_OPTIONS)
     return f"{call} has no {name} {where}; omit {name}{flag}"
 
