@@ -13,8 +13,11 @@ from tests.fake_node import FakeNode, FakeStore
 
 
 def parameters(owner: type) -> dict[str, object]:
-    names = [name for name in dir(owner) if not name.startswith("_")]
-    return {name: list(signature(getattr(owner, name)).parameters.values()) for name in names}
+    members = {name: getattr(owner, name) for name in dir(owner) if not name.startswith("_")}
+    return {
+        name: property if isinstance(member, property) else list(signature(member).parameters.values())
+        for name, member in members.items()
+    }
 
 
 def test_clients_and_pipeline_have_the_same_signatures() -> None:
