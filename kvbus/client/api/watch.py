@@ -332,8 +332,8 @@ class WatchState:
             # With equal contexts, only expiry can explain the difference. If the value was already reported as expired,
             # a node whose clock is behind must not bring it back.
             return is_gone
-        # An empty context counts as older. Only a read of all replicas can tell a key that the responding nodes have
-        # missed from a key whose tombstone has been garbage-collected.
+        # An empty context counts as older. Either the responding nodes have missed the key, or its tombstone has been
+        # garbage-collected. Only a read of all replicas distinguishes the two cases.
         return self._is_older(reply.ctx, known)
 
 
