@@ -30,12 +30,17 @@ _BATCH_KEYS = 50
 
 
 class _Touch(NamedTuple):
-    """An acknowledged touch that started at ``start`` and either extended or shortened a TTL."""
+    """An acknowledged touch that started at ``start`` and either extended or shortened a TTL.
+
+    ``is_concurrent`` is True if the key's put was not acknowledged. Such a put may still be in flight, and in an AP
+    keyspace it then wins over the touch.
+    """
 
     key: str
     start: float
     extends: bool
     is_weak: bool
+    is_concurrent: bool
 
 
 class Items:
@@ -112,7 +117,7 @@ class Items:
         touches = [
             each
             for each in self._touches
-            if each.key in exists
+            if each.key in exists and not (self._is_ap and each.is_concurrent)
             if not self._is_ap or each.start > losses.safe_after(is_weak=each.is_weak, removes=not each.extends)
         ]
         wrong = next((each for each in touches if exists[each.key] != each.extends), None)
@@ -148,7 +153,8 @@ class Items:
             fields = {"op": "touch", "key": key.encode(), "ttl_ms": second_ms, **quorum}
             if reply is not None and "rev" in reply:
                 fields["rev"] = reply["rev"]
-            attempt = _Touch(key, self._session.now, extends, is_weak=not quorum)
+            is_concurrent = outcome_of(reply)[0] != "ok"
+            attempt = _Touch(key, self._session.now, extends, is_weak=not quorum, is_concurrent=is_concurrent)
             self._session.ask(self._session.choose_node(), fields, partial(self._touched, attempt))
 
         fields = {"op": "put", "key": key.encode(), "value": b"touched", "ttl_ms": first_ms}
