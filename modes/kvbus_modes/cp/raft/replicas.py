@@ -310,9 +310,7 @@ class Replicas:
         if not message.previous_index:
             try:
                 return self.snapshots.drop_partial(group, message.term)
-            except (ReadOnly, CorruptionError) as error:
-                if isinstance(error, CorruptionError):
-                    self.corrupt.suspect(group.number)
+            except ReadOnly:
                 return False
         return True
 

@@ -335,18 +335,22 @@ class Snapshots:
     def drop_partial(self, group: Group, term: int) -> bool:
         """Drop a partial snapshot or old records, because the leader of ``term`` is sending the log from its start.
 
-        Return whether the replica can accept the entries now.
+        Return whether the replica can accept the entries now. Corrupt data is dropped without being read, because the
+        leader's log reproduces all records. The replica cannot wait for the leader's permission to rebuild, because a
+        new group needs all its members for its first commit.
 
         Raises:
             ReadOnly: The disk is full.
-            CorruptionError: The data to drop is corrupt.
         """
         if term < group.log.term:
             return True
         if not group.log.is_whole:
             group.log.clear()
             group.commit = 0
-        return bool(group.log.applied) or self.drop(group.number)
+        try:
+            return bool(group.log.applied) or self.drop(group.number)
+        except CorruptionError:
+            return self.drop_unread(group.number)
 
     def recover(self, number: int) -> None:
         """Drop the data of an incomplete snapshot when a replica starts.
