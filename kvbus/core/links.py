@@ -156,6 +156,11 @@ class Links:
         if not (self._was_accepted or self._has_left):
             self.rejected_reason = f"no other member has accepted this node: {reason}"
 
+    def became_only_member(self) -> None:
+        """Record that all other members were removed. No peer can accept this node any more, so it serves clients."""
+        if not self._has_left:
+            self.rejected_reason = ""
+
     def left(self) -> None:
         """Record that this node has left the cluster. It rejects all clients from now on."""
         self.rejected_reason, self._has_left = "this node is no longer a member of the cluster", True

@@ -123,11 +123,12 @@ def _context(
     """Create the context that all modes share, including the node's links."""
     me = topology.index[config.name]
     links = Links(me, len(topology.members), dc=topology.members[me].dc)
-    if not identity.joined and len(topology.members) > 1:
+    has_peers = topology.living != 1 << me
+    if not identity.joined and has_peers:
         # Reject clients until a peer accepts this node. The directory may have been emptied, which only the other
         # members can detect.
         links.fenced("its data directory is new")
-    elif identity.copy_of and topology.living != 1 << me and any(list(row) == [me] for row in topology.owners):
+    elif identity.copy_of and has_peers and any(list(row) == [me] for row in topology.owners):
         # The node would serve such a partition alone, although it may have moved or gained replicas since the copy was
         # made.
         links.fenced(

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from kvbus.errors import ShuttingDown
 from kvbus.sim.disk import MemoryDisk
+from kvbus.sim.world import World
 from tests.sim.flushed import flushed
+from tests.sim.rebalancing import assert_readable, leave, wait_for, write
 
 
 def test_isolated_node_serves_requests_only_if_a_peer_once_accepted_its_directory() -> None:
@@ -26,3 +30,25 @@ def test_isolated_node_serves_requests_only_if_a_peer_once_accepted_its_director
                 with pytest.raises(ShuttingDown, match="its data directory is new"):
                     client.put(b"k", b"v")
         world.kill("n1")
+
+
+@pytest.mark.parametrize("restarts_first", [False, True])
+def test_a_single_node_serves_clients_after_a_node_that_never_connected_is_force_removed(restarts_first):
+    world = World(1, seed=1, replicas=1)
+    world.settle()
+    write(world, {b"key": b"value"})
+    world.join("n2", partial(world.kill, "n2"))
+    wait_for(world, lambda: not world.open_orders)
+
+    def restart():
+        world.processes["n1"].kill()
+        world.start("n1")
+        world.timeline.run(5)
+
+    if restarts_first:
+        restart()
+    leave(world, "n2", lost=True)
+    if not restarts_first:
+        restart()
+    wait_for(world, world.processes["n1"].node.is_ready)
+    assert_readable(world, {b"key": b"value"})

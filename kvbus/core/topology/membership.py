@@ -314,6 +314,8 @@ class Membership:
         out.trace("topology", epoch=document.epoch, moves=len(document.moves))
         if document.entries[self._me].is_gone:
             self._links.left()
+        elif self._topology.living == 1 << self._me:
+            self._links.became_only_member()
 
     def _poll(self, now: float, out: Effects) -> None:
         """Propose the changes that this node is ready for, and resend the document to peers that may lack it."""
