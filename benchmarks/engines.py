@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 import tempfile
+from argparse import ArgumentParser
 from pathlib import Path
 
 from benchmarks.kvbus_cluster import Kvbus
@@ -42,6 +43,7 @@ def measure(clusters: dict[str, Kvbus]) -> dict[Scenario, dict[str, list[float]]
 
 def main() -> None:
     """Run the benchmark and print the results."""
+    ArgumentParser(prog="python -m benchmarks.engines", description=__doc__).parse_args()
     place = CHECKOUT / ".bench"
     place.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(dir=place) as folder, Children(Path(folder)) as children:

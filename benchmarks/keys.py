@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
+from argparse import ArgumentParser
 from time import monotonic
 
 from benchmarks.machine import cpu_seconds
@@ -42,6 +43,7 @@ async def _microseconds(cluster: TemporaryCluster, op: str, packing: bool) -> fl
 
 def main() -> None:
     """Run the benchmark and print the results."""
+    ArgumentParser(prog="python -m benchmarks.keys", description=__doc__).parse_args()
     loops = [(op, packing) for op in ("put", "get") for packing in (True, False)]
     plain: dict[tuple[str, bool], list[float]] = {loop: [] for loop in loops}
     locked: dict[tuple[str, bool], list[float]] = {loop: [] for loop in loops}

@@ -9,6 +9,7 @@ removed node.
 from __future__ import annotations
 
 import sys
+from argparse import ArgumentParser
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import product
@@ -89,6 +90,7 @@ def measure(count: int, partitions: int, racks: int, weights: str, replicas: Rep
 
 def main() -> None:
     """Print the table."""
+    ArgumentParser(prog="python -m benchmarks.placement", description=__doc__).parse_args()
     grid = Grid(title="placement: load, bound and moves", caption="(racks): the rack rule raises the bound")
     for heading in ("nodes", "Q", "N", "weights", "racks", "share", "load", "load/share", "bound"):
         grid.add_column(heading, justify="right", no_wrap=True)

@@ -7,6 +7,7 @@ seconds per real second.
 
 from __future__ import annotations
 
+from argparse import ArgumentParser
 from random import Random
 from statistics import median
 from time import perf_counter
@@ -39,6 +40,7 @@ def measure_speed(seed: int) -> tuple[float, float]:
 
 def main() -> None:
     """Run the benchmark and print the results."""
+    ArgumentParser(prog="python -m benchmarks.simulation", description=__doc__).parse_args()
     prepare()
     speeds: list[float] = []
     for seed in range(ROUNDS):

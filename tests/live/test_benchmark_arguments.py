@@ -1,0 +1,15 @@
+"""A benchmark that has no options rejects arguments instead of running for minutes without them."""
+
+import subprocess
+
+import pytest
+
+from benchmarks.processes import CHECKOUT, environment, module
+
+
+@pytest.mark.parametrize("name", ["engines", "keys", "placement", "simulation"])
+def test_benchmark_rejects_an_unknown_option(name):
+    command = [*module(f"benchmarks.{name}"), "--rounds", "1"]
+    result = subprocess.run(command, cwd=CHECKOUT, env=environment(), capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stdout) == (2, "")
+    assert "unrecognized arguments: --rounds 1" in result.stderr
