@@ -1,7 +1,7 @@
 """Prepares the keyspaces that a restore writes to: checks them, creates the missing ones, and raises ``rev_base``.
 
 A CP keyspace adds its ``rev_base`` to the revisions that it reports. A restore increases this number, so that a
-revision from before the restore cannot match a restored key.
+revision from before the restore cannot match a restored key. ``kvbus load`` does the same for an empty keyspace.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from kvbus.backup.manifest import KeyspaceBackup
 from kvbus.backup.steps import Ask, Procedure, Sleep
 from kvbus.backup.survey import Survey, survey
 from kvbus.core.capabilities import default_capabilities
-from kvbus.errors import BadRequest, ClientError, NoQuorum
+from kvbus.errors import BadRequest, ClientError, NoQuorum, UnknownKeyspace
 
 REVISION_GAP = 1 << 40
 """The assumed maximum number of revisions that a cluster issues after its last backup."""
@@ -101,16 +101,46 @@ def prepare_targets(targets: Sequence[Target], found: Survey, taken_at_ms: int, 
             reply = yield Ask(next(iter(found.replies)), "keyspace", {"name": name, **fields}, _DEADLINE_MS)
             if isinstance(reply, ClientError):
                 raise reply
-    behind: list[str] = []
-    for _ in range(_POLLS):
+    found, behind = yield from _await_bases(bases)
+    if behind:
+        raise NoQuorum(
+            f"the keyspaces are not ready on {', '.join(behind)}, so no key was written; run the restore again"
+        )
+    return found
+
+
+def raise_revisions(name: str, dumped_base: int, now_ms: int) -> Procedure[None]:
+    """Raise the revisions of the keyspace ``name`` above those of a keyspace whose ``rev_base`` is ``dumped_base``.
+
+    Raises:
+        ClientError: A member does not respond, or the change was rejected.
+    """
+    found = yield from survey()
+    if found.errors:
+        raise NoQuorum(f"no reply from {', '.join(found.errors)}")
+    if name not in found.keyspaces:
+        raise UnknownKeyspace(f"keyspace {name} was dropped")
+    base = next_rev_base(max(dumped_base, found.keyspaces[name]["rev_base"]), now_ms, now_ms)
+    reply = yield Ask(next(iter(found.replies)), "keyspace", {"name": name, "rev_base": base}, _DEADLINE_MS)
+    if isinstance(reply, ClientError):
+        raise reply
+    _, behind = yield from _await_bases({name: base})
+    if behind:
+        raise NoQuorum(f"the change has not reached {', '.join(behind)}")
+
+
+def _await_bases(bases: Mapping[str, int]) -> Procedure[tuple[Survey, list[str]]]:
+    """Wait until all members have the keyspaces in ``bases``. Return the last survey and the members that lag."""
+    polls = 0
+    while True:
         found = yield from survey()
         behind = [node for node, reply in found.replies.items() if not _has_bases(reply["keyspaces"], bases)]
         if any(bases.values()) or not found.replies:
             behind += found.errors
-        if not behind:
-            return found
+        polls += 1
+        if not behind or polls == _POLLS:
+            return found, behind
         yield Sleep(_POLL_SECONDS)
-    raise NoQuorum(f"the keyspaces are not ready on {', '.join(behind)}, so no key was written; run the restore again")
 
 
 def _uses_rev_base(mode: str, found: Survey) -> bool:

@@ -3,11 +3,12 @@
 import json
 import re
 import shlex
+from itertools import pairwise
 from time import sleep
 
 import pytest
 
-from kvbus import Client
+from kvbus import Client, Conflict
 from kvbus.cli.transfer.dump import open_output
 from tests.live.local_cluster import local_cluster, run_kvbus
 
@@ -77,15 +78,45 @@ def test_advice_recreates_a_keyspace_with_its_mode_and_settings(kvbus, client, t
     assert kvbus(*shlex.split(re.search(r"kvbus (keyspace add [^);]*)", kvbus("load", file).stderr)[1])).returncode == 0
     assert kvbus("load", file).returncode == 0
     keyspaces = client.hello()["keyspaces"]
+    keyspaces[f"{keyspace}2"].pop("rev_base", None)
     assert keyspaces[f"{keyspace}2"] == keyspaces[keyspace]
 
 
-def test_load_reports_lost_revisions_and_a_changed_mode(kvbus, client, tmp_path):
+def test_load_into_a_used_keyspace_leaves_other_revisions_and_warns(kvbus, client, tmp_path):
     client.put("rev/a", "v", keyspace="bank")
+    held = client.put("lock", "me", keyspace="bank").rev
     kvbus("dump", "rev/", "--ks", "bank", "--output", file := tmp_path / "dump.jsonl")
     done = kvbus("load", file, "--ks", "bank")
-    assert (done.returncode, "kvbus restore" in done.stderr) == (0, True)
+    assert (done.returncode, "already has keys" in done.stderr, "kvbus restore" in done.stderr) == (0, True, True)
+    assert client.get("lock", keyspace="bank").rev == held
     assert "of mode cp are now in default, which has mode ap" in kvbus("load", file).stderr
+
+
+@pytest.mark.parametrize("suffix", ["jsonl", "csv"])
+def test_revisions_keep_growing_through_successive_loads(kvbus, client, tmp_path, suffix):
+    names = [f"{suffix}{number}" for number in range(3)]
+    for name in names:
+        kvbus("keyspace", "add", name, "--mode", "cp")
+    # This base is far ahead of the clock, as after many restores.
+    client.admin("keyspace", {"name": names[0], "rev_base": 1 << 52})
+    seen = client.put("account", "100", keyspace=names[0]).rev
+    for source, target in pairwise(names):
+        kvbus("dump", "--ks", source, "--output", file := tmp_path / f"{source}.{suffix}")
+        later = client.put("account", "50", keyspace=source).rev
+        done = kvbus("load", file, "--ks", target)
+        assert (done.returncode, "fencing token" in done.stderr, "incr" in done.stderr) == (0, False, True)
+        assert client.get("account", keyspace=target).rev > later
+        with pytest.raises(Conflict):
+            client.cas("account", "110", rev=seen, keyspace=target)
+
+
+def test_restart_revisions_leaves_the_keyspace_settings_alone(kvbus, client, tmp_path):
+    client.put("restart/a", "v", keyspace="bank")
+    kvbus("dump", "restart/", "--ks", "bank", "--output", file := tmp_path / "dump.jsonl")
+    kvbus("keyspace", "add", "restarted", "--mode", "cp")
+    done = kvbus("load", file, "--ks", "restarted", "--restart-revisions")
+    assert (done.returncode, "fencing token" in done.stderr) == (0, True)
+    assert "rev_base" not in client.hello()["keyspaces"]["restarted"]
 
 
 @pytest.mark.parametrize("field", ['"dumped_at_ms": 1.5', '"dump_info": 3', '"dump_info": {"keyspaces": {"a": []}}'])

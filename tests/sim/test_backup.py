@@ -7,7 +7,7 @@ import pytest
 
 from kvbus.backup.procedure import Backup, BackupOptions
 from kvbus.backup.survey import survey
-from kvbus.backup.targets import REVISION_GAP, Target, check_targets, next_rev_base, prepare_targets
+from kvbus.backup.targets import REVISION_GAP, Target, check_targets, next_rev_base, prepare_targets, raise_revisions
 from kvbus.core.backup.handler import PIN_SECONDS
 from kvbus.core.backup.page import Page
 from kvbus.core.backup.pins import PAGE_RECORDS
@@ -357,6 +357,19 @@ def test_cp_restore_needs_every_member():
     world.kill("n3")
     with pytest.raises(NoQuorum, match="no reply from n3"):
         prepare(world, entry)
+
+
+def test_raising_revisions_for_a_load_needs_every_member_and_reaches_all_of_them():
+    world, dumped_base = cluster(), 1 << 52
+    world.kill("n3")
+    with pytest.raises(NoQuorum, match="no reply from n3"):
+        perform(world, raise_revisions("bank", dumped_base, NOW_MS))
+    assert "rev_base" not in ask(world, "n1", "hello", v=1)["keyspaces"]["bank"]
+    world.start("n3")
+    world.timeline.run(5)
+    perform(world, raise_revisions("bank", dumped_base, NOW_MS))
+    bases = {ask(world, name, "hello", v=1)["keyspaces"]["bank"]["rev_base"] for name in world.names}
+    assert bases == {dumped_base + REVISION_GAP}
 
 
 @pytest.mark.parametrize("highest", [7, NOW_MS * 1000 + 5 * REVISION_GAP])

@@ -4,21 +4,26 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from typing import Self, TypeVar, cast
+from typing import TYPE_CHECKING, Self, TypeVar, cast
 
 from kvbus.backup.steps import Ask, Discover, Parallel, Procedure, Sleep, Step
-from kvbus.cli.backup.repository import Repository
 from kvbus.cli.connection import Connection, Target
 from kvbus.client import AsyncClient
 from kvbus.errors import ClientError
+
+if TYPE_CHECKING:
+    from kvbus.cli.backup.repository import Repository
 
 T = TypeVar("T")
 
 
 class Driver:
-    """Runs procedures, with one direct connection to each member. Use it as an asynchronous context manager."""
+    """Runs procedures, with one direct connection to each member. Use it as an asynchronous context manager.
 
-    def __init__(self, link: Connection, repository: Repository) -> None:
+    Only a procedure that stores pages needs a ``repository``.
+    """
+
+    def __init__(self, link: Connection, repository: Repository | None = None) -> None:
         self._link, self._repository = link, repository
         self._targets: dict[str, Target] = {}
         self._clients: dict[Target, AsyncClient] = {}
@@ -51,6 +56,7 @@ class Driver:
         if isinstance(step, Sleep):
             await asyncio.sleep(step.seconds)
             return None
+        assert self._repository is not None
         return await asyncio.to_thread(self._repository.write_page, step.page)
 
     def _discover(self) -> Mapping[str, object]:

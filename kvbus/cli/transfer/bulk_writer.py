@@ -13,7 +13,7 @@ from kvbus.errors import ClientError, ConfigError, RequestTimeout, UnknownKeyspa
 
 if TYPE_CHECKING:
     from kvbus.cli.transfer.csv_tables import Entry
-    from kvbus.cli.transfer.records import Record
+    from kvbus.cli.transfer.records import Record, Settings
     from kvbus.client import PutReply
     from kvbus.client.api.options import WriteOptions
     from kvbus.client.pipeline import Pipeline, Ticket
@@ -65,6 +65,8 @@ class BulkWriter:
         wait: A function that sleeps between retries.
         clock: A function that returns the Unix time in seconds. If it is None, TTLs count from the time of the load
             instead of the time of the dump.
+        prepare: A function that is called once before the first write of a dump to each keyspace. It receives the name
+            of that keyspace and the settings of the dumped keyspace.
 
     Attributes:
         dumps: Collects the ``dump_info`` fields of the records.
@@ -79,11 +81,14 @@ class BulkWriter:
         tally: Tally,
         wait: Callable[[float], None] = sleep,
         clock: Callable[[], float] | None = time,
+        prepare: Callable[[str, Settings], None] = lambda keyspace, source: None,
     ) -> None:
         from kvbus.cli.transfer.dump_info import Dumps
 
         self.dumps = Dumps()
         self._clock = clock
+        self._prepare = prepare
+        self._prepared: set[str] = set()
         self._begin = begin
         self._keyspaces = keyspaces
         self._only = only
@@ -122,6 +127,11 @@ class BulkWriter:
                 continue
             self._tally.bad_lines.append(line)
             problems[place] = problem
+        for named in {record.keyspace for _, record in records}:
+            keyspace, source = named or self._only or DEFAULT_KEYSPACE, self.dumps.source(named)
+            if source is not None and keyspace not in self._prepared:
+                self._prepared.add(keyspace)
+                self._prepare(keyspace, source)
         failed = self._put(records)
         if failed and not self._tally.failed:
             self._tally.stored_before = chunk[min(failed)][0]

@@ -105,7 +105,7 @@ def dump(
                     no_match_message(wanted, names, "use --output to name a file and --ks to select a keyspace")
                 )
                 raise typer.Exit(EXIT_NOT_FOUND)
-        print_stderr(f"{count:,} keys of {names} written in {monotonic() - begun:.1f} s")
+        print_stderr(f"{count:,} key{'s' * (count != 1)} of {names} written in {monotonic() - begun:.1f} s")
     if is_degraded:
         print_stderr("degraded: too few replicas answered, so the dump may be incomplete")
         raise typer.Exit(EXIT_ERROR)

@@ -37,11 +37,8 @@ def with_dump_info(pages: Iterable[list[Record]], keyspaces: Keyspaces) -> Itera
 
 
 def _settings(reported: Mapping[str, object]) -> Settings:
-    accepted = default_capabilities(str(reported["mode"])).settings
-    return cast(
-        "Settings",
-        {name: reported[name] for name in ("mode", "placement", "typed", "n", *accepted) if name in reported},
-    )
+    names = ("mode", "placement", "typed", "n", "rev_base", *default_capabilities(str(reported["mode"])).settings)
+    return cast("Settings", {name: reported[name] for name in names if name in reported})
 
 
 class Dumps:
@@ -66,6 +63,10 @@ class Dumps:
         if info.records is not None:
             self._unfinished -= 1
             self._records += info.records
+
+    def source(self, named: str | None) -> Settings | None:
+        """Return the dumped settings for the records that name the keyspace ``named``, if the file has them."""
+        return self._sources.get(named)
 
     @property
     def is_truncated(self) -> bool:
@@ -109,9 +110,8 @@ class Dumps:
                 yield f"keys from a keyspace of mode {mode} are now in {name}, which has mode {cluster[name]['mode']}"
             elif default_capabilities(str(mode)).uses_raft_groups:
                 yield (
-                    f"load does not keep the revisions and incr ids of {name}, so an old cas or fencing token may be "
-                    "accepted and a repeated incr counts again; to keep revisions growing, use kvbus backup and "
-                    "kvbus restore"
+                    f"a dump does not contain the ids of incr and transactions, so {name} may apply a retry from "
+                    "before the dump again"
                 )
         if records_read < self._records:
             yield f"the dump had {self._records:,} records, but the file has only {records_read:,}"

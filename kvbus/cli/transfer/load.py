@@ -107,6 +107,13 @@ def load(
             help="Count TTLs from the time of the import, not of the dump. This revives keys that have expired since.",
         ),
     ] = False,
+    restart_revisions: Annotated[
+        bool,
+        typer.Option(
+            "--restart-revisions",
+            help="Do not raise the revisions of an empty CP keyspace. A cas from before the dump may then succeed.",
+        ),
+    ] = False,
     partial: Annotated[
         bool,
         typer.Option(
@@ -123,6 +130,7 @@ def load(
     """
     from kvbus.cli.transfer.csv_tables import Columns
     from kvbus.cli.transfer.file_formats import entries
+    from kvbus.cli.transfer.revisions import Revisions
     from kvbus.system.text_files import opened_text
 
     tally, place = Tally(), ks or DEFAULT_KEYSPACE
@@ -134,6 +142,7 @@ def load(
         deadline = None if deadline_ms == DEFAULT_DEADLINE_MS else deadline_ms
         given = {"w": w, "pw": pw, "cl": cl, "ttl_ms": ttl_ms, "deadline_ms": deadline}
         options = cast("WriteOptions", {name: each for name, each in given.items() if each is not None})
+        revisions = Revisions(link, restart=restart_revisions)
         store = BulkWriter(
             lambda: link.client.pipeline(raise_on_error=False),
             _keyspaces(link),
@@ -141,6 +150,7 @@ def load(
             options,
             tally,
             clock=None if restart_ttls else time,
+            prepare=revisions.prepare,
         )
         try:
             # Keep a reference, because the text wrapper closes the underlying file when it is garbage-collected.
@@ -155,7 +165,7 @@ def load(
         seconds = monotonic() - begun
         if not tally.stopped:
             records_read = tally.loaded + tally.expired + len(tally.failed) + len(tally.bad_lines)
-            for notice in store.dumps.notices(link.keyspaces, place, records_read):
+            for notice in (*revisions.notices, *store.dumps.notices(link.keyspaces, place, records_read)):
                 print_stderr(f"kvbus: {notice}")
     is_truncated = store.dumps.is_truncated and not (partial or tally.stopped)
     if is_truncated:
