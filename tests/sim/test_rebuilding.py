@@ -241,6 +241,42 @@ def test_a_cp_node_is_rebuilt_and_ready_while_a_minority_is_down():
     wait_until_ready(world, "n1")
 
 
+def hold_takeover():
+    """Return a cluster, and the source and the target of a CP move. Neither can reach the other for the takeover."""
+    world = cluster("cp", nodes=5)
+    write(world, "default")
+    assert ask(world, "n1", "admin.weigh", name="n1", weight=0.1)["ok"]
+    world.timeline.run(60, until=lambda: all(each.topology.state.moves for each in world.processes.values()))
+    move = next(iter(world.topology.state.moves.values()))
+    source, target = world.name_of(move.source), world.name_of(move.target)
+    world.rule([(source, target), (target, source)], BadLine(loss=1.0))
+    return world, source, target
+
+
+def test_both_ends_of_an_undisturbed_takeover_lack_no_data():
+    world, source, target = hold_takeover()
+    world.timeline.run(5)
+    assert world.topology.state.moves
+    assert [world.processes[name].node.lacks_data() for name in (source, target)] == [False, False]
+
+
+@pytest.mark.parametrize("end", ["source", "target"])
+def test_a_node_that_may_have_lost_a_moving_replica_is_not_ready_before_the_takeover_ends(end):
+    world, source, target = hold_takeover()
+    name = source if end == "source" else target
+    if end == "source":
+        replace_disk(world, name)
+    else:
+        world.kill(name)
+        world.start(name)
+    world.timeline.run(15)
+    assert world.topology.state.moves
+    assert "rebuilding" in world.processes[name].node.unready_reasons()
+    world.heal()
+    end_moves(world)
+    wait_until_ready(world, name)
+
+
 def test_a_node_that_is_not_ready_reports_why():
     world = cluster("ap")
     miss_the_keyspace(world, "ap")

@@ -390,7 +390,7 @@ class Replicas:
 
     def learners(self) -> int:
         """Return the number of groups in which this node has lost votes or data."""
-        return sum(not self.is_voter(number) for number in self.groups)
+        return sum(not self.is_voter(number) for number in self.groups) + self.moves.incomplete_takeovers()
 
     def _remove_expired(self, now: float, output: Output) -> None:
         if self.leader_transfer.is_witness:

@@ -126,6 +126,19 @@ class ReplicaMoves:
         """
         return self.source.stopped | self._groups
 
+    def incomplete_takeovers(self) -> int:
+        """Return the number of replicas that are changing owner and for which this node may have lost data.
+
+        Neither end of a move runs the replica during the takeover, so the running replicas do not show such a loss.
+        """
+        # After a restart, the target may no longer have the copy that made it the owner.
+        count = sum(bool(copy.place) and copy.is_inherited for copy in self.target.transfers.values())
+        for number, move in self._topology.state.moves.items():
+            if move.source == self._me and self._topology.raft_group_of[number] == number:
+                group = self.source.stopped.get(number)
+                count += group is None or bool(group.log.learner) or not group.log.is_whole
+        return count
+
     @property
     def is_busy(self) -> bool:
         """Whether any replica is being copied to this node or removed from it."""
