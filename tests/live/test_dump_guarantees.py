@@ -87,7 +87,7 @@ def test_load_into_a_used_keyspace_leaves_other_revisions_and_warns(kvbus, clien
     held = client.put("lock", "me", keyspace="bank").rev
     kvbus("dump", "rev/", "--ks", "bank", "--output", file := tmp_path / "dump.jsonl")
     done = kvbus("load", file, "--ks", "bank")
-    assert (done.returncode, "already has keys" in done.stderr, "kvbus restore" in done.stderr) == (0, True, True)
+    assert (done.returncode, "is not empty" in done.stderr, "kvbus restore" in done.stderr) == (0, True, True)
     assert client.get("lock", keyspace="bank").rev == held
     assert "of mode cp are now in default, which has mode ap" in kvbus("load", file).stderr
 

@@ -47,10 +47,10 @@ class Revisions:
             return "rev_base in the dump is not a number"
         try:
             if next(self._link.client.scan(page_keys=1, keyspace=keyspace), None) is not None:
-                return "the keyspace already has keys"
+                return "the keyspace is not empty"
             asyncio.run(self._run(keyspace, dumped_base))
         except Unauthorized:
-            return "that needs the admin role"
+            return "the admin role is required"
         except Unsupported:
             return "a member runs an older version"
         except ClientError as error:
