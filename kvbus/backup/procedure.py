@@ -129,9 +129,11 @@ class Backup:
         self._begin({name: selected[name] for name in missing})
         if any(name in grouped for name in missing):
             yield from self._back_up_groups(grouped, found)
-        for name in missing:
-            if name not in grouped:
-                yield from self._back_up_partitions(name, selected[name]["mode"], found)
+        # If a keyspace was added again with Raft groups, the step above may have backed it up or discarded its entry.
+        self._begin({name: each for name, each in selected.items() if name not in self._exported})
+        for name, keyspace in selected.items():
+            if len(self._exported[name]) < self._partitions:
+                yield from self._back_up_partitions(name, keyspace["mode"], found)
 
     def _begin(self, keyspaces: Mapping[str, Reply]) -> None:
         self._keyspaces |= keyspaces
@@ -255,6 +257,9 @@ class Backup:
     def _incomplete(self, name: str, error: ClientError | None, found: Survey) -> ClientError:
         if isinstance(error, Corrupt):
             return error
+        generation = found.keyspaces.get(name, {}).get("generation")
+        if not found.errors and generation != self._keyspaces[name]["generation"]:
+            return NoQuorum(f"keyspace {name} was dropped during the backup; run the backup again")
         cause = "no owner has a complete replica" if error is None else error.message
         hint = "" if self._options.allows_stale else ", or pass --cl one to accept that writes may be missing"
         return NoQuorum(
