@@ -126,12 +126,17 @@ class DataDirectory:
             self.identity = noted
 
     def remember_peers(self, handshake: Handshake) -> None:
-        """Persist the peers known to the handshake. If the disk is full, the next save writes them."""
+        """Persist the peers known to the handshake, and whether this node is being rebuilt.
+
+        If the write fails in spite of the reserved disk space, the next save writes them.
+        """
         self.identity = self.identity.with_handshake_state(handshake)
         try:
-            self._identity_file.save(replace(self.identity, hold_floor=None))
+            self._reserve.write(lambda: self._identity_file.save(replace(self.identity, hold_floor=None)))
         except OSError as error:
             self._log("peers_not_remembered", {"reason": str(error)})
+        finally:
+            self._reserve.fill(self.topology.state)
 
     def record_modes(self, modes: Mapping[str, str], has_keys: Callable[[str], bool]) -> None:
         """Record the keyspaces' permanent settings in the data directory. See :meth:`IdentityFile.record_modes`."""

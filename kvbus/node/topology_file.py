@@ -4,7 +4,8 @@ If the file is absent, the topology is at its first version (epoch 1) and is der
 one JSON object and is replaced atomically and durably. The documents in it have their own checksums.
 
 ``topology.reserve`` holds disk space for the next version of the file. A node can act only on a document that it has
-written, so without the reserve a node with a full disk could not even be decommissioned.
+written, so without the reserve a node with a full disk could not even be decommissioned. The reserve also lets
+such a node record in ``node.json`` that its rebuild has finished.
 """
 
 from __future__ import annotations
@@ -99,7 +100,7 @@ class TopologyFile:
 
 
 class Reserve:
-    """Disk space that is released only to write the topology on a full disk."""
+    """Disk space that is released only to write the topology or the state of the handshake on a full disk."""
 
     def __init__(self, disk: HeldDisk) -> None:
         self._disk = disk

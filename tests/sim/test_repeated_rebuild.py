@@ -1,4 +1,4 @@
-"""A member that missed the replacement of a data directory does not make the node rebuild a second time."""
+"""A node whose rebuild has finished does not rebuild a second time."""
 
 from copy import deepcopy
 
@@ -47,3 +47,24 @@ def test_backup_of_a_rebuilt_node_is_rebuilt_again():
     world.start(absent)
     world.timeline.run(5)
     assert world.processes[rebuilt].node.lacks_data()
+
+
+def test_rebuild_that_finishes_on_a_full_disk_is_not_repeated_after_a_crash():
+    world = World(3, partitions=2)
+    world.settle()
+    write(world, "default")
+    world.timeline.run(2)
+    world.kill("n1")
+    replace_disk(world, "n2")
+    world.timeline.run(5)
+    rebuilt = world.processes["n2"]
+    assert rebuilt.node.lacks_data()
+    rebuilt.disk.capacity_bytes = sum(len(file.data) for file in rebuilt.disk.files.values())
+    world.start("n1")
+    wait_until_ready(world, "n2")
+    # A second rebuild could not finish while n1 is down.
+    world.kill("n1")
+    world.kill("n2")
+    rebuilt.disk.capacity_bytes = None
+    world.start("n2")
+    wait_until_ready(world, "n2")
