@@ -75,11 +75,14 @@ class GroupCommit:
     def commit(self) -> None:
         """Commit all queued batches, and block until they are durable or rolled back."""
         self._is_report_due = True
+        self._commit_or_roll_back()
+
+    def _commit_or_roll_back(self) -> None:
         try:
             self._engine.commit()
         except ReadOnly as error:
             if self._background is None:
-                self._rollback = Rollback(self._engine.durable_lsn, str(error))
+                self._rollback, self._is_report_due = Rollback(self._engine.durable_lsn, str(error)), True
 
     def begin(self, *, is_requested: bool) -> None:
         """Start the next fsync unless one is in flight.
@@ -94,7 +97,7 @@ class GroupCommit:
     def poll(self) -> None:
         """Let the engine do its periodic work, such as an fsync that is due or a check for free disk space."""
         if self._background is None:
-            self._engine.commit()
+            self._commit_or_roll_back()
         else:
             self._background.begin_commit(is_idle=True)
 

@@ -17,6 +17,7 @@ from kvbus.core.topology import Topology
 from kvbus.core.topology.changes import with_cp_modes
 from kvbus.core.topology.document import Document
 from kvbus.core.topology.paxos import PaxosState
+from kvbus.errors import ReadOnly
 from kvbus.node.assembly import Assembly, layout
 from kvbus.node.identity import IdentityFile, do_not_wait
 from kvbus.node.topology_file import Reserve, TopologyFile
@@ -151,8 +152,24 @@ class DataDirectory:
         typed = {name: self.config.keyspaces[name].typed for name in placements}
         self.identity = self._identity_file.record_typed(self.identity, typed, has_keys)
 
-    def save_lease(self, assembly: Assembly) -> None:
-        """Save the epoch lease for the next start. This is allowed only during a clean shutdown."""
+    def shut_down(self, assembly: Assembly) -> None:
+        """Close the engine and save the epoch lease for the next start. Call this only during a clean shutdown.
+
+        If the disk is full, the engine discards the queued writes, which this node has not acknowledged.
+
+        Raises:
+            OSError: A write or an fsync of the engine failed. This is fatal.
+        """
+        try:
+            assembly.node.engine.close()
+        except ReadOnly as error:
+            # Other nodes may hold the discarded writes, so the next start must not reuse their version numbers.
+            self._log("hold_not_handed_on", {"reason": str(error)})
+            return
+        self._save_lease(assembly)
+
+    def _save_lease(self, assembly: Assembly) -> None:
+        """Save the epoch lease for the next start. The engine must have been closed without an error."""
         try:
             self._identity_file.save(assembly.identity_with_lease(self.identity))
         except OSError as error:

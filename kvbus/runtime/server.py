@@ -191,7 +191,7 @@ class Server:
         driver.stop()
         transport.close()
         worker.close()
-        self._close(assembly, engine)
+        self._close(assembly)
         return 0
 
     def _open_transport(self, assembly: Assembly, listen: Addresses) -> ZmqTransport:
@@ -237,14 +237,13 @@ class Server:
         await asyncio.sleep(_LAST_REQUESTS_SECONDS)
         await _wait_until_idle(node, transport, _DRAIN_SECONDS - _LAST_REQUESTS_SECONDS)
 
-    def _close(self, assembly: Assembly, engine: Engine) -> None:
+    def _close(self, assembly: Assembly) -> None:
         """Sync the engine and save the epoch lease for the next start. Only a clean shutdown may save the lease.
 
         The lease is the range of version epochs that this node has used to label its AP writes. These are not topology
         epochs. See :mod:`kvbus.node.identity`.
         """
-        engine.close()
-        self._directory.save_lease(assembly)
+        self._directory.shut_down(assembly)
         self._disk.close()
         self._event("stopped", {})
 

@@ -457,11 +457,10 @@ class Process:
             self._after(_DRAIN_STEP_SECONDS, partial(self._drain, give_up))
             return
         try:
-            self.engine.close()
+            self.directory.shut_down(self.assembly)
         except OSError as error:
             self._fail(error)
             return
-        self.directory.save_lease(self.assembly)
         self.disk = self.disk.kill()
         self._exit(says_goodbye=True)
 

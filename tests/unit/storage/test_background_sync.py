@@ -137,3 +137,16 @@ def test_commits_block_while_a_range_deletion_waits_for_an_idle_log():
 @pytest.mark.parametrize("sync", ["interval", "none"])
 def test_other_durability_settings_keep_blocking_commits(sync):
     assert Bench(EngineOptions(sync=sync)).commits.must_block
+
+
+@pytest.mark.parametrize("sync", ["batch", "interval"])
+def test_periodic_commit_on_a_full_disk_is_reported_as_a_rollback(sync):
+    bench = Bench(EngineOptions(sync=sync))
+    durable_lsn = bench.engine.apply([b"a"], [b"1"])
+    bench.engine.commit()
+    bench.engine.apply([b"b"], [b"2"])
+    bench.disk.capacity_bytes = used_bytes(bench.disk)
+    bench.commits.poll()
+    tick = bench.end_sync()
+    assert (tick.append_failed, tick.persisted) == (True, durable_lsn)
+    assert state_of(bench.engine) == {b"a": b"1"}

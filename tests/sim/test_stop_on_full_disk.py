@@ -1,0 +1,31 @@
+"""A node whose disk fills up during a shutdown still stops cleanly, and it loses no acknowledged write."""
+
+import json
+
+import pytest
+
+from kvbus.sim.world import World
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_node_stops_while_a_write_waits_for_a_slow_fsync(is_full):
+    world = World(3, partitions=2)
+    world.settle()
+    process, client = world.processes["n1"], world.client("n2")
+    client.put("before", b"1", w=3)
+    process.set_sync_seconds((60.0, 60.0))
+    client.put("syncing", b"2")
+    client.put("queued", b"3")
+    if is_full:
+        process.disk.capacity_bytes = sum(len(file.data) for file in process.disk.files.values())
+    world.stop("n1")
+    world.timeline.run(10)
+    assert not process.is_up
+    has_lease = json.loads(bytes(process.disk.files["node.json"].data)).get("hold_floor") is not None
+    assert has_lease != is_full
+
+    process.disk.capacity_bytes = None
+    process.set_sync_seconds((0.001, 0.001))
+    world.start("n1")
+    world.settle()
+    assert [world.client("n1").get(key, r=3).value for key in ("before", "syncing", "queued")] == [b"1", b"2", b"3"]
