@@ -282,6 +282,47 @@ def test_repeat_does_not_undo_a_later_write(a, b, write, is_rival_newer):
     assert a.read() == expected
 
 
+@pytest.mark.parametrize(
+    ("write", "removal"),
+    [
+        (partial(set_field, b"f"), set_field(b"f", None)),
+        (partial(set_field, b"f"), ABSENT),
+        (TypedValue, ABSENT),
+        (only_member, remove(b"new")),
+    ],
+)
+def test_repeat_removes_an_older_value_after_the_new_one_was_removed(a, b, write, removal):
+    b.write(write(b"old"))
+    a.write(write(b"new"))
+    replacement = a.last
+    a.write(removal)
+    a.repeat(b.record, replacement)
+    sync(a, b)
+    assert not b.read()
+
+
+@pytest.mark.parametrize("write", [partial(set_field, b"f"), TypedValue], ids=["field", "value"])
+def test_repeat_of_a_removed_write_keeps_a_newer_value(a, b, write):
+    a.write(write(b"removed"))
+    replacement = a.last
+    a.write(ABSENT)
+    b.write(write(b"newer"))
+    expected = b.read()
+    a.repeat(b.record, replacement)
+    sync(a, b)
+    assert a.read() == expected
+
+
+@pytest.mark.parametrize("write", [partial(set_field, b"f"), TypedValue], ids=["field", "value"])
+def test_repeat_keeps_a_later_value_from_a_clock_that_is_behind(a, b, write):
+    a.write(write(b"first"))
+    b.record, _ = apply_writes(a.record, [write(b"later")], WriteContext(b.lease, 1, NOW))
+    expected = b.read()
+    a.repeat(b.record)
+    sync(a, b)
+    assert a.read() == expected
+
+
 def test_repeat_replaces_a_field_from_a_clock_that_is_ahead(a, b):
     a.write(set_field(b"f", b"new"))
     b.write(set_field(b"f", b"old"))

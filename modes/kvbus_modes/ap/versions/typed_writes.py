@@ -7,7 +7,7 @@ repeated. The state is defined in :mod:`typed`.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from math import inf
 from typing import NamedTuple
 
@@ -104,6 +104,8 @@ def repeat_removals(
     the lowest timestamp that is. No other entry is written again, because a new dot escapes the removals that have seen
     the first version.
 
+    If another write has removed the replacement in the meantime, only the entries that preceded it are removed.
+
     Args:
         present: The coordinator's current record.
         reported: The merged records of the replicas, with their values.
@@ -128,20 +130,24 @@ def repeat_removals(
     results = [_corrected(*pair, missed, state) for pair in zip(writes, results, strict=True)]
     if any(isinstance(each, TypedValue) for each in writes):
         if own and not surviving:
-            # A newer write has replaced the put.
-            return None, results
-        if not (_raise_floors(state, theirs, dot) or missed):
+            # A newer write has replaced the put. Increments have no timestamps, so they may be newer too.
+            missed, has_missed_increments = _predecessors(reported, dot, own, missed), False
+        else:
+            has_missed_increments = _raise_floors(state, theirs, dot)
+        if not (has_missed_increments or missed):
             return None, results
         rivals = dict.fromkeys(surviving, max(state.entries[key].timestamp for key in missed)) if missed else {}
         # The TTL of the removed state must not apply to the state that remains.
-        local = written if own else fold(present, context.wall_ms)
+        local = written if surviving else fold(present, context.wall_ms)
         if local.exists:
             state.expiry_ms = local.expiry_ms
     else:
         names = {name: None for each in writes if isinstance(each, Edit) for name in _edited(each)}
         # An added member replaces nothing, because all entries of a member are equal.
         replacing = {name: None for name in surviving if name[:1] == FIELD}
-        missed = [key for key in missed if key[0] in names and (key[0] in replacing or key[0] not in own)]
+        replaced = {name: entry for name, entry in own.items() if name[:1] == FIELD and name not in surviving}
+        older = [key for key in _predecessors(reported, dot, replaced, missed) if key[0] in replaced]
+        missed = [key for key in missed if key[0] in names and (key[0] in replacing or key[0] not in own)] + older
         rivals = dict(sorted((key[0], state.entries[key].timestamp) for key in missed if key[0] in replacing))
         is_touched = state.exists and any(isinstance(each, Touch) for each in writes)
         if not (missed or is_touched):
@@ -152,6 +158,25 @@ def repeat_removals(
     for key in (*missed, *[(name, dot) for name in new]):
         del state.entries[key]
     return write(record, state, new, None, context.lease, context.timestamp, context.wall_ms), results
+
+
+def _predecessors(
+    reported: bytes, dot: Dot, replaced: Mapping[bytes, Entry], missed: Sequence[tuple[bytes, Dot]]
+) -> list[tuple[bytes, Dot]]:
+    """Return those of ``missed`` that were written before the entries ``replaced``, which have the dot ``dot``.
+
+    Such an entry has a lower timestamp, and it is in a sibling that has not removed any of ``replaced``. An added
+    member has no timestamp, so it never qualifies.
+    """
+    if not (replaced and missed):
+        return []
+    timestamp = min(entry.timestamp for entry in replaced.values())
+    older: dict[tuple[bytes, Dot], Entry] = {}
+    for sibling in decode_record(reported):
+        entries = decode(sibling).entries
+        if not sibling.context.contains(dot) or all((name, dot) in entries for name in replaced):
+            older |= entries
+    return [key for key in missed if key in older and 0 < older[key].timestamp < timestamp]
 
 
 def _raise_floors(state: State, theirs: State, dot: Dot) -> bool:
