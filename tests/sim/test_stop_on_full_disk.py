@@ -6,6 +6,8 @@ import pytest
 
 from kvbus.sim.world import World
 
+LARGE = bytes(8000)
+
 
 @pytest.mark.parametrize("is_full", [False, True])
 def test_node_stops_while_a_write_waits_for_a_slow_fsync(is_full):
@@ -15,9 +17,10 @@ def test_node_stops_while_a_write_waits_for_a_slow_fsync(is_full):
     client.put("before", b"1", w=3)
     process.set_sync_seconds((60.0, 60.0))
     client.put("syncing", b"2")
-    client.put("queued", b"3")
+    client.put("queued", LARGE)
     if is_full:
-        process.disk.capacity_bytes = sum(len(file.data) for file in process.disk.files.values())
+        # The free space is enough for node.json, but not for the queued write.
+        process.disk.capacity_bytes = sum(len(file.data) for file in process.disk.files.values()) + len(LARGE) // 2
     world.stop("n1")
     world.timeline.run(10)
     assert not process.is_up
@@ -28,4 +31,4 @@ def test_node_stops_while_a_write_waits_for_a_slow_fsync(is_full):
     process.set_sync_seconds((0.001, 0.001))
     world.start("n1")
     world.settle()
-    assert [world.client("n1").get(key, r=3).value for key in ("before", "syncing", "queued")] == [b"1", b"2", b"3"]
+    assert [world.client("n1").get(key, r=3).value for key in ("before", "syncing", "queued")] == [b"1", b"2", LARGE]
