@@ -370,6 +370,9 @@ class Group:
 
     def _count_vote(self, voter: NodeIndex, is_learner: bool, now: float, out: Output) -> None:
         """Count a vote. In an election, this replica's own vote is counted only after it is durable."""
+        if not self.log.is_whole:
+            # The replica has discarded its data since it requested the votes, so it cannot serve as the leader.
+            self._ballot = None
         if self._ballot is not None and self._ballot.add_vote(voter, is_learner):
             if self._ballot.is_trial:
                 self._campaign(now, out)
@@ -377,6 +380,7 @@ class Group:
                 self._become_leader(now, out)
 
     def _become_leader(self, now: float, out: Output) -> None:
+        assert self.log.is_whole, "a leader has all its data"
         self._ballot = None
         lead = Leader(self.log, self._peers, now)
         try:

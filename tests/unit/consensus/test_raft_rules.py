@@ -392,3 +392,20 @@ def test_entries_are_reapplied_after_a_full_disk_rollback() -> None:
     replica.out.advanced.clear()
     replica.wait(0.05)
     assert replica.out.advanced == {GROUP: None}
+
+
+@pytest.mark.parametrize("is_pre_vote", [True, False])
+def test_candidate_that_discards_its_data_abandons_the_election(is_pre_vote):
+    replica = Replica(log=(1, 1, 1))
+    replica.wait(3.0)
+    term = replica.group.log.term + 1
+    if not is_pre_vote:
+        replica.hear(1, VoteResponse(term, True, True))
+    replica.commit()
+    replica.group.log.begin_snapshot(3, 1)
+    for is_trial in (True, False):
+        for peer in (1, 2):
+            replica.hear(peer, VoteResponse(term, True, is_trial))
+        replica.commit()
+    assert replica.group.lead is None
+    assert replica.group.log.last == 3
