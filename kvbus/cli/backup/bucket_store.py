@@ -2,75 +2,149 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Mapping
+import os
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from threading import Event
+from time import monotonic
+from typing import TYPE_CHECKING, TypeVar
 
 from obstore.exceptions import BaseError
 from obstore.store import S3Store
 
+from kvbus.cli.backup.bucket_errors import Failure, diagnose
+from kvbus.cli.backup.bucket_settings import BucketSettings, bucket_settings
 from kvbus.errors import ConfigError
 
-_REQUIRED = ("AWS_ENDPOINT_URL", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
-"""The environment variables that must be set.
+if TYPE_CHECKING:
+    from obstore.store import ClientConfig, S3Config
 
-Without credentials, obstore would wait for a cloud metadata service. Without an endpoint, it would assume AWS.
-"""
-_RETRIES, _RETRY_SECONDS = 5, 60
+T = TypeVar("T")
+
+RETRY_SECONDS = 300.0
+"""The time for which a request is retried after a transient failure."""
+FIRST_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 1.0, 15.0
+_QUICK_RETRIES, _QUICK_RETRY_SECONDS = 3, 10
+"""obstore's own retries. They are brief, because obstore also retries permanent failures and cannot be cancelled."""
+
+
+class BucketError(ConfigError):
+    """A request to S3 has failed."""
+
+    def __init__(self, place: str, failure: Failure) -> None:
+        super().__init__(f"{place}: {failure.message}")
+        self.status = failure.status
 
 
 class BucketStore:
     """A :class:`kvbus.cli.backup.stores.FileStore` under an ``s3://BUCKET/PREFIX`` URL."""
 
     def __init__(self, url: str, environment: Mapping[str, str]) -> None:
-        if missing := [name for name in _REQUIRED if not environment.get(name)]:
-            raise ConfigError(f"s3:// needs an explicit endpoint and credentials; set {', '.join(missing)}")
-        endpoint, key_id, secret = (environment[name] for name in _REQUIRED)
-        bucket, _, prefix = url.removeprefix("s3://").partition("/")
-        if not bucket:
-            raise ConfigError(f"{url} names no bucket; use s3://BUCKET/PREFIX")
-        if not endpoint.startswith(("http://", "https://")):
-            raise ConfigError("AWS_ENDPOINT_URL must start with https:// or http://")
-        self._place = f"{url} at {endpoint}"
-        with self._one_line_errors():
-            # obstore reads AWS_REGION and AWS_SESSION_TOKEN itself.
-            self._store = S3Store(
-                bucket,
-                prefix=prefix.strip("/") or None,
-                endpoint=endpoint,
-                access_key_id=key_id,
-                secret_access_key=secret,
-                client_options={"allow_http": endpoint.startswith("http://")},
-                retry_config={"max_retries": _RETRIES, "retry_timeout": timedelta(seconds=_RETRY_SECONDS)},
-            )
+        settings = bucket_settings(url, environment)
+        self.is_versioned = False
+        self._place = f"{url} at {settings.endpoint}"
+        self._has_responded = False
+        self._cancelled = Event()
+        # Object Lock requires a checksum with each upload, but some other stores reject the header.
+        checksum = settings.variables.get("AWS_CHECKSUM_ALGORITHM", "sha256")
+        try:
+            with _only_aws_variables(settings.variables):
+                self._store = _connect(settings, {})
+                self._uploader = _connect(settings, {"checksum_algorithm": checksum})
+        except (BaseError, ValueError) as error:
+            raise BucketError(self._place, diagnose(error)) from error
 
     def write(self, folder: str, name: str, data: bytes) -> None:
-        with self._one_line_errors():
-            self._store.put(f"{folder}/{name}", data, use_multipart=False)
+        uploader = self._uploader
+        try:
+            self._upload(uploader, f"{folder}/{name}", data)
+        except BucketError as error:
+            if uploader is self._store or error.status not in (400, 501):
+                raise
+            try:
+                # The request's signature still covers the SHA-256 of the data.
+                self._upload(self._store, f"{folder}/{name}", data)
+            except BucketError as second:
+                raise (second if "x-amz-checksum" in str(error).lower() else error) from None
+            self._uploader = self._store
 
     def sync(self, folder: str) -> None:
         """Do nothing, because S3 acknowledges only durable writes."""
 
     def read(self, folder: str, name: str) -> bytes:
-        with self._one_line_errors(may_be_missing=True):
-            return bytes(self._store.get(f"{folder}/{name}").bytes())
+        return self._request(lambda: bytes(self._store.get(f"{folder}/{name}").bytes()), may_be_missing=True)
 
     def files(self, folder: str) -> Iterator[tuple[str, float]]:
-        with self._one_line_errors():
-            for chunk in self._store.list(folder):  # pyright: ignore[reportUnknownMemberType]
-                for entry in chunk:
-                    yield entry["path"].removeprefix(f"{folder}/"), entry["last_modified"].timestamp()
+        entries = self._request(lambda: self._store.list(folder).collect())  # pyright: ignore[reportUnknownMemberType]
+        for entry in entries:
+            yield entry["path"].removeprefix(f"{folder}/"), entry["last_modified"].timestamp()
 
     def delete(self, folder: str, name: str) -> None:
-        with self._one_line_errors(), suppress(FileNotFoundError):
-            self._store.delete(f"{folder}/{name}")
+        with suppress(FileNotFoundError):
+            self._request(lambda: self._store.delete(f"{folder}/{name}"), may_be_missing=True)
 
-    @contextmanager
-    def _one_line_errors(self, *, may_be_missing: bool = False) -> Generator[None]:
-        try:
-            yield
-        except (BaseError, FileNotFoundError, ValueError) as error:
-            if may_be_missing and isinstance(error, FileNotFoundError):
-                raise
-            cause = str(error).partition("\n\nDebug source")[0]
-            raise ConfigError(f"{self._place}: {cause}; check the endpoint, the bucket and the credentials") from error
+    def cancel(self) -> None:
+        self._cancelled.set()
+
+    def _upload(self, store: S3Store, path: str, data: bytes) -> None:
+        result = self._request(lambda: store.put(path, data, use_multipart=False))
+        self.is_versioned = result["version"] not in (None, "null")
+
+    def _request(self, send: Callable[[], T], *, may_be_missing: bool = False) -> T:
+        """Send a request, and retry it with exponential backoff. All requests of this class are idempotent."""
+        deadline, backoff = monotonic() + RETRY_SECONDS, FIRST_BACKOFF_SECONDS
+        while True:
+            try:
+                result = send()
+            except (BaseError, FileNotFoundError, ValueError) as error:
+                if may_be_missing and isinstance(error, FileNotFoundError):
+                    raise
+                failure = diagnose(error)
+                self._has_responded |= bool(failure.status)
+                # An endpoint that has never responded is probably mistyped, so the user should not wait for minutes.
+                may_retry = failure.is_transient and self._has_responded and monotonic() + backoff < deadline
+                if not may_retry or self._cancelled.wait(backoff):
+                    raise BucketError(self._place, failure) from error
+                backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
+            except BaseException as error:
+                # A Rust panic is not an Exception, and its class cannot be imported.
+                if type(error).__name__ != "PanicException":
+                    raise
+                raise BucketError(self._place, diagnose(error)) from error
+            else:
+                self._has_responded = True
+                return result
+
+
+def _connect(settings: BucketSettings, config: S3Config) -> S3Store:
+    options: ClientConfig = {"allow_http": settings.endpoint.startswith("http://")}
+    if settings.certificates is not None:
+        options["root_certificate"] = settings.certificates
+    return S3Store(
+        settings.bucket,
+        prefix=settings.prefix or None,
+        # Files are deleted one at a time anyway, and some stores lack the request for bulk deletes.
+        config={**config, "disable_bulk_delete": True},
+        client_options=options,
+        retry_config={"max_retries": _QUICK_RETRIES, "retry_timeout": timedelta(seconds=_QUICK_RETRY_SECONDS)},
+    )
+
+
+@contextmanager
+def _only_aws_variables(variables: Mapping[str, str]) -> Generator[None]:
+    """Replace the ``AWS_`` variables of the process for a block.
+
+    obstore always reads them when it creates a store, and its arguments cannot unset one.
+    """
+    saved = _replace_aws_variables(variables)
+    try:
+        yield
+    finally:
+        _replace_aws_variables(saved)
+
+
+def _replace_aws_variables(variables: Mapping[str, str]) -> dict[str, str]:
+    previous = {name: os.environ.pop(name) for name in list(os.environ) if name.startswith("AWS_")}
+    os.environ.update(variables)
+    return previous

@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from tempfile import mkstemp
 from typing import Protocol
 
+from kvbus.cli.backup.bucket_settings import split_bucket_url
 from kvbus.errors import ConfigError
 from kvbus.system.folders import make_folder, sync_folder
 
 PARTIAL_SUFFIX = ".partial"
 """The suffix of a file that is being written, or that an interrupted backup has left behind."""
+_MISTYPED_URL = re.compile(r"\s*(s3:|(s3[an]|gs|https?|file):/)", re.IGNORECASE)
 
 
 class FileStore(Protocol):
     """A flat store of files in named folders. Several threads may use it at once."""
+
+    is_versioned: bool
+    """Whether the last write showed that the store keeps the data of deleted and replaced files."""
 
     def write(self, folder: str, name: str, data: bytes) -> None:
         """Create or replace a file atomically. The file is durable after the next :meth:`sync` of its folder."""
@@ -42,12 +48,17 @@ class FileStore(Protocol):
         """Delete a file if it exists."""
         ...
 
+    def cancel(self) -> None:
+        """Stop retrying failed requests, so that the threads that wait for them can exit."""
+        ...
+
 
 class DirectoryStore:
     """A :class:`FileStore` in a local directory. Only the owner can read its files."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
+        self.is_versioned = False
 
     def write(self, folder: str, name: str, data: bytes) -> None:
         directory = self._root / folder
@@ -85,6 +96,27 @@ class DirectoryStore:
     def delete(self, folder: str, name: str) -> None:
         (self._root / folder / name).unlink(missing_ok=True)
 
+    def cancel(self) -> None:
+        """Do nothing, because this store never retries."""
+
+
+def is_bucket(location: str) -> bool:
+    """Return whether ``location`` is an ``s3://`` URL rather than a path.
+
+    Raises:
+        ConfigError: The location is neither a valid URL of a bucket nor a path.
+    """
+    if location.startswith("s3://"):
+        split_bucket_url(location)
+        return True
+    if not location or "://" in location:
+        raise ConfigError(f"{location!r} is not a place for backups; name a directory or s3://BUCKET/PREFIX")
+    if _MISTYPED_URL.match(location):
+        raise ConfigError(
+            f"{location!r} looks like a mistyped URL; write s3://BUCKET/PREFIX, or {f'./{location}'!r} for a directory"
+        )
+    return False
+
 
 def open_store(location: str, environment: Mapping[str, str]) -> FileStore:
     """Return the store at ``location``, which is a path or an ``s3://`` URL.
@@ -92,11 +124,9 @@ def open_store(location: str, environment: Mapping[str, str]) -> FileStore:
     Raises:
         ConfigError: The location is invalid, or a setting or the package for S3 is missing.
     """
-    if location and "://" not in location:
+    if not is_bucket(location):
         _check_directory(Path(location))
         return DirectoryStore(Path(location))
-    if not location.startswith("s3://"):
-        raise ConfigError(f"{location!r} is not a place for backups; name a directory or s3://BUCKET/PREFIX")
     try:
         from kvbus.cli.backup.bucket_store import BucketStore
     except ImportError as error:
