@@ -35,6 +35,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from random import Random
 
+from kvbus.consensus.catch_up import CatchUp
 from kvbus.consensus.leader import Leader, Timing
 from kvbus.consensus.log import GroupLog
 from kvbus.consensus.messages import (
@@ -95,6 +96,8 @@ class Group:
         # The votes received so far. It is None unless a pre-vote or an election is in progress.
         self._ballot: VoteTally | None = None
         self.confirmed: deque[tuple[int, list[object]]] = deque()
+        # None once this replica has had every committed entry. The only replica of a group always has them.
+        self._catch_up = CatchUp(self.log, timing.election) if self._peers else None
         self._election_at = self._election_timeout = 0.0
         self._reset_election_timer(now)
 
@@ -206,6 +209,11 @@ class Group:
         log = self.log
         return min(self.commit, log.last) if log.is_whole else 0
 
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether this replica has had every committed entry at some time since it started."""
+        return self._catch_up is None
+
     def applied(self, out: Output) -> None:
         """Release the confirmed reads whose read index has been applied. Call this after applying entries."""
         while self.confirmed and self.confirmed[0][0] <= self.log.applied:
@@ -281,12 +289,7 @@ class Group:
             self.log.save(message.term, 0)
             self._become_follower(now, None, out)
         if isinstance(message, _LEADER_MESSAGES):
-            self._record_leader_contact(peer, now, out)
-            answer, known, after = _handle_leader_message(self.log, peer, message, self.commit)
-            self._send(out, peer, answer, after)
-            self._commit_to(known, out)
-            if isinstance(message, Heartbeat):
-                self.log.trim_if_worthwhile(message.dispensable)
+            self._follow(peer, message, now, out)
         elif isinstance(message, VoteResponse):
             if message.is_given and self._ballot is not None and not self._ballot.is_trial:
                 self._count_vote(peer, message.learner > 0, now, out)
@@ -295,6 +298,18 @@ class Group:
                 self._campaign(now, out, is_handover=True)
         elif self.lead is not None:
             self._handle_response(self.lead, peer, message, now, out)
+
+    def _follow(self, leader: NodeIndex, message: AppendEntries | Heartbeat, now: float, out: Output) -> None:
+        self._record_leader_contact(leader, now, out)
+        if self._catch_up is not None:
+            self._catch_up.expect(message)
+        answer, known, after = _handle_leader_message(self.log, leader, message, self.commit)
+        self._send(out, leader, answer, after)
+        self._commit_to(known, out)
+        if isinstance(message, Heartbeat):
+            self.log.trim_if_worthwhile(message.dispensable)
+        if self._catch_up is not None and self._catch_up.is_complete(message, now):
+            self._catch_up = None
 
     def _record_leader_contact(self, leader: NodeIndex, now: float, out: Output) -> None:
         if self.leader != leader:
@@ -429,6 +444,8 @@ class Group:
             return
         if self.commit < self.log.last:
             self._commit_to(lead.quorum_commit_index(), out)
+        if self._catch_up is not None and self.commit >= lead.start:
+            self._catch_up = None
         if 0 < self.log.learner == lead.learner and self.commit >= lead.start:
             with suppress(ReadOnly):
                 self.log.promote()

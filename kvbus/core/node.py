@@ -46,7 +46,7 @@ from kvbus.errors import (
     UnknownKeyspace,
     Unsupported,
 )
-from kvbus.ports.mode import Mode, ModeContext
+from kvbus.ports.mode import DataState, Mode, ModeContext
 
 PROTOCOL_VERSION = 1
 STOP_JOB = "stop"
@@ -357,6 +357,11 @@ class Node:
             reasons["rebuilding"] = (
                 "the node's replicas are incomplete; if this lasts, start or force-remove the members that are down"
             )
+        elif self.is_catching_up():
+            reasons["catching_up"] = (
+                "the node's CP replicas have not caught up with their Raft groups since it started; if this lasts, "
+                "start the members that are down, and check this node's links and free disk space"
+            )
         if peers := self._readiness.not_reached_by():
             reasons["not_reached"] = (
                 f"{', '.join(self.topology.names(peers))} cannot connect to this node yet; if this lasts, check that "
@@ -368,9 +373,16 @@ class Node:
         """Return whether this node has yet to receive data that it should have."""
         return self._readiness.is_rebuilding or self._mode_lacks_data()
 
+    def is_catching_up(self) -> bool:
+        """Return whether intact replicas may still lack the writes that they missed before this node started."""
+        return DataState.CATCHING_UP in self._data_states()
+
     def _mode_lacks_data(self) -> bool:
-        found = [mode.status() for mode in self.modes.values()]
-        return any(each.get("filling") or each.get("learners") for each in found)
+        return DataState.INCOMPLETE in self._data_states()
+
+    def _data_states(self) -> list[DataState]:
+        # A mode that does not inherit from the ``Mode`` protocol may lack the method.
+        return [getattr(type(mode), "data_state", Mode.data_state)(mode) for mode in self.modes.values()]
 
     def stats(self) -> dict[str, int]:
         """Return counters and gauges by name."""

@@ -123,14 +123,25 @@ def wait_until_ready(
 
 
 def _wait_for_voters(nodes: Sequence[LocalNode]) -> None:
-    """Wait a few seconds for all CP replicas to become Raft voters.
+    """Wait a few seconds for all CP replicas to become Raft voters and catch up.
 
-    Until then, a new cluster cannot tolerate the loss of a node. The wait is bounded, because a replica that is being
+    Until then, the cluster cannot tolerate the loss of a node. The wait is bounded, because a replica that is being
     rebuilt may need much longer.
     """
     give_up = monotonic() + _AGREED_SECONDS
-    while monotonic() < give_up and any(readiness(node.http).get("learner_of") for node in nodes):
+    while monotonic() < give_up and any(_is_about_to_vote(readiness(node.http)) for node in nodes):
         sleep(_POLL_SECONDS)
+
+
+def _is_about_to_vote(answer: Mapping[str, object]) -> bool:
+    links = list(cast("Mapping[str, object]", answer.get("members", {})).values())
+    can_catch_up = 2 * links.count("up") > len(links)
+    return bool(answer.get("learner_of")) or (can_catch_up and is_catching_up(answer))
+
+
+def is_catching_up(answer: Mapping[str, object]) -> bool:
+    """Return whether a ``/readyz`` response says that the node's CP replicas have not caught up yet."""
+    return "catching_up" in _reasons(answer)
 
 
 def _is_ready(answer: Mapping[str, object], names: Sequence[str]) -> bool:
@@ -147,7 +158,8 @@ def _is_refused(answer: Mapping[str, object]) -> bool:
 
 def _serves_while_waiting(answer: Mapping[str, object]) -> bool:
     """Return whether a node has started and is waiting for other members, which may take a long time."""
-    return bool(answer.get("lacks_data")) or list(_reasons(answer)) == ["outdated_topology"]
+    reasons = _reasons(answer).keys()
+    return bool(answer.get("lacks_data")) or (bool(reasons) and reasons <= {"outdated_topology", "catching_up"})
 
 
 def _reasons(answer: Mapping[str, object]) -> Mapping[str, str]:

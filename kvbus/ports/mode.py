@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from kvbus.core.change_log import ChangeLog
@@ -117,6 +118,20 @@ class ReplicaState(NamedTuple):
     last_term: int
     last_index: int
     caught_up: int
+
+
+class DataState(Enum):
+    """The state of a mode's replicas on one node. The node is ready only if every mode reports ``CURRENT``.
+
+    Attributes:
+        CURRENT: The replicas can stand in for those of another node.
+        CATCHING_UP: The replicas are intact, but may lack the writes that they missed before the node started.
+        INCOMPLETE: Replicas have lost data or votes. A rebuild of the data directory does not end in this state.
+    """
+
+    CURRENT = auto()
+    CATCHING_UP = auto()
+    INCOMPLETE = auto()
 
 
 class Mode(Protocol):
@@ -231,12 +246,20 @@ class Mode(Protocol):
         """Return whether this node, which is being decommissioned, has handed all of its data to the owners."""
         return False
 
+    def data_state(self) -> DataState:
+        """Return the state of this node's replicas.
+
+        The default is ``INCOMPLETE`` while :meth:`status` reports ``filling`` or ``learners``, and otherwise
+        ``CURRENT``.
+        """
+        status = self.status()
+        return DataState.INCOMPLETE if status.get("filling") or status.get("learners") else DataState.CURRENT
+
     def status(self) -> dict[str, int]:
         """Return counters and gauges by name, for ``stats`` and metrics.
 
-        Two entries of the result affect readiness. ``filling`` is 1 while the mode's replicas are being rebuilt.
-        ``learners`` counts the Raft groups in which this node has lost its voting record or its data. While either
-        entry is nonzero, the node is not ready, and a rebuild of its data directory does not end.
+        Two entries of the result have a fixed meaning. ``filling`` is 1 while the mode's replicas are being rebuilt.
+        ``learners`` counts the Raft groups in which this node has lost its voting record or its data.
         """
         return {"pending_operations": self.pending()}
 

@@ -66,7 +66,9 @@ def test_unavailable_members_do_not_make_a_node_unready(mode, absent, is_partiti
     assert is_ready(world, "n3")
     restart(world, "n3")
     world.timeline.run(3)
-    assert is_ready(world, "n3")
+    # After a restart, a CP replica must catch up, which needs a leader that it can reach.
+    is_cut_off = mode == "cp" and (is_partitioned or len(absent) == 2)
+    assert list(world.processes["n3"].node.unready_reasons()) == ["catching_up"] * is_cut_off
 
 
 @pytest.mark.parametrize("nodes", [1, 3])

@@ -264,7 +264,7 @@ def status(folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
 @app.command()
 def start(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
     """Start one stopped node and wait until it is ready."""
-    from kvbus.local.launch import readiness, start_stopped, wait_until_ready
+    from kvbus.local.launch import is_catching_up, readiness, start_stopped, wait_until_ready
     from kvbus.local.membership import departed, newest_document
 
     with report_errors(output):
@@ -290,8 +290,10 @@ def start(name: NameArgument, folder: FolderOption, output: OutputOption = Outpu
             place.mark_stopped(name)
             raise
         more = f"; did not wait for its links because of injected faults ({'; '.join(faults)})" if faults else ""
-        lacks_data = readiness(node.http).get("lacks_data")
-        state = "is rebuilding its data and serving clients" if lacks_data else "is ready"
+        answer = readiness(node.http)
+        state = "is catching up and serving clients" if is_catching_up(answer) else "is ready"
+        if answer.get("lacks_data"):
+            state = "is rebuilding its data and serving clients"
         print_node_result(place, name, f"{name} {state} at {node.client}{more}", output)
 
 

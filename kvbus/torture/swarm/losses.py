@@ -46,7 +46,9 @@ class Losses:
                 continue
             self._disturbed_at[name] = self._world.timeline.now
             if process is not None and process.is_up and not process.node.starting:
-                self._lacks_data[name] = process.node.lacks_data()
+                # A witness cannot send a snapshot, so a replica that is behind may depend on a single other replica.
+                is_behind = bool(process.node.topology.witnesses) and process.node.is_catching_up()
+                self._lacks_data[name] = process.node.lacks_data() or is_behind
         self._pending = {name: is_repaired for name, is_repaired in self._pending.items() if not is_repaired()}
 
     def is_pending(self, name: str) -> bool:

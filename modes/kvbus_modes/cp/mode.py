@@ -24,7 +24,7 @@ from kvbus.core.tick import Effects, Tick
 from kvbus.core.transaction import TXN
 from kvbus.core.types import BatchId, NodeIndex
 from kvbus.errors import ClientError, Corrupt, Overloaded, PeerProtocolError, UnknownKeyspace
-from kvbus.ports.mode import Mode, ModeContext, ReplicaState
+from kvbus.ports.mode import DataState, Mode, ModeContext, ReplicaState
 from kvbus.wire.peer_frames import HEAD_BYTES, Head, pack_head, unpack_head
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.export import CpExporter
@@ -85,6 +85,8 @@ class CpMode(Mode):
         self._sweep_at: float | None = None
         self._stop_by: float | None = None
         self._leading = 0
+        # The replicas that started with the node and have not caught up yet. Replicas that move here later are omitted.
+        self._catching_up: list[Group] = []
 
     @property
     def token_name(self) -> str:
@@ -96,6 +98,7 @@ class CpMode(Mode):
         now, output = tick.now, self._output
         if self._sweep_at is None:
             self._replicas.begin(now, output)
+            self._catching_up = list(self.groups.values())
             self._sweep_at = now
         elif tick.is_renewed:
             for number in self._replicas.moves.apply_topology(now, output):
@@ -199,6 +202,15 @@ class CpMode(Mode):
     def holds_nothing(self) -> bool:
         """Return whether this node has handed all its data over to the current owners."""
         return self._replicas.moves.holds_nothing()
+
+    def data_state(self) -> DataState:
+        """Return the state of this node's replicas."""
+        if self._replicas.learners():
+            return DataState.INCOMPLETE
+        self._catching_up = [
+            group for group in self._catching_up if not group.has_caught_up and self.groups.get(group.number) is group
+        ]
+        return DataState.CATCHING_UP if self._catching_up else DataState.CURRENT
 
     def status(self) -> dict[str, int]:
         """Return counters and gauges by name."""
