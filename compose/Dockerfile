@@ -1,7 +1,7 @@
 # docker build --file compose/Dockerfile --tag kvbus .
 FROM docker.io/library/python:3.11-slim AS build
-# For kvbus autoscale in Kubernetes: --build-arg EXTRAS=speed,gateway,kubernetes
-ARG EXTRAS=speed,gateway
+# For kvbus autoscale in Kubernetes: --build-arg EXTRAS=speed,gateway,s3,kubernetes
+ARG EXTRAS=speed,gateway,s3
 WORKDIR /source
 COPY . .
 # The lock file also lists the development tools, so it is used only as a version constraint.

@@ -301,3 +301,21 @@ tests:
           - labels: ALERTS{alertname="KvbusBackupTooOld", alertstate="firing", severity="warning", job="kv", cluster="blue"}
             value: 1
       - { eval_time: 27h, expr: ALERTS }
+
+  - name: backups stop, the node restarts at a new address, and another cluster gets its old address
+    interval: 1m
+    input_series:
+      - { series: 'kvbus_build_info{job="kv", instance="old", cluster="blue"}', values: "1x60 stale" }
+      - { series: 'kvbus_build_info{job="kv", instance="new", cluster="blue"}', values: "_x65 1x1600" }
+      - { series: 'kvbus_build_info{job="kv", instance="old", cluster="never"}', values: "_x70 1x1600" }
+      - { series: 'kvbus_last_backup_timestamp_seconds{job="kv", instance="old"}', values: "0 60x59 stale _x8 0x1600" }
+      - { series: 'kvbus_last_backup_timestamp_seconds{job="kv", instance="new"}', values: "_x65 0x1600" }
+      - { series: 'kvbus_build_info{job="kv", instance="n3", cluster="deleted"}', values: "1x60 stale" }
+      - { series: 'kvbus_last_backup_timestamp_seconds{job="kv", instance="n3"}', values: "0 60x59 stale" }
+    promql_expr_test:
+      - { eval_time: 26h, expr: ALERTS }
+      - eval_time: 26h5m
+        expr: ALERTS{alertstate="firing"}
+        exp_samples:
+          - labels: ALERTS{alertname="KvbusBackupTooOld", alertstate="firing", severity="warning", job="kv", cluster="blue"}
+            value: 1

@@ -20,6 +20,11 @@ groups:
           * on (job, instance) group_left (cluster) instance:kvbus_cluster:last))
       - record: instance:kvbus_wal_fsync_seconds:p99_5m
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(kvbus_wal_fsync_seconds_bucket[5m])))
+      # This series has no instance label, so its history continues when nodes get new addresses.
+      - record: job:kvbus_last_backup_timestamp_seconds:max
+        expr: >-
+          max by (job, cluster) (kvbus_last_backup_timestamp_seconds
+          * on (job, instance) group_left (cluster) instance:kvbus_cluster:last) > 0
       # The members that most nodes consider down according to gossip, or to which no responding node has a link.
       - record: job_member:kvbus_member_down:most
         expr: >-
@@ -176,8 +181,8 @@ groups:
       # A node forgets the time when it restarts, so the rule looks back 30 days. A cluster without backups never alerts.
       - alert: KvbusBackupTooOld
         expr: >-
-          time() - (max by (job, cluster) (max_over_time(kvbus_last_backup_timestamp_seconds[30d])
-          * on (job, instance) group_left (cluster) instance:kvbus_cluster:last) > 0) > 26 * 3600
+          time() - max_over_time(job:kvbus_last_backup_timestamp_seconds:max[30d]) > 26 * 3600
+          and on (job, cluster) instance:kvbus_cluster:last
         labels: { severity: warning }
         annotations:
           summary: "The last complete backup of {{ $labels.cluster }} began {{ $value | humanizeDuration }} ago."

@@ -117,3 +117,10 @@ def test_clients_are_given_names_that_resolve_in_every_namespace() -> None:
 def test_the_autoscaler_mounts_no_credentials_but_its_own() -> None:
     (volume,) = of_kind("Deployment")["spec"]["template"]["spec"]["volumes"]
     assert volume["secret"].get("items") == [{"key": "admin.key", "path": "admin.key"}]
+
+
+@pytest.mark.parametrize("folder", ["kubernetes", "compose"])
+def test_each_image_can_reach_s3(folder: str) -> None:
+    text = (CHECKOUT / folder / "Dockerfile").read_text(encoding="utf-8")
+    (extras,) = re.findall(r"(?:\.whl\)\[|^ARG EXTRAS=)([\w,]+)", text, re.MULTILINE)
+    assert "s3" in extras.split(",")
