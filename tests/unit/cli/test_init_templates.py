@@ -17,8 +17,8 @@ def run(folder, *options):
     return CliRunner().invoke(app, ["init", "--dir", str(folder), *options], env={"COLUMNS": "200"})
 
 
-def targets(folder):
-    (group,) = YAML(typ="safe").load(folder / "monitoring" / "targets.yml")
+def targets(folder, name="monitoring"):
+    (group,) = YAML(typ="safe").load(folder / name / "targets.yml")
     return group["targets"]
 
 
@@ -55,10 +55,28 @@ def test_targets_that_the_user_wrote_are_kept(tmp_path):
 
 
 def test_a_machine_may_be_called_monitoring(tmp_path):
-    assert "kvbus init --monitoring" in init(tmp_path, "monitoring=10.0.0.1")
+    assert "monitoring-files has the files for Prometheus" in init(tmp_path, "monitoring=10.0.0.1")
     before = files(tmp_path / "monitoring")
     init(tmp_path, "n2=10.0.0.2")
     assert files(tmp_path / "monitoring") == before
+    assert targets(tmp_path, "monitoring-files") == ["10.0.0.1:7403", "10.0.0.2:7403"]
+
+
+def test_the_monitoring_files_move_when_a_machine_called_monitoring_is_added(tmp_path):
+    init(tmp_path, "n1=db1")
+    (tmp_path / "monitoring" / "prometheus.yml").write_text("edited")
+    assert "The monitoring files have moved" in init(tmp_path, "monitoring=db2")
+    assert sorted(os.listdir(tmp_path / "monitoring")) == sorted(os.listdir(tmp_path / "n1"))
+    assert "already exists" in init(tmp_path, "monitoring=db3")
+    rmtree(tmp_path / "monitoring")
+    init(tmp_path, "monitoring=db3")
+    assert targets(tmp_path, "monitoring-files") == ["db1:7403", "db3:7403"]
+    assert (tmp_path / "monitoring-files" / "prometheus.yml").read_text() == "edited"
+
+
+def test_a_new_cluster_gets_the_backup_templates_of_the_package(tmp_path):
+    assert run(tmp_path, "--kubernetes", "--backup-to", "/backups").exit_code == 0
+    assert "kvbus-backup.timer" in init(tmp_path, THREE, "--backup-to", "/backups")
 
 
 def test_monitoring_files_are_added_to_an_existing_directory_but_never_overwritten(tmp_path):

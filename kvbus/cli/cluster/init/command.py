@@ -7,12 +7,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvbus.cli.cluster.init.machines import CONFIG_DIR, machines
 from kvbus.cli.cluster.init.staging import check_absent, staging
 from kvbus.cli.cluster.init.templates import (
     KUBERNETES,
-    MONITORING,
     TARGETS_FILE,
     has_own_targets,
+    monitoring_folder,
+    set_image,
     write_kubernetes,
     write_monitoring,
 )
@@ -20,9 +22,8 @@ from kvbus.cli.output import Output, report_errors, say
 from kvbus.system.shell_quoting import shell_word
 
 if TYPE_CHECKING:
+    from kvbus.cli.cluster.init.backup_schedule import BackupLocation
     from kvbus.cli.cluster.init.plan import Plan
-
-_CONFIG_DIR = "/etc/kvbus"
 
 
 def init(
@@ -68,6 +69,14 @@ def init(
     image: Annotated[
         str | None, typer.Option(metavar="NAME", help="The container image that the Kubernetes manifests run.")
     ] = None,
+    backup_to: Annotated[
+        str | None,
+        typer.Option(
+            metavar="LOCATION",
+            help="Schedule nightly backups to an absolute path or to s3://BUCKET/PREFIX, "
+            "with a systemd timer on the first machine or with a Kubernetes CronJob.",
+        ),
+    ] = None,
 ) -> None:
     """Generate the files for a multi-machine cluster and print the deployment steps.
 
@@ -79,21 +88,22 @@ def init(
     if image is not None and not kubernetes:
         raise typer.BadParameter("requires --kubernetes", param_hint="--image")
     if members is None:
-        if not (monitoring or kubernetes):
+        if not (monitoring or kubernetes or backup_to is not None):
             raise typer.BadParameter(
                 "is required, unless you pass --kubernetes or --monitoring", param_hint="--members"
             )
         if insecure or expect_nodes or nodes_per_machine:
             raise typer.BadParameter("--insecure, --expect-nodes and --nodes-per-machine require --members")
         with report_errors(Output.TABLE):
-            _write_templates(folder, image, monitoring=monitoring, kubernetes=kubernetes)
+            _write_templates(folder, image, backup_to, monitoring=monitoring, kubernetes=kubernetes)
         return
     if kubernetes:
         raise typer.BadParameter("cannot be combined with --members", param_hint="--kubernetes")
-    from kvbus.cli.cluster.init.machines import machines
+    from kvbus.cli.cluster.init.backup_schedule import admin_key, backup_location, check_unscheduled, write_timer
     from kvbus.cli.cluster.init.plan import KEYS, plan
 
     with report_errors(Output.TABLE):
+        location = None if backup_to is None else backup_location(backup_to)
         made = plan(
             folder,
             machines(members),
@@ -101,23 +111,46 @@ def init(
             expected_nodes=expect_nodes,
             nodes_per_machine=nodes_per_machine,
         )
-        reuses_keys = made.reuses_keys(folder)
+        reuses_keys, moves_monitoring = made.reuses_keys(folder), made.moves_monitoring(folder)
+        if location is not None:
+            check_unscheduled(folder)
+            if reuses_keys or (made.is_secured and made.join_addresses):
+                admin_key(folder)
         made.write(folder)
+        first = folder / made.machines[0].name
+        if location is not None:
+            write_timer(folder, first.name, location)
+            _print_preparation(first, location)
         if reuses_keys:
             say(f"The new cluster uses the existing credentials in {shell_word(folder / KEYS)}.")
         _print_steps(folder, made)
+        if location is not None:
+            _print_timer_steps(first, location)
+        if moves_monitoring:
+            say(f"The monitoring files have moved to {shell_word(monitoring_folder(folder))}.")
         _print_monitoring(folder)
 
 
-def _write_templates(folder: Path, image: str | None, *, monitoring: bool, kubernetes: bool) -> None:
+def _write_templates(
+    folder: Path, image: str | None, backup_to: str | None, *, monitoring: bool, kubernetes: bool
+) -> None:
+    from kvbus.cli.cluster.init.backup_schedule import backup_location, write_cron_job
     from kvbus.cli.cluster.init.scrape_targets import scrape_targets
 
-    check_absent(folder, [name for name, wanted in ((MONITORING, monitoring), (KUBERNETES, kubernetes)) if wanted])
+    location = None if backup_to is None else backup_location(backup_to)
+    monitoring_name = monitoring_folder(folder).name
+    check_absent(folder, [name for name, wanted in ((monitoring_name, monitoring), (KUBERNETES, kubernetes)) if wanted])
     with staging(folder) as place:
         if monitoring:
-            write_monitoring(place / MONITORING, scrape_targets(folder))
+            write_monitoring(place / monitoring_name, scrape_targets(folder))
         if kubernetes:
-            write_kubernetes(place / KUBERNETES, image)
+            write_kubernetes(place / KUBERNETES)
+            if location is not None:
+                write_cron_job(place / KUBERNETES, location)
+            if image is not None:
+                set_image(place / KUBERNETES, image)
+        elif location is not None:
+            _add_timer(folder, location)
     if kubernetes:
         where = shell_word(folder / KUBERNETES)
         say(
@@ -125,13 +158,62 @@ def _write_templates(folder: Path, image: str | None, *, monitoring: bool, kuber
         )
         say("  kvbus keygen && kubectl create secret generic kvbus-keys --from-file=keys")
         say(f"  {where}/apply.sh")
+        if location is not None:
+            _print_cron_job_steps(folder / KUBERNETES, location)
     if monitoring:
         _print_monitoring(folder)
 
 
+def _add_timer(folder: Path, location: BackupLocation) -> None:
+    """Schedule the backups of a cluster that is already deployed."""
+    from kvbus.cli.cluster.init.backup_schedule import check_unscheduled, write_timer
+
+    check_unscheduled(folder)
+    home = write_timer(folder, None, location)
+    _print_preparation(home, location)
+    say(f"Copy the files in {shell_word(home)} to {CONFIG_DIR} on {home.name}.")
+    _print_timer_steps(home, location)
+
+
+def _print_preparation(home: Path, location: BackupLocation) -> None:
+    from kvbus.cli.cluster.init.backup_schedule import ENVIRONMENT_FILE
+
+    if location.is_bucket:
+        say(f"First, enter the endpoint and the credentials for S3 in {shell_word(home / ENVIRONMENT_FILE)}.")
+
+
+def _print_timer_steps(home: Path, location: BackupLocation) -> None:
+    from kvbus.cli.cluster.init.backup_schedule import KEY_FILE, SERVICE_FILE, TIMER_FILE
+
+    if not location.is_bucket:
+        where = shell_word(location.text)
+        say(f"On {home.name}, mount storage from outside the cluster at {where}, and let the user kvbus write to it.")
+    say(f"To schedule the backups and take the first one, run as root on {home.name}:")
+    if location.is_bucket:
+        say("  /opt/kvbus/bin/pip install 'obstore>=0.12'")
+    if (home / KEY_FILE).exists():
+        say(f"  chown kvbus {CONFIG_DIR}/{KEY_FILE}")
+    say(f"  systemctl link {CONFIG_DIR}/{SERVICE_FILE}")
+    say(f"  systemctl enable --now {CONFIG_DIR}/{TIMER_FILE}")
+    say(f"  systemctl start {SERVICE_FILE}")
+
+
+def _print_cron_job_steps(place: Path, location: BackupLocation) -> None:
+    from kvbus.cli.cluster.init.backup_schedule import CRON_JOB_FILE
+
+    if location.is_bucket:
+        say("To schedule the backups, write the AWS_ variables for S3 to the file backup.env, and run:")
+        say("  kubectl create secret generic kvbus-backup --from-env-file=backup.env")
+    else:
+        say("To schedule the backups, create a PersistentVolumeClaim named kvbus-backup, and run:")
+    say(f"  kubectl apply --filename {shell_word(place / CRON_JOB_FILE)}")
+    say("  kubectl create job --from=cronjob/kvbus-backup kvbus-backup-first")
+
+
 def _print_monitoring(folder: Path) -> None:
-    where = shell_word(folder / MONITORING)
-    if has_own_targets(folder / MONITORING):
+    place = monitoring_folder(folder)
+    where = shell_word(place)
+    if has_own_targets(place):
         say(f"{where} has the files for Prometheus and Grafana. {TARGETS_FILE} lists the nodes to scrape.")
     else:
         say(f"{where} was left unchanged. For new monitoring files, run: kvbus init --monitoring --dir ANOTHER_DIR")
@@ -144,22 +226,22 @@ def _print_steps(folder: Path, made: Plan) -> None:
     from kvbus.security.key_files import FIRST_CLIENT
 
     where = shell_word(folder)
-    configs = f"{_CONFIG_DIR}/{'*.toml' if made.is_secured or made.instances else CONFIG_FILE}"
-    own = f"{configs} {_CONFIG_DIR}/*.key" if made.is_secured else configs
+    configs = f"{CONFIG_DIR}/{'*.toml' if made.is_secured or made.instances else CONFIG_FILE}"
+    own = f"{configs} {CONFIG_DIR}/*.key" if made.is_secured else configs
     key = f"KVBUS_KEY={where}/{KEYS}/{FIRST_CLIENT}.key " if made.is_secured else ""
     clients = [*made.join_addresses, *(node.client for node in made.nodes if node.number <= 1)]
     say(f"{where} has a directory for each machine. Install kvbus in /opt/kvbus on each one, then run as root:")
-    say(f"  useradd --system kvbus; install -d {_CONFIG_DIR}")
+    say(f"  useradd --system kvbus; install -d {CONFIG_DIR}")
     say("On this machine:")
     for machine in made.machines:
-        say(f"  scp {where}/{machine.name}/* root@{machine.host}:{_CONFIG_DIR}/")
+        say(f"  scp {where}/{machine.name}/* root@{machine.host}:{CONFIG_DIR}/")
     say("On each machine:")
     say(f"  chown kvbus {own}")
     if made.instances:
-        say(f"  cp {_CONFIG_DIR}/{TEMPLATE_UNIT_FILE} /etc/systemd/system/")
+        say(f"  cp {CONFIG_DIR}/{TEMPLATE_UNIT_FILE} /etc/systemd/system/")
         say(f"  systemctl enable --now {' '.join(f'kvbus@{number}' for number in made.instances)}")
     else:
-        say(f"  systemctl enable --now {_CONFIG_DIR}/{UNIT_FILE}")
+        say(f"  systemctl enable --now {CONFIG_DIR}/{UNIT_FILE}")
     say("On this machine:")
     say(f"  export {key}KVBUS_CONNECT={','.join(clients).replace('tcp://', '')}")
     say("  kvbus status")

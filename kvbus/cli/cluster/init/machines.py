@@ -9,7 +9,7 @@ from ipaddress import ip_address
 
 from kvbus.errors import ConfigError
 
-DATA_DIR = "/var/lib/kvbus"
+CONFIG_DIR, DATA_DIR = "/etc/kvbus", "/var/lib/kvbus"
 CLIENT_PORT, PEER_PORT, GOSSIP_PORT, HTTP_PORT = 7400, 7401, 7402, 7403
 _PORTS_PER_NODE = 10
 _EXAMPLE = "n1=10.0.0.1,n2=10.0.0.2,n3=10.0.0.3"

@@ -20,7 +20,15 @@ from kvbus.cli.cluster.init.node_files import (
 )
 from kvbus.cli.cluster.init.scrape_targets import scrape_targets
 from kvbus.cli.cluster.init.staging import check_absent, staging
-from kvbus.cli.cluster.init.templates import MONITORING, has_own_targets, write_monitoring, write_targets
+from kvbus.cli.cluster.init.templates import (
+    MONITORING,
+    MOVED_MONITORING,
+    has_monitoring_files,
+    has_own_targets,
+    monitoring_folder,
+    write_monitoring,
+    write_targets,
+)
 from kvbus.config.loader import load_config
 from kvbus.errors import ConfigError
 from kvbus.local.config_files import cluster_name
@@ -81,6 +89,10 @@ class Plan:
         """Return whether a new cluster uses credentials that are already in ``folder``."""
         return self.is_secured and not self.join_addresses and (folder / KEYS / CLUSTER_FILE).exists()
 
+    def moves_monitoring(self, folder: Path) -> bool:
+        """Return whether a new machine takes over the name of the directory that has the monitoring files."""
+        return any(each.name == MONITORING for each in self.machines) and has_monitoring_files(folder / MONITORING)
+
     def write(self, folder: Path) -> None:
         """Write either all files or none of them. Of existing monitoring files, only the list of targets changes.
 
@@ -98,20 +110,26 @@ class Plan:
             raise ConfigError(
                 f"--members: the name {KEYS} is reserved for the credentials directory; choose another name"
             )
-        check_absent(folder, [*names, KEYS] if makes_keys else names)
+        moves_monitoring = self.moves_monitoring(folder)
+        if moves_monitoring and MOVED_MONITORING in names:
+            raise ConfigError(f"--members: the monitoring files need the name {MOVED_MONITORING}; choose another name")
+        new_names = [MOVED_MONITORING if moves_monitoring and name == MONITORING else name for name in names]
+        check_absent(folder, [*new_names, KEYS] if makes_keys else new_names)
         if self.is_secured and self.join_addresses and not (folder / KEYS / CLUSTER_FILE).exists():
             raise ConfigError(
                 f"{folder / KEYS} has no {CLUSTER_FILE}; restore the cluster's credentials to that directory"
             )
-        monitoring = folder / MONITORING
+        monitoring = folder / MOVED_MONITORING if MONITORING in names else monitoring_folder(folder)
         with staging(folder) as place:
             if makes_keys:
                 make_cluster(place / KEYS)
             for machine in self.machines:
                 self._write_machine(place / machine.name, machine)
             targets = [*scrape_targets(folder), *scrape_targets(place)]
-            if MONITORING not in names and not monitoring.exists():
-                write_monitoring(place / MONITORING, targets)
+            if moves_monitoring:
+                (folder / MONITORING).rename(monitoring)
+            elif monitoring.name not in names and not monitoring.exists():
+                write_monitoring(place / monitoring.name, targets)
         if has_own_targets(monitoring):
             write_targets(monitoring, targets)
 

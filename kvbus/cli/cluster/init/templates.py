@@ -10,6 +10,8 @@ from pathlib import Path
 from kvbus.errors import ConfigError
 
 MONITORING, KUBERNETES = "monitoring", "kubernetes"
+MOVED_MONITORING = "monitoring-files"
+"""The directory of the monitoring files in a cluster that has a machine named ``monitoring``."""
 TARGETS_FILE = "targets.yml"
 _PACKAGE = Path(__file__).resolve().parents[3]
 _MONITORING_FILES = (
@@ -21,6 +23,18 @@ _MONITORING_FILES = (
 )
 _TARGETS_HEADING = "# The HTTP addresses of the nodes."
 _IMAGE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:/@-]*")
+
+
+def monitoring_folder(folder: Path) -> Path:
+    """Return the directory in ``folder`` that has the monitoring files, or that would get them."""
+    usual, moved = folder / MONITORING, folder / MOVED_MONITORING
+    is_machine = any(usual.glob("kvbus*.toml"))
+    return moved if is_machine or (has_monitoring_files(moved) and not usual.exists()) else usual
+
+
+def has_monitoring_files(place: Path) -> bool:
+    """Return whether ``place`` is a directory that :func:`write_monitoring` created."""
+    return (place / "rules" / "kvbus.yml").is_file() or has_own_targets(place)
 
 
 def write_monitoring(place: Path, targets: Sequence[str]) -> None:
@@ -42,17 +56,21 @@ def write_targets(place: Path, targets: Sequence[str]) -> None:
     (place / TARGETS_FILE).write_text(f"{heading}- targets: {json.dumps(targets)}\n", encoding="utf-8")
 
 
-def write_kubernetes(place: Path, image: str | None) -> None:
-    """Create ``place`` with the manifests, which then run ``image`` if it is given.
+def write_kubernetes(place: Path) -> None:
+    """Create ``place`` with the manifests."""
+    _copy("kubernetes", ("*.yaml", "apply.sh", "Dockerfile"), place)
+    (place / "apply.sh").chmod(0o755)
+
+
+def set_image(place: Path, image: str) -> None:
+    """Make the manifests in ``place`` run ``image``.
 
     Raises:
         ConfigError: ``image`` is not the name of an image.
     """
-    if image is not None and _IMAGE.fullmatch(image) is None:
+    if _IMAGE.fullmatch(image) is None:
         raise ConfigError(f"--image: {image!r} is not the name of an image; write REGISTRY/kvbus:TAG")
-    _copy("kubernetes", ("*.yaml", "apply.sh", "Dockerfile"), place)
-    (place / "apply.sh").chmod(0o755)
-    for manifest in place.glob("*.yaml") if image is not None else ():
+    for manifest in place.glob("*.yaml"):
         text = manifest.read_text(encoding="utf-8")
         manifest.write_text(text.replace(" image: kvbus\n", f' image: "{image}"\n'), encoding="utf-8")
 

@@ -1,0 +1,131 @@
+"""The files that schedule backups: a systemd timer for one machine, or a Kubernetes CronJob."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from importlib.resources import files
+from pathlib import Path, PurePosixPath
+from posixpath import normpath
+from string import Template
+
+from kvbus.cli.backup.stores import is_bucket
+from kvbus.cli.cluster.init.machines import CONFIG_DIR, DATA_DIR
+from kvbus.cli.cluster.init.node_files import read_node_files
+from kvbus.cli.cluster.init.plan import KEYS
+from kvbus.cli.cluster.init.staging import check_absent, staging
+from kvbus.config.loader import load_config
+from kvbus.errors import ConfigError
+from kvbus.security.key_files import FIRST_CLIENT
+
+SERVICE_FILE, TIMER_FILE, ENVIRONMENT_FILE = "kvbus-backup.service", "kvbus-backup.timer", "backup.env"
+CRON_JOB_FILE = "backup.yaml"
+KEY_FILE = "backup.key"
+_ENVIRONMENT = """\
+# The endpoint and the credentials for S3. docs/BACKUP.md lists further variables.
+AWS_ENDPOINT_URL=
+AWS_ACCESS_KEY_ID=
+AWS_SECRET_ACCESS_KEY=
+"""
+_RESERVED_FOLDERS = (DATA_DIR, CONFIG_DIR, "/opt/kvbus", "/keys")
+
+
+@dataclass(frozen=True, slots=True)
+class BackupLocation:
+    """The validated value of ``--backup-to``: an ``s3://`` URL or an absolute path."""
+
+    text: str
+    is_bucket: bool
+
+
+def backup_location(text: str) -> BackupLocation:
+    """Parse ``--backup-to``.
+
+    Raises:
+        ConfigError: A scheduled backup cannot use the location.
+    """
+    if not text.isprintable() or any(each in text for each in "\"'\\"):
+        raise ConfigError(f"--backup-to: {text!r} has a quote, a backslash or a control character; remove it")
+    if is_bucket(text):
+        return BackupLocation(text, is_bucket=True)
+    if not text.startswith("/"):
+        raise ConfigError(f"--backup-to: {text!r} is a relative path; name an absolute path or s3://BUCKET/PREFIX")
+    path = PurePosixPath(normpath(f"/{text.lstrip('/')}"))
+    for reserved in map(PurePosixPath, _RESERVED_FOLDERS):
+        if path.is_relative_to(reserved) or reserved.is_relative_to(path):
+            raise ConfigError(f"--backup-to: {path} overlaps {reserved}, which kvbus uses; name a separate directory")
+    return BackupLocation(str(path), is_bucket=False)
+
+
+def check_unscheduled(folder: Path) -> None:
+    """Check that no machine in ``folder`` has a backup timer.
+
+    Raises:
+        ConfigError: A machine has one.
+    """
+    for timer in folder.glob(f"*/{TIMER_FILE}"):
+        raise ConfigError(
+            f"{timer} already schedules backups; omit --backup-to, and edit {timer.with_name(SERVICE_FILE)} to change "
+            "their location"
+        )
+
+
+def admin_key(folder: Path) -> Path:
+    """Return the credentials file that the backups use.
+
+    Raises:
+        ConfigError: The file is missing.
+    """
+    path = folder / KEYS / f"{FIRST_CLIENT}.key"
+    if not path.is_file():
+        raise ConfigError(f"--backup-to needs {path}; copy the credentials of a client with the admin role there")
+    return path
+
+
+def write_timer(folder: Path, machine: str | None, location: BackupLocation) -> Path:
+    """Add the timer and its service to the directory of a machine, or of the first one. Return that directory.
+
+    Raises:
+        ConfigError: ``folder`` has no machine, or one of the files exists, or the credentials are missing.
+    """
+    paths = [path for path in read_node_files(folder) if machine in (None, path.parent.name)]
+    if not paths:
+        raise ConfigError(f"{folder} has no machines to run the backups; pass --members or --kubernetes")
+    config, home = load_config(paths[0], {}), paths[0].parent
+    # The machine's own node comes first, because its address stays valid when other machines are replaced.
+    members = sorted(config.members, key=lambda member: member.name != config.name)
+    addresses = [*(member.client for member in members), *config.join]
+    settings = [f"Environment=KVBUS_CONNECT={','.join(addresses).replace('tcp://', '').replace('%', '%%')}"]
+    quoted = f'"{location.text.replace("%", "%%")}"'
+    with staging(home) as place:
+        if config.keys:
+            (place / KEY_FILE).symlink_to(Path("..", KEYS, admin_key(folder).name))
+            settings.append(f"Environment=KVBUS_KEY={CONFIG_DIR}/{KEY_FILE}")
+        if location.is_bucket:
+            (place / ENVIRONMENT_FILE).touch(mode=0o600)
+            (place / ENVIRONMENT_FILE).write_text(_ENVIRONMENT, encoding="utf-8")
+            settings.append(f"EnvironmentFile={CONFIG_DIR}/{ENVIRONMENT_FILE}")
+        else:
+            settings.append(f"ReadWritePaths={quoted}")
+        mounts = "" if location.is_bucket else f"RequiresMountsFor={quoted}\n"
+        _render(place / SERVICE_FILE, location=quoted.replace("$", "$$"), mounts=mounts, settings="\n".join(settings))
+        _render(place / TIMER_FILE)
+        check_absent(home, [path.name for path in place.iterdir()])
+    return home
+
+
+def write_cron_job(place: Path, location: BackupLocation) -> None:
+    """Add the CronJob to the directory of the Kubernetes manifests."""
+    quoted = json.dumps(location.text, ensure_ascii=False)
+    if location.is_bucket:
+        container, volume = "envFrom: [{ secretRef: { name: kvbus-backup } }]", ""
+    else:
+        container = f"  - {{ name: backups, mountPath: {quoted} }}"
+        volume = "            - { name: backups, persistentVolumeClaim: { claimName: kvbus-backup } }"
+    # Kubernetes expands $(NAME) in arguments, and reduces $$ to $.
+    _render(place / CRON_JOB_FILE, location=quoted.replace("$", "$$"), container=container, volume=volume)
+
+
+def _render(path: Path, **values: str) -> None:
+    template = files("kvbus.cli.cluster.init").joinpath(path.name).read_text(encoding="utf-8")
+    path.write_text(f"{Template(template).substitute(values).rstrip()}\n", encoding="utf-8")
