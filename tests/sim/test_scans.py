@@ -15,6 +15,7 @@ from kvbus.core.types import Epoch, NodeIndex
 from kvbus.ports.mode import Limits
 from kvbus.wire.peer_frames import pack_head, unpack_head
 from kvbus_modes.ap.frames import MAX_SCAN_PARTITIONS, SCAN, SCAN_ANSWER, read_scan, write_payload
+from kvbus_modes.ap.versions.context import ENTRY, VECTOR_OF_ONE
 from tests.sim.copies import store, version
 from tests.sim.world import Reply, World
 
@@ -156,8 +157,21 @@ def test_queued_scans_fail_at_their_deadline_or_on_a_lost_link(lost: bool) -> No
     assert world.nodes[0].pending() == 0
 
 
+@pytest.mark.parametrize(("nodes", "most_requests"), [(3, 13), (5, 40)])
+def test_tombstones_are_skipped_with_few_requests(nodes: int, most_requests: int) -> None:
+    world = World(nodes)
+    context = VECTOR_OF_ONE + ENTRY.pack(9, 4, 1)
+    for node in range(nodes):
+        store(world, node, {b"%d" % number: version(None, context=context) for number in range(8000)})
+    asked: list[bytes] = []
+    world.network.tap = lambda way, frames: asked.extend(frames)
+    reply = world.ask(0, "scan", limit=1, r=2)
+    assert (reply["keys"], reply["cursor"]) == ([], None)
+    assert sum(frame[0] == SCAN for frame in asked) <= most_requests
+
+
 def test_slow_page_ends_early_and_the_next_page_continues() -> None:
-    world = deleted(3000, b"kept")
+    world = deleted(10_000, b"kept")
     world.network.slow = {(1, 0): 0.1, (2, 0): 0.1}
     found = pages(world, 0, limit=20, deadline_ms=1000)
     assert [page["ok"] for page in found] == [True] * len(found)

@@ -41,7 +41,7 @@ from kvbus_modes.ap.batch import MOVING, PEER_UNREADABLE, REBUILDING, Batch, Quo
 from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData
 from kvbus_modes.ap.frames import MAX_SCAN_PARTITIONS, REVERSE, SCAN, scan_payload
 from kvbus_modes.ap.replica.ranges import ANSWER_WORK, UNREADABLE_RANGE, Range, collect, partitions_of
-from kvbus_modes.ap.versions.expiry import remaining_ttls
+from kvbus_modes.ap.versions.expiry import dead_since, remaining_ttls
 from kvbus_modes.ap.versions.siblings import merge, read
 from kvbus_modes.ap.versions.typed_reads import read_typed
 
@@ -87,7 +87,8 @@ class ScanBatch(Batch):
     stride: int
     """A multiplier for the number of keys requested from each replica.
 
-    It doubles after each truncated response within a run, so that skipping many tombstones takes few round trips.
+    It grows after each truncated response, so that skipping many tombstones takes few round trips. Later runs keep it,
+    because tombstones are spread over all partitions.
     """
     queued: bool
     """Whether the next run is queued. If so, the quorum state belongs to the previous run and must not be evaluated."""
@@ -179,7 +180,7 @@ class ScanCoordinator:
             batch.damage = MOVING if is_moving else PEER_UNREADABLE
             self._check_quorum(batch, now, wall_ms, out)
             return
-        fits = found.is_valid_for(batch.start, batch.end, batch.request.prefix)
+        fits = found.is_valid_for(batch.start, batch.end, batch.request.prefix, batch.answers.values())
         if fits:
             batch.mark_answered(node)
             batch.answers[node] = found
@@ -335,7 +336,8 @@ class ScanCoordinator:
             self._fail(batch, TooManySiblings(str(error)), now, out)
             return
         newest, typed = batch.keyspace.conflicts == "newest", batch.keyspace.typed
-        for key in sorted(records, reverse=reverse):
+        live = records if typed else [key for key, record in records.items() if dead_since(record) > wall_ms]
+        for key in sorted(live, reverse=reverse):
             try:
                 values, ttls = (
                     read_typed(records[key], wall_ms) if typed else (read(records[key], wall_ms, newest)[0], [])
@@ -350,13 +352,12 @@ class ScanCoordinator:
                 batch.lives.append(ttls or remaining_ttls(records[key], wall_ms, newest))
         if frontiers:
             batch.start, batch.end = (batch.start, low) if reverse else (high, batch.end)
-            batch.stride = min(batch.stride * 2, ANSWER_WORK)
+            batch.stride = min(batch.stride * 4, ANSWER_WORK)
         elif (following := batch.request.next_partition(batch.last_partition + 1)) >= self._topology.partitions:
             self._send_page(batch, None, now, out)
             return
         else:
             batch.start = batch.keyspace.engine_head(following)
-            batch.stride = 1
         if batch.is_late(now):
             self._send_page(batch, batch.end if reverse else batch.start, now, out)
         else:
@@ -399,6 +400,8 @@ class ScanCoordinator:
 def _merged(answers: Sequence[Range], low: bytes, high: bytes) -> dict[bytes, bytes]:
     records: dict[bytes, bytes] = {}
     for answer in answers:
+        if records and answer.keys == answers[0].keys and answer.records == answers[0].records:
+            continue
         for key, record in zip(answer.keys, answer.records, strict=True):
             if low <= key < high:
                 records[key] = record if key not in records else merge(records[key], record)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import pairwise
 from struct import pack
 from typing import NamedTuple
@@ -32,8 +33,13 @@ class Range(NamedTuple):
     exhausted: bool
     work: int = 0
 
-    def is_valid_for(self, start: bytes, end: bytes, prefix: bytes) -> bool:
-        """Return whether this is a valid response, with ascending keys in the requested range and valid records."""
+    def is_valid_for(self, start: bytes, end: bytes, prefix: bytes, trusted: Iterable[Range] = ()) -> bool:
+        """Return whether this is a valid response, with ascending keys in the requested range and valid records.
+
+        Replicas are usually equal, so the check is skipped if ``trusted`` has an equal response to the same request.
+        """
+        if self.keys and any(self.keys == other.keys and self.records == other.records for other in trusted):
+            return True
         keys = self.keys
         if not keys:
             return self.exhausted
@@ -81,10 +87,10 @@ def work_of(record: bytes) -> int:
     """Estimate the cost of validating, merging and reading ``record``.
 
     Contexts and siblings have to be parsed, but values do not. A record with one sibling and a typical context costs 1
-    or 2 units, which is about 2 µs.
+    unit, which is about 2 µs.
     """
     if record.startswith(ONE_SIBLING) and len(record) >= ONE_BYTES:
         context_bytes: int = ONE.unpack_from(record)[7]
-        return 1 + context_bytes // _CONTEXT_BYTES_A_RECORD
+        return max(1, context_bytes // _CONTEXT_BYTES_A_RECORD)
     contexts = [span.value_begin - span.context_begin for span in spans(record)]
     return 1 + _SIBLING_WORK * len(contexts) + sum(contexts) // _CONTEXT_BYTES_A_RECORD
