@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import pytest
 
-from kvbus.errors import ClientError, NoQuorum, ShuttingDown
+from kvbus.errors import ClientError, NoQuorum, RequestTimeout, ShuttingDown
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
 from tests.sim.flushed import KEYS, flushed, value_of
@@ -179,3 +179,22 @@ def test_rebuild_sends_each_key_once_and_uses_both_peers() -> None:
     sent = [world.processes[name].metrics.merkle_keys_repaired_total - before[name] for name in ("n1", "n3")]
     assert min(sent) > 6000
     assert sum(sent) < 26_000
+
+
+@pytest.mark.parametrize("coordinator", ["n1", "n3"])
+def test_rebuilding_replica_does_not_count_for_a_strict_delete_without_a_context(coordinator: str) -> None:
+    world = World(3, partitions=1)
+    world.settle()
+    world.stop("n3")
+    with world.client("n1") as client:
+        client.put(b"session", b"logged in", w=2)
+    world.stop("n2")
+    emptied(world, "n1")
+    world.start("n3")
+    world.timeline.run(5)
+    assert world.processes["n1"].node.stats()["ap_filling"]
+    with world.client(coordinator, deadline_ms=500) as client:
+        client.put(b"other", b"1", w=2)
+        with pytest.raises(RequestTimeout, match="being rebuilt"):
+            client.delete(b"session", w=2)
+        client.delete(b"other")

@@ -245,10 +245,23 @@ class WriteCoordinator:
         if None in columns.contexts and not versions.again:
             flags |= REPLACES | WITH_VALUES if keyspace.typed else REPLACES
         self._send(batch, flags, digest + payload, now, out)
+        if self._replica.is_filling and flags & REPLACES and requirement.demanded and not keyspace.typed:
+            self._discount_deletes(batch)
         if lsn is None:
             self._check_quorums(batch, now, out)
         else:
             self._replica.when_durable(lsn, partial(self._on_local_durable, batch))
+
+    def _discount_deletes(self, batch: WriteBatch) -> None:
+        """Keep this rebuilding node from counting towards the quorum of the deletes without a context.
+
+        Such a delete relies on its quorum to know the earlier writes, which this node may have lost.
+        """
+        operations = enumerate(zip(batch.columns.values, batch.columns.contexts, strict=True))
+        if deletes := tuple(index for index, (value, context) in operations if value is None and context is None):
+            batch.split_failed(deletes)
+            for straggler in batch.stragglers.values():
+                straggler.mark_lost(self._me)
 
     def _merge_touched(self, versions: Versions, payload: bytes, out: Effects) -> Lsn | None:
         """Merge touched records into the local replica, and return the LSN of the write.

@@ -17,6 +17,7 @@ from kvbus_modes.ap.replica.ownership import Ownership, mark_unreadable
 from kvbus_modes.ap.replica.ranges import UNREADABLE_RANGE, collect, partitions_of
 from kvbus_modes.ap.replica.relays import Relays
 from kvbus_modes.ap.replica.store import Kept, Replica
+from kvbus_modes.ap.versions.expiry import deletes_among
 from kvbus_modes.ap.versions.record import without_values
 
 
@@ -61,6 +62,9 @@ class PeerRequestHandler:
             if self._replica.is_filling and head.flags & frames.WITH_VALUES:
                 # A typed removal relies on its quorum to report the earlier writes, which this node may have lost.
                 damaged = list(range(len(keys)))
+            elif self._replica.is_filling and head.flags & frames.REPLACES:
+                # So does a delete without a context. A put that misses a version only leaves a sibling.
+                damaged = sorted({*damaged, *deletes_among(records)})
             reported = kept if head.flags & frames.REPLACES else {}
             if reported and not head.flags & frames.WITH_VALUES:
                 reported = {key: without_values(record) for key, record in reported.items()}

@@ -50,6 +50,11 @@ def dead_since(record: bytes) -> float:
     return latest
 
 
+def deletes_among(records: Iterable[bytes]) -> list[int]:
+    """Return the indices of the records that consist of one tombstone, as a delete without a context creates them."""
+    return [at for at, record in enumerate(records) if record.startswith(ONE_SIBLING) and record[_FLAGS] == _DELETED]
+
+
 def remaining_ttls(record: bytes, wall_ms: int, newest: bool = False) -> list[int | None]:
     """Return the remaining TTL in ms of each value that ``siblings.read`` returns, or None if it has no TTL.
 
