@@ -7,6 +7,7 @@ find one changed key among millions by exchanging a few kilobytes. A bucket is t
 
 from __future__ import annotations
 
+import zlib
 from array import array
 from collections.abc import Iterable
 
@@ -30,11 +31,24 @@ def bucket_of(key: bytes) -> int:
 class Tree:
     """The Merkle tree of one replica of a partition. ``keys`` is the number of keys in it."""
 
-    __slots__ = ("keys", "sums")
+    __slots__ = ("_sums", "keys")
 
     def __init__(self) -> None:
-        self.sums = array("Q", bytes(8 * BUCKETS))
+        # The buckets, or the root and the compressed buckets.
+        self._sums: array[int] | tuple[int, bytes] = array("Q", bytes(8 * BUCKETS))
         self.keys = 0
+
+    @property
+    def sums(self) -> array[int]:
+        """The buckets. Reading them expands a compressed tree."""
+        if isinstance(self._sums, tuple):
+            self._sums = array("Q", zlib.decompress(self._sums[1]))
+        return self._sums
+
+    def compress(self) -> None:
+        """Shrink a tree with few keys from 8 KiB to about 12 bytes per key. :meth:`root` does not expand it again."""
+        if self.keys < BUCKETS // 2 and not isinstance(self._sums, tuple):
+            self._sums = self.root(), zlib.compress(self._sums.tobytes(), 1)
 
     def add(self, pairs: Iterable[tuple[bytes, bytes]]) -> None:
         """Add pairs of key and record. A key must not be added twice."""
@@ -44,19 +58,24 @@ class Tree:
             sums[bucket] = (sums[bucket] + fingerprint(key, record)) & _MASK
             self.keys += 1
 
-    def replace(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
-        """Replace the record ``old`` of ``key``, which must be in the tree, with ``new``. None means no record."""
+    def replace(self, key: bytes, old: bytes | int | None, new: bytes | None) -> None:
+        """Replace the record ``old`` of ``key``, which must be in the tree, with ``new``.
+
+        None means no record. The caller may pass the :func:`fingerprint` of the old record instead of the record.
+        """
         if old == new:
             return
         added = 0 if new is None else fingerprint(key, new)
-        removed = 0 if old is None else fingerprint(key, old)
+        removed = fingerprint(key, old) if isinstance(old, bytes) else old or 0
         bucket = bucket_of(key)
         self.sums[bucket] = (self.sums[bucket] + added - removed) & _MASK
         self.keys += (new is not None) - (old is not None)
 
     def root(self) -> int:
         """Return a 64-bit hash of all buckets."""
-        return mmh3.mmh3_x64_128_uintdigest(self.sums.tobytes()) & _MASK
+        if isinstance(self._sums, tuple):
+            return self._sums[0]
+        return mmh3.mmh3_x64_128_uintdigest(self._sums.tobytes()) & _MASK
 
     def differing(self, theirs: array[int]) -> list[int]:
         """Return the buckets that differ from those of another replica."""

@@ -6,6 +6,8 @@ import pytest
 
 from kvbus.sim.network import BadLine
 from kvbus.sim.world import World
+from kvbus_modes.ap.repair import two_rounds
+from kvbus_modes.ap.repair.tombstone_gc import TombstoneCollector
 
 GRACE_SECONDS = 4.0
 KEYS = [b"k%04d" % number for number in range(200)]
@@ -174,3 +176,71 @@ def test_long_delayed_write_does_not_resurrect_a_value(deleter: str) -> None:
         world.timeline.run(5 * GRACE_SECONDS)
         assert not any(client.get(key, r=3).values for key in KEYS)
     assert sum(stored(world).values()) == 0
+
+
+def write_expired(world: World, count: int, prefix: bytes = b"") -> None:
+    with world.client("n1") as client:
+        for start in range(0, count, 1000):
+            keys = [prefix + b"%d" % number for number in range(start, min(count, start + 1000))]
+            client.put_many(dict.fromkeys(keys, b""), ttl_ms=1)
+
+
+def lag_seconds(world: World, name: str) -> int:
+    return world.processes[name].node.stats()["ap_collection_lag_seconds"]
+
+
+def test_one_collection_removes_any_number_of_keys() -> None:
+    world = World(1, tombstone_grace_seconds=60.0, partitions=4)
+    world.settle()
+    write_expired(world, 70_000)
+    metrics = world.processes["n1"].metrics
+    while not metrics.collected_keys_total:
+        world.timeline.run(1)
+    world.timeline.run(5)
+    assert metrics.collected_keys_total == 70_000
+
+
+def test_rounds_that_run_out_of_memory_reach_every_partition(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(two_rounds, "_MAX_AGREED_BYTES", 1)
+    world = started(1)
+    write_expired(world, 1200)
+    while not world.processes["n1"].metrics.collected_keys_total:
+        world.timeline.run(0.5)
+    world.timeline.run(1)
+    assert stored(world)["n1"] > 600
+    world.timeline.run(10 * GRACE_SECONDS)
+    assert stored(world) == {"n1": 0}
+
+
+def test_only_one_owner_proposes_a_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    checked, matches = [], TombstoneCollector._matches
+    monkeypatch.setattr(TombstoneCollector, "_matches", lambda *given: checked.append(given[1]) or matches(*given))
+    world = World(3, tombstone_grace_seconds=120.0, repair_seconds=10.0, partitions=4)
+    world.settle()
+    write_expired(world, 100)
+    for name in world.names:
+        world.processes[name].clock.jump_ms(3_600_000)
+    world.timeline.run(100)
+    assert sum(stored(world).values()) == 0
+    # Each of the two other members checks each key in both rounds.
+    assert len(checked) == 4 * 100
+
+
+def test_collection_keeps_up_with_continuous_writes_over_slow_links() -> None:
+    world = started(repair_seconds=5.0)
+    world.rule([(one, other) for one in world.names for other in world.names if one != other], BadLine(delay=0.15))
+    for batch in range(60):
+        write_expired(world, 500, b"%d " % batch)
+        world.timeline.run(0.7)
+    assert max(stored(world).values()) < 10_000
+
+
+def test_lag_grows_while_collection_is_blocked_and_returns_to_zero() -> None:
+    world = started()
+    world.kill("n3")
+    write_expired(world, 100)
+    world.timeline.run(30)
+    assert 24 <= lag_seconds(world, "n1") <= 30 - GRACE_SECONDS
+    world.start("n3")
+    world.timeline.run(6 * GRACE_SECONDS)
+    assert [lag_seconds(world, name) for name in world.names] == [0, 0, 0]

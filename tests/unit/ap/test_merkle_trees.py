@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from collections.abc import Sequence
 from random import Random
 from typing import Any, cast
@@ -104,23 +105,69 @@ def test_comparison_finishes_under_continuous_writes(monkeypatch: pytest.MonkeyP
     assert turns < 60
 
 
-def test_change_tracking_uses_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("count", "trees_left"), [(50, 3), (300, 0)])
+def test_change_tracking_uses_bounded_memory_and_large_records_cost_no_tree(
+    count: int, trees_left: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(tree_changes, "_MOST_NOTED_BYTES", 100_000)
     replica = new_replica()
     found = MerkleTrees(replica)
-    keys = [head + b"%03d" % number for head in HEADS for number in range(100)]
-    write(replica, keys, [version(bytes(1000))] * len(keys))
+    keys = [head + b"%03d" % number for head in HEADS for number in range(count)]
+    write(replica, keys, [version(bytes(5000))] * len(keys))
     for head in HEADS:
         finished(found, head)
-    for key in keys[:20] * 20:
+    for key in keys[:10] * 40:
         write(replica, [key], [version(b"")])
     assert len(replica.changes.followed) == 3
-    for key in keys[20:]:
+    for key in keys[10:]:
         write(replica, [key], [version(b"")])
-        assert sum(map(len, filter(None, replica.changes.noted.values()))) < 100_000
-    assert not replica.changes.followed
+        assert sum(len(each) for each in replica.changes.noted.values() if isinstance(each, bytes)) < 100_000
+    assert len(replica.changes.followed) == trees_left
     for head in HEADS:
         assert finished(found, head).sums == scanned(replica, head).sums
+
+
+def test_thousands_of_small_trees_are_built_once_and_use_little_memory() -> None:
+    replica = new_replica()
+    found = MerkleTrees(replica)
+    heads = [b"many" + number.to_bytes(2, "big") for number in range(2000)]
+    write(replica, [head + b"k" for head in heads], [version(b"old")] * len(heads))
+    tracemalloc.start()
+    try:
+        for _ in found.roots(heads):
+            pass
+        assert tracemalloc.get_traced_memory()[0] < 3000 * len(heads)
+    finally:
+        tracemalloc.stop()
+    before = [finished(found, head) for head in heads]
+    write(replica, [heads[0] + b"k"], [version(b"new")])
+    for head, tree in zip(heads, before, strict=True):
+        assert finished(found, head) is tree
+        assert tree.root() == scanned(replica, head).root()
+
+
+def test_a_time_slice_reads_few_large_records() -> None:
+    replica = new_replica()
+    found = MerkleTrees(replica)
+    keys, record = [HEADS[0] + b"%03d" % number for number in range(40)], version(bytes(256 << 10))
+    write(replica, keys, [record] * len(keys))
+    assert sum(1 for _ in found.tree(HEADS[0])) >= 10
+    sizes: list[int] = []
+    for _ in found.read(HEADS[0], lambda pairs: sizes.append(len(pairs))):
+        pass
+    assert (max(sizes), sum(sizes)) == (4, 40)
+    write(replica, keys, [record] * len(keys))
+    assert sum(1 for _ in found.tree(HEADS[0])) >= 5
+
+
+def test_an_abandoned_scan_keeps_the_earliest_expiry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trees, "_SLICE_KEYS", 1)
+    replica = new_replica()
+    found = MerkleTrees(replica)
+    write(replica, [HEADS[0] + b"a", HEADS[0] + b"b"], [version(b""), version(b"", expiry_ms=7)])
+    finished(found, HEADS[0])
+    next(found.slices_with_expiry(HEADS[0]))
+    assert found.earliest_expiry == {HEADS[0]: 7}
 
 
 class Rotting:

@@ -379,7 +379,8 @@ class AntiEntropy:
         name, keys = self._replica.changes.listed.setdefault(head, (next(self._list_names), set()))
         lacks = frames.LACKS if self._replica.is_filling else b""
         try:
-            self._replica.multi_get(sorted(keys))
+            for key in sorted(keys):
+                self._replica.multi_get([key])
         except CorruptionError:
             lacks = frames.LACKS
         yield from self._send_records(sorted(keys))
@@ -403,7 +404,7 @@ class AntiEntropy:
         at, count, is_whole = 0, _WRITE_KEYS, True
         while at < len(keys):
             chosen = list(keys[at : at + count])
-            records = fitting_prefix(self._replica.present(chosen), self._frame_bytes)
+            records = fitting_prefix(self._replica.present_slice(chosen), self._frame_bytes)
             at, count = at + len(records), min(_WRITE_KEYS, 2 * len(records))
             present = [(key, record) for key, record in zip(chosen, records, strict=False) if record is not None]
             if present:

@@ -28,13 +28,15 @@ from kvbus_modes.ap.versions.expiry import dead_since
 from kvbus_modes.ap.versions.pruning import Retired, find_retired
 from kvbus_modes.ap.versions.siblings import EpochLease
 
+_PART_KEYS = 16
+"""The number of keys in one COLLECT request, which is about 1 ms of work for each member."""
+
 
 class ClockPruner(TwoRounds):
     """Runs the prunings that this node initiates, and responds to those of other members."""
 
     _TASK = "pruning"
     _FLAGS = PRUNE
-    _ASKED_KEYS = 16
 
     def __init__(
         self,
@@ -88,9 +90,10 @@ class ClockPruner(TwoRounds):
                 found[key] = fingerprint(key, retired.summary)
             else:
                 del noted[key]
-            if not count % self._ASKED_KEYS:
-                yield None
-        return found
+            if not count % _PART_KEYS:
+                yield found
+                found = {}
+        yield found
 
     def _still_matching(self, fingerprints: Fingerprints) -> Iterator[tuple[bytes, Retired]]:
         records = self._replica.present(list(fingerprints))

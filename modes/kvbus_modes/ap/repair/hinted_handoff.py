@@ -10,7 +10,6 @@ A partition of a keyspace is identified by its ``head``, the prefix of its keys 
 from __future__ import annotations
 
 from collections.abc import Generator, Mapping, Sequence
-from itertools import islice
 
 from kvbus.core.keyspace import AFTER_ALL, Keyspace, partition_of_key
 from kvbus.core.quorum import mask_of
@@ -29,7 +28,7 @@ from kvbus_modes.ap.repair.background import (
     redirect_to,
 )
 from kvbus_modes.ap.repair.salvage import send_readable, write_to
-from kvbus_modes.ap.replica.store import Replica
+from kvbus_modes.ap.replica.store import Replica, take_slice
 
 _NAME = "fallback copies"
 _BATCH_KEYS = 128
@@ -168,7 +167,7 @@ class HintedHandoff:
                 if not fresh and self._replica.drop(head):
                     break
                 chosen = sorted(fresh)[:_BATCH_KEYS]
-                found = dict(zip(chosen, fitting_prefix(self._replica.present(chosen)), strict=False))
+                found = dict(zip(chosen, fitting_prefix(self._replica.present_slice(chosen)), strict=False))
                 fresh.difference_update(found)
                 if keys := [key for key in found if found[key]]:
                     yield from write_to(receivers, keys, list(filter(None, found.values())))
@@ -192,7 +191,7 @@ class HintedHandoff:
             # Building a Merkle tree of the remaining records is cheaper than updating it for each removal.
             self._replica.changes.forget(head)
             start = head
-            while pairs := list(islice(self._replica.iterate(start, head + AFTER_ALL), _BATCH_KEYS)):
+            while pairs := take_slice(self._replica.iterate(start, head + AFTER_ALL), _BATCH_KEYS)[0]:
                 if head not in self._owners:
                     # The partition has moved back to this node.
                     return
@@ -217,6 +216,8 @@ class HintedHandoff:
         """
         while fresh and (owners := self._owners.get(head)) and not mask_of(owners) & ~self._links.reachable():
             chosen = sorted(fresh)[:_BATCH_KEYS]
+            # The second lookup raises an error for a corrupt record, which the first one treats as absent.
+            chosen = chosen[: len(self._replica.present_slice(chosen))]
             found = dict(zip(chosen, fitting_prefix(self._replica.multi_get(chosen)), strict=False))
             fresh.difference_update(found)
             keys, records = [key for key in found if found[key]], list(filter(None, found.values()))
@@ -256,7 +257,7 @@ class HintedHandoff:
         holders = delivered | 1 << self._me | sum(1 << owner for owner in receivers)
         is_everywhere = all(holders >> owner & 1 for owner in owners)
         start, is_empty = head, True
-        while pairs := list(islice(self._replica.iterate(start, head + AFTER_ALL), _BATCH_KEYS)):
+        while pairs := take_slice(self._replica.iterate(start, head + AFTER_ALL), _BATCH_KEYS)[0]:
             is_empty = False
             records = [record for record in fitting_prefix([record for _, record in pairs]) if record is not None]
             keys = [key for key, _ in pairs[: len(records)]]

@@ -8,7 +8,8 @@ A partition of a keyspace is identified by its ``head``, the prefix of its keys 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
+from itertools import islice
 from math import inf
 
 from kvbus.core.keyspace import ENGINE_HEAD_BYTES
@@ -30,8 +31,11 @@ _SCAN_WORK = 8
 """The cost of starting a scan, expressed as the number of records that could be read in that time."""
 _RENEWED_KEYS_A_SECOND = 4000
 """The rate at which expired trees are built again, in keys per second. This takes about 1% of a core."""
-_MAX_TREES = 1024
-"""The most trees that are kept in memory, at 8 KiB each. Evicted trees are built again on demand."""
+_EXPANDED_TREES = 1024
+"""With more trees than this, at 8 KiB each, those with few keys are compressed.
+
+No tree is evicted, because each round of anti-entropy needs all of them.
+"""
 _MAX_PRUNABLE = 1 << 16
 """The most keys that wait for pruning. Another key is noted again when it is written or its tree is built again."""
 
@@ -46,8 +50,10 @@ class MerkleTrees:
     def __init__(self, replica: Replica, prunable_actors: int = PRUNABLE_ACTORS) -> None:
         self._replica = replica
         self._changes = replica.changes
-        # Maps each partition to the earliest deletion or expiry time (Unix ms) among the records read so far.
+        # Maps each partition to a lower bound on the deletion and expiry times (Unix ms) of the records read so far.
         self.earliest_expiry: dict[bytes, float] = {}
+        # The values that replace those of ``earliest_expiry`` when the scans of :meth:`slices_with_expiry` finish.
+        self._recomputed: dict[bytes, float] = {}
         # The keys that had long vector clocks when they were read. Clock pruning removes keys from here.
         self.prunable: dict[bytes, None] = {}
         self._prunable_actors = prunable_actors
@@ -92,17 +98,20 @@ class MerkleTrees:
         changes.written.discard(head)
         partition = changes.followed.get(head) or self._begin(head)
         while partition.reached < partition.end:
-            pairs = self._replica.slice(partition.reached, _SLICE_KEYS)
+            pairs, has_more = self._replica.slice(partition.reached, _SLICE_KEYS)
             changes.drop(key for key, _ in pairs)
             partition.tree.add(pairs)
-            partition.reached = partition.end if len(pairs) < _SLICE_KEYS else pairs[-1][0] + b"\0"
+            partition.reached = pairs[-1][0] + b"\0" if has_more else partition.end
             self._note_expiries(head, pairs)
             self._note_prunable(pairs)
-            if self._should_yield(len(pairs) + _SCAN_WORK):
+            if self._should_yield(_work_of(pairs, has_more)):
                 yield None
-        for _ in range(0, len(changes.noted), _SLICE_KEYS):
-            if self._should_yield(self._catch_up()):
-                yield None
+        left = len(changes.noted)
+        while left > 0 and changes.noted:
+            left -= self._catch_up()
+            yield None
+        if len(changes.followed) > _EXPANDED_TREES:
+            partition.tree.compress()
         return partition.tree
 
     def read(self, head: bytes, take: Callable[[list[tuple[bytes, bytes]]], object]) -> Generator[None, bytes, None]:
@@ -111,61 +120,58 @@ class MerkleTrees:
         Raises:
             CorruptionError: Part of the replica is corrupt.
         """
+        for pairs, is_time_up in self._slices(head):
+            take(pairs)
+            if is_time_up:
+                yield None
+
+    def slices_with_expiry(self, head: bytes) -> Iterator[tuple[list[tuple[bytes, bytes]], bool]]:
+        """Yield the partition's records in slices, each with whether the caller should end its time slice.
+
+        A scan that reaches the end recomputes the partition's ``earliest_expiry``, whose old value may belong to a
+        record that has since been removed. Only one such scan may run at a time.
+
+        Raises:
+            CorruptionError: Part of the replica is corrupt.
+        """
+        self._recomputed = {head: inf}
+        for pairs, is_time_up in self._slices(head):
+            self._note_expiries(head, pairs)
+            yield pairs, is_time_up
+        self.earliest_expiry[head] = self._recomputed.pop(head)
+
+    def _slices(self, head: bytes) -> Iterator[tuple[list[tuple[bytes, bytes]], bool]]:
         start = head
         while True:
-            pairs = self._replica.slice(start, _SLICE_KEYS)
-            take(pairs)
-            if self._should_yield(len(pairs) + _SCAN_WORK):
-                yield None
-            if len(pairs) < _SLICE_KEYS:
+            pairs, has_more = self._replica.slice(start, _SLICE_KEYS)
+            yield pairs, self._should_yield(_work_of(pairs, has_more))
+            if not has_more:
                 return
             start = pairs[-1][0] + b"\0"
 
-    def read_with_expiry(
-        self, head: bytes, take: Callable[[list[tuple[bytes, bytes]]], object]
-    ) -> Generator[None, bytes, None]:
-        """Scan like :meth:`read`, and recompute the partition's ``earliest_expiry``.
-
-        The old value may belong to a record that has since been removed.
-        """
-        before, self.earliest_expiry[head] = self.earliest_expiry.get(head, inf), inf
-
-        def note(pairs: list[tuple[bytes, bytes]]) -> None:
-            self._note_expiries(head, pairs)
-            take(pairs)
-
-        try:
-            yield from self.read(head, note)
-        except CorruptionError:
-            self.earliest_expiry[head] = min(before, self.earliest_expiry[head])
-            raise
-
     def _begin(self, head: bytes) -> TrackedTree:
-        followed = self._changes.followed
-        while len(followed) >= _MAX_TREES:
-            self._changes.forget(next(iter(followed)))
-        self.earliest_expiry.pop(head, None)
-        partition = followed[head] = TrackedTree(head, self._now)
+        partition = self._changes.followed[head] = TrackedTree(head, self._now)
         return partition
 
     def _catch_up(self) -> int:
-        """Apply one slice of pending changes to the trees, and return the cost in records."""
-        noted = self._changes.take(_SLICE_KEYS)
-        records = self._replica.present(list(noted))
+        """Apply one slice of pending changes to the trees, and return their number."""
+        keys = list(islice(self._changes.noted, _SLICE_KEYS))
+        records = dict(zip(keys, self._replica.present_slice(keys), strict=False))
         changed: list[tuple[bytes, bytes]] = []
-        for (key, old), new in zip(noted.items(), records, strict=True):
-            head = key[:ENGINE_HEAD_BYTES]
-            # Skip a partition whose tree was discarded because the read above encountered corruption.
-            if head in self._changes.followed:
-                self._changes.followed[head].tree.replace(key, old, new)
-                if new is not None:
-                    self._note_expiries(head, [(key, new)])
-                    changed.append((key, new))
+        for key, old in self._changes.take(list(records)).items():
+            head, new = key[:ENGINE_HEAD_BYTES], records[key]
+            self._changes.followed[head].tree.replace(key, old, new)
+            if new is not None:
+                self._note_expiries(head, [(key, new)])
+                changed.append((key, new))
         self._note_prunable(changed)
-        return _SLICE_KEYS if noted else 0
+        return len(records)
 
     def _note_expiries(self, head: bytes, pairs: Sequence[tuple[bytes, bytes]]) -> None:
-        self.earliest_expiry[head] = min(earliest_dead_since(pairs), self.earliest_expiry.get(head, inf))
+        earliest = earliest_dead_since(pairs)
+        self.earliest_expiry[head] = min(earliest, self.earliest_expiry.get(head, inf))
+        if head in self._recomputed:
+            self._recomputed[head] = min(earliest, self._recomputed[head])
 
     def _note_prunable(self, pairs: Sequence[tuple[bytes, bytes]]) -> None:
         if len(self.prunable) < _MAX_PRUNABLE:
@@ -177,3 +183,8 @@ class MerkleTrees:
             return False
         self._read_since = 0
         return True
+
+
+def _work_of(pairs: Sequence[tuple[bytes, bytes]], is_full: bool) -> int:
+    """Return the cost of a slice in records. A full slice costs the same whatever the size of its records."""
+    return (_SLICE_KEYS if is_full else len(pairs)) + _SCAN_WORK

@@ -7,7 +7,6 @@ before it treats the partition as complete.
 from __future__ import annotations
 
 from collections.abc import Generator
-from itertools import islice
 
 from kvbus.core.keyspace import AFTER_ALL, Keyspace
 from kvbus.core.merkle import Tree
@@ -17,7 +16,7 @@ from kvbus_modes.ap.frames import NO_DIGEST, WRITE, fitting_prefix, write_payloa
 from kvbus_modes.ap.repair import anti_entropy_frames as frames
 from kvbus_modes.ap.repair.background import PeerCannotServe, PeerRequest
 from kvbus_modes.ap.repair.salvage import send_readable
-from kvbus_modes.ap.replica.store import Replica
+from kvbus_modes.ap.replica.store import Replica, take_slice
 
 _BATCH_KEYS = 128
 """The number of records in one WRITE, which is about a millisecond of work for the receiver."""
@@ -32,7 +31,7 @@ def is_nearly_empty(replica: Replica, head: bytes) -> bool:
     Raises:
         CorruptionError: Part of the replica is corrupt.
     """
-    return len(list(islice(replica.iterate(head, head + AFTER_ALL), _FEW_KEYS))) < _FEW_KEYS
+    return not take_slice(replica.iterate(head, head + AFTER_ALL), _FEW_KEYS)[1]
 
 
 def receive(keyspace: Keyspace, partition: int) -> Generator[PeerRequest | None, bytes, None]:
@@ -66,14 +65,17 @@ def _send_intact(
     replica: Replica, head: bytes, metrics: Metrics, frame_bytes: int
 ) -> Generator[PeerRequest, bytes, None]:
     start, turns, count = head, 0, _BATCH_KEYS
-    while pairs := replica.slice(start, count):
+    while True:
+        pairs, has_more = replica.slice(start, count)
+        if not pairs:
+            return
         turns += 1
         records = [
             record for record in fitting_prefix([record for _, record in pairs], frame_bytes) if record is not None
         ]
         keys = [key for key, _ in pairs[: len(records)]]
         metrics.merkle_keys_repaired_total += len(keys)
-        waits = not turns % _BATCHES_IN_FLIGHT or len(pairs) < count
+        waits = not turns % _BATCHES_IN_FLIGHT or not has_more
         count = min(_BATCH_KEYS, 2 * len(keys))
         refused = yield PeerRequest(WRITE, 0, NO_DIGEST + write_payload(keys, records), waits=waits)
         if waits and int.from_bytes(refused[:4], "little") == len(keys):

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Sequence
-from itertools import count, islice
+from itertools import count
 
 from kvbus.core.keyspace import AFTER_ALL
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError
 from kvbus_modes.ap.frames import NO_DIGEST, WRITE, fitting_prefix, write_payload
 from kvbus_modes.ap.repair.background import PeerCannotServe, PeerRequest
-from kvbus_modes.ap.replica.store import Replica
+from kvbus_modes.ap.replica.store import SLICE_BYTES, Replica
 
 _BATCH_KEYS = 128
 _PROBES_PER_TURN = 16
@@ -59,9 +59,13 @@ def write_to(
 def _read(replica: Replica, head: bytes, start: bytes, most: int) -> tuple[list[tuple[bytes, bytes]], bool]:
     """Return up to ``most`` records starting at ``start``, and whether corruption stopped the scan."""
     pairs: list[tuple[bytes, bytes]] = []
+    size = 0
     try:
-        # extend keeps the records that came before an exception.
-        pairs.extend(islice(replica.scan(start, head + AFTER_ALL), most))
+        for pair in replica.scan(start, head + AFTER_ALL):
+            pairs.append(pair)
+            size += len(pair[1])
+            if len(pairs) == most or size >= SLICE_BYTES:
+                break
     except CorruptionError:
         return pairs, True
     return pairs, False

@@ -4,27 +4,41 @@ A tombstone keeps an old value from being resurrected, so it may be removed only
 Once a record has been deleted or expired for the grace period, all members confirm twice that they have exactly this
 record or no record (see :mod:`two_rounds`). Each member then purges the record, unless the record has changed since.
 
-The first owner of a partition starts the collection. Each further owner waits one more grace period and then starts a
-collection too, because the first owner may have lost the record. After a node has purged a record, another node that
-purges slightly later may send the record back. The record is then collected again.
+The first owner of a partition starts the collection. A further owner takes over when the owners before it have proposed
+nothing for a grace period each, because they may have lost the record. After a node has purged a record, another node
+that purges slightly later may send the record back. The record is then collected again.
+
+A collection scans whole partitions, so the more garbage has piled up, the less each record costs. The collection is
+relaxed while it finds little garbage. Otherwise it is urgent, and it runs more tasks the further it falls behind.
 
 Source: PEER_PROTOCOL.md, "Tombstone garbage collection".
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
-from functools import partial
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import suppress
 from math import inf
 
 from kvbus.core.merkle import fingerprint
-from kvbus.core.tick import Effects
+from kvbus.core.tick import Effects, Tick
+from kvbus.errors import CorruptionError
 from kvbus_modes.ap.repair.background import Work
 from kvbus_modes.ap.repair.two_rounds import COLLECTION_JOB, Fingerprints, Proposal, TwoRounds
+from kvbus_modes.ap.replica.store import SLICE_BYTES
 from kvbus_modes.ap.versions.expiry import dead_since
 
-_MAX_KEYS = 1 << 16
-"""The most keys in one collection. The remaining keys wait for a later one."""
+_PART_KEYS = 192
+"""A COLLECT request is sent once it has this many keys, which is about 1 ms of work for each member."""
+_RECORDS_PER_TOMBSTONE = 16
+"""Collection is urgent if the last scan found at least one collectable record among this many."""
+_URGENT_LAG_SECONDS = 300.0
+"""The lag above which collection is urgent even if it finds little garbage."""
+_LAG_ROUNDS_PER_TASK, _MAX_TASKS = 8, 8
+"""An urgent collection runs one task for every ``_LAG_ROUNDS_PER_TASK`` runs of the periodic job that it lags.
+
+Concurrent tasks get more time slices, and their round trips overlap.
+"""
 
 
 class TombstoneCollector(TwoRounds):
@@ -32,22 +46,45 @@ class TombstoneCollector(TwoRounds):
 
     _TASK = COLLECTION_JOB
     _FLAGS = 0
-    _ASKED_KEYS = 256
 
     # The time of the next scan for collectable records in partitions that have no other owner.
     _next_scan_at = -inf
+    # The time of the first run of the periodic job, and that of the last run which found nothing to collect.
+    _started_at = _caught_up_at = inf
+    # How long the oldest collectable record has waited.
+    _lag_seconds = 0.0
+    # The key prefix of each partition that this node should collect, with the longest waiting first.
+    _due: Sequence[bytes] = ()
+    # The number of records that the last first round has read, and the number that it has proposed.
+    _scanned = _proposed = 0
 
     def status(self) -> dict[str, int]:
-        """Return a named gauge for each member that is blocking the collection."""
-        return {f"collection_waits_for_{name}": 1 for name in self._context.topology.names(self._waits_for)}
+        """Return the lag, and a named gauge for each member that is blocking the collection."""
+        blocking = {f"collection_waits_for_{name}": 1 for name in self._context.topology.names(self._waits_for)}
+        return {"collection_lag_seconds": int(self._lag_seconds), **blocking}
+
+    def begin(self, tick: Tick, out: Effects) -> None:
+        """Update the lag, and start the first or the second round, if one is due."""
+        if COLLECTION_JOB in tick.jobs:
+            self._started_at = min(self._started_at, tick.now)
+            overdue = dict(self._overdue(tick))
+            self._due = sorted(overdue, key=overdue.__getitem__, reverse=True)
+            self._caught_up_at = min(self._caught_up_at, tick.now) if overdue else tick.now
+            # A record that was written with an old expiry time, or expired while this node was down, has not waited.
+            self._lag_seconds = min(max(overdue.values(), default=0.0), tick.now - self._caught_up_at)
+        super().begin(tick, out)
 
     @property
     def _grace_ms(self) -> float:
         return self._context.tombstone_grace_seconds * 1000
 
     def _proposal(self, wall_ms: int) -> Proposal | None:
-        heads = self._due(wall_ms)
-        return self._find(heads) if heads else None
+        return self._find(self._due, wall_ms - self._grace_ms) if self._due else None
+
+    def _urgent_tasks(self) -> int:
+        if self._proposed * _RECORDS_PER_TOMBSTONE < self._scanned and self._lag_seconds < _URGENT_LAG_SECONDS:
+            return 0
+        return min(max(1, int(self._lag_seconds / self.every_seconds) // _LAG_ROUNDS_PER_TASK), _MAX_TASKS)
 
     def _matches(self, key: bytes, record: bytes, expected: int, wall_ms: int) -> bool:
         return fingerprint(key, record) == expected and dead_since(record) <= wall_ms - self._grace_ms
@@ -58,9 +95,9 @@ class TombstoneCollector(TwoRounds):
             for key, record in zip(fingerprints, self._replica.present(list(fingerprints)), strict=True)
             if record is not None and fingerprint(key, record) == fingerprints[key]
         }
-        count = self._replica.forget(list(found), list(found.values()))
-        self._context.metrics.collected_keys_total += count
-        out.commit = out.commit or count > 0
+        self._replica.remove(found)
+        self._context.metrics.collected_keys_total += len(found)
+        out.commit = out.commit or bool(found)
 
     def _idle_work(self, now: float) -> Work | None:
         if now < self._next_scan_at:
@@ -68,19 +105,17 @@ class TombstoneCollector(TwoRounds):
         self._next_scan_at = now + self._context.tombstone_grace_seconds
         return self._update_trees([head for head in sorted(self._replica.changes.written) if self._is_sole_owner(head)])
 
-    def _due(self, wall_ms: int) -> list[tuple[bytes, float]]:
-        """Return the key prefix of each partition that may have collectable records, with its cut-off time.
-
-        A record is collectable if it was deleted or expired no later than the cut-off time.
-        """
-        found: list[tuple[bytes, float]] = []
-        for head, first in self._trees.earliest_expiry.items():
-            owners = self._owners(head)
-            if self._context.me in owners:
-                latest = wall_ms - self._grace_ms * (1 + owners.index(self._context.me))
-                if first <= latest:
-                    found.append((head, latest))
-        return found
+    def _overdue(self, tick: Tick) -> Iterator[tuple[bytes, float]]:
+        """Yield the key prefix of each partition that this node should collect, and for how many seconds it has."""
+        me, grace_seconds = self._context.me, self._context.tombstone_grace_seconds
+        for head, earliest_ms in self._trees.earliest_expiry.items():
+            seconds = (tick.wall_ms - earliest_ms) / 1000 - grace_seconds
+            if seconds >= 0 and me in (owners := self._owners(head)):
+                if earlier := owners[: owners.index(me)]:
+                    proposed_at = max(self._asked_at.get(owner, self._started_at) for owner in earlier)
+                    seconds = min(seconds, tick.now - proposed_at) - grace_seconds * len(earlier)
+                if seconds >= 0:
+                    yield head, seconds
 
     def _is_sole_owner(self, head: bytes) -> bool:
         return list(self._owners(head)) == [self._context.me]
@@ -91,18 +126,25 @@ class TombstoneCollector(TwoRounds):
             yield from self._trees.tree(head)
         return b""
 
-    def _find(self, heads: Sequence[tuple[bytes, float]]) -> Proposal:
+    def _find(self, heads: Sequence[bytes], latest_ms: float) -> Proposal:
+        """Propose the records that were deleted or expired no later than ``latest_ms``."""
+        self._scanned = self._proposed = 0
         found: Fingerprints = {}
-        for head, latest in heads:
-            if self._is_sole_owner(head):
-                yield from self._update_trees([head])
-            if len(found) < _MAX_KEYS:
-                yield from self._trees.read_with_expiry(head, partial(_choose, found, latest))
-        return found
-
-
-def _choose(found: Fingerprints, latest: float, pairs: Sequence[tuple[bytes, bytes]]) -> None:
-    """Add the records that were deleted or expired no later than ``latest`` to ``found``, until it is full."""
-    for key, record in pairs:
-        if dead_since(record) <= latest and len(found) < _MAX_KEYS:
-            found[key] = fingerprint(key, record)
+        size = 0
+        for head in heads:
+            # A corrupt partition must not keep the others from being collected. Anti-entropy reports it.
+            with suppress(CorruptionError):
+                if self._is_sole_owner(head):
+                    yield from ({} for _ in self._trees.tree(head))
+                for pairs, is_time_up in self._trees.slices_with_expiry(head):
+                    dead = [(key, record) for key, record in pairs if dead_since(record) <= latest_ms]
+                    found |= {key: fingerprint(key, record) for key, record in dead}
+                    size += sum(len(record) for _, record in dead)
+                    self._scanned += len(pairs)
+                    self._proposed += len(dead)
+                    if len(found) >= _PART_KEYS or size >= SLICE_BYTES:
+                        yield found
+                        found, size = {}, 0
+                    elif is_time_up:
+                        yield {}
+        yield found

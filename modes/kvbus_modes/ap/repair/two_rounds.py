@@ -8,14 +8,19 @@ Both discard metadata, which is safe only if no node holds a version that still 
 3. The owner asks every member again (the second round).
 4. If all members agreed in both rounds, each member applies the decision to its record, provided that it still matches.
 
+Each round works in *parts* of one request each. The first round asks about a part as soon as it has found the keys, and
+keeps the agreed parts in their compact wire format until the second round.
+
 Source: PEER_PROTOCOL.md, "Tombstone garbage collection".
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Sequence
+from collections import deque
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 from typing import ClassVar, TypeAlias
@@ -37,11 +42,24 @@ from kvbus_modes.ap.replica.store import Replica
 
 COLLECTION_JOB = "collection"
 _LONGEST_PAUSE_SECONDS = 30.0
+_MAX_AGREED_BYTES = 32 << 20
+"""The memory for the keys that wait for the second round, at 18 bytes more than each key's length.
+
+A first round ends early when it has used this memory.
+"""
 
 Fingerprints: TypeAlias = dict[bytes, int]
 """Fingerprints by engine key."""
-Proposal: TypeAlias = Generator[None, bytes, Fingerprints]
-"""A background task that finds the keys for a first round."""
+Proposal: TypeAlias = Iterator[Fingerprints]
+"""The parts of a first round. Finding a part takes one time slice, and a part may be empty."""
+
+
+@dataclass(slots=True)
+class _Agreed:
+    """The parts that all members agreed to in one first round, as COLLECT frames, and their total size."""
+
+    parts: deque[bytes] = field(default_factory=deque[bytes])
+    size_bytes: int = 0
 
 
 class TwoRounds(ABC):
@@ -51,8 +69,6 @@ class TwoRounds(ABC):
     """The name of the background tasks."""
     _FLAGS: ClassVar[int]
     """The flags of the COLLECT and PURGE frames."""
-    _ASKED_KEYS: ClassVar[int]
-    """The number of keys in one COLLECT request. It should be about 1 ms of work for each member."""
 
     def __init__(
         self,
@@ -73,9 +89,8 @@ class TwoRounds(ABC):
         self._epoch = context.topology.epoch
         self._pause_seconds = min(_LONGEST_PAUSE_SECONDS, context.tombstone_grace_seconds / 2)
         self.every_seconds = self._pause_seconds / 2
-        # The keys that all members agreed to in the first round, and the time of the second round. The time is
-        # infinity until the second round is scheduled.
-        self._agreed: Fingerprints = {}
+        self._agreed = _Agreed()
+        # The time of the second round. It is infinity until the second round is scheduled.
         self._second_round_at = inf
         # Maps each member to the time of its last COLLECT request. That member's second round can succeed only after
         # all frames that this node sent before that time have been delivered.
@@ -90,7 +105,7 @@ class TwoRounds(ABC):
 
     @abstractmethod
     def _proposal(self, wall_ms: int) -> Proposal | None:
-        """Return the task that finds the keys for a first round, or None if no round is due."""
+        """Return the parts of a first round, or None if no round is due."""
 
     @abstractmethod
     def _matches(self, key: bytes, record: bytes, expected: int, wall_ms: int) -> bool:
@@ -108,6 +123,10 @@ class TwoRounds(ABC):
         """Return a task for a run of the periodic job in which no round is due."""
         return None
 
+    def _urgent_tasks(self) -> int:
+        """Return the number of urgent tasks that share the parts of a round. With 0, one relaxed task runs it."""
+        return 0
+
     def _report(self) -> bytes:
         """Return the data that this node reports to the initiator before a second round."""
         return b""
@@ -119,30 +138,30 @@ class TwoRounds(ABC):
     def begin(self, tick: Tick, out: Effects) -> None:
         """Start the first or the second round, if one is due."""
         if self._epoch != self._context.topology.epoch:
-            self._epoch, self._agreed = self._context.topology.epoch, {}
+            self._epoch, self._agreed = self._context.topology.epoch, _Agreed()
         if COLLECTION_JOB not in tick.jobs:
             return
         if self._deliveries.proven_at < max(self._asked_at.values(), default=-inf):
             self._deliveries.confirm(self._others(), tick.now, out)
         if self._background.peers(self._TASK):
             return
-        proposal = None if self._agreed else self._proposal(tick.wall_ms)
+        proposal = None if self._agreed.parts else self._proposal(tick.wall_ms)
         self._waits_for, self._asked = self._asked, 0
-        if proposal is None and not self._agreed:
+        if proposal is None and not self._agreed.parts:
             self._waits_for = 0
             if work := self._idle_work(tick.now):
-                self._begin(work, out)
+                self._background.begin(self._TASK, self._context.me, work, out, urgent=False)
         elif away := self._unavailable():
-            self._waits_for, self._agreed = away, {}
+            self._waits_for, self._agreed = away, _Agreed()
         elif proposal is not None:
-            self._begin(self._first_round(proposal), out)
-            self._second_round_at = inf
+            self._agreed, self._second_round_at = _Agreed(), inf
+            self._begin(partial(self._first_round, proposal, self._agreed, self._replica.rollbacks), out)
         elif self._second_round_at == inf:
             self._second_round_at = tick.now + self._pause_seconds
             self._asked_at[self._context.me] = tick.now
         elif tick.now >= self._second_round_at and self._has_delivered(self._context.me):
-            agreed, self._agreed = self._agreed, {}
-            self._begin(self._second_round(agreed), out)
+            agreed, self._agreed = self._agreed, _Agreed()
+            self._begin(partial(self._second_round, agreed, self._epoch), out)
 
     def proceed(self, out: Effects) -> None:
         """Apply the decisions of the second round on all members."""
@@ -205,25 +224,30 @@ class TwoRounds(ABC):
     def _others(self) -> list[NodeIndex]:
         return [node for node in self._context.topology.state.living() if node != self._context.me]
 
-    def _begin(self, work: Work, out: Effects) -> None:
-        self._background.begin(self._TASK, self._context.me, work, out, urgent=False)
+    def _begin(self, new_task: Callable[[], Work], out: Effects) -> None:
+        urgent_tasks = self._urgent_tasks()
+        for _ in range(max(1, urgent_tasks)):
+            self._background.begin(self._TASK, self._context.me, new_task(), out, urgent=urgent_tasks > 0)
 
-    def _first_round(self, proposal: Proposal) -> Work:
-        epoch, rollbacks = self._epoch, self._replica.rollbacks
-        found = yield from proposal
-        yield from until_durable(self._replica, rollbacks)
-        agreed: Fingerprints = {}
-        for part in self._parts(found):
-            agreed |= yield from self._ask(part)
+    def _first_round(self, proposal: Proposal, agreed: _Agreed, rollbacks: int) -> Work:
+        for part in proposal:
+            if rollbacks != self._replica.rollbacks or self._replica.unsynced_keys.lsn_for(list(part)) is not None:
+                yield from until_durable(self._replica, rollbacks)
+            if part and (accepted := (yield from self._ask(part))):
+                agreed.parts.append(self._head(frames.COLLECT, 0) + frames.fingerprints_payload(accepted))
+                agreed.size_bytes += len(agreed.parts[-1])
+            # A new topology replaces ``self._agreed``, which discards the result of this round.
+            if agreed.size_bytes >= _MAX_AGREED_BYTES or agreed is not self._agreed:
+                break
             yield None
-        self._agreed = agreed if epoch == self._epoch else {}
         return b""
 
-    def _second_round(self, found: Fingerprints) -> Work:
-        epoch, reports = self._epoch, {self._context.me: self._report()}
+    def _second_round(self, found: _Agreed, epoch: int) -> Work:
+        reports = {self._context.me: self._report()}
         for peer in self._others():
             reports[peer] = yield self._request({}, peer)
-        for part in self._parts(found):
+        while found.parts and epoch == self._context.topology.epoch:
+            part = frames.read_fingerprints(found.parts.popleft())
             agreed = yield from self._ask(self._confirmed(part, reports))
             if agreed and epoch == self._context.topology.epoch:
                 self.decided.append(agreed)
@@ -246,10 +270,6 @@ class TwoRounds(ABC):
     def _request(self, fingerprints: Fingerprints, peer: NodeIndex) -> PeerRequest:
         self._asked = 1 << peer
         return PeerRequest(frames.COLLECT, 0, frames.fingerprints_payload(fingerprints), peer, flags=self._FLAGS)
-
-    def _parts(self, fingerprints: Fingerprints) -> list[Fingerprints]:
-        items = list(fingerprints.items())
-        return [dict(items[at : at + self._ASKED_KEYS]) for at in range(0, len(items), self._ASKED_KEYS)]
 
     def _head(self, kind: int, batch: int, flags: int = 0) -> bytes:
         return pack_head(kind, space=0, batch=batch, epoch=self._context.topology.epoch, flags=flags)

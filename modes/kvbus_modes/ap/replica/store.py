@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
-from itertools import islice
 from typing import TypeAlias
 
 from kvbus.core.change_log import ChangeLog
@@ -28,6 +27,10 @@ from kvbus_modes.ap.versions.siblings import LOGICAL_BITS, EpochLease, merge
 _MAX_LOGGED = 1000
 _MANY_SORTED = 64
 """With at least this many keys, one scan of their range is cheaper than a lookup of each key."""
+SLICE_BYTES = 1 << 20
+"""The size at which background work ends a batch of records, even if the batch has room for more keys."""
+_LOOKUP_KEYS = 16
+"""The most keys that background work looks up at once, because it learns the size of a record only by reading it."""
 
 Kept: TypeAlias = dict[bytes, bytes]
 """Records by engine key."""
@@ -108,8 +111,8 @@ class Replica:
             self._change_log.add(keys)
         return lsn
 
-    def slice(self, start: bytes, count: int) -> list[tuple[bytes, bytes]]:
-        """Return up to ``count`` keys and records of a partition, starting at the engine key ``start``.
+    def slice(self, start: bytes, count: int) -> tuple[list[tuple[bytes, bytes]], bool]:
+        """Read a partition from the engine key ``start``, and return the result of :func:`take_slice`.
 
         A slice that directly follows the previous one reuses its cursor, because starting a scan costs more than
         reading a slice.
@@ -120,10 +123,10 @@ class Replica:
         head = start[:ENGINE_HEAD_BYTES]
         cursor = self.changes.cursors.pop(head, None)
         found = cursor[1] if cursor is not None and cursor[0] == start else self.scan(start, head + AFTER_ALL)
-        pairs = list(islice(found, count))
-        if len(pairs) == count:
+        pairs, is_full = take_slice(found, count)
+        if is_full:
             self.changes.cursors[head] = pairs[-1][0] + b"\0", found
-        return pairs
+        return pairs, is_full
 
     def read_path(self, key: bytes) -> dict[str, object]:
         """Return the structures that a read of ``key`` searches. See :class:`~kvbus.ports.engine.ReadPath`.
@@ -182,6 +185,17 @@ class Replica:
             return self._engine.multi_get(keys)
         except CorruptionError:
             return self.read_each(keys)[0]
+
+    def present_slice(self, keys: list[bytes]) -> list[bytes | None]:
+        """Return :meth:`present` for the first of ``keys``, and stop when the records have reached ``SLICE_BYTES``."""
+        records: list[bytes | None] = []
+        size = 0
+        while len(records) < len(keys) and size < SLICE_BYTES:
+            # The first lookups are small, so that little is read in excess if all records are large.
+            found = self.present(keys[len(records) : len(records) + min(len(records) + 1, _LOOKUP_KEYS)])
+            size += sum(map(len, filter(None, found)))
+            records += found
+        return records
 
     def merge_in(
         self, keys: list[bytes], records: list[bytes], payload: bytes, digest: bytes, out: Effects
@@ -305,3 +319,18 @@ class Replica:
         # a new version epoch, so that the identifiers of those versions are not issued again.
         self._lease.end()
         return True
+
+
+def take_slice(found: Iterator[tuple[bytes, bytes]], count: int) -> tuple[list[tuple[bytes, bytes]], bool]:
+    """Return the first keys and records of ``found``, and whether they have reached ``count`` or ``SLICE_BYTES``.
+
+    If they have not, ``found`` is exhausted.
+    """
+    pairs: list[tuple[bytes, bytes]] = []
+    size = 0
+    for pair in found:
+        pairs.append(pair)
+        size += len(pair[1])
+        if len(pairs) == count or size >= SLICE_BYTES:
+            return pairs, True
+    return pairs, False

@@ -1,7 +1,8 @@
 """Tracking of the writes that have not been applied to the Merkle trees yet.
 
 A write only saves the record that it replaces, which is called the *noted* record. Hashing is deferred until the next
-comparison, so a frequently written key is hashed once.
+comparison, so a frequently written key is hashed once. When memory runs short, large noted records are replaced by
+their fingerprints.
 
 Invariant: a tree is built by a scan, and includes the hash of one record for each key that the scan has passed (the
 keys below ``reached``). The hashed record is the key's noted record if there is one, and otherwise the stored record.
@@ -11,11 +12,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import islice, repeat
+from itertools import repeat
 from operator import itemgetter
 
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES
-from kvbus.core.merkle import Tree
+from kvbus.core.merkle import Tree, fingerprint
 
 _NOTE_BYTES = 200
 """The memory overhead of a noted record."""
@@ -52,7 +53,7 @@ class ChangeTracker:
         # Maps a partition to its suspended scan and the key at which the scan resumes. A write to the partition
         # discards the scan.
         self.cursors: dict[bytes, tuple[bytes, Iterator[tuple[bytes, bytes]]]] = {}
-        self.noted: dict[bytes, bytes | None] = {}
+        self.noted: dict[bytes, bytes | int | None] = {}
         # An upper bound on the memory that ``noted`` uses, because a key is counted each time that it is written.
         self._noted_bytes = 0
 
@@ -101,9 +102,9 @@ class ChangeTracker:
         if self.noted:
             deque(map(self.noted.pop, keys, repeat(None)), 0)
 
-    def take(self, count: int) -> dict[bytes, bytes | None]:
-        """Remove up to ``count`` of the oldest noted records, and return those that a tree includes."""
-        taken = {key: self.noted.pop(key) for key in list(islice(self.noted, count))}
+    def take(self, keys: Sequence[bytes]) -> dict[bytes, bytes | int | None]:
+        """Remove the noted records of ``keys``, and return those that a tree includes."""
+        taken = {key: self.noted.pop(key) for key in keys}
         if not self.noted:
             self._noted_bytes = 0
         return {key: record for key, record in taken.items() if self._is_counted(key)}
@@ -126,12 +127,18 @@ class ChangeTracker:
     def _make_room(self) -> None:
         """Free memory in up to three stages, until enough is free.
 
-        First discard the noted records that no tree needs, then the complete trees, and finally the unfinished trees.
+        First discard the noted records that no tree needs and hash the large ones. Then discard the complete trees, and
+        finally the unfinished trees.
         """
         being_read = {head: each for head, each in self.followed.items() if each.reached < each.end}
         for kept in (self.followed, being_read, {}):
             self.followed = kept
-            self.noted = {key: record for key, record in self.noted.items() if self._is_counted(key)}
-            self._noted_bytes = sum(map(len, filter(None, self.noted.values()))) + _NOTE_BYTES * len(self.noted)
+            self.noted = {
+                key: fingerprint(key, record) if isinstance(record, bytes) and len(record) > _NOTE_BYTES else record
+                for key, record in self.noted.items()
+                if self._is_counted(key)
+            }
+            records = [record for record in self.noted.values() if isinstance(record, bytes)]
+            self._noted_bytes = sum(map(len, records)) + _NOTE_BYTES * len(self.noted)
             if self._noted_bytes <= _MOST_NOTED_BYTES // 2:
                 return
