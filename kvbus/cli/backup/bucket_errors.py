@@ -49,17 +49,14 @@ def diagnose(error: BaseException) -> Failure:
     cause = next(filter(None, found.groups())) if found else "no response"
     if cause == "InvalidContentType":
         return Failure("the server does not use TLS; check the scheme and the port of the endpoint")
-    return Failure(f"{_shortened(summary)}: {cause}; check the endpoint and the network", is_transient=True)
+    return Failure(f"{_request(summary)} failed: {cause}; check the endpoint and the network", is_transient=True)
 
 
 def _refusal(status: int, summary: str) -> Failure:
     code, text = (re.search(f"<{tag}>(.*?)</{tag}>", summary, re.DOTALL) for tag in ("Code", "Message"))
     cause = summary
     if code and text:
-        # obstore hides the URL of a request to STS, because it contains the token.
-        request = re.search(r"Error performing (\w+ [^\s?]+)", summary)
-        action = request[1].replace("POST REDACTED", "the request to STS") if request else "the request"
-        cause = f"{action} failed with {status} {code[1]}: {unescape(text[1]).rstrip('.')}"
+        cause = f"{_request(summary)} failed with {status} {code[1]}: {unescape(text[1]).rstrip('.')}"
     is_transient = status in (408, 429) or (status >= 500 and status != 501) or "<Code>RequestTimeout<" in summary
     advice = "try again later" if is_transient else _DEFAULT_ADVICE
     if status == 400 and text and "region" in text[1].lower():
@@ -68,6 +65,12 @@ def _refusal(status: int, summary: str) -> Failure:
     elif code and code[1] == "RequestTimeTooSkewed":
         advice = "correct this machine's clock"
     return Failure(f"{_shortened(cause)}; {advice}", status, is_transient)
+
+
+def _request(summary: str) -> str:
+    """Return the method and the URL of the request. obstore hides the URL for STS, because it contains the token."""
+    found = re.search(r"Error performing ([A-Z]+ [^\s?]+)", summary)
+    return found[1].replace("POST REDACTED", "the request to STS") if found else "the request"
 
 
 def _shortened(cause: str) -> str:

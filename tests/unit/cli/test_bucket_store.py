@@ -11,7 +11,7 @@ import pytest
 
 from kvbus.cli.backup.stores import open_store
 from kvbus.errors import ConfigError
-from tests.fake_s3 import fake_s3, private_tls
+from tests.fake_bucket import fake_s3, private_tls
 
 URL = "s3://bucket/kv"
 NO_ACCESS_KEY = {"AWS_ACCESS_KEY_ID": None, "AWS_SECRET_ACCESS_KEY": None}
@@ -104,7 +104,7 @@ def test_a_dropped_connection_is_retried_only_after_the_endpoint_has_responded(s
     s3.refuse = drop_all_but_every_fourth
     store = connect(s3)
     for _ in range(3):
-        with pytest.raises(ConfigError, match="check the endpoint and the network"):
+        with pytest.raises(ConfigError, match=f"GET {s3.url}/bucket failed: .*; check the endpoint and the network"):
             names(store)
     assert (names(store), names(store), len(s3.requests)) == ([], [], 8)
 
