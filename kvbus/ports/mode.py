@@ -96,6 +96,12 @@ class ModeContext:
     """
     all_support: Callable[[str], bool] = lambda feature: True
     """A function that returns whether every other member announced a feature when it last connected."""
+    confirmed_ms: Callable[[int], int] = lambda time_ms: time_ms
+    """A function that maps ``Tick.wall_ms`` to the latest time that has certainly passed.
+
+    The result is earlier, and possibly 0, while the node cannot confirm its time. A mode must not destroy data whose
+    expiry time is later than the result.
+    """
     prunable_actors: int = PRUNABLE_ACTORS
     """The number of removable entries at which a key's vector clock is pruned."""
 

@@ -36,6 +36,7 @@ class VersionFactory:
         ttl_ms = columns.options.ttl_ms
         expiry_ms = columns.options.expires_at_ms if ttl_ms is None else wall_ms + ttl_ms
         timestamp = self._replica.timestamp(wall_ms)
+        confirmed_ms = self._replica.confirmed_ms(wall_ms)
         fresh: dict[bytes, bytes] | None = None
         contexts = columns.contexts
         if len(set(keys)) != len(keys):
@@ -51,7 +52,7 @@ class VersionFactory:
             try:
                 context, value = unseal(keys[index], columns.contexts[index]), columns.values[index]
                 records[index], tokens[index] = coordinate(
-                    present, context, value, expiry_ms, timestamp, self._lease, self._sibling_cap
+                    present, context, value, expiry_ms, timestamp, self._lease, self._sibling_cap, confirmed_ms
                 )
             except ClientError as error:
                 refused[index] = None

@@ -96,7 +96,8 @@ class TypedVersionFactory:
     def _context(self, versions: Versions) -> WriteContext:
         options, wall_ms = versions.located.columns.options, versions.wall_ms
         expiry_ms = options.expires_at_ms if options.ttl_ms is None else wall_ms + options.ttl_ms
-        return WriteContext(self._lease, self._replica.timestamp(wall_ms), wall_ms, expiry_ms)
+        doubt_ms = wall_ms - self._replica.confirmed_ms(wall_ms)
+        return WriteContext(self._lease, self._replica.timestamp(wall_ms), wall_ms, expiry_ms, doubt_ms)
 
 
 def _by_key(keys: Sequence[bytes], indices: Iterable[int]) -> Iterable[list[int]]:

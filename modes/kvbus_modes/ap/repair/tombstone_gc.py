@@ -74,12 +74,12 @@ class TombstoneCollector(TwoRounds):
             self._lag_seconds = min(max(overdue.values(), default=0.0), tick.now - self._caught_up_at)
         super().begin(tick, out)
 
-    @property
-    def _grace_ms(self) -> float:
-        return self._context.tombstone_grace_seconds * 1000
+    def _grace_cutoff_ms(self, wall_ms: int) -> float:
+        """Return the latest time from which a full grace period has certainly passed."""
+        return self._context.confirmed_ms(wall_ms) - self._context.tombstone_grace_seconds * 1000
 
     def _proposal(self, wall_ms: int) -> Proposal | None:
-        return self._find(self._due, wall_ms - self._grace_ms) if self._due else None
+        return self._find(self._due, self._grace_cutoff_ms(wall_ms)) if self._due else None
 
     def _urgent_tasks(self) -> int:
         if self._proposed * _RECORDS_PER_TOMBSTONE < self._scanned and self._lag_seconds < _URGENT_LAG_SECONDS:
@@ -87,7 +87,7 @@ class TombstoneCollector(TwoRounds):
         return min(max(1, int(self._lag_seconds / self.every_seconds) // _LAG_ROUNDS_PER_TASK), _MAX_TASKS)
 
     def _matches(self, key: bytes, record: bytes, expected: int, wall_ms: int) -> bool:
-        return fingerprint(key, record) == expected and dead_since(record) <= wall_ms - self._grace_ms
+        return fingerprint(key, record) == expected and dead_since(record) <= self._grace_cutoff_ms(wall_ms)
 
     def _apply(self, fingerprints: Fingerprints, out: Effects) -> None:
         found = {

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TypeAlias
 
@@ -25,6 +25,8 @@ from kvbus_modes.ap.versions.removals import note_removed, note_stored
 from kvbus_modes.ap.versions.siblings import LOGICAL_BITS, EpochLease, merge
 
 _MAX_LOGGED = 1000
+_MAX_TIMESTAMP_LEAD = 10_000 << LOGICAL_BITS
+"""Timestamps keep increasing if the time steps back by less than ten seconds."""
 _MANY_SORTED = 64
 """With at least this many keys, one scan of their range is cheaper than a lookup of each key."""
 SLICE_BYTES = 1 << 20
@@ -47,7 +49,9 @@ class Replica:
         *,
         is_filling: bool = False,
         change_log: ChangeLog | None = None,
+        confirmed_ms: Callable[[int], int] = lambda time_ms: time_ms,
     ) -> None:
+        self.confirmed_ms = confirmed_ms
         self._engine = engine
         # The change log for clients that watch keys.
         self._change_log = change_log or ChangeLog()
@@ -85,7 +89,10 @@ class Replica:
 
     def timestamp(self, wall_ms: int) -> int:
         """Return the next hybrid logical clock value, with Unix ms in the high 48 bits and a counter in the low 16."""
-        self._last_timestamp = max(self._last_timestamp + 1, wall_ms << LOGICAL_BITS)
+        earliest = wall_ms << LOGICAL_BITS
+        # After a correction of the time, timestamps from the future would win against every later write.
+        is_recent = earliest <= self._last_timestamp < earliest + _MAX_TIMESTAMP_LEAD
+        self._last_timestamp = self._last_timestamp + 1 if is_recent else earliest
         return self._last_timestamp
 
     def store(

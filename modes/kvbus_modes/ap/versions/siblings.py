@@ -93,11 +93,11 @@ class EpochLease:
     epoch. ``next_epoch`` … ``last_epoch`` is a block of unused epochs that the node has durably reserved.
     """
 
-    __slots__ = ("floor", "last_epoch", "next_epoch", "removed", "server")
+    __slots__ = ("first_epoch", "floor", "last_epoch", "next_epoch", "removed", "server")
 
     def __init__(self, server: int, next_epoch: int, last_epoch: int) -> None:
         self.server = server
-        self.next_epoch = next_epoch
+        self.first_epoch = self.next_epoch = next_epoch
         self.last_epoch = last_epoch
         # Epochs from floor up to next_epoch (exclusive) were issued in this lease.
         self.floor = next_epoch
@@ -173,6 +173,7 @@ def coordinate(
     timestamp: int,
     lease: EpochLease,
     cap: int,
+    confirmed_ms: int | None = None,
 ) -> tuple[bytes, bytes]:
     """Add one version to a record, and return the new record and the context for the reply.
 
@@ -185,6 +186,8 @@ def coordinate(
         timestamp: The hybrid logical clock value of the write.
         lease: The lease from which the new dot is issued.
         cap: The most live siblings that a put may leave, which is at least 1.
+        confirmed_ms: The time that has certainly passed. A version that expires later counts as live. None stands for
+            the time in ``timestamp``.
 
     Raises:
         BadRequest: The context is malformed or forged, or a delete has an expiry.
@@ -211,7 +214,7 @@ def coordinate(
             token = with_next(all_seen, entry)
             assert token is not None, "a new epoch has no dot yet"
             return encode_one(entry, all_seen, timestamp, expiry_ms, value), token
-    return _coordinate_any(current, context, value, expiry_ms, timestamp, lease, cap)
+    return _coordinate_any(current, context, value, expiry_ms, timestamp, lease, cap, confirmed_ms)
 
 
 def read(record: bytes, wall_ms: int, newest: bool = False) -> tuple[list[bytes], bytes]:
@@ -310,9 +313,11 @@ def _coordinate_any(
     timestamp: int,
     lease: EpochLease,
     cap: int,
+    confirmed_ms: int | None = None,
 ) -> tuple[bytes, bytes]:
     known = EMPTY if current is None else _joined(current)
-    wall_ms = timestamp >> LOGICAL_BITS
+    if confirmed_ms is None:
+        confirmed_ms = timestamp >> LOGICAL_BITS
     if context is None:
         # The write has no context, so it uses the stored one, without validation. The stored context may include dots
         # that another client forged, and that must not make this client's write fail.
@@ -325,7 +330,7 @@ def _coordinate_any(
             inherited = [
                 span
                 for span in spans(current)
-                if _is_dead(current, span, wall_ms) or (known.watermarks and seen.contains(span.dot))
+                if _is_dead(current, span, confirmed_ms) or (known.watermarks and seen.contains(span.dot))
             ]
             if inherited:
                 seen = seen.join(_joined(current, inherited))
@@ -338,9 +343,9 @@ def _coordinate_any(
             record = merge(record, current)
         except ValueError as cause:
             raise TooManySiblings(f"{cause}; read the key and write back with its context") from cause
-        count = live_count(record, wall_ms)
+        count = live_count(record, confirmed_ms)
         is_long = len(record) > _SIBLINGS_BYTES
-        if (count > cap or is_long) and count > live_count(current, wall_ms):
+        if (count > cap or is_long) and count > live_count(current, confirmed_ms):
             reason = f"{len(record):,} bytes, too many for a reply" if is_long else f"over the cap of {cap}"
             raise TooManySiblings(
                 f"the put would leave {count} siblings, {reason}; read the key and write back with its context",

@@ -221,7 +221,7 @@ def write(
         # Floors must outlive a delete, so they are stored in a value that has already expired. Tombstone garbage
         # collection removes such a value like a tombstone.
         value, expiry_ms = (value, wall_ms) if state.shares else (None, None)
-    return coordinate(record, None, value, expiry_ms, timestamp, lease, 1)[0]
+    return coordinate(record, None, value, expiry_ms, timestamp, lease, 1, wall_ms)[0]
 
 
 def encode(state: State, new: Mapping[bytes, Entry], by: int | None) -> bytes:

@@ -15,18 +15,23 @@ from kvbus.core.typed.values import TypedValue
 from kvbus.core.typed.writes import Draft, Edit, Increment, Result, Touch, Write
 from kvbus.errors import ClientError
 from kvbus_modes.ap.versions.context import Actor, Dot, is_below
-from kvbus_modes.ap.versions.record import decode_record
+from kvbus_modes.ap.versions.record import Sibling, decode_record, encode_record
 from kvbus_modes.ap.versions.siblings import EpochLease, merge
 from kvbus_modes.ap.versions.typed import FIELD, MEMBER, VALUE, Entry, Share, State, decode, fold, write
 
 
 class WriteContext(NamedTuple):
-    """The properties that the writes of one batch share. ``expiry_ms`` is None if they set no TTL."""
+    """The properties that the writes of one batch share.
+
+    ``expiry_ms`` is None if they set no TTL. ``doubt_ms`` is how far the node's time, ``wall_ms``, may be ahead of the
+    true time. It is 0 while the time is confirmed.
+    """
 
     lease: EpochLease
     timestamp: int
     wall_ms: int
     expiry_ms: int | None = None
+    doubt_ms: int = 0
 
 
 def apply_writes(
@@ -37,6 +42,34 @@ def apply_writes(
     Raises:
         ValueError: ``record`` is malformed.
     """
+    if not (record and _must_keep_expired(record, writes, context)):
+        return _apply(record, writes, context)
+    # The new version does not replace the state that looks expired. The two merge if that state turns out to be live.
+    own = [sibling for sibling in decode_record(record) if _is_from_this_start(sibling, context.lease)]
+    written, results = _apply(encode_record(own) if own else None, writes, context)
+    return written and merge(written, record), results
+
+
+def _must_keep_expired(record: bytes, writes: Sequence[Write], context: WriteContext) -> bool:
+    """Return whether ``writes`` would discard a state that only an unconfirmed time shows as expired."""
+    if not context.doubt_ms or any(isinstance(each, TypedValue) for each in writes):
+        return False
+    return any(
+        0 <= context.wall_ms - sibling.expiry_ms < context.doubt_ms and not _is_from_this_start(sibling, context.lease)
+        for sibling in decode_record(record)
+        if sibling.expiry_ms is not None
+    )
+
+
+def _is_from_this_start(sibling: Sibling, lease: EpochLease) -> bool:
+    """Return whether this process made every write in ``sibling``, and therefore set its expiry by the same clock."""
+    dots = sibling.context.with_dot(sibling.dot).latest()
+    return all(server == lease.server and epoch >= lease.first_epoch for (server, epoch), _ in dots)
+
+
+def _apply(
+    record: bytes | None, writes: Sequence[Write], context: WriteContext
+) -> tuple[bytes | None, list[Result | ClientError]]:
     state = fold(record, context.wall_ms)
     draft = Draft(state.typed_value())
     # The new value of each name that the writes change, or None if they remove it.
@@ -120,9 +153,12 @@ def repeat_removals(
     Raises:
         ValueError: A record is malformed.
     """
-    (sibling,) = decode_record(first)
-    dot, written = sibling.dot, decode(sibling)
+    sibling, *kept = decode_record(first)
     record = merge(present, reported)
+    if kept or _must_keep_expired(record, writes, context):
+        # A repeat replaces all siblings, including those that only look expired.
+        return None, list(results)
+    dot, written = sibling.dot, decode(sibling)
     state, theirs = fold(record, context.wall_ms), fold(reported, context.wall_ms)
     own = {name: entry for (name, each), entry in written.entries.items() if each == dot}
     surviving = {name: entry for name, entry in own.items() if (name, dot) in state.entries}

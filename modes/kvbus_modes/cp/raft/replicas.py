@@ -91,7 +91,8 @@ class Replicas:
         self.background_at, self._is_moves_turn = inf, False
         # The earliest time for the next step of the scans for expired and corrupt records.
         self._scans_at = 0.0
-        self.wall_ms = 0
+        # The node's time, and the time that has certainly passed. They differ only while the time is unconfirmed.
+        self.wall_ms = self.confirmed_ms = 0
         self.corrupt = CorruptReplicas(context, self.groups, self.snapshots.key_prefixes)
         self._expiry = Expiry(context.engine, self.snapshots.key_prefixes, self.corrupt.suspect)
         self._receipts = Receipts(context.engine, self.snapshots.key_prefixes)
@@ -138,7 +139,7 @@ class Replicas:
 
     def process_tick(self, tick: Tick, output: Output, out: Effects) -> None:
         """Process a tick's disk events, link changes and timers."""
-        self.wall_ms = tick.wall_ms
+        self.wall_ms, self.confirmed_ms = tick.wall_ms, self._context.confirmed_ms(tick.wall_ms)
         if tick.persisted is not None or tick.append_failed:
             self._outbox.waiters.take(tick, out)
             self.snapshots.committed(tick, out)
@@ -396,15 +397,15 @@ class Replicas:
         if self.leader_transfer.is_witness:
             return
         led = [number for number, group in self.groups.items() if group.accepts_proposals(now)]
-        number, keys = self._expiry.poll(led, self.wall_ms)
+        number, keys = self._expiry.poll(led, self.confirmed_ms)
         entry = removal
         if not keys:
-            number, keys = self._receipts.find_obsolete(led, self.wall_ms)
+            number, keys = self._receipts.find_obsolete(led, self.confirmed_ms)
             entry = deletion
         if keys:
             # On a full disk, the records remain until the next scan.
             with suppress(ReadOnly):
-                self.groups[number].propose([entry(keys, self.wall_ms)], output)
+                self.groups[number].propose([entry(keys, self.confirmed_ms)], output)
                 self.mark_unsynced(number)
 
     def leading(self) -> int:

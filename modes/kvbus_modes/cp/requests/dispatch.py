@@ -34,9 +34,11 @@ from kvbus_modes.cp import frames
 from kvbus_modes.cp.frames import Answer, GroupRequest, NotLeader
 from kvbus_modes.cp.raft.entries import Outcome, is_removed, removal
 from kvbus_modes.cp.raft.replicas import TIMING, Replicas
+from kvbus_modes.cp.requests.counters import Find, PendingRecords
 from kvbus_modes.cp.requests.leader_reads import read_local
 from kvbus_modes.cp.requests.pending import Phase, Reply, Request
 from kvbus_modes.cp.requests.proposals import Proposal, build_proposals
+from kvbus_modes.cp.requests.unconfirmed_expiry import has_unconfirmed_expiry, reads_records, unconfirmed_expiry
 
 LEADERLESS_SECONDS = 3 * TIMING.election
 _RETRY_SECONDS = 0.02
@@ -144,6 +146,9 @@ class Requests:
         if isinstance(answers[0], Corrupt) and self._yields_to_intact_replica(group, now, output):
             request.phase, request.retry_at = Phase.WAITING, now + _RETRY_SECONDS
             return
+        if expired and self._is_expiry_unconfirmed(self._replicas.engine.multi_get, expired):
+            self._fail(request, unconfirmed_expiry(), now, out)
+            return
         if expired and group.accepts_proposals(now):
             with suppress(ReadOnly):
                 index = group.propose([removal(expired, self._replicas.wall_ms)], output)
@@ -152,6 +157,10 @@ class Requests:
                 self._proposed[number][index] = Proposal(group.log.term, [request])
                 return
         self._complete(request, answers, group.log.term, now, out)
+
+    def _is_expiry_unconfirmed(self, find: Find, keys: Sequence[bytes]) -> bool:
+        confirmed_ms, wall_ms = self._replicas.confirmed_ms, self._replicas.wall_ms
+        return confirmed_ms < wall_ms and has_unconfirmed_expiry(find(keys), confirmed_ms, wall_ms)
 
     def _yields_to_intact_replica(self, group: Group, now: float, output: Output) -> bool:
         """Report that a read encountered corruption, and return whether another replica is about to lead the group."""
@@ -288,6 +297,10 @@ class Requests:
 
     def _append(self, group: Group, requests: Sequence[Request], now: float, output: Output, out: Effects) -> None:
         try:
+            if self._replicas.confirmed_ms < self._replicas.wall_ms:
+                requests = self._refuse_unconfirmed_expiries(group, requests, now, out)
+                if not requests:
+                    return
             entries, proposals = build_proposals(requests, group.log, self._replicas.engine, self._replicas.wall_ms)
             first = group.propose(entries, output)
         except CorruptionError as error:
@@ -309,6 +322,25 @@ class Requests:
         self._proposed[group.number].update(enumerate(proposals, first))
         for request in requests:
             request.phase = Phase.PROPOSED
+
+    def _refuse_unconfirmed_expiries(
+        self, group: Group, requests: Sequence[Request], now: float, out: Effects
+    ) -> list[Request]:
+        """Fail the writes that depend on an unconfirmed expiry, and return the others.
+
+        Raises:
+            CorruptionError: A record is corrupt. No write has been failed.
+        """
+        log = group.log
+        ahead = PendingRecords(log.entries(log.applied + 1, log.last), log.applied + 1, self._replicas.engine.multi_get)
+        refused = [
+            request
+            for request in requests
+            if reads_records(request.asked) and self._is_expiry_unconfirmed(ahead.find, request.asked.keys)
+        ]
+        for request in refused:
+            self._fail(request, unconfirmed_expiry(), now, out)
+        return [request for request in requests if request.number in self.in_flight]
 
     def _redirect(self, request: Request, leader: NodeIndex | None, now: float, out: Effects) -> None:
         self._finish(request)
