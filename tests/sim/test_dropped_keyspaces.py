@@ -277,3 +277,31 @@ def test_a_member_of_an_older_version_blocks_the_drop_even_while_it_is_down(monk
     world.kill("n3")
     code, message = refusal(ask(world, "n1", "admin.drop_keyspace", name="old"))
     assert (code, message.partition("; ")[2]) == ("unsupported", "upgrade and start, or force-remove, n3")
+
+
+def highest_revision_of_a_new_keyspace(world, writes, **settings):
+    """Add the keyspace ``locks``, write one key, drop the keyspace, and return the key's last revision."""
+    command(world, "admin.keyspace", name="locks", mode="cp", **settings)
+    world.timeline.run(3)
+    with world.client("n1", keyspace="locks") as client:
+        revisions = [client.put(b"report", b"v").rev for _ in range(writes)]
+    command(world, "admin.drop_keyspace", name="locks")
+    return revisions[-1]
+
+
+@pytest.mark.parametrize("placements", [("one", "tags"), ("one", "keys"), ("keys", "one"), ("keys", "keys")], ids=str)
+def test_revisions_keep_growing_if_a_name_is_reused_with_any_placement(placements):
+    world = World(1, seed=1, partitions=16)
+    world.settle()
+    before = highest_revision_of_a_new_keyspace(world, 20, placement=placements[0])
+    after = highest_revision_of_a_new_keyspace(world, 1, placement=placements[1])
+    assert after > before
+    assert after < 100 or placements != ("keys", "keys")
+
+
+def test_a_name_with_a_placement_can_be_reused_while_a_member_is_down():
+    world = World(3, seed=1, partitions=4)
+    world.settle()
+    before = highest_revision_of_a_new_keyspace(world, 20, placement="one")
+    world.kill("n3")
+    assert highest_revision_of_a_new_keyspace(world, 1, placement="tags") > before

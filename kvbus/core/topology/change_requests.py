@@ -38,6 +38,8 @@ KEYSPACE_OPERATIONS = ("admin.keyspace", "admin.drop_keyspace")
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 _AVAILABILITIES, _CONFLICTS = ("always", "quorum"), ("siblings", "newest")
 _MAX_REPLICAS, _MAX_WEIGHT = 255, 1e9
+_MAX_LOG_INDEX = 1 << 40
+"""A bound on the index of a Raft log. It takes 3.5 years to reach at 10,000 entries per second."""
 
 ChangeFunction = Callable[[Document], Document]
 
@@ -230,11 +232,7 @@ class ChangeRequests:
             self._gate.require_mode(mode, self._installed, document)
         capabilities = self._installed[mode]
         if known is None and capabilities.uses_rev_base:
-            # Inherit ``rev_base`` from dropped keyspaces of this name. A restore may have raised their revisions, and
-            # the revisions that clients see must keep growing.
-            base = replace(
-                base, rev_base=max((each.rev_base for each in document.dropped if each.name == name), default=0)
-            )
+            base = replace(base, rev_base=self._inherited_rev_base(name, fields, document))
         if rejected := capabilities.rejected_settings(fields):
             raise BadRequest(f"{capabilities.describe_settings(mode)}; omit {', '.join(rejected)}")
         keyspace = Keyspace(
@@ -276,9 +274,26 @@ class ChangeRequests:
         if not (is_first or capabilities.opens_keyspaces or after is document):
             raise Unsupported(f"mode {mode} is in use and cannot add or change keyspaces at run time; use another mode")
         for feature in after.features:
-            if feature not in document.features:
+            # Every release that can drop keyspaces supports ``rev_base``, so reusing a name needs only a majority.
+            is_implied = feature == "rev_base" and "rev_base" not in fields and DROP_KEYSPACE in document.features
+            if feature not in document.features and not is_implied:
                 self._gate.require(feature, document)
         return after
+
+    def _inherited_rev_base(self, name: str, fields: Mapping[str, object], document: Document) -> int:
+        """Return a ``rev_base`` with which a new keyspace's revisions exceed those of dropped keyspaces of its name.
+
+        A revision is a log index, which keeps growing only within one Raft group. Under another placement, a key may
+        belong to another group. The document does not record the placements of dropped keyspaces, so the revisions
+        skip ahead in any cluster that has used a placement. A request that sets ``rev_base`` chooses its own gap.
+        """
+        dropped = [each for each in document.dropped if each.name == name]
+        bases = [each.rev_base for each in dropped if self._installed.get(each.mode, Capabilities()).uses_rev_base]
+        if not bases:
+            return 0
+        placements = [fields.get("placement", "keys"), *(each.placement for each in self._configured.values())]
+        may_change_group = "placement" in document.features or any(each != "keys" for each in placements)
+        return max(bases) + (_MAX_LOG_INDEX if may_change_group and "rev_base" not in fields else 0)
 
     def _check_first_keyspace(self, mode: str, document: Document) -> None:
         """Check that the members can start ``mode`` now."""

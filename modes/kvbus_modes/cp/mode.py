@@ -177,7 +177,7 @@ class CpMode(Mode):
         self._locators[keyspace.name] = Locator(self._context.topology, keyspace)
 
     def drop(self, keyspace: Keyspace) -> None:
-        """Stop serving a keyspace. The Raft logs stay, so revisions keep growing if the name is reused."""
+        """Stop serving a keyspace. The Raft logs stay, so their indexes keep growing."""
         del self._keyspaces[keyspace.name], self._locators[keyspace.name]
         self._replicas.snapshots.exclude(keyspace)
 
