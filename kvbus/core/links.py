@@ -127,6 +127,8 @@ class Links:
         # the node has left the cluster, or peers have rejected the node and no peer has accepted it since it started.
         self.rejected_reason = ""
         self._was_accepted = self._has_left = False
+        # True once another member has reported that this node is no longer a member.
+        self.is_removal_confirmed = False
 
     def grow(self, count: int) -> None:
         """Add links for a topology that has ``count`` members, including former ones."""
@@ -161,8 +163,12 @@ class Links:
         if not self._has_left:
             self.rejected_reason = ""
 
-    def left(self) -> None:
-        """Record that this node has left the cluster. It rejects all clients from now on."""
+    def left(self, *, is_confirmed: bool = True) -> None:
+        """Record that this node has left the cluster. It rejects all clients from now on.
+
+        ``is_confirmed`` is False if the news comes from this node's own topology, and not from another member.
+        """
+        self.is_removal_confirmed |= is_confirmed
         self.rejected_reason, self._has_left = "this node is no longer a member of the cluster", True
 
     def reachable(self) -> int:

@@ -525,9 +525,12 @@ class World:
 
     def _send_peer(self, me: NodeIndex, peer: NodeIndex, frames: list[bytes]) -> None:
         """Send frames to a peer. As in a real cluster, they are dropped if an admitted peer has not started yet."""
-        receiver = self._process_of.get(peer)
-        if receiver is not None and (connection := self._process_of[me].peers.get(peer)) is not None:
-            self.network.send(connection, True, partial(receiver.take_frames, me, frames))
+        sender, receiver = self._process_of[me], self._process_of.get(peer)
+        if receiver is not None and (connection := sender.peers.get(peer)) is not None:
+            if sender.topology.living >> me & 1:
+                self.network.send(connection, True, partial(receiver.take_frames, me, frames))
+            else:
+                self.network.send(connection, True, partial(_deliver_after_leaving, sender, receiver, frames))
 
     def _publish(self, me: NodeIndex, topic: bytes, frame: bytes) -> None:
         """Send gossip over the peer connection, so that it suffers the same faults as other messages."""
@@ -564,3 +567,11 @@ def _member(name: str, sites: Sites | None) -> Member:
 def address_of(name: str) -> str:
     """Return the client address of a simulated node."""
     return f"sim://{name}"
+
+
+def _deliver_after_leaving(sender: Process, receiver: Process, frames: list[bytes]) -> None:
+    """Deliver a former member's frames. As in a real cluster, a receiver that knows of the removal reports it."""
+    entries = receiver.topology.state.entries
+    if receiver.is_up and sender.index < len(entries) and entries[sender.index].is_gone:
+        sender.arrivals.has_left = True
+    receiver.take_frames(sender.index, frames)

@@ -145,3 +145,76 @@ def test_a_member_ignores_an_offered_topology_that_does_not_continue_its_own(fla
     process.take_offer(replace(newer, entries=entries[flaw]).encode() if flaw in entries else b"{")
     world.timeline.run(1)
     assert process.topology.state == before
+
+
+def removal_of_the_only_voter():
+    """Return two nodes, a function that asks n1 to force-remove itself, and the list that receives the replies."""
+    world = World(2, seed=1, partitions=2)
+    world.settle()
+    order(world, "n1", "keyspace", name="first")
+    client, replies = world.open_plain_client("n1"), []
+    world.timeline.run(1)
+    request = {"op": "admin.leave", "name": "n1", "lost": True, "force": True, "deadline_ms": 3000}
+    return world, lambda: client.ask(dict(request), replies.append, patience=10), replies
+
+
+@pytest.mark.parametrize("break_after_s", [0, 0.0002, 0.0005, 0.001, 0.002, 0.004, 5])
+def test_the_only_voter_confirms_its_own_removal_only_if_the_other_member_knows(break_after_s):
+    world, send, replies = removal_of_the_only_voter()
+    send()
+    world.timeline.run(break_after_s)
+    world.partition("n1")
+    world.timeline.run(5)
+    assert replies[0]["ok"] or break_after_s < 5
+    if replies[0]["ok"]:
+        world.kill("n1")
+    world.heal()
+    world.timeline.run(5)
+    assert ask(world, "n2", "admin.keyspace", name="second")["ok"]
+
+
+def test_the_only_voter_refuses_its_own_removal_if_the_other_member_does_not_answer():
+    world, send, replies = removal_of_the_only_voter()
+    world.partition("n1")
+    send()
+    world.timeline.run(5)
+    assert refusal(replies[0])[0] == "no_quorum"
+    assert len(world.processes["n1"].topology.state.living()) == 2
+
+
+def test_an_unconfirmed_removal_of_the_only_voter_times_out_also_when_it_is_repeated():
+    world, send, replies = removal_of_the_only_voter()
+    send()
+    world.timeline.run(1, until=lambda: world.processes["n1"].topology.state.entries[0].is_gone)
+    world.kill("n2")
+    world.timeline.run(5)
+    send()
+    world.timeline.run(5)
+    assert [reply["ok"] for reply in replies] == [False, False]
+    assert refusal(replies[0])[0] == "timeout"
+    world.start("n2")
+    world.timeline.run(5)
+    assert ask(world, "n2", "admin.keyspace", name="second")["ok"]
+
+
+@pytest.mark.parametrize(("nodes", "emptied"), [(3, ["n2", "n3"]), (5, ["n3", "n4", "n5"])])
+def test_a_majority_of_the_voters_rejoins_with_empty_directories(nodes, emptied):
+    world = World(nodes, seed=1, partitions=8)
+    world.settle()
+    order(world, "n1", "keyspace", name="first")
+    world.timeline.run(1)
+    for name in emptied:
+        world.kill(name)
+    world.skip_directory_wait()
+    world.timeline.run(5)
+    for name in emptied:
+        world.join(name, via="n1")
+    processes = world.processes
+
+    def is_registered():
+        entries = processes["n1"].topology.state.entries
+        return all(each.is_up and entries[each.index].voter == each.directory.kept.voter for each in processes.values())
+
+    world.timeline.run(120, until=is_registered)
+    assert is_registered()
+    assert all("first" in each.node.keyspaces for each in processes.values())

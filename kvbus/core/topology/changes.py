@@ -119,10 +119,15 @@ def force_remove_members(document: Document, name: str) -> Document:
         BadRequest: A member does not exist or is a witness, or the members hold the only replicas of some keys.
     """
     after, known = document, {entry.member.name for entry in document.entries}
-    for each in map(str.strip, name.split(",")):
+    for each in names_in(name):
         if after.named(each) is not None or each not in known:
             after = _force_remove_member(replace(after, epoch=document.epoch), _member(document, each))
     return after
+
+
+def names_in(text: str) -> list[str]:
+    """Return the member names in a comma-separated list."""
+    return [name.strip() for name in text.split(",")]
 
 
 def _force_remove_member(document: Document, node: NodeIndex) -> Document:

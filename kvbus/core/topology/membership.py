@@ -37,6 +37,7 @@ from kvbus.core.topology.paxos import (
     announcement_frame,
 )
 from kvbus.core.topology.rebalance_estimate import RebalanceEstimate
+from kvbus.core.topology.self_removal import SelfRemoval
 from kvbus.core.types import NodeIndex
 from kvbus.errors import BadRequest, ClientError, NoQuorum, Overloaded, PeerProtocolError, Unsupported
 from kvbus.ports.mode import Mode, ModeContext
@@ -91,6 +92,7 @@ class Membership:
         self._completed: list[tuple[Call, Document | ClientError]] = []
         self._previews: list[tuple[Call, Callable[[Document], Document | None]]] = []
         self._removals: dict[Call, ForceRemoval] = {}
+        self._self_removals: dict[Call, SelfRemoval] = {}
         self._rng = rng
         self._has_own_change = False
         self._progress_at = inf
@@ -119,19 +121,34 @@ class Membership:
             for peer, _ in tick.links:
                 removal.forget(peer)
             removal.poll(tick.now, send)
+        for self_removal in self._self_removals.values():
+            if self_removal.poll(tick.now):
+                self._announce(self._paxos.kept.document.living(), out)
         self._previews = [each for each in self._previews if not self._answer_preview(*each, out)]
         self.due = self._paxos.poll(tick.now, send)
-        self.due = min([self.due, *(removal.poll_at for removal in self._removals.values())])
+        removals = (*self._removals.values(), *self._self_removals.values())
+        self.due = min([self.due, *(removal.poll_at for removal in removals)])
         self._adopt_newest(tick, out)
         if self.due < inf:
             out.wake(self.due)
-        for call, outcome in self._completed:
-            if isinstance(outcome, ClientError):
-                out.fail(call, outcome)
-            else:
-                call.fields = {"epoch": outcome.epoch, "document": outcome.encode()}
-                out.reply(call)
-        self._completed.clear()
+        self._completed = [each for each in self._completed if not self._answer_change(*each, out)]
+
+    def _answer_change(self, call: Call, outcome: Document | ClientError, out: Effects) -> bool:
+        """Reply with a change's outcome. Return False if another member must confirm it first."""
+        if call in self._self_removals and isinstance(outcome, Document):
+            is_known = self._links.is_removal_confirmed or any(
+                self._peer_epochs.get(node, 0) >= outcome.epoch for node in outcome.living()
+            )
+            if (confirmed := self._self_removals[call].outcome(outcome, is_known=is_known)) is None:
+                return False
+            outcome = confirmed
+        self._self_removals.pop(call, None)
+        if isinstance(outcome, ClientError):
+            out.fail(call, outcome)
+        else:
+            call.fields = {"epoch": outcome.epoch, "document": outcome.encode()}
+            out.reply(call)
+        return True
 
     def _answer_preview(self, call: Call, change: Callable[[Document], Document | None], out: Effects) -> bool:
         """Reply with the moves that a change would cause. Return False if they cannot be determined yet."""
@@ -186,8 +203,14 @@ class Membership:
         if fields.get("preview") is True:
             self._previews.append((call, apply))
             return
+        if fields.get("lost") is True and self._topology.members[self._me].name in changes.names_in(
+            str(fields["name"])
+        ):
+            self._self_removals[call] = SelfRemoval(apply, self._me, now, deadline)
+            apply = self._self_removals[call].apply
         confirmed = partial(self._if_confirmed, apply, is_forced=fields.get("force") is True)
-        self._paxos.changes.append(Change(confirmed, partial(self._done, call), deadline))
+        done = partial(self._join_done, call, requested) if call.op == "admin.join" else partial(self._done, call)
+        self._paxos.changes.append(Change(confirmed, done, deadline))
         # Put this node's own proposal last, so that it cannot block a force-removal. That proposal has no deadline, and
         # it may be waiting for the member that is to be removed.
         self._paxos.changes.sort(key=lambda change: change.deadline == inf)
@@ -200,22 +223,30 @@ class Membership:
         confirm that it knows of no newer document.
         """
         document, reachable = self._paxos.kept.document, self._links.reachable()
-        absent = [node for node in document.living() if not reachable >> node & 1]
-        if len(absent) != 1:
-            return False
+        answers = {node: document.entries[node].voter for node in document.living() if reachable >> node & 1}
+        is_only_absentee = len(answers) == len(document.living()) - 1
+        return (
+            is_only_absentee and self._is_returning_voter(join) and not document.is_decided_by(answers, join(document))
+        )
+
+    def _is_returning_voter(self, join: Callable[[Document], Document]) -> bool:
+        """Return whether a join only gives an unreachable voter a new voter name.
+
+        The result is False unless all reachable members have this node's document.
+        """
+        document, reachable = self._paxos.kept.document, self._links.reachable()
         try:
             after = join(document)
         except ClientError:
             # The proposal reports the error.
             return False
-        node = absent[0]
-        if node not in document.voters() or after.entries[node].voter == document.entries[node].voter:
-            return False
-        if after.entries[node].member != document.entries[node].member:
-            return False
-        answers = {each: document.entries[each].voter for each in document.living() if each != node}
-        is_current = all(self._peer_epochs.get(each) == document.epoch for each in answers if each != self._me)
-        return is_current and not document.is_decided_by(answers, after)
+        peers = [node for node in document.living() if node != self._me and reachable >> node & 1]
+        return all(self._peer_epochs.get(peer) == document.epoch for peer in peers) and any(
+            after.entries[node].voter != document.entries[node].voter
+            and after.entries[node].member == document.entries[node].member
+            for node in document.voters()
+            if not reachable >> node & 1
+        )
 
     def _unconfirmed_by(self, document: Document) -> list[NodeIndex]:
         """Return the members that may have a successor of ``document`` that this node decided alone and has forgotten.
@@ -257,6 +288,17 @@ class Membership:
         self._removals.pop(call, None)
         self._completed.append((call, outcome))
 
+    def _join_done(self, call: Call, join: Callable[[Document], Document], outcome: Document | ClientError) -> None:
+        """Complete a join. If it found no quorum, a returning voter may start without it and register itself.
+
+        The missing voters may all be waiting to rejoin with empty data directories. Once they run, they form a quorum.
+        A sole voter is excluded, because it needs the confirmation of every member (see ``_must_register_itself``).
+        """
+        document = self._paxos.kept.document
+        if isinstance(outcome, NoQuorum) and len(document.voters()) > 1 and self._is_returning_voter(join):
+            outcome = document
+        self._done(call, outcome)
+
     def _handle_frame(self, peer: NodeIndex, frame: bytes, now: float, out: Effects) -> None:
         try:
             if frame[0] == DOCUMENT:
@@ -266,6 +308,8 @@ class Membership:
                 out.send_peer(peer, bytes([KNOWN]) + json.dumps(self._paxos.saved.epoch).encode())
             elif frame[0] == KNOWN:
                 self._peer_epochs[peer] = int(json.loads(frame[1:]))
+                for self_removal in self._self_removals.values():
+                    self_removal.record_response(peer)
             elif frame[0] == QUERY:
                 self._send(out, peer, own_report(self._topology.epoch, self._modes).encode(int(json.loads(frame[1:]))))
             elif frame[0] == REPORT:
@@ -313,7 +357,7 @@ class Membership:
         tick.is_renewed = out.is_renewed = True
         out.trace("topology", epoch=document.epoch, moves=len(document.moves))
         if document.entries[self._me].is_gone:
-            self._links.left()
+            self._links.left(is_confirmed=False)
         elif self._topology.living == 1 << self._me:
             self._links.became_only_member()
 
