@@ -31,6 +31,8 @@ class KeyspaceBackup:
         settings: The consistency settings that the keyspace's mode accepts.
         max_rev: The highest revision of a stored value, or the keyspace's ``rev_base`` if that is higher.
         is_degraded: Whether acknowledged writes may be missing.
+        is_restoring: Whether a restore into the keyspace was unfinished, which makes the backup degraded.
+        missing_partitions: The partitions of which no replica could be reached, which make the backup degraded.
     """
 
     mode: str
@@ -39,6 +41,8 @@ class KeyspaceBackup:
     settings: Mapping[str, object]
     max_rev: int
     is_degraded: bool
+    is_restoring: bool = False
+    missing_partitions: tuple[int, ...] = ()
     objects: Sequence[StoredPage]
 
     @property
@@ -52,11 +56,18 @@ class Manifest:
     """One backup.
 
     Attributes:
-        taken_at_ms: The Unix time at which the backup began.
+        cluster: The name of the cluster.
+        node_ids: The ids of the members' data directories, which identify the cluster. Earlier versions recorded none.
+        replicas: The number of replicas of each partition, or None if an earlier version took the backup.
+        selection: The keyspaces that ``--ks`` named. It is empty for a backup of all keyspaces.
+        taken_at_ms: The cluster's Unix time at which the backup began.
         is_point_in_time: Whether all Raft groups were captured at a single point in time.
     """
 
     cluster: str
+    node_ids: tuple[str, ...] = ()
+    replicas: int | None = None
+    selection: tuple[str, ...] = ()
     taken_at_ms: int
     is_point_in_time: bool
     keyspaces: Mapping[str, KeyspaceBackup]
@@ -70,6 +81,11 @@ class Manifest:
     def objects(self) -> list[StoredPage]:
         """The objects of all keyspaces."""
         return [each for keyspace in self.keyspaces.values() for each in keyspace.objects]
+
+    @property
+    def keys(self) -> int:
+        """The number of keys in all keyspaces."""
+        return sum(keyspace.keys for keyspace in self.keyspaces.values())
 
     @property
     def degraded(self) -> list[str]:
@@ -98,6 +114,9 @@ class Manifest:
                 raise ValueError(f"it has format {fields['format']}, which needs a later version of kvbus")
             return cls(
                 cluster=fields["cluster"],
+                node_ids=tuple(fields.get("node_ids", ())),
+                replicas=fields.get("replicas"),
+                selection=tuple(fields.get("selection", ())),
                 taken_at_ms=fields["taken_at_ms"],
                 is_point_in_time=fields["is_point_in_time"],
                 keyspaces={name: _keyspace(each) for name, each in fields["keyspaces"].items()},
@@ -120,6 +139,8 @@ def _keyspace(fields: Mapping[str, Any]) -> KeyspaceBackup:
         settings=fields["settings"],
         max_rev=fields["max_rev"],
         is_degraded=fields["is_degraded"],
+        is_restoring=fields.get("is_restoring", False),
+        missing_partitions=tuple(fields.get("missing_partitions", ())),
         objects=[StoredPage(*each) for each in fields["objects"]],
     )
 

@@ -5,6 +5,9 @@ a pin. A *survey* asks all members which keyspaces exist and which partitions th
 
 All keyspaces that use Raft groups are pinned together, so a failure restarts the backup of all these keyspaces. Every
 other keyspace is backed up separately, and a failure restarts only its unfinished partitions.
+
+With ``allows_stale``, partitions that cannot be backed up in these ways are *salvaged*: each is taken from the
+surviving node that has the most of it, without any quorum.
 """
 
 from __future__ import annotations
@@ -15,9 +18,12 @@ from dataclasses import dataclass, field
 from itertools import count, product
 from typing import NamedTuple
 
-from kvbus.backup.manifest import KeyspaceBackup, StoredPage
-from kvbus.backup.steps import Ask, Parallel, Procedure, Reply, Sleep, Store, single
+from kvbus.backup.manifest import KeyspaceBackup, Manifest, StoredPage
+from kvbus.backup.marker import MARKER_KEY
+from kvbus.backup.steps import Ask, Get, Parallel, Procedure, Reply, Sleep, Store, single
 from kvbus.backup.survey import Survey, survey
+from kvbus.core.backup.advice import SALVAGE_ADVICE
+from kvbus.core.backup.page import Page
 from kvbus.errors import ClientError, Corrupt, NoQuorum, UnknownKeyspace, Unsupported
 
 _RETRY_SECONDS = 1.0
@@ -25,7 +31,9 @@ _ATTEMPTS = 3
 """The number of failed attempts at a snapshot of the Raft groups after which the backup fails."""
 _ROUNDS = 8
 """The backup fails after this many rounds without progress, which is long enough for an election or a restart."""
-_PAUSE_DEADLINE_MS, _UNPIN_DEADLINE_MS, _DEADLINE_MS = 1000, 1000, 10_000
+_ROUNDS_BEFORE_SALVAGE = 4
+"""A salvage waits for fewer rounds, because each round lasts until the requests to the absent members time out."""
+_PAUSE_DEADLINE_MS, _UNPIN_DEADLINE_MS, _MARKER_DEADLINE_MS, _DEADLINE_MS = 1000, 1000, 2000, 10_000
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -36,8 +44,8 @@ class BackupOptions:
         run_id: Random bytes that distinguish this backup's pins from those of other backups.
         keyspaces: The keyspaces to back up. If there are none, all keyspaces are backed up.
         each_group: Whether each Raft group is captured at its own point in time, so that no group is paused.
-        allows_stale: Whether a partition may be copied from one owner that may lack acknowledged writes. This does
-            not apply to keyspaces with Raft groups.
+        allows_stale: Whether a partition may be copied from one node that may lack acknowledged writes, or may be left
+            out if no replica of it can be reached.
     """
 
     run_id: bytes
@@ -59,11 +67,18 @@ class _Pinned(NamedTuple):
 
 @dataclass(slots=True)
 class _Exported:
-    """The stored pages of one partition of one keyspace."""
+    """The stored pages of one partition of one keyspace.
+
+    Attributes:
+        is_missing: Whether no replica could be reached. The pages may still hold stray records of the partition.
+        has_marker: Whether the pages contain the marker of an unfinished restore.
+    """
 
     keyspace: str
     partition: int
     is_stale: bool
+    is_missing: bool = False
+    has_marker: bool = False
     objects: list[StoredPage] = field(default_factory=list[StoredPage])
     max_rev: int = 0
 
@@ -77,6 +92,10 @@ class Backup:
         self._exported: dict[str, dict[int, _Exported]] = {}
         self._keyspaces: dict[str, Reply] = {}
         self._partitions = 0
+        self._first: Survey | None = None
+        # The keyspaces that had the marker of an unfinished restore before they were pinned.
+        self._restoring: list[str] = []
+        self._has_salvaged = self._has_salvaged_groups = False
 
     def run(self) -> Procedure[dict[str, KeyspaceBackup]]:
         """Store the pages of all selected keyspaces, and return the keyspaces' entries for the manifest.
@@ -88,11 +107,27 @@ class Backup:
         if not first.replies:
             node, error = next(iter(first.errors.items()), ("", None))
             raise NoQuorum(f"no member can be backed up at its client address; {node}: {error}")
-        self._partitions = first.partitions
+        self._first, self._partitions = first, first.partitions
         yield from self._back_up_missing(first)
         if first.errors and not self._options.keyspaces:
             yield from self._back_up_missing((yield from self._confirming_survey()))
-        return {name: self._entry(self._keyspaces[name], self._exported[name]) for name in sorted(self._exported)}
+        return {name: self._entry(name) for name in sorted(self._exported)}
+
+    def manifest(self, keyspaces: Mapping[str, KeyspaceBackup], cluster: str, local_ms: int) -> Manifest:
+        """Return the manifest for the result of :meth:`run`.
+
+        ``local_ms`` is the local time at which the backup began. It is used only if no member reports its time.
+        """
+        assert self._first is not None
+        return Manifest(
+            cluster=cluster,
+            node_ids=self._first.node_ids,
+            replicas=self._first.replicas,
+            selection=tuple(sorted(dict.fromkeys(self._options.keyspaces))),
+            taken_at_ms=self._first.wall_ms(local_ms),
+            is_point_in_time=not (self._options.each_group or self._has_salvaged_groups),
+            keyspaces=keyspaces,
+        )
 
     def _survey_until(self, is_enough: Callable[[Survey], bool]) -> Procedure[Survey]:
         """Repeat the survey until ``is_enough`` accepts it or the rounds are used up. Return the last survey."""
@@ -114,7 +149,7 @@ class Backup:
         if not is_enough(found):
             raise NoQuorum(
                 f"too few members answered to confirm the list of keyspaces{found.absences()}; start these members, or "
-                "name the keyspaces with --ks"
+                f"name the keyspaces with --ks; {SALVAGE_ADVICE}"
             )
         return found
 
@@ -127,6 +162,7 @@ class Backup:
         missing = [name for name in selected if name not in self._exported]
         grouped = {name: each for name, each in selected.items() if found.capabilities(each["mode"]).uses_raft_groups}
         self._begin({name: selected[name] for name in missing})
+        yield from self._find_restores(missing, found)
         if any(name in grouped for name in missing):
             yield from self._back_up_groups(grouped, found)
         # If a keyspace was added again with Raft groups, the step above may have backed it up or discarded its entry.
@@ -134,6 +170,18 @@ class Backup:
         for name, keyspace in selected.items():
             if len(self._exported[name]) < self._partitions:
                 yield from self._back_up_partitions(name, keyspace["mode"], found)
+
+    def _find_restores(self, keyspaces: Sequence[str], found: Survey) -> Procedure[None]:
+        """Look for the markers of unfinished restores.
+
+        The pages are searched for them too, so a failed read is ignored. The pages alone are not enough, because a
+        restore may finish after some partitions have been pinned and before the marker's partition is pinned.
+        """
+        node = next(iter(found.replies))
+        results = yield Parallel([single(Get(node, name, MARKER_KEY, _MARKER_DEADLINE_MS)) for name in keyspaces])
+        for name, values in zip(keyspaces, results, strict=True):
+            if not isinstance(values, ClientError) and values:
+                self._restoring.append(name)
 
     def _begin(self, keyspaces: Mapping[str, Reply]) -> None:
         self._keyspaces |= keyspaces
@@ -165,7 +213,13 @@ class Backup:
             if attempt:
                 yield Sleep(_RETRY_SECONDS)
                 found = yield from survey()
-            leaders = yield from self._wait_for_leaders(mode, found)
+            found = yield from self._wait_for_leaders(mode, found)
+            leaders = found.offers(mode)
+            if len(leaders) < self._partitions:
+                self._begin(keyspaces)
+                yield from self._salvage(names, mode, found)
+                self._has_salvaged_groups = True
+                return
             pins, failure = yield from self._pin_groups(names[0], leaders)
             hint = "" if self._options.each_group else ", or pass --each-group to capture each Raft group separately"
             if failure:
@@ -186,19 +240,20 @@ class Backup:
             failure, hint = error.message, ""
         raise NoQuorum(f"{_ATTEMPTS} attempts to back up {', '.join(names)} failed: {failure}; try again{hint}")
 
-    def _wait_for_leaders(self, mode: str, found: Survey) -> Procedure[dict[int, list[str]]]:
-        for _ in range(_ROUNDS):
+    def _wait_for_leaders(self, mode: str, found: Survey) -> Procedure[Survey]:
+        """Return a survey in which every partition has a leader, unless the partitions may be salvaged."""
+        for _ in range(self._patience(found)):
             if len(found.offers(mode)) == self._partitions:
                 break
             yield Sleep(_RETRY_SECONDS)
             found = yield from survey()
-        leaders = found.offers(mode)
-        if missing := self._partitions - len(leaders):
+        missing = self._partitions - len(found.offers(mode))
+        if missing and not (self._options.allows_stale and found.replies):
             raise NoQuorum(
                 f"{missing} of {self._partitions} partitions have no Raft leader{found.absences()}; start the members "
-                "that are down, or select other keyspaces with --ks"
+                f"that are down, or select other keyspaces with --ks; {SALVAGE_ADVICE}"
             )
-        return leaders
+        return found
 
     def _pin_groups(self, keyspace: str, leaders: Mapping[int, Sequence[str]]) -> Procedure[tuple[list[_Pinned], str]]:
         """Pin every partition on its Raft leader.
@@ -244,15 +299,73 @@ class Backup:
                 load[node] += 1
                 attempts[partition, node] += 1
             errors: list[ClientError | None] = yield Parallel(
-                [self._pin_and_export(node, name, each) for node, each in _by_node(chosen).items()]
+                [
+                    self._pin_and_export(node, [name], each, {"stale": self._options.allows_stale})
+                    for node, each in _by_node(chosen).items()
+                ]
             )
             if len(done) == self._partitions:
                 return
             idle_rounds = 0 if len(done) > before else idle_rounds + 1
+            may_salvage = self._options.allows_stale and found.replies and offers.keys() <= done.keys()
+            if may_salvage and idle_rounds >= self._patience(found):
+                yield from self._salvage([name], mode, found)
+                return
             if idle_rounds == _ROUNDS:
                 raise self._incomplete(name, next(filter(None, errors), None), found)
             yield Sleep(_RETRY_SECONDS)
             found = yield from survey()
+
+    def _patience(self, found: Survey) -> int:
+        """Return the number of rounds to wait for partitions that no node offers."""
+        if not (self._options.allows_stale and found.errors):
+            return _ROUNDS
+        return 0 if self._has_salvaged else _ROUNDS_BEFORE_SALVAGE
+
+    def _salvage(self, keyspaces: Sequence[str], mode: str, found: Survey) -> Procedure[None]:
+        """Take each unfinished partition of ``keyspaces``, which share their pins, from the node with the best rank."""
+        if unable := [node for node, reply in found.replies.items() if mode not in reply.get("remains", ())]:
+            raise Unsupported(
+                f"some partitions of {', '.join(keyspaces)} have no quorum{found.absences()}, and {', '.join(unable)} "
+                "cannot export them without one; upgrade kvbus there, or select other keyspaces with --ks"
+            )
+        self._has_salvaged, survivors = True, found.replies.keys()
+        # A partition that failed on one node is tried on the next one.
+        failures: Counter[tuple[int, str]] = Counter()
+        error: ClientError = NoQuorum("the salvage failed")
+        for attempt in range(_ATTEMPTS):
+            if attempt:
+                yield Sleep(_RETRY_SECONDS)
+            found = yield from survey({"salvage": True})
+            if silent := [node for node in survivors if node in found.errors]:
+                error = NoQuorum(f"{', '.join(silent)} stopped answering during the salvage; run the backup again")
+                continue
+            remains, chosen, missing = found.remains(mode), dict[int, str](), list[int]()
+            for partition in self._unfinished(keyspaces):
+                rank, node = min(remains.get(partition, [([0], "")]), key=lambda each: failures[partition, each[1]])
+                if node:
+                    chosen[partition] = node
+                if not rank[0]:
+                    missing.append(partition)
+            errors: list[ClientError | None] = yield Parallel(
+                [
+                    self._pin_and_export(node, keyspaces, each, {"salvage": True})
+                    for node, each in _by_node(chosen).items()
+                ]
+            )
+            for name, partition in product(keyspaces, missing):
+                if partition not in chosen:
+                    self._exported[name][partition] = _Exported(name, partition, is_stale=True)
+                if partition in self._exported[name]:
+                    self._exported[name][partition].is_missing = True
+            if not any(errors):
+                return
+            error = next(filter(None, errors))
+            failures.update((partition, chosen[partition]) for partition in self._unfinished(keyspaces))
+        raise error
+
+    def _unfinished(self, keyspaces: Sequence[str]) -> list[int]:
+        return [each for each in range(self._partitions) if any(each not in self._exported[name] for name in keyspaces)]
 
     def _incomplete(self, name: str, error: ClientError | None, found: Survey) -> ClientError:
         if isinstance(error, Corrupt):
@@ -261,15 +374,17 @@ class Backup:
         if not found.errors and generation != self._keyspaces[name]["generation"]:
             return NoQuorum(f"keyspace {name} was dropped during the backup; run the backup again")
         cause = "no owner has a complete replica" if error is None else error.message
-        hint = "" if self._options.allows_stale else ", or pass --cl one to accept that writes may be missing"
+        hint = "" if self._options.allows_stale else f"; {SALVAGE_ADVICE}"
         return NoQuorum(
             f"{self._partitions - len(self._exported[name])} of {self._partitions} partitions of {name} cannot be "
             f"backed up: {cause}{found.absences()}; start or repair these members{hint}"
         )
 
-    def _pin_and_export(self, node: str, keyspace: str, partitions: Sequence[int]) -> Procedure[ClientError | None]:
-        pinned = yield from self._pin(node, keyspace, partitions, {"stale": self._options.allows_stale})
-        error = yield from self._export(pinned, [keyspace])
+    def _pin_and_export(
+        self, node: str, keyspaces: Sequence[str], partitions: Sequence[int], fields: Mapping[str, object]
+    ) -> Procedure[ClientError | None]:
+        pinned = yield from self._pin(node, keyspaces[0], partitions, fields)
+        error = yield from self._export(pinned, keyspaces)
         return error or (NoQuorum(pinned.failure) if pinned.failure else None)
 
     def _pin(
@@ -321,6 +436,8 @@ class Backup:
             name, size_bytes = yield Store(reply["page"])
             exported.objects.append(StoredPage(name, size_bytes, reply["keys"]))
             exported.max_rev = max(exported.max_rev, reply["max_rev"])
+            if MARKER_KEY in reply["page"] and MARKER_KEY in Page.decode(reply["page"]).keys:
+                exported.has_marker = True
         if reply["after"] is None:
             self._exported[exported.keyspace][exported.partition] = exported
             self._progress(sum(map(len, self._exported.values())), self._partitions * len(self._exported))
@@ -329,16 +446,18 @@ class Backup:
         """Release a pin. An error is ignored, because the pin expires anyway."""
         yield Ask(pinned.node, "unpin", {"ks": keyspace, "pin": pinned.pin}, _UNPIN_DEADLINE_MS)
 
-    @staticmethod
-    def _entry(keyspace: Reply, exported: Mapping[int, _Exported]) -> KeyspaceBackup:
-        parts = [exported[partition] for partition in sorted(exported)]
+    def _entry(self, name: str) -> KeyspaceBackup:
+        keyspace, parts = self._keyspaces[name], [part for _, part in sorted(self._exported[name].items())]
+        is_restoring = name in self._restoring or any(part.has_marker for part in parts)
         return KeyspaceBackup(
             mode=keyspace["mode"],
             placement=keyspace.get("placement", "keys"),
             typed=keyspace.get("typed", False),
             settings=keyspace["settings"],
             max_rev=max(keyspace["rev_base"], *(part.max_rev for part in parts)),
-            is_degraded=any(part.is_stale for part in parts),
+            is_degraded=is_restoring or any(part.is_stale for part in parts),
+            is_restoring=is_restoring,
+            missing_partitions=tuple(part.partition for part in parts if part.is_missing),
             objects=[each for part in parts for each in part.objects],
         )
 

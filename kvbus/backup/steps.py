@@ -26,6 +26,15 @@ class Ask(NamedTuple):
     deadline_ms: int
 
 
+class Get(NamedTuple):
+    """Read a key through the member named ``node``. The result is the list of its values or a ``ClientError``."""
+
+    node: str
+    keyspace: str
+    key: bytes
+    deadline_ms: int
+
+
 class Store(NamedTuple):
     """Store an encoded page. The result is the object's name and its size in bytes."""
 
@@ -44,7 +53,7 @@ class Parallel(NamedTuple):
     procedures: Sequence[Procedure[Any]]
 
 
-Step: TypeAlias = Discover | Ask | Store | Sleep | Parallel
+Step: TypeAlias = Discover | Ask | Get | Store | Sleep | Parallel
 Procedure: TypeAlias = Generator[Step, Any, T]
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from statistics import median_low
 
 from kvbus.backup.steps import Ask, Discover, Parallel, Procedure, Reply, single
 from kvbus.core.capabilities import Capabilities
@@ -14,11 +15,22 @@ _DEADLINE_MS = 2000
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """The members' replies to ``admin.backup``, and the errors of the failed requests. Both are keyed by node name."""
+    """The members' replies to ``admin.backup``, and the errors of the failed requests. Both are keyed by node name.
+
+    Attributes:
+        node_ids: The ids of the members' data directories.
+        replicas: The number of replicas of each partition.
+    """
 
     partitions: int
     replies: Mapping[str, Reply]
     errors: Mapping[str, ClientError]
+    node_ids: tuple[str, ...]
+    replicas: int
+
+    def wall_ms(self, default: int) -> int:
+        """Return the cluster's Unix time, or ``default`` if all members that replied run an earlier version."""
+        return median_low([reply["wall_ms"] for reply in self.replies.values() if "wall_ms" in reply] or [default])
 
     @property
     def keyspaces(self) -> Mapping[str, Reply]:
@@ -36,6 +48,14 @@ class Survey:
             for partition in reply["exportable"].get(mode, ()):
                 offers.setdefault(partition, []).append(node)
         return offers
+
+    def remains(self, mode: str) -> dict[int, list[tuple[Sequence[int], str]]]:
+        """Map each partition to the rank and the name of each node that can salvage it, best first."""
+        remains: dict[int, list[tuple[Sequence[int], str]]] = {}
+        for node, reply in self.replies.items():
+            for partition, *rank in reply.get("remains", {}).get(mode, ()):
+                remains.setdefault(partition, []).append((rank, node))
+        return {partition: sorted(each, reverse=True) for partition, each in remains.items()}
 
     def absences(self) -> str:
         """Return a clause that names the members without a reply, or an empty string."""
@@ -68,4 +88,5 @@ def survey(fields: Mapping[str, object] | None = None) -> Procedure[Survey]:
     if len(errors) == len(names) and (denied := [each for each in errors.values() if isinstance(each, Unauthorized)]):
         raise denied[0]
     replies = {name: each for name, each in outcomes.items() if not isinstance(each, ClientError)}
-    return Survey(topology["partitions"], replies, errors)
+    node_ids = tuple(sorted(node["node_id"] for node in topology["nodes"] if node.get("node_id")))
+    return Survey(topology["partitions"], replies, errors, node_ids, max(map(len, topology["owners"])))

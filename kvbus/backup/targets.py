@@ -7,6 +7,7 @@ revision from before the restore cannot match a restored key. ``kvbus load`` doe
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from kvbus.backup.manifest import KeyspaceBackup
@@ -40,6 +41,21 @@ def next_rev_base(highest: int, taken_at_ms: int, now_ms: int) -> int:
     return max(now_ms * 1000, highest + REVISION_GAP + max(0, now_ms - taken_at_ms) * 1000)
 
 
+def quorums_overlap(settings: Mapping[str, object], replicas: int) -> bool:
+    """Return whether a keyspace with these settings has R + W > N. A keyspace without quorum settings does."""
+    sizes: dict[object, int] = {"one": 1, "local_one": 1, "all": replicas}
+    quorums = (settings.get("r", "all"), settings.get("w", "all"))
+    return sum(each if isinstance(each, int) else sizes.get(each, replicas // 2 + 1) for each in quorums) > replicas
+
+
+def with_overlapping_quorums(target: Target, replicas_before: int | None, replicas: int) -> Target:
+    """Return ``target`` with majority quorums if it had R + W > N and would lose that with ``replicas`` replicas."""
+    settings = target.backup.settings
+    if replicas_before is None or not quorums_overlap(settings, replicas_before) or quorums_overlap(settings, replicas):
+        return target
+    return target._replace(backup=replace(target.backup, settings={**settings, "r": "quorum", "w": "quorum"}))
+
+
 def check_targets(targets: Sequence[Target], found: Survey) -> None:
     """Check that the keyspaces can be restored into this cluster.
 
@@ -71,7 +87,8 @@ def check_targets(targets: Sequence[Target], found: Survey) -> None:
             )
         if found.errors and _uses_rev_base(backup.mode, found):
             raise NoQuorum(
-                f"a restore of the CP keyspace {name} needs all members{found.absences()}; start or force-remove them"
+                f"a restore of the CP keyspace {name} needs all members{found.absences()}; start or force-remove them, "
+                "or restore into a new cluster"
             )
 
 

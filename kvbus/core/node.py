@@ -512,7 +512,7 @@ class Node:
         if self.starting or tick.is_renewed or tick.is_filling:
             # The modes have not processed this tick yet, so their view of the replicas is out of date.
             raise StaleEpoch("the node is starting, or its topology is changing; try again")
-        self._exports.handle(request, tick.now, out)
+        self._exports.handle(request, tick, out)
 
     def _node_reply_fields(self, op: str, fields: Mapping[str, object], tick: Tick) -> dict[str, object]:
         if op == "hello":

@@ -144,9 +144,9 @@ OPERATIONS: Mapping[str, OperationSpec] = {
     "admin.compact": OperationSpec("node", "admin"),
     "admin.digests": OperationSpec("node", "admin"),
     "admin.repair": OperationSpec("node", "admin", ("partition",)),
-    "admin.backup": OperationSpec("backup", "admin", ("taken_at_ms",)),
+    "admin.backup": OperationSpec("backup", "admin", ("taken_at_ms", "salvage")),
     "admin.pause": OperationSpec("backup", "admin"),
-    "admin.pin": OperationSpec("backup", "admin", ("pin", "partitions", "pause", "stale"), feature="backup"),
+    "admin.pin": OperationSpec("backup", "admin", ("pin", "partitions", "pause", "stale", "salvage"), feature="backup"),
     "admin.export": OperationSpec("backup", "admin", ("pin", "generation", "partition", "after", "typed")),
     "admin.unpin": OperationSpec("backup", "admin", ("pin",)),
     "admin.join": OperationSpec(

@@ -7,7 +7,7 @@ The mode decides when its replicas are complete enough to be pinned, and it deco
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from kvbus.core.backup.page import Page
 from kvbus.core.keyspace import Keyspace
@@ -78,12 +78,40 @@ class Exporter(Protocol):
         ...
 
     def add_rows(self, page: Page, keyspace: Keyspace, pairs: Sequence[tuple[bytes, bytes]], wall_ms: int) -> None:
-        """Add the live values of stored records to a page.
+        """Add the values of stored records to a page, with their expiry times.
+
+        A record must be added even if it looks expired, because this node's clock may be wrong.
 
         Args:
             page: The page to extend.
             keyspace: The keyspace of the records.
             pairs: Engine keys and their records, in key order.
-            wall_ms: The time at which expiry is evaluated, in Unix milliseconds.
+            wall_ms: The current time, in Unix milliseconds.
+        """
+        ...
+
+
+@runtime_checkable
+class Salvager(Exporter, Protocol):
+    """An exporter that can also export partitions without a quorum, for ``kvbus backup --cl one``."""
+
+    def remains(self) -> Mapping[int, Sequence[int]]:
+        """Return the rank of each partition of which this node has data.
+
+        A backup takes a partition from the node whose rank sorts last. The first number of a rank is 1 if the data is
+        a replica, and 0 if it is only some records of the partition.
+        """
+        ...
+
+    def unapplied(self, partitions: Sequence[int]) -> Mapping[bytes, bytes]:
+        """Return the records that this node has received but not yet stored in the engine, by engine key.
+
+        The method must not change the node's state. The records take precedence over those in the snapshot.
+
+        Args:
+            partitions: Partitions that :meth:`remains` has just returned.
+
+        Raises:
+            CorruptionError: A record that is needed cannot be read.
         """
         ...

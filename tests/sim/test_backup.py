@@ -70,7 +70,6 @@ def test_backup_has_live_values_with_siblings_and_absolute_expiry_but_no_receipt
         with world.client(keyspace=keyspace) as client:
             client.put(b"deleted", b"v")
             client.delete(b"deleted")
-            client.put(b"expired", b"v", ttl_ms=1)
             client.put(b"empty", b"")
             client.put(b"session", b"v", ttl_ms=60_000)
     expiry_ms = (ask(world, "n1", "stats")["stats"]["wall_clock_s"] + 60) * 1000

@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from contextlib import suppress
-from time import time, time_ns
+from dataclasses import replace
+from time import monotonic, time_ns
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvbus.cli.backup.listing import LocationArgument, describe
+from kvbus.cli.backup.listing import LocationArgument, describe, report_degraded
 from kvbus.cli.connection import Connection, connected
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say, size_text, waiting
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 def backup(
     location: LocationArgument,
     keep: Annotated[
-        int | None, typer.Option(min=1, metavar="N", help="Afterwards, delete all but the newest N backups.")
+        int | None, typer.Option(min=1, metavar="N", help="Afterwards, keep only this cluster's newest N backups.")
     ] = None,
     ks: Annotated[
         list[str] | None,
@@ -43,7 +44,9 @@ def backup(
     cl: Annotated[
         str | None,
         typer.Option(
-            "--cl", metavar="one", help="Accept AP data from just one replica, which may lack acknowledged writes."
+            "--cl",
+            metavar="one",
+            help="Save what the reachable nodes hold, even without a quorum. The backup may lack acknowledged writes.",
         ),
     ] = None,
     folder: FolderOption = None,
@@ -59,6 +62,7 @@ def backup(
         raise typer.BadParameter("--cl accepts only one; omit it for a backup that has all acknowledged writes")
     import asyncio
 
+    from kvbus.backup.catalog import Retention
     from kvbus.backup.procedure import BackupOptions
     from kvbus.cli.backup.repository import DamagedBackup, Repository
 
@@ -66,50 +70,56 @@ def backup(
     with report_errors(output):
         repository = Repository(location)
         # List the backups now, so that an unreachable store fails before the cluster does any work.
-        repository.names()
+        earlier, begun = repository.names(), monotonic()
         with connected(folder, connect, DEFAULT_KEYSPACE, "topology") as link, waiting("backup", "partitions") as shown:
             manifest = asyncio.run(_back_up(link, repository, options, shown))
-        deleted: list[str] = []
+        deleted, spared = Retention([], {})
         # A degraded backup may lack writes, so it must not cause older, complete backups to be deleted.
         if keep is not None and not manifest.degraded:
             try:
-                deleted = repository.prune(keep, manifest.name, time())
+                deleted, spared = repository.prune(keep, manifest, earlier)
             except DamagedBackup as error:
                 raise DamagedBackup(
                     f"backup {manifest.name} is complete, but --keep deleted nothing, because {error}; remove that file"
                 ) from error
     facts = describe(manifest)
     if output is Output.JSON:
-        print_json({**facts, "deleted": deleted})
+        print_json({**facts, "deleted": deleted, "not_replaced": spared})
     else:
-        size, seconds = size_text(facts["bytes"]), time() - manifest.taken_at_ms / 1000
+        size, seconds = size_text(facts["bytes"]), monotonic() - begun
         names = ", ".join(manifest.keyspaces)
         say(f"backup {manifest.name}: {facts['keys']:,} keys of {names} ({size}) in {seconds:.1f} s")
         if deleted:
             say(f"deleted {', '.join(deleted)}")
+        for reason, left in spared.items():
+            print_stderr(f"--keep left {', '.join(left)}: {reason}")
+        if spared:
+            print_stderr("to delete such a backup, remove manifests/NAME.manifest; a later --keep removes its objects")
     if manifest.degraded:
-        print_stderr(f"degraded: too few replicas answered, so {', '.join(manifest.degraded)} may lack writes")
+        report_degraded(manifest.keyspaces)
+        if any(each.is_restoring for each in manifest.keyspaces.values()):
+            print_stderr("run the same kvbus restore again to finish it; BACKUP.md explains how to abandon it")
         raise typer.Exit(EXIT_ERROR)
 
 
 async def _back_up(
     link: Connection, repository: Repository, options: BackupOptions, progress: Callable[[int, int], None]
 ) -> Manifest:
-    from kvbus.backup.manifest import Manifest
     from kvbus.backup.procedure import Backup
     from kvbus.backup.survey import survey
     from kvbus.cli.backup.driver import Driver
 
-    cluster, taken_at_ms = str(link.hello["cluster"]), time_ns() // 1_000_000
+    procedure, local_ms = Backup(options, progress), time_ns() // 1_000_000
     async with Driver(link, repository) as driver:
-        keyspaces = await driver.run(Backup(options, progress).run())
-        manifest = Manifest(
-            cluster=cluster, taken_at_ms=taken_at_ms, is_point_in_time=not options.each_group, keyspaces=keyspaces
-        )
+        manifest = procedure.manifest(await driver.run(procedure.run()), str(link.hello["cluster"]), local_ms)
+        # Schedules start the backups of several clusters at the same time, and one must not overwrite another.
+        names = repository.names()
+        while manifest.name in names:
+            manifest = replace(manifest, taken_at_ms=manifest.taken_at_ms - 1)
         repository.write_manifest(manifest)
         if not manifest.degraded:
             # Report the backup's time to the nodes, for their metrics. Ignore an error, because the backup itself is
             # complete. The backup alert reports a stale metric.
             with suppress(ClientError):
-                await driver.run(survey({"taken_at_ms": taken_at_ms}))
+                await driver.run(survey({"taken_at_ms": manifest.taken_at_ms}))
     return manifest

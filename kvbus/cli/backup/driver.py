@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Self, TypeVar, cast
 
-from kvbus.backup.steps import Ask, Discover, Parallel, Procedure, Sleep, Step
+from kvbus.backup.steps import Ask, Discover, Get, Parallel, Procedure, Sleep, Step
 from kvbus.cli.connection import Connection, Target
 from kvbus.client import AsyncClient
 from kvbus.errors import ClientError
@@ -46,9 +46,9 @@ class Driver:
             result = await self._perform(step)
 
     async def _perform(self, step: Step) -> object:
-        if isinstance(step, Ask | Discover):
+        if isinstance(step, Ask | Get | Discover):
             try:
-                return await (self._ask(step) if isinstance(step, Ask) else asyncio.to_thread(self._discover))
+                return await (asyncio.to_thread(self._discover) if isinstance(step, Discover) else self._request(step))
             except ClientError as error:
                 return error
         if isinstance(step, Parallel):
@@ -65,9 +65,12 @@ class Driver:
         self._targets |= {node.name: link.target(node) for node in link.members}
         return link.topology
 
-    async def _ask(self, ask: Ask) -> Mapping[str, object]:
-        target = self._targets[ask.node]
+    async def _request(self, step: Ask | Get) -> object:
+        target = self._targets[step.node]
         if target not in self._clients:
             expected = {target.address: target.member}
             self._clients[target] = AsyncClient(target.address, routing="direct", expected=expected, key=target.key)
-        return await self._clients[target].admin(ask.operation, ask.fields, deadline_ms=ask.deadline_ms)
+        client = self._clients[target]
+        if isinstance(step, Get):
+            return (await client.get(step.key, keyspace=step.keyspace, deadline_ms=step.deadline_ms)).values
+        return await client.admin(step.operation, step.fields, deadline_ms=step.deadline_ms)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -20,7 +21,8 @@ from kvbus.cli.output import (
 )
 
 if TYPE_CHECKING:
-    from kvbus.backup.manifest import Manifest
+    from kvbus.backup.catalog import Catalog
+    from kvbus.backup.manifest import KeyspaceBackup, Manifest
     from kvbus.cli.backup.repository import Repository
 
 LocationArgument = Annotated[
@@ -41,13 +43,15 @@ def backups(
 
     with report_errors(output):
         repository = Repository(location)
-        found = [_inspect(repository, name, verify=verify) for name in repository.names()]
+        catalog, damaged = repository.catalog()
+        found = [_inspect(repository, catalog, manifest, verify=verify) for manifest in catalog.manifests]
+    found += [{"name": name, "verified": False, "problems": [str(error)]} for name, error in damaged.items()]
+    found.sort(key=lambda facts: facts["name"])
     if output is Output.JSON:
         print_json({"backups": found})
     elif found:
-        table(
-            ("backup", "cluster", "keyspaces", "keys", "size", "state"), list(map(_row, found)), wrapped=("keyspaces",)
-        )
+        columns = ("backup", "cluster", "keyspaces", "keys", "size", "state")
+        table(columns, list(map(_row, found)), wrapped=("cluster", "keyspaces"))
     for each in found:
         for problem in each["problems"]:
             print_stderr(f"{each['name']}: {problem}")
@@ -64,31 +68,51 @@ def describe(manifest: Manifest) -> dict[str, Any]:
         "name": manifest.name,
         "cluster": manifest.cluster,
         "taken_at_ms": manifest.taken_at_ms,
-        "keyspaces": {name: {"mode": each.mode, "keys": each.keys} for name, each in manifest.keyspaces.items()},
-        "keys": sum(each.keys for each in manifest.objects),
+        "keyspaces": {
+            name: {
+                "mode": each.mode,
+                "keys": each.keys,
+                "restoring": each.is_restoring,
+                "missing_partitions": list(each.missing_partitions),
+            }
+            for name, each in manifest.keyspaces.items()
+        },
+        "keys": manifest.keys,
         "bytes": sum(each.size_bytes for each in manifest.objects),
         "point_in_time": manifest.is_point_in_time,
         "degraded": bool(manifest.degraded),
     }
 
 
-def _inspect(repository: Repository, name: str, *, verify: bool) -> dict[str, Any]:
+def report_degraded(keyspaces: Mapping[str, KeyspaceBackup]) -> None:
+    """Print why these keyspaces of a backup are degraded, if they are."""
+    if stale := [name for name, each in keyspaces.items() if each.is_degraded and not each.is_restoring]:
+        print_stderr(f"degraded: too few replicas answered, so {', '.join(stale)} may lack writes")
+    if restoring := [name for name, each in keyspaces.items() if each.is_restoring]:
+        print_stderr(f"degraded: a restore into {', '.join(restoring)} was unfinished when the backup was taken")
+    for name, each in keyspaces.items():
+        if missing := ", ".join(map(str, each.missing_partitions)):
+            print_stderr(f"degraded: no replica was left of these partitions of {name}: {missing}")
+
+
+def _inspect(repository: Repository, catalog: Catalog, manifest: Manifest, *, verify: bool) -> dict[str, Any]:
     from kvbus.cli.backup.repository import DamagedBackup
 
-    try:
-        manifest = repository.read_manifest(name)
-    except DamagedBackup as error:
-        return {"name": name, "verified": False, "problems": [str(error)]}
     problems: list[str] = []
     objects = manifest.objects if verify else []
-    with waiting(f"verifying {name}", "objects") as progress:
+    with waiting(f"verifying {manifest.name}", "objects") as progress:
         for number, stored in enumerate(objects):
             progress(number, len(objects))
             try:
                 repository.read_page(stored)
             except DamagedBackup as error:
                 problems.append(str(error))
-    return {**describe(manifest), "verified": verify and not problems, "problems": problems}
+    return {
+        **describe(manifest),
+        "cluster_id": catalog.cluster_id(manifest),
+        "verified": verify and not problems,
+        "problems": problems,
+    }
 
 
 def _row(facts: dict[str, Any]) -> list[str]:
@@ -97,4 +121,5 @@ def _row(facts: dict[str, Any]) -> list[str]:
     state = "verified" if facts["verified"] else "complete"
     state = "damaged" if facts["problems"] else "degraded" if facts["degraded"] else state
     names = ", ".join(facts["keyspaces"])
-    return [facts["name"], facts["cluster"], names, f"{facts['keys']:,}", size_text(facts["bytes"]), state]
+    cluster = facts["cluster"] + (f" ({facts['cluster_id']})" if facts["cluster_id"] else "")
+    return [facts["name"], cluster, names, f"{facts['keys']:,}", size_text(facts["bytes"]), state]

@@ -10,13 +10,12 @@ from functools import partial
 from time import time_ns
 from typing import NamedTuple, TypeVar
 
+from kvbus.backup.marker import MARKER_KEY
 from kvbus.client import AsyncClient, GetReply, PutReply
 from kvbus.core.backup.page import Page
 from kvbus.core.typed.values import TypedValue, decode_value
 from kvbus.errors import BadRequest, ClientError, Conflict, NoQuorum, TooLarge, Unauthorized, Unsupported
 
-MARKER_KEY = b"\0kvbus-restore"
-"""The key that exists in a keyspace while a restore into it is unfinished."""
 _PAUSES_SECONDS = (0.1, 0.5, 1.0, 2.0, 4.0, 8.0)
 # UnknownKeyspace is retried, because a new keyspace takes time to reach every node. The restore waits for the members
 # that respond to its survey, but a member that was unreachable then may not know a new AP keyspace yet.
@@ -49,10 +48,16 @@ class Counts:
     present: int = 0
 
 
+def local_ms() -> int:
+    """Return this machine's Unix time in milliseconds."""
+    return time_ns() // 1_000_000
+
+
 class PageWriter:
     """Writes the keys that start with ``prefix`` to ``keyspace``. With ``if_absent``, existing keys stay unchanged.
 
     ``from_typed`` means that the pages hold encoded values, and ``into_typed`` that ``keyspace`` is typed.
+    ``clock`` returns the Unix time in milliseconds against which expiry times are compared.
     """
 
     def __init__(
@@ -64,8 +69,9 @@ class PageWriter:
         if_absent: bool,
         from_typed: bool = False,
         into_typed: bool = False,
+        clock: Callable[[], int] = local_ms,
     ) -> None:
-        self._from_typed, self._into_typed = from_typed, into_typed
+        self._from_typed, self._into_typed, self._clock = from_typed, into_typed, clock
         self._client, self._keyspace, self._prefix, self._if_absent = client, keyspace, prefix, if_absent
         self.counts = Counts()
 
@@ -80,7 +86,7 @@ class PageWriter:
         self.counts.restored += len(written)
         if len(written) == len(page.keys):
             return
-        now_ms = time_ns() // 1_000_000
+        now_ms = self._clock()
         rows = (row for row in map(_Row, page.keys, values, page.expiries_ms) if row.key not in written)
         selected = [row for row in rows if row.key.startswith(self._prefix) and row.key != MARKER_KEY]
         first: dict[bytes, _Row] = {}
@@ -131,12 +137,16 @@ class PageWriter:
     def _create(self, row: _Row, read: GetReply) -> Awaitable[PutReply]:
         if read.rev is None:
             return self._put(row, None if self._into_typed else read.ctx or b"")
-        return self._client.cas(row.key, row.value, rev=0, keyspace=self._keyspace, ttl_ms=_ttl_ms(row))
+        return self._client.cas(row.key, row.value, rev=0, keyspace=self._keyspace, ttl_ms=self._ttl_ms(row))
 
     def _put(self, row: _Row, ctx: bytes | None) -> Awaitable[PutReply]:
         if row.expiry_ms:
-            return self._client.put(row.key, row.value, ctx=ctx, keyspace=self._keyspace, ttl_ms=_ttl_ms(row))
+            return self._client.put(row.key, row.value, ctx=ctx, keyspace=self._keyspace, ttl_ms=self._ttl_ms(row))
         return self._client.put(row.key, row.value, ctx=ctx, keyspace=self._keyspace)
+
+    def _ttl_ms(self, row: _Row) -> int | None:
+        """Return the TTL that ends at the row's expiry time. It is computed again for each attempt."""
+        return max(1, row.expiry_ms - self._clock()) if row.expiry_ms else None
 
 
 async def with_retries(operations: Sequence[Callable[[], Awaitable[Reply]]]) -> list[Reply | None]:
@@ -170,8 +180,3 @@ async def with_retries(operations: Sequence[Callable[[], Awaitable[Reply]]]) -> 
             raise permanent or next(iter(failed.values()))
         await asyncio.sleep(seconds)
         remaining = failed
-
-
-def _ttl_ms(row: _Row) -> int | None:
-    """Return the TTL that ends at the row's expiry time. It is computed again for each attempt."""
-    return max(1, row.expiry_ms - time_ns() // 1_000_000) if row.expiry_ms else None

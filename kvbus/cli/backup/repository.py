@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Collection
+from contextlib import suppress
 from hashlib import sha256
 
+from kvbus.backup.catalog import Catalog, Retention
 from kvbus.backup.manifest import Manifest, StoredPage
 from kvbus.cli.backup.stores import PARTIAL_SUFFIX, open_store
 from kvbus.core.backup.page import Page
@@ -52,6 +55,19 @@ class Repository:
         except ValueError as error:
             raise DamagedBackup(f"{_MANIFESTS}/{name}{_SUFFIX} cannot be read: {error}") from error
 
+    def catalog(self) -> tuple[Catalog, dict[str, DamagedBackup]]:
+        """Return the readable manifests, and the error of each other backup by name."""
+        manifests: list[Manifest] = []
+        damaged: dict[str, DamagedBackup] = {}
+        for name in self.names():
+            try:
+                # Another run may have deleted the backup since it was listed.
+                with suppress(FileNotFoundError):
+                    manifests.append(self.read_manifest(name))
+            except DamagedBackup as error:
+                damaged[name] = error
+        return Catalog(manifests), damaged
+
     def write_page(self, page: bytes) -> tuple[str, int]:
         """Store an encoded page, and return the object's name and size.
 
@@ -83,16 +99,20 @@ class Repository:
         except (ZstdError, ValueError) as error:
             raise DamagedBackup(f"{_OBJECTS}/{stored.name} is not a page: {error}") from error
 
-    def prune(self, keep: int, newest: str, now: float) -> list[str]:
-        """Delete all but ``keep`` backups, and return the deleted names. The backup ``newest`` always stays.
+    def prune(self, keep: int, new: Manifest, earlier: Collection[str]) -> Retention:
+        """Delete the backups that :meth:`Catalog.retention` selects, and the old objects that no backup refers to.
 
         Raises:
-            DamagedBackup: The manifest of a backup that would stay is corrupt. Nothing was deleted.
+            DamagedBackup: A manifest is corrupt, so its cluster and its objects are unknown. Nothing was deleted.
         """
-        others = [name for name in self.names() if name != newest]
-        deleted = others[: max(0, len(others) - keep + 1)]
-        kept = (newest, *others[len(deleted) :])
-        referenced = {stored.name for name in kept for stored in self.read_manifest(name).objects}
+        catalog, damaged = self.catalog()
+        for error in damaged.values():
+            raise error
+        retention = catalog.retention(new, keep, earlier)
+        deleted = retention.deleted
+        referenced = {stored.name for each in catalog.manifests if each.name not in deleted for stored in each.objects}
+        # The age of an object is measured with the store's own clock, because this machine's clock may differ from it.
+        now = dict(self._store.files(_MANIFESTS)).get(new.name + _SUFFIX, 0.0)
         for name in deleted:
             self._store.delete(_MANIFESTS, name + _SUFFIX)
         self._store.sync(_MANIFESTS)
@@ -100,4 +120,4 @@ class Repository:
             is_ours = _OBJECT_FILE.fullmatch(name) or name.endswith(PARTIAL_SUFFIX)
             if is_ours and name not in referenced and changed_at < now - _GRACE_SECONDS:
                 self._store.delete(_OBJECTS, name)
-        return deleted
+        return retention

@@ -1,24 +1,24 @@
 """One run of ``kvbus restore``. It checks the backup and the cluster completely before it changes anything.
 
 By default, a restore requires empty keyspaces. While it is unfinished, each of its keyspaces holds a marker key that
-identifies the restore. The marker lets an interrupted restore run again even though the keyspaces now have keys.
+identifies the restore. The marker lets an interrupted restore run again even though the keyspaces now have keys. It
+also makes a backup of these keyspaces degraded, so that ``--keep`` does not delete the backup that is being restored.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from time import time_ns
 from typing import cast
 
 from kvbus.backup.manifest import Manifest, StoredPage
-from kvbus.backup.survey import Survey, survey
-from kvbus.backup.targets import Target, check_targets, prepare_targets
+from kvbus.backup.marker import MARKER_KEY, Marker
+from kvbus.backup.survey import Survey
+from kvbus.backup.targets import Target, check_targets, prepare_targets, quorums_overlap, with_overlapping_quorums
 from kvbus.cli.backup.driver import Driver
-from kvbus.cli.backup.page_writer import MARKER_KEY, BulkClient, Counts, PageWriter, with_retries
+from kvbus.cli.backup.page_writer import BulkClient, Counts, PageWriter, with_retries
 from kvbus.cli.backup.repository import Repository
 from kvbus.cli.connection import Connection
 from kvbus.cli.output import print_stderr, readable, waiting
@@ -32,9 +32,25 @@ _DEADLINE_MS = 15_000
 _ADVICE = "the restore is unfinished, so run the same command again"
 
 
+def open_client(link: Connection, kind: type[AsyncClient] = AsyncClient) -> AsyncClient:
+    """Return a client that is connected to all members."""
+    members = {target.address: target.member for target in map(link.target, link.members)}
+    return kind(list(members), deadline_ms=_DEADLINE_MS, expected=members, key=link.key)
+
+
+async def read_markers(client: AsyncClient, keyspaces: Sequence[str]) -> dict[str, list[Marker]]:
+    """Return the markers of the unfinished restores into each keyspace."""
+    replies = await with_retries([partial(client.get, MARKER_KEY, keyspace=name) for name in keyspaces])
+    values = [reply.values if reply else [] for reply in replies]
+    return {name: [*filter(None, map(Marker.decode, each))] for name, each in zip(keyspaces, values, strict=True)}
+
+
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Restoration:
-    """The restore of ``targets`` from a backup, limited to the keys that start with ``prefix``."""
+    """The restore of ``targets`` from a backup, limited to the keys that start with ``prefix``.
+
+    ``clock`` returns the cluster's time, which decides whether a value has expired.
+    """
 
     repository: Repository
     manifest: Manifest
@@ -42,35 +58,32 @@ class Restoration:
     prefix: bytes
     overwrite: bool
     if_absent: bool
+    clock: Callable[[], int]
 
-    async def run(self, link: Connection) -> dict[str, Counts]:
+    async def run(self, link: Connection, driver: Driver, found: Survey) -> dict[str, Counts]:
         """Restore the keyspaces, and return the counts by target keyspace.
 
         Raises:
             KvbusError: A check or a write failed.
         """
-        async with Driver(link, self.repository) as driver:
-            found = await driver.run(survey())
-            check_targets(self.targets, found)
-            members = {target.address: target.member for target in map(link.target, link.members)}
-            # With --if-absent, applications are usually running, so avoid the large batches that would delay them.
-            open_client = AsyncClient if self.if_absent else BulkClient
-            async with open_client(list(members), deadline_ms=_DEADLINE_MS, expected=members, key=link.key) as client:
-                self._verify(found, cast("Mapping[str, int]", link.hello["limits"])["value_bytes"])
-                if not (self.overwrite or self.if_absent):
-                    await self._require_empty(
-                        client, [each.name for each in self.targets if each.name in found.keyspaces]
-                    )
-                self._report_other_settings(found)
-                now_ms = time_ns() // 1_000_000
-                await driver.run(prepare_targets(self.targets, found, self.manifest.taken_at_ms, now_ms))
-                try:
-                    return await self._write(client, found)
-                except ClientError as error:
-                    raise type(error)(f"{error.message}; {_ADVICE}", definite=error.definite) from error
-                except asyncio.CancelledError:
-                    print_stderr(f"interrupted; {_ADVICE}")
-                    raise
+        check_targets(self.targets, found)
+        # With --if-absent, applications are usually running, so avoid the large batches that would delay them.
+        async with open_client(link, AsyncClient if self.if_absent else BulkClient) as client:
+            self._verify(found, cast("Mapping[str, int]", link.hello["limits"])["value_bytes"])
+            markers = await read_markers(client, [each.name for each in self.targets if each.name in found.keyspaces])
+            if not self._marker.is_merge:
+                await self._require_empty(client, markers)
+            targets = [with_overlapping_quorums(each, self.manifest.replicas, found.replicas) for each in self.targets]
+            for target in targets:
+                self._report_settings(target, found)
+            await driver.run(prepare_targets(targets, found, self.manifest.taken_at_ms, self.clock()))
+            try:
+                return await self._write(client, found, markers)
+            except ClientError as error:
+                raise type(error)(f"{error.message}; {_ADVICE}", definite=error.definite) from error
+            except asyncio.CancelledError:
+                print_stderr(f"interrupted; {_ADVICE}")
+                raise
 
     def _pages(self) -> list[tuple[Target, StoredPage]]:
         return [(target, stored) for target in self.targets for stored in target.backup.objects]
@@ -82,7 +95,12 @@ class Restoration:
             for number, (target, stored) in enumerate(pages):
                 progress(number, len(pages))
                 page = self.repository.read_page(stored)
-                rows = [row for row in zip(page.keys, page.values, strict=True) if row[0].startswith(self.prefix)]
+                now_ms = self.clock()
+                rows = [
+                    (key, value)
+                    for key, value, expiry_ms in zip(page.keys, page.values, page.expiries_ms, strict=True)
+                    if key.startswith(self.prefix) and not 0 < expiry_ms <= now_ms
+                ]
                 sizes = [_plain_bytes(target, key, value) for key, value in rows]
                 if (largest := max(sizes, default=0)) > value_bytes:
                     raise TooLarge(
@@ -101,17 +119,16 @@ class Restoration:
                         f"{target.name} --conflicts siblings"
                     )
 
-    def _marker(self) -> bytes:
+    @property
+    def _marker(self) -> Marker:
         keyspaces = {target.name: target.source for target in self.targets}
-        return json.dumps({"backup": self.manifest.name, "keyspaces": keyspaces, "prefix": self.prefix.hex()}).encode()
+        return Marker(self.manifest.name, keyspaces, self.prefix, self.overwrite or self.if_absent)
 
-    async def _require_empty(self, client: AsyncClient, existing: Sequence[str]) -> None:
+    async def _require_empty(self, client: AsyncClient, markers: Mapping[str, Sequence[Marker]]) -> None:
         """Reject keyspaces that have keys under the prefix, unless an earlier run of this restore wrote them."""
-        replies = await with_retries([partial(client.get, MARKER_KEY, keyspace=name) for name in existing])
-        markers = [reply.values if reply else [] for reply in replies]
-        if any(self._marker() in values for values in markers):
+        if any(self._marker in each for each in markers.values()):
             return
-        for name, marker in zip(existing, markers, strict=True):
+        for name, marker in markers.items():
             entries = client.scan(self.prefix, page_keys=2, keyspace=name)
             async for entry in entries:
                 if entry.key != MARKER_KEY:
@@ -125,15 +142,39 @@ class Restoration:
                     f"too few replicas answered to show that {name} is empty; start the members that are down"
                 )
 
-    def _report_other_settings(self, found: Survey) -> None:
-        for name, _, backup in self.targets:
-            settings = found.keyspaces[name]["settings"] if name in found.keyspaces else backup.settings
-            if other := [f"--{key} {value}" for key, value in backup.settings.items() if settings.get(key) != value]:
-                command = f"kvbus keyspace set {name} {' '.join(other)}"
-                print_stderr(f"keyspace {name} keeps its settings; to use those of the backup, run: {command}")
+    def _report_settings(self, target: Target, found: Survey) -> None:
+        """Report settings that will differ from those in the backup, and quorums that may have become too small."""
+        name, wanted, replicas = target.name, target.backup.settings, found.replicas
+        settings = found.keyspaces[name]["settings"] if name in found.keyspaces else wanted
+        original = self.manifest.keyspaces[target.source].settings
+        needs_overlap = self.manifest.replicas is None or quorums_overlap(wanted, replicas)
+        if needs_overlap and not quorums_overlap(settings, replicas):
+            print_stderr(
+                f"keyspace {name} has r = {settings['r']} and w = {settings['w']}, so with {replicas} replicas a read "
+                f"can miss an acknowledged write; to prevent that, run: kvbus keyspace set {name} --r quorum --w quorum"
+            )
+        if wanted != original and name not in found.keyspaces:
+            print_stderr(
+                f"keyspace {name} gets r = quorum and w = quorum, because with r = {original['r']}, "
+                f"w = {original['w']} and {replicas} replicas a read could miss an acknowledged write"
+            )
+        # Quorums that suited another replication factor are not worth recommending.
+        is_portable = wanted == original and (self.manifest.replicas is not None or quorums_overlap(wanted, replicas))
+        keys = [key for key in wanted if settings.get(key) != wanted[key] and (is_portable or key not in ("r", "w"))]
+        if keys:
+            command = f"kvbus keyspace set {name} {' '.join(f'--{key} {wanted[key]}' for key in keys)}"
+            print_stderr(f"keyspace {name} keeps its settings; to use those of the backup, run: {command}")
 
-    async def _write(self, client: AsyncClient, found: Survey) -> dict[str, Counts]:
-        names, pages = [target.name for target in self.targets], self._pages()
+    async def _write(
+        self, client: AsyncClient, found: Survey, markers: Mapping[str, Sequence[Marker]]
+    ) -> dict[str, Counts]:
+        # The marker of an unfinished restore of other keys must outlast this restore.
+        names = [
+            target.name
+            for target in self.targets
+            if all(each.prefix.startswith(self.prefix) for each in markers.get(target.name, ()))
+        ]
+        pages, marker = self._pages(), self._marker
         writers = {
             each.name: PageWriter(
                 client,
@@ -142,12 +183,13 @@ class Restoration:
                 if_absent=self.if_absent,
                 from_typed=each.backup.typed,
                 into_typed=_is_typed(each, found),
+                clock=self.clock,
             )
             for each in self.targets
         }
-        if not (self.overwrite or self.if_absent):
-            await with_retries([partial(client.put, MARKER_KEY, self._marker(), keyspace=name) for name in names])
-        with waiting("restoring", "objects") as progress:
+        unmarked = [name for name in names if not (marker.is_merge and markers.get(name))]
+        await with_retries([partial(client.put, MARKER_KEY, marker.encode(), keyspace=name) for name in unmarked])
+        with waiting(f"restoring {self.manifest.name} of {self.manifest.cluster}", "objects") as progress:
 
             async def work(queue: Iterator[tuple[int, tuple[Target, StoredPage]]]) -> None:
                 for number, (target, stored) in queue:

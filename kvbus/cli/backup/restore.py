@@ -3,27 +3,44 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Annotated
+from time import monotonic
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
-from kvbus.cli.backup.listing import LocationArgument
-from kvbus.cli.connection import connected
+from kvbus.cli.backup.listing import LocationArgument, report_degraded
+from kvbus.cli.connection import Connection, connected
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
 from kvbus.cli.output import EXIT_NOT_FOUND, Output, print_json, print_stderr, report_errors, say
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError, UnknownKeyspace
 
 if TYPE_CHECKING:
+    from kvbus.backup.catalog import Catalog
     from kvbus.backup.manifest import Manifest
+    from kvbus.backup.survey import Survey
     from kvbus.backup.targets import Target
+    from kvbus.cli.backup.page_writer import Counts
+    from kvbus.cli.backup.repository import Repository
 
 _TIME = re.compile(r"[0-9]{4}-?[0-9]{2}-?[0-9]{2}(?:[T ](?P<clock>[0-9:.]+)(?:Z|[+-][0-9:]+)?)?")
 _SPAN_MS = {0: 86_400_000, 2: 3_600_000, 4: 60_000, 6: 1000}
 """Maps the number of digits after the date in ``--at`` to the length of a day, an hour, a minute or a second."""
+_CANDIDATES = 3
+"""The number of backups of each cluster that a question lists."""
+
+
+class _Selection(NamedTuple):
+    """The options that select the keys to restore and the way to write them."""
+
+    keyspaces: Sequence[str]
+    into: str | None
+    prefix: bytes
+    overwrite: bool
+    if_absent: bool
 
 
 def restore(
@@ -57,8 +74,9 @@ def restore(
     """Restore a backup into a cluster of any size.
 
     The command verifies the backup before it writes anything, and creates missing keyspaces. If the command is
-    interrupted, run it again. Every key in a restored CP keyspace gets a new revision, so a cas with an earlier
-    revision fails with a conflict.
+    interrupted, run it again. If the newest backup may be the wrong one, the command lists the candidates and asks for
+    --at. Every key in a restored CP keyspace gets a new revision, so a cas with an earlier revision fails with a
+    conflict.
     """
     if overwrite and if_absent:
         raise typer.BadParameter("--overwrite and --if-absent cannot be combined; omit one of them")
@@ -66,39 +84,119 @@ def restore(
         raise typer.BadParameter("--into needs exactly one --ks, which names the keyspace in the backup")
     import asyncio
 
-    from kvbus.cli.backup.repository import DamagedBackup, Repository
-    from kvbus.cli.backup.restoration import Restoration
+    from kvbus.cli.backup.repository import Repository
 
+    selection = _Selection(ks or (), into, prefix.encode(errors="surrogateescape"), overwrite, if_absent)
     with report_errors(output):
         repository = Repository(location)
         name = choose_backup(repository.names(), at, location)
-        try:
-            manifest = repository.read_manifest(name)
-            restoration = Restoration(
-                repository=repository,
-                manifest=manifest,
-                targets=_targets(manifest, ks or (), into),
-                prefix=prefix.encode(errors="surrogateescape"),
-                overwrite=overwrite,
-                if_absent=if_absent,
-            )
-            with connected(folder, connect, DEFAULT_KEYSPACE, "topology") as link:
-                counts = asyncio.run(restoration.run(link))
-        except DamagedBackup as error:
-            raise DamagedBackup(f"backup {name} is damaged: {error}; choose an earlier backup with --at") from error
+        with connected(folder, connect, DEFAULT_KEYSPACE, "topology") as link:
+            manifest, counts = asyncio.run(_restore(link, repository, name, selection, is_default=at is None))
+    name = manifest.name
     if output is Output.JSON:
-        print_json({"backup": name, "keyspaces": {keyspace: asdict(each) for keyspace, each in counts.items()}})
+        facts = {"cluster": manifest.cluster, "taken_at_ms": manifest.taken_at_ms, "keys": manifest.keys}
+        print_json(
+            {"backup": name, **facts, "keyspaces": {keyspace: asdict(each) for keyspace, each in counts.items()}}
+        )
     else:
+        say(f"backup of cluster {manifest.cluster}, {_summary(manifest)}")
         for keyspace, each in counts.items():
             skipped = [
                 f", {n:,} {why}" for n, why in ((each.present, "already present"), (each.expired, "expired")) if n
             ]
             say(f"{keyspace}: {each.restored:,} keys restored from {name}{''.join(skipped)}")
-    if degraded := [target.source for target in restoration.targets if target.backup.is_degraded]:
-        print_stderr(f"the backup was degraded, so {', '.join(degraded)} may lack writes")
+    report_degraded({source: manifest.keyspaces[source] for source in ks or manifest.keyspaces})
     if prefix and not any(each.restored or each.present or each.expired for each in counts.values()):
         print_stderr(f"no key in the backup starts with {prefix!r}")
         raise typer.Exit(EXIT_NOT_FOUND)
+
+
+async def _restore(
+    link: Connection, repository: Repository, name: str, selection: _Selection, *, is_default: bool
+) -> tuple[Manifest, dict[str, Counts]]:
+    """Restore the backup ``name``. If the user did not choose it (``is_default``), check that choice first."""
+    from kvbus.backup.survey import survey
+    from kvbus.cli.backup.driver import Driver
+    from kvbus.cli.backup.repository import DamagedBackup
+    from kvbus.cli.backup.restoration import Restoration
+
+    async with Driver(link, repository) as driver:
+        started = monotonic()
+        found = await driver.run(survey())
+        clock = _cluster_clock(found, started)
+        try:
+            manifest = repository.read_manifest(name)
+            if is_default:
+                catalog, _ = repository.catalog()
+                if doubt := catalog.doubt(selection.keyspaces, found.node_ids, clock()):
+                    resumed = await _interrupted_restore(link, found, catalog, selection)
+                    if resumed is None:
+                        print_stderr(_candidates(catalog, found))
+                        raise ConfigError(f"{doubt}; nothing was restored; choose a backup with --at NAME")
+                    manifest, name = resumed, resumed.name
+            restoration = Restoration(
+                repository=repository,
+                manifest=manifest,
+                targets=_targets(manifest, selection.keyspaces, selection.into),
+                prefix=selection.prefix,
+                overwrite=selection.overwrite,
+                if_absent=selection.if_absent,
+                clock=clock,
+            )
+            return manifest, await restoration.run(link, driver, found)
+        except DamagedBackup as error:
+            raise DamagedBackup(f"backup {name} is damaged: {error}; choose an earlier backup with --at") from error
+
+
+def _cluster_clock(found: Survey, started: float) -> Callable[[], int]:
+    """Return a clock that shows the cluster's time. The survey ``found`` began at the monotonic time ``started``."""
+    from kvbus.cli.backup.page_writer import local_ms
+
+    ended, own_ms = monotonic(), local_ms()
+    # The nodes read their clocks at some point during the survey. This machine's clock is used if it agrees with that.
+    earliest_ms = found.wall_ms(own_ms)
+    ended_ms = min(max(own_ms, earliest_ms), earliest_ms + int((ended - started) * 1000))
+    return lambda: ended_ms + int((monotonic() - ended) * 1000)
+
+
+async def _interrupted_restore(
+    link: Connection, found: Survey, catalog: Catalog, selection: _Selection
+) -> Manifest | None:
+    """Return the backup that an earlier run of the same command has left unfinished, or None."""
+    from kvbus.backup.marker import Marker
+    from kvbus.cli.backup.restoration import open_client, read_markers
+
+    names = [selection.into] if selection.into else selection.keyspaces or found.keyspaces
+    async with open_client(link) as client:
+        markers = await read_markers(client, [name for name in names if name in found.keyspaces])
+    for manifest in reversed(catalog.manifests):
+        keyspaces = {selection.into or name: name for name in selection.keyspaces or manifest.keyspaces}
+        marker = Marker(manifest.name, keyspaces, selection.prefix, selection.overwrite or selection.if_absent)
+        if any(marker in each for each in markers.values()):
+            return manifest
+    return None
+
+
+def _candidates(catalog: Catalog, found: Survey) -> str:
+    """List each cluster's newest backups, and its newest backup that is complete and has keys."""
+    clusters: dict[str, list[Manifest]] = {}
+    for manifest in catalog.manifests:
+        clusters.setdefault(catalog.cluster_label(manifest), []).append(manifest)
+    lines: list[str] = []
+    for label, manifests in clusters.items():
+        is_target = any(node_id in found.node_ids for node_id in manifests[-1].node_ids)
+        lines.append(f"cluster {label}{', the target of this restore' if is_target else ''}:")
+        shown = manifests[-_CANDIDATES:]
+        usable = [each for each in manifests if each.keys and not each.degraded][-1:]
+        lines += [f"  {each.name}  {_summary(each)}" for each in manifests if each in shown or each in usable]
+    return "\n".join(lines)
+
+
+def _summary(manifest: Manifest) -> str:
+    time = datetime.fromtimestamp(manifest.taken_at_ms // 1000, UTC)
+    selection = f", only {', '.join(manifest.selection)}" if manifest.selection else ""
+    state = ", degraded" if manifest.degraded else ""
+    return f"taken {time:%Y-%m-%d %H:%M:%S} UTC, {manifest.keys:,} keys{selection}{state}"
 
 
 def choose_backup(names: Sequence[str], at: str | None, location: str) -> str:

@@ -17,8 +17,8 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace, keyspace_dropped
 from kvbus.core.operations import in_scope
 from kvbus.core.request import Call, NodeRequest
 from kvbus.core.tick import Effects, Tick
-from kvbus.errors import BadRequest, Corrupt, CorruptionError, Overloaded, UnknownKeyspace, Unsupported
-from kvbus.ports.export import Exporter, PinRequest, Prepared
+from kvbus.errors import BadRequest, Corrupt, CorruptionError, Overloaded, StaleEpoch, UnknownKeyspace, Unsupported
+from kvbus.ports.export import Exporter, PinRequest, Prepared, Salvager
 from kvbus.ports.mode import Mode, ModeContext
 
 BACKUP_OPERATIONS = frozenset(in_scope("backup"))
@@ -48,13 +48,16 @@ class Exports:
         self.pins: dict[bytes, Pin] = {}
         self._next_slice_at = self._busy_until = 0.0
 
-    def handle(self, request: NodeRequest, now: float, out: Effects) -> None:
+    def handle(self, request: NodeRequest, tick: Tick, out: Effects) -> None:
         """Start one of ``BACKUP_OPERATIONS``.
 
         Raises:
             ClientError: The request is invalid or cannot be served.
         """
-        call, fields = request.call, request.fields
+        call, fields, now = request.call, request.fields, tick.now
+        if fields.get("salvage") is True and tick.append_failed:
+            # The engine has rolled back its log, and the modes do not know that yet.
+            raise StaleEpoch("the node's disk has just become full; try again")
         if call.op == "admin.pin":
             self._pin(call, fields, now, out)
         elif call.op == "admin.export":
@@ -67,8 +70,10 @@ class Exports:
             _reply(call, {"pause": number, "terms": [[*each] for each in terms.items()]}, out)
         else:
             metrics = self._context.metrics
-            metrics.last_backup_ms = max(metrics.last_backup_ms, _number(fields, "taken_at_ms") or 0)
-            _reply(call, self._offer(), out)
+            if taken_at_ms := _number(fields, "taken_at_ms"):
+                # A time in the future would silence the alert about old backups.
+                metrics.last_backup_ms = min(tick.wall_ms, max(metrics.last_backup_ms, taken_at_ms))
+            _reply(call, {**self._offer(salvages=fields.get("salvage") is True), "wall_ms": tick.wall_ms}, out)
 
     def step(self, tick: Tick, out: Effects) -> None:
         """Answer the requests that wait for a pin, read one slice of records, and release expired pins."""
@@ -90,14 +95,19 @@ class Exports:
             else:
                 out.wake(pin.used_at + PIN_SECONDS if pin.waiting is None else pin.waiting[1])
 
-    def _offer(self) -> dict[str, object]:
+    def _offer(self, *, salvages: bool) -> dict[str, object]:
         """Return this node's keyspaces, and the partitions that it can export in each mode."""
-        exporting = [name for name in self._modes if self._capabilities[name].supports_backup]
+        exporters = {
+            name: mode.exporter() for name, mode in self._modes.items() if self._capabilities[name].supports_backup
+        }
+        salvagers = {name: each for name, each in exporters.items() if isinstance(each, Salvager)}
+        remains = {name: each.remains() if salvages else dict[int, list[int]]() for name, each in salvagers.items()}
         return {
             "epoch": self._context.topology.epoch,
             "keyspaces": {name: self._describe(keyspace) for name, keyspace in self._context.keyspaces.items()},
             "modes": {name: self._capabilities[name].as_map() for name in self._modes},
-            "exportable": {name: list(self._modes[name].exporter().exportable()) for name in exporting},
+            "exportable": {name: list(each.exportable()) for name, each in exporters.items()},
+            "remains": {name: [[at, *rank] for at, rank in each.items()] for name, each in remains.items()},
         }
 
     def _describe(self, keyspace: Keyspace) -> dict[str, object]:
@@ -120,8 +130,13 @@ class Exports:
             )
             if len(self.pins) >= _MAX_PINS:
                 raise Overloaded(f"this node already has {_MAX_PINS} pins; wait for the other backups to finish")
-            pin = self.pins[pin_id] = Pin(exporter=self._exporter(keyspace), used_at=now)
-            pin.exporter.prepare(request, partial(self._take_snapshot, pin_id, pin, keyspace), now, out)
+            pin = Pin(exporter=self._exporter(keyspace), used_at=now)
+            salvaged = _salvage(pin, request) if fields.get("salvage") is True else None
+            self.pins[pin_id] = pin
+            if salvaged is None:
+                pin.exporter.prepare(request, partial(self._take_snapshot, pin_id, pin, keyspace), now, out)
+            else:
+                self._take_snapshot(pin_id, pin, keyspace, salvaged)
         self._answer_waiting(pin, out)
         pin.used_at, pin.waiting = now, (call, now + _PENDING_SECONDS)
 
@@ -179,7 +194,7 @@ class Exports:
         if pin.reader is None or pin.reader.position != (name, partition, after):
             pin.reader = None
             try:
-                pin.reader = PageReader(pin.snapshot, keyspace, partition, after)
+                pin.reader = PageReader(pin.snapshot, pin.unapplied, keyspace, partition, after)
             except CorruptionError as error:
                 raise Corrupt(str(error)) from error
         pin.used_at, pin.exporting = now, call
@@ -227,6 +242,19 @@ class Exports:
         if not items or not all(type(each) is int and 0 <= each < count for each in items):
             raise BadRequest(f"partitions must be an array of integers from 0 to {count - 1}")
         return list(dict.fromkeys(cast("list[int]", items)))
+
+
+def _salvage(pin: Pin, request: PinRequest) -> Prepared:
+    """Prepare a pin from this node's data alone. The snapshot must be taken in the same step."""
+    if not isinstance(pin.exporter, Salvager):
+        raise Unsupported(f"mode {request.keyspace.mode} cannot export a partition without a quorum")
+    remains = pin.exporter.remains()
+    partitions = [partition for partition in request.partitions if partition in remains]
+    try:
+        pin.unapplied = pin.exporter.unapplied(partitions)
+    except CorruptionError as error:
+        raise Corrupt(str(error)) from error
+    return Prepared(partitions, partitions, "the node no longer has all these partitions")
 
 
 def _reply(call: Call, fields: dict[str, object], out: Effects) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from heapq import merge
 
 from kvbus.core.backup.page import Page
 from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES, Keyspace
@@ -25,10 +26,15 @@ class PageReader:
         is_exhausted: Whether the partition has no more records.
     """
 
-    def __init__(self, snapshot: Snapshot, keyspace: Keyspace, partition: int, after: bytes) -> None:
+    def __init__(
+        self, snapshot: Snapshot, unapplied: Mapping[bytes, bytes], keyspace: Keyspace, partition: int, after: bytes
+    ) -> None:
         head = keyspace.engine_head(partition)
         # The range excludes a mode's internal records, such as those that detect repeated increments.
-        self._records: Iterator[tuple[bytes, bytes]] = snapshot.scan(head + after + b"\0", head + AFTER_KEYS)
+        start, end = head + after + b"\0", head + AFTER_KEYS
+        self._records: Iterator[tuple[bytes, bytes]] = snapshot.scan(start, end)
+        if newer := sorted(pair for pair in unapplied.items() if start <= pair[0] < end):
+            self._records = iter(merge(newer, (pair for pair in self._records if pair[0] not in unapplied)))
         self._keyspace = keyspace
         self.position = keyspace.name, partition, after
         self.is_exhausted = False
@@ -37,7 +43,7 @@ class PageReader:
 
     @property
     def is_page_complete(self) -> bool:
-        """Whether the current page is ready to be sent. Deleted and expired records count towards its limits."""
+        """Whether the current page is ready to be sent. Deleted records count towards its limits."""
         return self.is_exhausted or self._count >= PAGE_RECORDS or self._size >= _PAGE_BYTES
 
     def read_slice(self, exporter: Exporter, wall_ms: int, records: int) -> bool:
@@ -81,6 +87,7 @@ class Pin:
 
     Attributes:
         keyspaces: The keyspaces that the snapshot serves, with their settings at the time of the snapshot.
+        unapplied: The records of a salvage that take precedence over those in the snapshot.
         unsynced: The result of the preparation while it waits for the snapshot's records to become durable.
         waiting: The ``admin.pin`` request that waits for the preparation, and the time at which it is answered anyway.
         exporting: The ``admin.export`` request whose page ``reader`` is reading.
@@ -92,6 +99,7 @@ class Pin:
     unsynced: Prepared | None = None
     snapshot: Snapshot | None = None
     keyspaces: Mapping[str, Keyspace] = field(default_factory=dict[str, Keyspace])
+    unapplied: Mapping[bytes, bytes] = field(default_factory=dict[bytes, bytes])
     waiting: tuple[Call, float] | None = None
     reader: PageReader | None = None
     exporting: Call | None = None

@@ -12,7 +12,7 @@ from random import Random
 from typing import Any, cast
 
 from kvbus.backup.manifest import KeyspaceBackup
-from kvbus.backup.steps import Ask, Discover, Parallel, Procedure, Sleep, Step
+from kvbus.backup.steps import Ask, Discover, Get, Parallel, Procedure, Sleep, Step
 from kvbus.core.backup.page import Page
 from kvbus.errors import ClientError, RequestTimeout, error_from_map
 from kvbus.sim.plain_client import Fields, PlainClient
@@ -61,6 +61,8 @@ class SimulatedDriver:
         if isinstance(step, Ask):
             delay = self._rng.uniform(0, _MAX_PIN_DELAY_SECONDS if step.operation == "pin" else _MAX_DELAY_SECONDS)
             timeline.at(timeline.now + delay, partial(self._ask, step, then))
+        elif isinstance(step, Get):
+            self._get(step, then)
         elif isinstance(step, Discover):
             members = self._world.members()
             self._discover(self._rng.sample(members, len(members)), then)
@@ -89,6 +91,13 @@ class SimulatedDriver:
         self.on_ask(ask)
         fields = {"op": f"admin.{ask.operation}", "deadline_ms": ask.deadline_ms, **ask.fields}
         self._send(ask.node, fields, ask.deadline_ms / 1000, then)
+
+    def _get(self, get: Get, then: Then) -> None:
+        def answered(reply: Fields | ClientError) -> None:
+            then(reply if isinstance(reply, ClientError) else reply["values"])
+
+        fields = {"op": "get", "ks": get.keyspace, "key": get.key, "deadline_ms": get.deadline_ms}
+        self._send(get.node, fields, get.deadline_ms / 1000, answered)
 
     def _discover(self, nodes: list[str], then: Then) -> None:
         def answered(reply: object) -> None:

@@ -13,7 +13,8 @@ from dataclasses import dataclass
 from itertools import count
 
 from kvbus.core.backup.page import Page
-from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace
+from kvbus.core.engine_ranges import iterate
+from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES, Keyspace
 from kvbus.core.quorum import Requirement, target_clauses
 from kvbus.core.tick import Effects
 from kvbus.core.topology.document import FIRST_EPOCH
@@ -26,7 +27,7 @@ from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
 from kvbus_modes.ap.repair.background import BackgroundTasks, PeerCannotServe, PeerCorrupt, Work
 from kvbus_modes.ap.replica.ownership import Ownership
 from kvbus_modes.ap.replica.store import Replica
-from kvbus_modes.ap.versions.expiry import remaining_ttls
+from kvbus_modes.ap.versions.expiry import dead_since, remaining_ttls
 from kvbus_modes.ap.versions.record import ONE, ONE_BYTES, ONE_SIBLING, VALUE
 from kvbus_modes.ap.versions.siblings import read
 from kvbus_modes.ap.versions.typed_reads import read_typed
@@ -50,7 +51,7 @@ class _Preparation:
 
 
 class ApExporter:
-    """See :class:`kvbus.ports.export.Exporter`. The mode calls :meth:`proceed` while ``preparations`` is not empty."""
+    """See :class:`kvbus.ports.export.Salvager`. The mode calls :meth:`proceed` while ``preparations`` is not empty."""
 
     def __init__(
         self,
@@ -61,6 +62,7 @@ class ApExporter:
         anti_entropy: AntiEntropy,
     ) -> None:
         self._me, self._topology, self._links = context.me, context.topology, context.links
+        self._engine, self._keyspaces = context.engine, context.keyspaces
         self._replica, self._ownership = replica, ownership
         self._background, self._anti_entropy = background, anti_entropy
         self._numbers = count()
@@ -99,7 +101,7 @@ class ApExporter:
                 preparation.done(self._outcome(preparation))
 
     def add_rows(self, page: Page, keyspace: Keyspace, pairs: Sequence[tuple[bytes, bytes]], wall_ms: int) -> None:
-        """Add the values that a get would return."""
+        """Add the values that a get would return, and those that look expired."""
         newest = keyspace.conflicts == "newest"
         for key, record in pairs:
             if not keyspace.typed and record.startswith(ONE_SIBLING):
@@ -108,11 +110,40 @@ class ApExporter:
                     page.add(key[ENGINE_HEAD_BYTES:], record[ONE_BYTES + context_bytes :])
                     continue
             if keyspace.typed:
-                values, ttls = read_typed(record, wall_ms)
+                # The siblings of a typed key are folded into one row, to which an expired sibling must add nothing
+                # while another one is live. A key that looks expired is read as it was just before its expiry.
+                read_at_ms = int(min(wall_ms, dead_since(record) - 1))
+                values, ttls = read_typed(record, read_at_ms)
             else:
-                values, ttls = read(record, wall_ms, newest)[0], remaining_ttls(record, wall_ms, newest)
+                read_at_ms = 0
+                values, ttls = read(record, read_at_ms, newest)[0], remaining_ttls(record, read_at_ms, newest)
             for value, ttl_ms in zip(values, ttls, strict=True):
-                page.add(key[ENGINE_HEAD_BYTES:], value, 0 if ttl_ms is None else wall_ms + ttl_ms)
+                page.add(key[ENGINE_HEAD_BYTES:], value, 0 if ttl_ms is None else read_at_ms + ttl_ms)
+
+    def remains(self) -> dict[int, tuple[int, int]]:
+        """Rank the partitions that this node has records of, or is handing over to a new owner.
+
+        Only a complete owner and the source of a move have a replica. An incomplete owner ranks above a fallback node.
+        """
+        complete, ranks = frozenset(self.exportable()), dict[int, tuple[int, int]]()
+        for partition, owners in enumerate(self._topology.owners):
+            move = self._topology.state.moves.get(partition)
+            is_source = move is not None and move.source == self._me and not self._replica.is_filling
+            is_replica = partition in complete or is_source
+            if is_replica or self._has_records(partition):
+                ranks[partition] = int(is_replica), int(self._me in owners)
+        return ranks
+
+    def unapplied(self, partitions: Sequence[int]) -> dict[bytes, bytes]:
+        """Return no records, because an AP replica stores a write when it arrives."""
+        return {}
+
+    def _has_records(self, partition: int) -> bool:
+        heads = [each.engine_head(partition) for each in self._keyspaces.values() if each.mode == "ap"]
+        try:
+            return any(next(iterate(self._engine, head, head + AFTER_KEYS), None) for head in heads)
+        except CorruptionError:
+            return False
 
     def _reconcile(self, preparation: _Preparation, peer: NodeIndex, partitions: Sequence[int]) -> Work:
         keyspace = preparation.request.keyspace

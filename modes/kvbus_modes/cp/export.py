@@ -8,6 +8,10 @@ A backup takes two rounds:
 A leader takes its snapshot while it is still paused. Every write in the snapshots was therefore proposed before the
 second round began, and the snapshots contain every write that was acknowledged by then. If the snapshots contain a
 write, they also contain all writes that preceded it.
+
+A group without a quorum can be *salvaged* instead. The backup then takes the state after the whole log of the surviving
+replica whose log is the most recent, because that replica may hold acknowledged writes without knowing that they are
+committed.
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from kvbus.consensus.log import GroupLog
 from kvbus.consensus.messages import Output
 from kvbus.core.backup.page import Page
 from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace
@@ -24,7 +29,7 @@ from kvbus.errors import ClientError, Overloaded
 from kvbus.ports.export import PinRequest, Prepared
 from kvbus.ports.mode import ModeContext
 from kvbus_modes.cp.frames import Answer, GroupRequest, NotLeader
-from kvbus_modes.cp.raft.entries import expiry_of, read_record
+from kvbus_modes.cp.raft.entries import apply, expiry_of, read_record
 from kvbus_modes.cp.raft.replicas import Replicas
 from kvbus_modes.cp.requests.dispatch import Requests
 
@@ -49,10 +54,11 @@ class _Confirmation:
 
 
 class CpExporter:
-    """See :class:`kvbus.ports.export.Exporter`."""
+    """See :class:`kvbus.ports.export.Salvager`."""
 
     def __init__(self, context: ModeContext, replicas: Replicas, requests: Requests, output: Output) -> None:
         self._topology, self._replicas, self._requests, self._output = context.topology, replicas, requests, output
+        self._engine, self._me = context.engine, context.me
         # The number of the latest pause, and the terms of the groups that this node led when that pause began.
         self._pause = context.incarnation << _PAUSE_BITS
         self._paused_terms: Mapping[int, int] = {}
@@ -85,11 +91,47 @@ class CpExporter:
             self._requests.begin(read, partial(self._confirmed, confirmation), now, self._output, out, from_peer=True)
 
     def add_rows(self, page: Page, keyspace: Keyspace, pairs: Sequence[tuple[bytes, bytes]], wall_ms: int) -> None:
-        """Add each record that exists and has not expired."""
+        """Add each record that exists, even if it looks expired."""
         for key, record in pairs:
-            revision, values = read_record(record, wall_ms)
+            revision, values = read_record(record, now_ms=0)
             if values:
                 page.add(key[ENGINE_HEAD_BYTES:], values[0], expiry_of(record), keyspace.rev_base + revision)
+
+    def remains(self) -> dict[int, tuple[int, int, int]]:
+        """Rank this node's replicas as a Raft election would: by the term and the index of their last entries."""
+        ranks = {
+            number: (1, log.term_at(log.last), max(log.last, log.applied))
+            for number, log in self._intact_logs().items()
+        }
+        return {
+            partition: ranks[group] for partition, group in enumerate(self._topology.raft_group_of) if group in ranks
+        }
+
+    def unapplied(self, partitions: Sequence[int]) -> dict[bytes, bytes]:
+        """Return the records that the rest of each group's log would write, whether it is committed or not."""
+        logs, records = self._intact_logs(), dict[bytes, bytes]()
+        for number in dict.fromkeys(self._topology.raft_group_of[partition] for partition in partitions):
+            log = logs[number]
+            if (first := log.applied + 1) <= log.last:
+                records |= apply(log.entries(first, log.last), first, self._engine.multi_get).records
+        return records
+
+    def _intact_logs(self) -> dict[int, GroupLog]:
+        """Return the log of each replica whose records and entries together form a state of its group.
+
+        This includes replicas that are moving to another node. It excludes witnesses, emptied replicas, and replicas
+        that have dropped their records to receive a snapshot.
+        """
+        if self._topology.witnesses >> self._me & 1:
+            return {}
+        logs = {number: group.log for number, group in self._replicas.moves.replicas_with_votes().items()}
+        return {
+            number: log
+            for number, log in logs.items()
+            if log.first - 1 <= log.applied
+            and (log.last or log.applied or not log.learner)
+            and not self._replicas.snapshots.is_removing(number)
+        }
 
     def _confirmed(
         self, confirmation: _Confirmation, answers: Sequence[Answer] | NotLeader, term: int, now: float, out: Effects

@@ -19,10 +19,10 @@ DAY_SECONDS = 86_400
 S3 = {"AWS_ENDPOINT_URL": "http://127.0.0.1:9", "AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret"}
 
 
-def store(repository, taken_at_ms, *values):
+def store(repository, taken_at_ms, *values, cluster="kv"):
     objects = [StoredPage(*repository.write_page(Page([b"k"], [each], [0], [0]).encode()), 1) for each in values]
     entry = KeyspaceBackup(mode="ap", settings={"w": 2}, max_rev=0, is_degraded=False, objects=objects)
-    manifest = Manifest(cluster="kv", taken_at_ms=taken_at_ms, is_point_in_time=True, keyspaces={"default": entry})
+    manifest = Manifest(cluster=cluster, taken_at_ms=taken_at_ms, is_point_in_time=True, keyspaces={"default": entry})
     repository.write_manifest(manifest)
     return manifest
 
@@ -77,27 +77,34 @@ def test_new_backup_repairs_an_object_that_it_shares(tmp_path):
     assert repository.read_page(stored).values == [b"v"]
 
 
-def test_keep_deletes_only_old_unreferenced_objects_and_never_the_new_backup(tmp_path):
+def age_objects(folder, seconds):
+    for path in (folder / "objects").iterdir():
+        os.utime(path, (time.time() - seconds,) * 2)
+
+
+def test_keep_deletes_only_old_unreferenced_objects(tmp_path):
     repository = Repository(str(tmp_path))
-    # The clock was set back before the last backup.
     old, kept, new = (
-        store(repository, 2, b"old", b"shared"),
-        store(repository, 3, b"shared"),
-        store(repository, 1, b"n"),
+        store(repository, 1, b"old", b"shared"),
+        store(repository, 2, b"shared"),
+        store(repository, 3, b"n"),
     )
+    other = store(repository, 0, b"other", cluster="staging")
     (tmp_path / "objects" / "notes.txt").write_text("not ours")
-    assert repository.prune(2, new.name, time.time()) == [old.name]
-    assert len(os.listdir(tmp_path / "objects")) == 4
-    assert repository.prune(2, new.name, time.time() + DAY_SECONDS + 1) == []
-    assert {*os.listdir(tmp_path / "objects")} == {kept.objects[0].name, new.objects[0].name, "notes.txt"}
+    assert repository.prune(2, new, repository.names()).deleted == [old.name]
+    assert len(os.listdir(tmp_path / "objects")) == 5
+    age_objects(tmp_path, DAY_SECONDS + 5)
+    assert repository.prune(2, new, repository.names()).deleted == []
+    assert {*os.listdir(tmp_path / "objects")} == {"notes.txt", *(each.objects[0].name for each in (kept, new, other))}
 
 
 def test_keep_deletes_nothing_if_a_kept_manifest_is_corrupt(tmp_path):
     repository = Repository(str(tmp_path))
     names = [store(repository, number, b"%d" % number).name for number in range(3)]
     (tmp_path / "manifests" / f"{names[1]}.manifest").write_bytes(b"{}")
+    age_objects(tmp_path, 2 * DAY_SECONDS)
     with pytest.raises(DamagedBackup, match=names[1]):
-        repository.prune(2, names[2], time.time() + 2 * DAY_SECONDS)
+        repository.prune(2, repository.read_manifest(names[2]), names)
     assert (repository.names(), len(os.listdir(tmp_path / "objects"))) == (names, 3)
     assert backups(tmp_path).exit_code == 1
 

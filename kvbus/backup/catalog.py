@@ -1,0 +1,119 @@
+"""The backups in one location: their clusters, the retention of ``--keep``, and the default choice of a restore.
+
+A name does not identify a cluster, because a replacement cluster usually has the name of the lost one. The ids of the
+members' data directories do. Two backups are from the same cluster if they share such an id, either directly or through
+other backups, so a cluster keeps its identity while its nodes are replaced one by one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
+
+from kvbus.backup.manifest import Manifest
+
+_FUTURE_MS = 60_000
+"""A backup counts as dated in the future if it is further ahead of the cluster's time than this."""
+_ID_DIGITS = 8
+
+
+class Retention(NamedTuple):
+    """The names of the backups to delete, and of the backups that the new one does not replace, grouped by reason."""
+
+    deleted: list[str]
+    spared: dict[str, list[str]]
+
+
+class Catalog:
+    """The manifests of one location.
+
+    Attributes:
+        manifests: The manifests, oldest first.
+    """
+
+    def __init__(self, manifests: Iterable[Manifest]) -> None:
+        self.manifests = sorted(manifests, key=lambda manifest: manifest.taken_at_ms)
+        # The directory ids of each cluster, from the oldest backup to the newest.
+        self._clusters: list[dict[str, None]] = []
+        for manifest in self.manifests:
+            ids = dict.fromkeys(manifest.node_ids)
+            related = [each for each in self._clusters if not each.keys().isdisjoint(ids)]
+            self._clusters = [each for each in self._clusters if each not in related]
+            if ids:
+                self._clusters.append({node_id: None for each in (*related, ids) for node_id in each})
+
+    def cluster_id(self, manifest: Manifest) -> str | None:
+        """Return a short id that the backups of one cluster share. Return None if the manifest has no directory ids."""
+        clusters = (each for each in self._clusters if not each.keys().isdisjoint(manifest.node_ids))
+        return next((next(iter(each))[:_ID_DIGITS] for each in clusters), None)
+
+    def cluster_label(self, manifest: Manifest) -> str:
+        """Return the name of a backup's cluster, followed by its id if that is known."""
+        cluster_id = self.cluster_id(manifest)
+        return manifest.cluster if cluster_id is None else f"{manifest.cluster} ({cluster_id})"
+
+    def retention(self, new: Manifest, keep: int, earlier: Collection[str]) -> Retention:
+        """Return the effect of ``--keep`` after the backup ``new``. A degraded backup replaces nothing.
+
+        Args:
+            new: The backup that has just finished.
+            keep: The number of backups to keep among ``new`` and the backups that it replaces.
+            earlier: The names of the backups that existed when ``new`` began. Other backups may have newer data,
+                whatever a clock said.
+        """
+        if new.degraded:
+            return Retention([], {})
+        replaced: list[str] = []
+        spared: dict[str, list[str]] = {}
+        for old in self.manifests:
+            if old.name != new.name:
+                reason = self._why_not_replaced(old, new, earlier)
+                (spared.setdefault(reason, []) if reason else replaced).append(old.name)
+        return Retention(replaced[: max(0, len(replaced) - keep + 1)], spared)
+
+    def doubt(self, keyspaces: Sequence[str], node_ids: Collection[str], now_ms: int) -> str:
+        """Return why the newest backup may be the wrong one to restore, or an empty string.
+
+        Args:
+            keyspaces: The keyspaces to restore. If there are none, all keyspaces are restored.
+            node_ids: The directory ids of the target cluster.
+            now_ms: The time of the target cluster.
+        """
+        *older, newest = self.manifests
+        if not older:
+            return ""
+        if not all(self._is_same_cluster(each, newest) for each in older):
+            return "the backups are from more than one cluster"
+        if any(name in (keyspaces or newest.keyspaces) for name in newest.degraded):
+            return "the newest backup is degraded"
+        if newest.taken_at_ms > now_ms + _FUTURE_MS:
+            return "the newest backup is dated in the future, so a clock is or was wrong"
+        is_own = any(node_id in node_ids for node_id in newest.node_ids)
+        if is_own and not _keys(newest, keyspaces) and any(_keys(each, keyspaces) for each in older):
+            return "the newest backup was taken from this cluster while it was empty"
+        return ""
+
+    def _why_not_replaced(self, old: Manifest, new: Manifest, earlier: Collection[str]) -> str:
+        if not self._is_same_cluster(old, new):
+            if old.node_ids or old.cluster != new.cluster:
+                return f"from another cluster, {self.cluster_label(old)}"
+            return "possibly from another cluster of the same name, with more than twice as many keys"
+        if lacking := [name for name in old.keyspaces if name not in new.keyspaces]:
+            return f"with keyspaces that the new backup lacks ({', '.join(lacking)})"
+        if old.name not in earlier:
+            return "taken while this backup was running"
+        return "dated in the future" if old.taken_at_ms > new.taken_at_ms else ""
+
+    def _is_same_cluster(self, old: Manifest, new: Manifest) -> bool:
+        if old.node_ids and new.node_ids:
+            return self.cluster_id(old) == self.cluster_id(new)
+        # Earlier versions recorded only the name. A replacement cluster has that name too, but until the restore it has
+        # hardly any keys.
+        shared = [name for name in old.keyspaces if name in new.keyspaces]
+        has_shrunk = bool(new.node_ids and shared) and 2 * _keys(new, shared) < _keys(old, shared)
+        return old.cluster == new.cluster and not has_shrunk
+
+
+def _keys(manifest: Manifest, keyspaces: Sequence[str]) -> int:
+    """Return the number of keys in ``keyspaces``, or in the whole backup if no keyspace is given."""
+    return sum(each.keys for name, each in manifest.keyspaces.items() if not keyspaces or name in keyspaces)

@@ -1,0 +1,129 @@
+"""Which backups ``--keep`` deletes, when a restore asks for ``--at``, and which quorums a restored keyspace gets."""
+
+import json
+from dataclasses import replace
+from hashlib import sha256
+
+import pytest
+
+from kvbus.backup.catalog import Catalog
+from kvbus.backup.manifest import KeyspaceBackup, Manifest, StoredPage
+from kvbus.backup.targets import Target, with_overlapping_quorums
+
+NOW_MS = 1_000_000
+
+
+def entry(keys, **fields):
+    defaults = {"mode": "ap", "settings": {}, "max_rev": 0, "is_degraded": False}
+    return KeyspaceBackup(**defaults | fields, objects=[StoredPage("0", 1, keys)])
+
+
+def backup(at, nodes="abc", *, cluster="kv", is_degraded=False, **keys):
+    keyspaces = {name: entry(count, is_degraded=is_degraded) for name, count in (keys or {"default": 100}).items()}
+    return Manifest(cluster=cluster, node_ids=tuple(nodes), taken_at_ms=at, is_point_in_time=True, keyspaces=keyspaces)
+
+
+def retention(new, *others, keep=1):
+    return Catalog([new, *others]).retention(new, keep, [each.name for each in others])
+
+
+@pytest.mark.parametrize(
+    ("old", "reason"),
+    [
+        (backup(1, "xyz"), "from another cluster, kv (x)"),
+        (backup(1, "", cluster="staging"), "from another cluster, staging"),
+        (backup(1, "", default=201), "possibly from another cluster of the same name"),
+        (backup(1, default=1, bank=1), "with keyspaces that the new backup lacks (bank)"),
+        (backup(1, "", default=1, bank=1), "with keyspaces that the new backup lacks (bank)"),
+        (backup(9), "dated in the future"),
+    ],
+)
+def test_keep_spares_a_backup_that_the_new_one_does_not_replace(old, reason):
+    deleted, spared = retention(backup(5), old)
+    ((given, names),) = spared.items()
+    assert (deleted, given[: len(reason)], names) == ([], reason, [old.name])
+
+
+@pytest.mark.parametrize("old", [backup(1), backup(1, "cde"), backup(1, default=9999), backup(1, "", default=200)])
+def test_keep_deletes_an_older_backup_of_the_same_cluster(old):
+    assert retention(backup(5, default=100, added=0), old) == ([old.name], {})
+
+
+def test_keep_counts_only_the_backups_that_the_new_one_replaces():
+    first, second, foreign = backup(1), backup(2), backup(3, "x")
+    assert retention(backup(5), first, second, foreign, keep=2).deleted == [first.name]
+
+
+def test_cluster_keeps_its_identity_while_all_its_nodes_are_replaced():
+    chain = [backup(at, nodes) for at, nodes in enumerate(["abc", "bcd", "cde", "def"])]
+    assert retention(chain[-1], *chain[:-1], keep=3) == ([chain[0].name], {})
+    assert {Catalog(chain).cluster_id(each) for each in chain} == {"a"}
+
+
+@pytest.mark.parametrize("at", [1, 9])
+def test_keep_spares_an_overlapping_run_whatever_its_date(at):
+    new, other = backup(5), backup(at)
+    assert Catalog([new, other]).retention(new, 1, []) == ([], {"taken while this backup was running": [other.name]})
+
+
+def test_degraded_backup_replaces_nothing():
+    assert retention(backup(5, is_degraded=True), backup(1)).deleted == []
+
+
+def test_manifest_of_an_earlier_version_has_no_lineage():
+    new = replace(backup(1), replicas=3, selection=("default",))
+    fields = json.loads(new.encode().splitlines()[0])
+    del fields["node_ids"], fields["replicas"], fields["selection"]
+    del fields["keyspaces"]["default"]["is_restoring"], fields["keyspaces"]["default"]["missing_partitions"]
+    body = json.dumps(fields).encode()
+    assert Manifest.decode(b"%b\n%b\n" % (body, sha256(body).hexdigest().encode())) == backup(1, "")
+    assert Manifest.decode(new.encode()) == new
+
+
+@pytest.mark.parametrize(
+    ("backups", "target", "doubt"),
+    [
+        ([backup(1, "x"), backup(2)], "n", "more than one cluster"),
+        ([backup(1, "", cluster="production"), backup(2, "")], "n", "more than one cluster"),
+        ([backup(1, ""), backup(2, default=3)], "a", "more than one cluster"),
+        ([backup(1), backup(2, is_degraded=True)], "n", "degraded"),
+        ([backup(1), backup(NOW_MS + 3_600_000)], "n", "in the future"),
+        ([backup(1), backup(2, default=0)], "a", "while it was empty"),
+    ],
+)
+def test_doubtful_choice_is_explained(backups, target, doubt):
+    assert doubt in Catalog(backups).doubt((), target, NOW_MS)
+
+
+@pytest.mark.parametrize(
+    "backups",
+    [
+        [backup(1), backup(2)],
+        [backup(1, ""), backup(2, "", default=3)],
+        [backup(1, ""), backup(2)],
+        [backup(1, is_degraded=True), backup(NOW_MS + 1000)],
+        [backup(2, is_degraded=True)],
+        [backup(1, default=0), backup(2, default=0)],
+    ],
+)
+def test_clear_choice_needs_no_question(backups):
+    assert Catalog(backups).doubt((), "abc", NOW_MS) == ""
+
+
+@pytest.mark.parametrize(
+    ("r", "w", "before", "after", "is_raised"),
+    [
+        (1, 1, 1, 3, True),
+        (2, 2, 3, 5, True),
+        (1, 3, 3, 4, True),
+        ("one", "quorum", 2, 3, True),
+        (2, 2, 1, 3, False),
+        (1, 1, 3, 5, False),
+        (1, "all", 3, 5, False),
+        (1, 1, None, 3, False),
+    ],
+)
+def test_restored_keyspace_keeps_overlapping_quorums(r, w, before, after, is_raised):
+    target = Target("carts", "carts", entry(1, settings={"r": r, "w": w, "conflicts": "newest"}))
+    quorums = {"r": "quorum", "w": "quorum"} if is_raised else {"r": r, "w": w}
+    assert with_overlapping_quorums(target, before, after).backup.settings == {**quorums, "conflicts": "newest"}
