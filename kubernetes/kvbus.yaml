@@ -1,5 +1,5 @@
 # Three initial nodes and the nodes that join later, each with its own volume. See docs/KUBERNETES.md.
-# Apply this file with apply.sh, which keeps the current number of pods, and before autoscale.yaml.
+# Apply this file with apply.sh, which keeps the number of pods and stops one pod at a time, and before autoscale.yaml.
 # To secure the cluster, create credentials (docs/KEYS.md):
 #   kvbus keygen && kubectl create secret generic kvbus-keys --from-file=keys
 # Without credentials, traffic is not encrypted. Use a NetworkPolicy to restrict who may connect.

@@ -6,6 +6,8 @@
 from __future__ import annotations
 
 import json
+import shutil
+import subprocess
 from contextlib import ExitStack
 from itertools import count
 from types import SimpleNamespace
@@ -17,6 +19,7 @@ from kvbus.autoscale.policy import Rules
 from kvbus.autoscale.providers.kubernetes import KubernetesError, KubernetesProvider
 from kvbus.autoscale.view import Member, View
 from tests.live.kubernetes_api import control_plane, wait_until
+from tests.tidy.tree import CHECKOUT
 from tests.unit.autoscale.test_kubernetes import need_kubernetes, seen
 
 pytestmark = pytest.mark.slow
@@ -212,3 +215,77 @@ def test_the_autoscaler_restores_the_members_that_kubectl_apply_has_stopped(name
     assert namespace.replicas == 6
     namespace.wait_for_pods(6)
     assert namespace.claims() == claims
+
+
+class Update:
+    """Three running pods, and runs of apply.sh. There is no kubelet, so the test reports the state of the pods."""
+
+    def __init__(self, namespace, folder, stack):
+        self._namespace, self._folder, self._stack = namespace, folder, stack
+        namespace.apply(CURRENT)
+        namespace.wait_for_pods(3)
+        for number in range(3):
+            self.report(number, is_ready=True)
+        self._uids = self._current_uids()
+
+    def _current_uids(self):
+        pods = [pod["metadata"] for pod in self._namespace.get("pods")["items"]]
+        return {int(pod["name"].removeprefix("kvbus-")): pod["uid"] for pod in pods}
+
+    def report(self, number, *, is_ready):
+        status = {"phase": "Running", "conditions": [{"type": "Ready", "status": str(is_ready)}]}
+        patch = json.dumps({"status": status})
+        self._namespace.kubectl("patch", "pod", f"kvbus-{number}", "--subresource=status", "--patch", patch)
+
+    def start(self, memory, *options):
+        folder = shutil.copytree(CHECKOUT / CURRENT, self._folder / memory)
+        manifest = folder / "kvbus.yaml"
+        manifest.write_text(manifest.read_text("utf-8").replace("memory: 1Gi", f"memory: {memory}"), "utf-8")
+        command = [folder / "apply.sh", *options, "--namespace", self._namespace.name]
+        script = subprocess.Popen(command, env=self._namespace.plane.environment, stdout=subprocess.PIPE, text=True)
+        self._stack.enter_context(script)
+        self._stack.callback(script.kill)
+        return script
+
+    def replaced_until_it_waits_for(self, script, number):
+        """Return the pods that were replaced since the last call, once the script waits for the pod ``number``."""
+        assert any(line.startswith("waiting") and f"kvbus-{number}" in line for line in script.stdout)
+        self._namespace.wait_for_pods(3)
+        before, self._uids = self._uids, self._current_uids()
+        return [number for number in before if before[number] != self._uids[number]]
+
+
+@pytest.fixture
+def update(namespace, tmp_path):
+    with ExitStack() as stack:
+        yield Update(namespace, tmp_path, stack)
+
+
+def test_an_update_begins_with_the_unready_pod_and_waits_for_each_pod(namespace, update):
+    update.report(0, is_ready=False)
+    script = update.start("2Gi")
+    for number in (0, 2, 1):
+        assert update.replaced_until_it_waits_for(script, number) == [number]
+        update.report(number, is_ready=True)
+    assert script.wait(30) == 0
+    namespace.kubectl("rollout", "status", "statefulset/kvbus", "--timeout=30s")
+
+
+def test_an_update_stops_nothing_while_two_running_pods_are_unready(update):
+    update.report(0, is_ready=False)
+    update.report(1, is_ready=False)
+    assert update.replaced_until_it_waits_for(update.start("2Gi"), 0) == []
+
+
+def test_a_second_update_replaces_only_the_pod_that_the_first_has_stopped(update):
+    first = update.start("2Gi")
+    assert update.replaced_until_it_waits_for(first, 2) == [2]
+    update.report(2, is_ready=True)
+    assert update.replaced_until_it_waits_for(first, 1) == [1]
+    first.kill()
+    assert update.replaced_until_it_waits_for(update.start("3Gi"), 1) == [1]
+
+
+def test_the_apply_script_restarts_unchanged_pods_on_request(update):
+    assert update.start("1024Mi").wait(30) == 0
+    assert update.replaced_until_it_waits_for(update.start("1Gi", "--restart"), 2) == [2]
