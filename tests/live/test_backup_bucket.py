@@ -4,7 +4,6 @@ import json
 import os
 import signal
 import subprocess
-import time
 from shutil import which
 
 import pytest
@@ -60,7 +59,8 @@ def test_backup_verify_keep_and_restore(s3, tmp_path, monkeypatch):
 
     repository, store = Repository(URL), open_store(URL, os.environ)
     assert len(list(store.files("objects"))) == 3 * 16
-    repository.prune(2, newest["name"], time.time() + 2 * 86_400)
+    monkeypatch.setattr("kvbus.cli.backup.repository._GRACE_SECONDS", -86_400)
+    repository.prune(2, repository.read_manifest(newest["name"]), repository.names())
     assert len(list(store.files("objects"))) == 2 * 16
 
     with local_cluster(tmp_path / "target", nodes=1) as target:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
 from time import monotonic, time_ns
@@ -16,9 +16,10 @@ from kvbus.cli.connection import Connection, connected
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say, size_text, waiting
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
-from kvbus.errors import ClientError
+from kvbus.errors import ClientError, ConfigError
 
 if TYPE_CHECKING:
+    from kvbus.backup.catalog import Retention
     from kvbus.backup.manifest import Manifest
     from kvbus.backup.procedure import BackupOptions
     from kvbus.cli.backup.repository import Repository
@@ -64,7 +65,7 @@ def backup(
 
     from kvbus.backup.catalog import Retention
     from kvbus.backup.procedure import BackupOptions
-    from kvbus.cli.backup.repository import DamagedBackup, Repository
+    from kvbus.cli.backup.repository import Repository
 
     options = BackupOptions(run_id=os.urandom(16), keyspaces=ks or (), each_group=each_group, allows_stale=cl == "one")
     with report_errors(output):
@@ -76,12 +77,7 @@ def backup(
         deleted, spared = Retention([], {})
         # A degraded backup may lack writes, so it must not cause older, complete backups to be deleted.
         if keep is not None and not manifest.degraded:
-            try:
-                deleted, spared = repository.prune(keep, manifest, earlier)
-            except DamagedBackup as error:
-                raise DamagedBackup(
-                    f"backup {manifest.name} is complete, but --keep deleted nothing, because {error}; remove that file"
-                ) from error
+            deleted, spared = apply_keep(repository, keep, manifest, earlier)
     facts = describe(manifest)
     if output is Output.JSON:
         print_json({**facts, "deleted": deleted, "not_replaced": spared})
@@ -100,6 +96,22 @@ def backup(
         if any(each.is_restoring for each in manifest.keyspaces.values()):
             print_stderr("run the same kvbus restore again to finish it; BACKUP.md explains how to abandon it")
         raise typer.Exit(EXIT_ERROR)
+
+
+def apply_keep(repository: Repository, keep: int, new: Manifest, earlier: Collection[str]) -> Retention:
+    """Delete the backups that ``--keep`` selects. Every error says that the backup ``new`` is complete."""
+    from kvbus.cli.backup.repository import DamagedBackup
+
+    complete = f"backup {new.name} is complete, but --keep"
+    try:
+        retention = repository.prune(keep, new, earlier)
+    except DamagedBackup as error:
+        raise DamagedBackup(f"{complete} deleted nothing, because {error}; remove that file") from error
+    except (ConfigError, OSError) as error:
+        raise ConfigError(f"{complete} could not delete older backups: {error}") from error
+    if retention.deleted and repository.is_versioned:
+        print_stderr("the bucket has versioning, so deleted backups use space until a lifecycle rule expires them")
+    return retention
 
 
 async def _back_up(

@@ -31,7 +31,9 @@ class Driver:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *exception: object) -> None:
+    async def __aexit__(self, error_type: object, *details: object) -> None:
+        if error_type is not None and self._repository is not None:
+            self._repository.cancel()
         for client in self._clients.values():
             await client.close()
 

@@ -33,6 +33,15 @@ class Repository:
         self.location = location
         self._store = open_store(location, os.environ)
 
+    @property
+    def is_versioned(self) -> bool:
+        """Whether the last write showed that the store keeps the data of deleted files."""
+        return self._store.is_versioned
+
+    def cancel(self) -> None:
+        """Stop retrying failed requests, so that a command that has failed or was interrupted can exit."""
+        self._store.cancel()
+
     def names(self) -> list[str]:
         """Return the names of the backups, oldest first."""
         files = (name for name, _ in self._store.files(_MANIFESTS))

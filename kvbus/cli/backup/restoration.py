@@ -25,7 +25,7 @@ from kvbus.cli.output import print_stderr, readable, waiting
 from kvbus.client import AsyncClient
 from kvbus.core.typed.values import decode_value
 from kvbus.core.typed.writes import max_put_bytes
-from kvbus.errors import BadRequest, ClientError, NoQuorum, TooLarge
+from kvbus.errors import BadRequest, ClientError, ConfigError, NoQuorum, TooLarge
 
 _PAGES_IN_FLIGHT = 3
 _DEADLINE_MS = 15_000
@@ -81,6 +81,8 @@ class Restoration:
                 return await self._write(client, found, markers)
             except ClientError as error:
                 raise type(error)(f"{error.message}; {_ADVICE}", definite=error.definite) from error
+            except ConfigError as error:
+                raise ConfigError(f"{error}; {_ADVICE}") from error
             except asyncio.CancelledError:
                 print_stderr(f"interrupted; {_ADVICE}")
                 raise
@@ -200,6 +202,9 @@ class Restoration:
             workers = [asyncio.create_task(work(shared)) for _ in range(_PAGES_IN_FLIGHT)]
             try:
                 await asyncio.gather(*workers)
+            except BaseException:
+                self.repository.cancel()
+                raise
             finally:
                 for worker in workers:
                     worker.cancel()

@@ -1,5 +1,6 @@
 """Backups in S3, against a fake server on loopback."""
 
+import asyncio
 import os
 from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
@@ -9,9 +10,14 @@ from threading import Event
 
 import pytest
 
+from kvbus.backup.steps import Store, single
+from kvbus.cli.backup.create import apply_keep
+from kvbus.cli.backup.driver import Driver
+from kvbus.cli.backup.repository import Repository
 from kvbus.cli.backup.stores import open_store
 from kvbus.errors import ConfigError
 from tests.fake_bucket import fake_s3, private_tls
+from tests.unit.cli.test_backup_repository import store as store_backup
 
 URL = "s3://bucket/kv"
 NO_ACCESS_KEY = {"AWS_ACCESS_KEY_ID": None, "AWS_SECRET_ACCESS_KEY": None}
@@ -96,6 +102,26 @@ def test_cancel_ends_the_retries_of_another_thread(s3, connect):
         assert "SlowDown" in str(writing.exception())
 
 
+def test_an_interrupted_backup_does_not_wait_for_its_retries(s3, connect, monkeypatch):
+    monkeypatch.setattr("kvbus.cli.backup.bucket_store.FIRST_BACKOFF_SECONDS", 2)
+    monkeypatch.setattr("kvbus.cli.backup.bucket_store.RETRY_SECONDS", 3)
+    refused = Event()
+    s3.refuse = lambda request: refused.set() or SLOW_DOWN
+    connect(s3)
+
+    async def back_up():
+        async with Driver(None, Repository(URL)) as driver:
+            await driver.run(single(Store(b"page")))
+
+    async def interrupt():
+        task = asyncio.create_task(back_up())
+        await asyncio.to_thread(refused.wait)
+        task.cancel()
+
+    asyncio.run(interrupt())
+    assert len(s3.requests) == 1
+
+
 def test_a_dropped_connection_is_retried_only_after_the_endpoint_has_responded(s3, connect):
     def drop_all_but_every_fourth(request):
         if len(s3.requests) % 4:
@@ -130,12 +156,26 @@ def test_a_store_that_rejects_checksums_gets_none(s3, connect, status):
     assert (len(s3.objects), len(s3.requests)) == (2, 3)
 
 
+def keep_the_second_of_two_backups():
+    repository = Repository(URL)
+    old, new = (store_backup(repository, taken_at_ms, b"value") for taken_at_ms in (1000, 2000))
+    assert apply_keep(repository, 1, new, [old.name]).deleted == [old.name]
+    assert repository.names() == [new.name]
+
+
 @pytest.mark.parametrize(("version_id", "is_versioned"), [(None, False), ("null", False), ("3HL4kqtJ", True)])
-def test_a_write_detects_versioning(s3, connect, version_id, is_versioned):
+def test_keep_reports_that_a_versioned_bucket_frees_no_space(s3, connect, capsys, version_id, is_versioned):
     s3.version_id = version_id
-    store = connect(s3)
-    store.write("objects", "a", b"data")
-    assert store.is_versioned is is_versioned
+    connect(s3)
+    keep_the_second_of_two_backups()
+    assert ("lifecycle rule" in capsys.readouterr().err) is is_versioned
+
+
+def test_a_refused_deletion_names_the_complete_backup(s3, connect):
+    s3.refuse = lambda request: request.method == "DELETE" and (403, "AccessDenied", "Access Denied")
+    connect(s3)
+    with pytest.raises(ConfigError, match=r"backup 19700101T000002\.000Z is complete, but --keep .*AccessDenied"):
+        keep_the_second_of_two_backups()
 
 
 @pytest.mark.parametrize(
