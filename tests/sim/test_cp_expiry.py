@@ -8,7 +8,9 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.errors import Conflict
 from kvbus.sim.client import SimClient
 from kvbus.sim.world import World
+from kvbus_modes.cp.raft import expiry
 from kvbus_modes.cp.raft.expiry import Expiry
+from kvbus_modes.cp.requests import counters
 
 
 def cluster() -> World:
@@ -89,3 +91,47 @@ def test_expired_values_are_removed_from_all_replicas_without_being_read() -> No
         world.timeline.run(8)
         assert [entry.key for entry in client.scan()] == [b"stays"]
     assert [sum(1 for _ in process.engine.scan(b"", b"\xff" * 9)) for process in world.processes.values()] == [1, 1, 1]
+
+
+def one_leader() -> World:
+    world = World(1, keyspaces={"default": Keyspace(name="default", mode="cp")}, partitions=4)
+    world.settle()
+    return world
+
+
+def stored(world: World) -> int:
+    return sum(1 for _ in world.processes["n1"].engine.scan(b"", b"\xff" * 9))
+
+
+def test_removal_keeps_up_with_20_000_expiries_per_second() -> None:
+    world = one_leader()
+    with world.client("n1") as client:
+        for batch in range(20):
+            client.put_many({b"%d %d" % (number, batch): b"" for number in range(1000)}, ttl_ms=100)
+            world.timeline.run(0.05)
+    assert stored(world) < 8000
+
+
+def test_receipts_are_removed_while_keys_keep_expiring(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(counters, "_REMOVAL_BATCH_KEYS", 2)
+    world = one_leader()
+    with world.client("n1") as client:
+        for number in range(100):
+            client.incr(b"counter", id=str(number))
+    # Every step finds an expired key to remove.
+    monkeypatch.setattr(Expiry, "poll", lambda *_: (0, [Keyspace(name="default", mode="cp").engine_head(0) + b"k"]))
+    world.processes["n1"].clock.jump_ms(3 * 3_600_000)
+    world.timeline.run(3)
+    assert stored(world) == 1
+
+
+def test_lag_reports_expired_records_that_wait_for_their_removal(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(expiry, "_RECORDS", 1)
+    monkeypatch.setattr(expiry, "_MAX_READS", 1)
+    world = one_leader()
+    with world.client("n1") as client:
+        client.put_many({b"%d" % number: b"" for number in range(200)}, ttl_ms=1000)
+    world.timeline.run(4.5)
+    assert 2 <= world.processes["n1"].node.stats()["cp_collection_lag_seconds"] <= 3
+    world.timeline.run(20)
+    assert (stored(world), world.processes["n1"].node.stats()["cp_collection_lag_seconds"]) == (0, 0)

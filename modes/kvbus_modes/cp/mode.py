@@ -222,6 +222,7 @@ class CpMode(Mode):
             "leader_changes_total": self._replicas.leader_changes(),
             "pending_proposals": self._requests.proposed(),
             "learners": self._replicas.learners(),
+            "collection_lag_seconds": self._replicas.collection_lag_seconds(),
         }
 
     @property

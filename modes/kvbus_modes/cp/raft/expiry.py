@@ -2,6 +2,8 @@
 
 A new leader reads its whole group once. It divides the keys into *spans* and remembers the earliest expiry time in each
 span. Afterwards it reads only the spans in which a record has expired.
+
+A step reads more spans the more expired records it finds, so that the removal keeps up with the writes.
 """
 
 from __future__ import annotations
@@ -18,7 +20,13 @@ from kvbus.ports.engine import Engine
 from kvbus_modes.cp.raft.entries import expiry_of
 
 _RECORDS = 200
-"""The number of records scanned in one step."""
+"""The number of records in one read. A step that finds no expired record scans about this many."""
+_RECORDS_PER_EXPIRED = 16
+"""The number of additional records that a step may scan for each expired record that it finds."""
+_MAX_READS, _MAX_STEP_BYTES = 8, 4 << 20
+"""The limits on one step, which bound the delay of requests."""
+_URGENT_LAG_MS = 300_000
+"""The lag above which each step reads up to its limits, even if it finds little."""
 _MAX_SPANS = 1024
 """A group with more spans than this merges its smallest neighbouring spans, which bounds the memory."""
 _VERIFY_MS = 500
@@ -46,6 +54,10 @@ class _Spans:
             self.insert(at + 1, head, expires_at_ms)
         elif expires_at_ms < self.due_ms[at]:
             self.due_ms[at] = expires_at_ms
+
+    def lag_ms(self, wall_ms: int) -> float:
+        """Return how long the earliest known expiry time is in the past. Spans that were never read have none."""
+        return wall_ms - min(filter(None, self.due_ms), default=wall_ms)
 
     def end_of(self, at: int) -> bytes:
         # Stop at the end of the user keys. The records that deduplicate increments (receipts) sort after them, and must
@@ -86,6 +98,16 @@ class Expiry:
         # The spans of each group that this node leads.
         self._spans: dict[int, _Spans] = {}
         self.is_scanning = False
+        # The time since which spans have been due without a break.
+        self._scanning_since_ms = 0
+
+    def lag_ms(self, wall_ms: int) -> float:
+        """Return how long the oldest expired record has waited for its removal."""
+        if not self.is_scanning:
+            return 0.0
+        # A record that was written with an old expiry time has not waited that long.
+        oldest = max((spans.lag_ms(wall_ms) for spans in self._spans.values()), default=0.0)
+        return max(0.0, min(oldest, wall_ms - self._scanning_since_ms))
 
     def record_writes(self, group: int, keys: Sequence[bytes], records: Sequence[bytes]) -> None:
         """Record the expiry times of records that were stored in a group."""
@@ -95,24 +117,37 @@ class Expiry:
                     spans.record_expiry(key, expiry)
 
     def poll(self, led: Sequence[int], wall_ms: int) -> tuple[int, list[bytes]]:
-        """Read from the span that has been due the longest, and return its group and the keys to remove.
+        """Read the due spans of the group that has waited the longest, and return the group and the keys to remove.
 
         ``led`` lists the groups that this node leads.
         """
         self._spans = {each: self._spans.get(each) or _Spans(self._heads(each)) for each in led}
         due_ms, group = self._earliest()
-        self.is_scanning = False
+        if not self.is_scanning:
+            self._scanning_since_ms = wall_ms
         if due_ms > wall_ms:
+            self.is_scanning = False
             return 0, []
-        found = self._read(group, self._spans[group].due_ms.index(due_ms), wall_ms)
+        spans, found = self._spans[group], list[bytes]()
+        is_urgent = min(wall_ms - self._scanning_since_ms, spans.lag_ms(wall_ms)) > _URGENT_LAG_MS
+        scanned = size = 0
+        for _ in range(_MAX_READS):
+            records, expired = self._read(group, spans.due_ms.index(due_ms), wall_ms)
+            found += expired
+            scanned += len(records)
+            size += sum(len(record) for _, record in records)
+            due_ms = min(spans.due_ms)
+            is_worthwhile = is_urgent or scanned < _RECORDS + _RECORDS_PER_EXPIRED * len(found)
+            if due_ms > wall_ms or size >= _MAX_STEP_BYTES or not is_worthwhile:
+                break
         self.is_scanning = self._earliest()[0] <= wall_ms
         return group, found
 
     def _earliest(self) -> tuple[float, int]:
         return min(((min(spans.due_ms, default=inf), group) for group, spans in self._spans.items()), default=(inf, 0))
 
-    def _read(self, group: int, at: int, wall_ms: int) -> list[bytes]:
-        """Read the start of a span, and return its expired keys. The unread part becomes a span of its own."""
+    def _read(self, group: int, at: int, wall_ms: int) -> tuple[list[tuple[bytes, bytes]], list[bytes]]:
+        """Read the start of a span, and return its records and expired keys. The rest becomes a span of its own."""
         spans = self._spans[group]
         try:
             records, has_more = read_slice(self._engine, spans.starts[at], spans.end_of(at), _RECORDS)
@@ -135,4 +170,4 @@ class Expiry:
         spans.due_ms[at], spans.sizes[at] = due_ms, len(records)
         if len(spans.starts) > _MAX_SPANS:
             spans.merge_smallest()
-        return found
+        return records, found

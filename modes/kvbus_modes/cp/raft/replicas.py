@@ -227,7 +227,8 @@ class Replicas:
         for number in self.corrupt.poll(now, output, out):
             self._apply_blocked.pop(number, None)
             self.mark_unsynced(number)
-        is_busy = self._expiry.is_scanning or self.moves.is_busy or self.corrupt.is_scanning
+        is_removing = self._expiry.is_scanning or self._receipts.is_scanning
+        is_busy = is_removing or self.moves.is_busy or self.corrupt.is_scanning
         self._scans_at = now + _BACKGROUND_SECONDS if is_busy else now
 
     def _schedule_poll(self, now: float, due_at: float) -> None:
@@ -397,16 +398,18 @@ class Replicas:
         if self.leader_transfer.is_witness:
             return
         led = [number for number, group in self.groups.items() if group.accepts_proposals(now)]
-        number, keys = self._expiry.poll(led, self.confirmed_ms)
-        entry = removal
-        if not keys:
-            number, keys = self._receipts.find_obsolete(led, self.confirmed_ms)
-            entry = deletion
-        if keys:
-            # On a full disk, the records remain until the next scan.
-            with suppress(ReadOnly):
-                self.groups[number].propose([entry(keys, self.confirmed_ms)], output)
-                self.mark_unsynced(number)
+        expired = self._expiry.poll(led, self.confirmed_ms)
+        obsolete = self._receipts.find_obsolete(led, self.confirmed_ms)
+        for entry, (number, keys) in ((removal, expired), (deletion, obsolete)):
+            if keys:
+                # On a full disk, the records remain until the next scan.
+                with suppress(ReadOnly):
+                    self.groups[number].propose([entry(keys, self.confirmed_ms)], output)
+                    self.mark_unsynced(number)
+
+    def collection_lag_seconds(self) -> int:
+        """Return how long the oldest expired record or obsolete receipt has waited in the led groups."""
+        return int(max(self._expiry.lag_ms(self.confirmed_ms), self._receipts.lag_ms(self.confirmed_ms))) // 1000
 
     def leading(self) -> int:
         """Return how many groups this node leads."""

@@ -114,12 +114,24 @@ class Receipts:
         self._hours: dict[int, int] = {}
         # The key at which each unfinished scan continues. Skipping the removed receipts again would be slow.
         self._resume_at: dict[int, bytes] = {}
+        # The time at which the scans first found more receipts than one step removes, or None once they have finished.
+        self._behind_since_ms: int | None = None
+
+    @property
+    def is_scanning(self) -> bool:
+        """Whether the scans have left obsolete receipts for the next step."""
+        return self._behind_since_ms is not None
+
+    def lag_ms(self, wall_ms: int) -> int:
+        """Return how long the remaining obsolete receipts have waited for their removal."""
+        return 0 if self._behind_since_ms is None else max(0, wall_ms - self._behind_since_ms)
 
     def find_obsolete(self, led: Sequence[int], wall_ms: int) -> tuple[int, list[bytes]]:
         """Return one of the groups in ``led`` and the keys of obsolete receipts in it."""
         hour = wall_ms // _HOUR_MS
         group = next((each for each in led if self._hours.get(each) != hour), None)
         if group is None:
+            self._behind_since_ms = None
             return 0, []
         end = AFTER_KEYS + pack(">I", max(0, hour - 1))
         start = self._resume_at.pop(group, b"")
@@ -135,6 +147,7 @@ class Receipts:
             self._hours[group] = hour
         else:
             self._resume_at[group] = keys[-1] + b"\0"
+            self._behind_since_ms = self._behind_since_ms or wall_ms
         return group, keys
 
 
