@@ -43,6 +43,11 @@ class Pacer:
         """Whether this node has recently worked for clients."""
         return bool(self._client_seconds or self._load)
 
+    @property
+    def is_capped(self) -> bool:
+        """Whether the configuration limits background work to less than a whole core."""
+        return self._max_share < 1
+
     def record_operations(self, count: int) -> None:
         """Record a batch of ``count`` client operations."""
         self._client_seconds += _BATCH_SECONDS + count * _OPERATION_SECONDS

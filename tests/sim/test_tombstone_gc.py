@@ -6,7 +6,7 @@ import pytest
 
 from kvbus.sim.network import BadLine
 from kvbus.sim.world import World
-from kvbus_modes.ap.repair import two_rounds
+from kvbus_modes.ap.repair import background, merkle_trees, tombstone_gc, two_rounds
 from kvbus_modes.ap.repair.tombstone_gc import TombstoneCollector
 
 GRACE_SECONDS = 4.0
@@ -226,13 +226,21 @@ def test_only_one_owner_proposes_a_key(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(checked) == 4 * 100
 
 
-def test_collection_keeps_up_with_continuous_writes_over_slow_links() -> None:
+@pytest.mark.parametrize("bottleneck", ["slow links", "few time slices"])
+def test_collection_keeps_up_with_continuous_writes(bottleneck: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Small batches let a small load stand for a large one.
+    monkeypatch.setattr(merkle_trees, "_SLICE_KEYS", 8)
+    monkeypatch.setattr(tombstone_gc, "_PART_KEYS", 6)
     world = started(repair_seconds=5.0)
-    world.rule([(one, other) for one in world.names for other in world.names if one != other], BadLine(delay=0.15))
-    for batch in range(60):
-        write_expired(world, 500, b"%d " % batch)
-        world.timeline.run(0.7)
-    assert max(stored(world).values()) < 10_000
+    if bottleneck == "slow links":
+        world.rule([(one, other) for one in world.names for other in world.names if one != other], BadLine(delay=0.15))
+    else:
+        monkeypatch.setattr(background, "RELAXED_SECONDS", 0.2)
+        monkeypatch.setattr(background, "_NEXT_STEP_SECONDS", 0.2)
+    for batch in range(100):
+        write_expired(world, 50, b"%d " % batch)
+        world.timeline.run(1)
+    assert max(stored(world).values()) < 2200
 
 
 def test_lag_grows_while_collection_is_blocked_and_returns_to_zero() -> None:

@@ -120,6 +120,10 @@ class BackgroundTasks:
         """Return the peers of the running tasks that have one of these names."""
         return {task.peer for task in (*self._ready, *self.open.values()) if task.name in names}
 
+    def count(self, name: str) -> int:
+        """Return the number of running tasks with this name."""
+        return sum(task.name == name for task in (*self._ready, *self.open.values()))
+
     def answered(self, peer: NodeIndex, head: Head, payload: bytes, now: float, out: Effects) -> None:
         """Handle a keep-alive or a response. A response resumes its task immediately, unless the task is throttled.
 

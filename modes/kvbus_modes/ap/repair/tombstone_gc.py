@@ -34,8 +34,8 @@ _RECORDS_PER_TOMBSTONE = 16
 """Collection is urgent if the last scan found at least one collectable record among this many."""
 _URGENT_LAG_SECONDS = 300.0
 """The lag above which collection is urgent even if it finds little garbage."""
-_LAG_ROUNDS_PER_TASK, _MAX_TASKS = 8, 8
-"""An urgent collection runs one task for every ``_LAG_ROUNDS_PER_TASK`` runs of the periodic job that it lags.
+_NORMAL_LAG_JOBS, _MAX_TASKS = 10, 16
+"""An urgent collection gains a task for each interval of the periodic job by which the lag exceeds the normal lag.
 
 Concurrent tasks get more time slices, and their round trips overlap.
 """
@@ -84,7 +84,7 @@ class TombstoneCollector(TwoRounds):
     def _urgent_tasks(self) -> int:
         if self._proposed * _RECORDS_PER_TOMBSTONE < self._scanned and self._lag_seconds < _URGENT_LAG_SECONDS:
             return 0
-        return min(max(1, int(self._lag_seconds / self.every_seconds) // _LAG_ROUNDS_PER_TASK), _MAX_TASKS)
+        return min(1 + max(0, int(self._lag_seconds / self.every_seconds) - _NORMAL_LAG_JOBS), _MAX_TASKS)
 
     def _matches(self, key: bytes, record: bytes, expected: int, wall_ms: int) -> bool:
         return fingerprint(key, record) == expected and dead_since(record) <= self._grace_cutoff_ms(wall_ms)

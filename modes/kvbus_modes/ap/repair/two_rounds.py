@@ -90,6 +90,8 @@ class TwoRounds(ABC):
         self._pause_seconds = min(_LONGEST_PAUSE_SECONDS, context.tombstone_grace_seconds / 2)
         self.every_seconds = self._pause_seconds / 2
         self._agreed = _Agreed()
+        # Creates a task that works on the running round, if there is one.
+        self._new_task: Callable[[], Work] | None = None
         # The time of the second round. It is infinity until the second round is scheduled.
         self._second_round_at = inf
         # Maps each member to the time of its last COLLECT request. That member's second round can succeed only after
@@ -143,8 +145,11 @@ class TwoRounds(ABC):
             return
         if self._deliveries.proven_at < max(self._asked_at.values(), default=-inf):
             self._deliveries.confirm(self._others(), tick.now, out)
-        if self._background.peers(self._TASK):
+        if self._background.count(self._TASK):
+            if self._new_task is not None and not self._unavailable():
+                self._begin(self._new_task, out)
             return
+        self._new_task = None
         proposal = None if self._agreed.parts else self._proposal(tick.wall_ms)
         self._waits_for, self._asked = self._asked, 0
         if proposal is None and not self._agreed.parts:
@@ -225,9 +230,18 @@ class TwoRounds(ABC):
         return [node for node in self._context.topology.state.living() if node != self._context.me]
 
     def _begin(self, new_task: Callable[[], Work], out: Effects) -> None:
-        urgent_tasks = self._urgent_tasks()
-        for _ in range(max(1, urgent_tasks)):
+        """Start the tasks that a round lacks."""
+        self._new_task, urgent_tasks = new_task, self._urgent_tasks()
+        for _ in range(max(1, urgent_tasks) - self._background.count(self._TASK)):
             self._background.begin(self._TASK, self._context.me, new_task(), out, urgent=urgent_tasks > 0)
+
+    def _skips_pauses(self) -> bool:
+        """Return whether a task continues as soon as the members have responded, because the work has fallen behind.
+
+        A saturated node has few, long ticks and runs one time slice in each. Work that waited for those time slices
+        could never keep up with the writes.
+        """
+        return self._urgent_tasks() > 1 and bool(self._others()) and not self._context.pacer.is_capped
 
     def _first_round(self, proposal: Proposal, agreed: _Agreed, rollbacks: int) -> Work:
         for part in proposal:
@@ -239,7 +253,8 @@ class TwoRounds(ABC):
             # A new topology replaces ``self._agreed``, which discards the result of this round.
             if agreed.size_bytes >= _MAX_AGREED_BYTES or agreed is not self._agreed:
                 break
-            yield None
+            if not (part and self._skips_pauses()):
+                yield None
         return b""
 
     def _second_round(self, found: _Agreed, epoch: int) -> Work:
@@ -251,7 +266,8 @@ class TwoRounds(ABC):
             agreed = yield from self._ask(self._confirmed(part, reports))
             if agreed and epoch == self._context.topology.epoch:
                 self.decided.append(agreed)
-            yield None
+            if not self._skips_pauses():
+                yield None
         return b""
 
     def _ask(self, fingerprints: Fingerprints) -> Generator[PeerRequest | None, bytes, Fingerprints]:
