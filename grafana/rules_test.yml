@@ -319,3 +319,17 @@ tests:
         exp_samples:
           - labels: ALERTS{alertname="KvbusBackupTooOld", alertstate="firing", severity="warning", job="kv", cluster="blue"}
             value: 1
+
+  - name: one clock is an hour behind until it is corrected, and another node cannot confirm its time
+    interval: 1m
+    input_series:
+      - { series: 'kvbus_clock_offset_seconds{instance="n1"}', values: "0 -3600x9 0x5" }
+      - { series: 'kvbus_clock_offset_seconds{instance="n2"}', values: "1.5x15" }
+      - { series: 'kvbus_clock_confirmed{instance="n3"}', values: "0x10 1x5" }
+    promql_expr_test:
+      - eval_time: 8m
+        expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - { labels: '{alertname="KvbusClockWrong", instance="n1"}', value: 1 }
+          - { labels: '{alertname="KvbusClockUnconfirmed", instance="n3"}', value: 1 }
+      - { eval_time: 13m, expr: ALERTS }

@@ -107,6 +107,22 @@ groups:
           summary: "{{ $labels.instance }} is read-only and rejects writes."
           runbook: docs/OPERATING.md#kvbusreadonly
 
+      - alert: KvbusClockWrong
+        expr: abs(kvbus_clock_offset_seconds) > 2
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The clock of {{ $labels.instance }} differs from the cluster time by {{ $value | humanizeDuration }}."
+          runbook: docs/OPERATING.md#kvbusclockwrong
+
+      - alert: KvbusClockUnconfirmed
+        expr: kvbus_clock_confirmed == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot confirm the time and removes no expired data."
+          runbook: docs/OPERATING.md#kvbusclockunconfirmed
+
       - alert: KvbusDamagedTables
         expr: kvbus_damaged_tables > 0
         for: 1m

@@ -20,6 +20,7 @@ from kvbus.core.digests import replica_digests
 from kvbus.core.dropped_data import DroppedData
 from kvbus.core.faults import link_rules
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, DroppedKeyspace, Keyspace, keyspace_dropped
+from kvbus.core.membership.clock import CLOCK_KINDS, ClusterClock
 from kvbus.core.membership.feature_gate import FeatureGate
 from kvbus.core.membership.features import gated_values
 from kvbus.core.membership.gossip import GOSSIP_JOB, Gossip
@@ -58,7 +59,7 @@ REPAIR_NOW = "repair now"
 """The job that ``admin.repair`` passes to the modes."""
 _STARTUP_WAIT_SECONDS = 2.0
 """How long a starting node waits for links to all other members before it serves clients without them."""
-_NODE_KINDS = KINDS | RELAY_KINDS
+_NODE_KINDS = KINDS | RELAY_KINDS | CLOCK_KINDS
 """The first bytes of the peer frames that belong to no mode."""
 
 
@@ -102,12 +103,13 @@ class ModeTable:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ClusterProtocols:
-    """The components that track the other members: their health, the topology, their handshakes and their features."""
+    """The components that track the other members: their health, topology, handshakes, features and clocks."""
 
     gossip: Gossip
     membership: Membership | None = None
     readiness: Readiness | None = None
     gate: FeatureGate | None = None
+    clock: ClusterClock | None = None
 
 
 class Node:
@@ -140,6 +142,7 @@ class Node:
         self.capabilities = mode_table.capabilities
         self.links = context.links
         self.gossip = protocols.gossip
+        self.clock = protocols.clock
         self.engine = context.engine
         self.limits = context.limits
         self.metrics = context.metrics
@@ -200,6 +203,11 @@ class Node:
             # Drop data frames from former members. A force-removed node may still be connected, and its old records
             # would bring deleted keys back.
             tick.frames = [(peer, frame) for peer, frame in tick.frames if not former >> peer & 1 or frame[:1] in KINDS]
+        if (clock := self.clock) is not None:
+            tick.wall_ms = clock.read(tick.now, tick.wall_ms)
+            if is_about_members or tick.now >= clock.due:
+                self.metrics.peer_protocol_errors_total += clock.exchange(tick, out)
+                tick.wall_ms = clock.time_ms
         if is_about_members and self._relay is not None:
             self._relay.receive(tick, out)
         if self._membership is not None and (is_about_members or tick.now >= self._membership.due):
@@ -395,6 +403,8 @@ class Node:
         found["bad_requests_total"] = self.metrics.bad_requests_total
         found["damaged_reads_total"] = self.metrics.damaged_reads_total
         found["backup_pins"] = len(self._exports.pins)
+        if self.clock is not None:
+            found |= {"clock_offset_ms": self.clock.offset_ms, "clock_confirmed": int(self.clock.is_confirmed)}
         found["topology_epoch"] = self.topology.epoch
         found["moving_replicas"] = len(pending_moves(self.topology.state))
         if self._membership is not None:
@@ -426,12 +436,15 @@ class Node:
         """Queue client requests until this node is connected to all other members or the start-up wait times out.
 
         If a member is known to have a newer topology, the node also waits to receive that topology, because a keyspace
-        may have been dropped in it.
+        may have been dropped in it. It also waits for the samples of its peers' clocks.
         """
         self._startup_deadline = min(self._startup_deadline, tick.now + _STARTUP_WAIT_SECONDS)
         self.starting = (
             tick.now < self._startup_deadline
-            and (self.topology.living & ~self.links.reachable() | self._readiness.peers_ahead()) != 0
+            and (
+                (self.topology.living & ~self.links.reachable() | self._readiness.peers_ahead()) != 0
+                or (self.clock is not None and self.clock.awaits_samples)
+            )
             and not (self.stopping or self.links.rejected_reason)
         )
         requests, scans = self._held_requests + tick.requests, self._held_scans + tick.scans
@@ -537,7 +550,8 @@ class Node:
                 found["leaders"] = [led.get(partition) for partition in range(self.topology.partitions)]
             return found
         if op == "stats":
-            return {"stats": self.stats() | {"wall_clock_s": tick.wall_ms // 1000}}
+            own_ms = tick.wall_ms if self.clock is None else self.clock.wall_ms
+            return {"stats": self.stats() | {"wall_clock_s": own_ms // 1000}}
         if op in ("admin.flush", "admin.compact"):
             return {"stats": self._start_maintenance(op)}
         if op == "admin.repair":

@@ -13,6 +13,7 @@ from kvbus.core.engine_ranges import iterate
 from kvbus.core.jobs import Job
 from kvbus.core.keyspace import AFTER_ALL, Keyspace
 from kvbus.core.links import Links
+from kvbus.core.membership.clock import CLOCK_KINDS, ClusterClock
 from kvbus.core.membership.feature_gate import FeatureGate
 from kvbus.core.membership.features import FEATURES, mode_features
 from kvbus.core.membership.gossip import GOSSIP_JOB, Gossip
@@ -166,6 +167,15 @@ def _relay(context: ModeContext, gate: FeatureGate, served: ServedModes) -> Watc
     return WatchRelay(context, gate, Intake(served.served, context.limits))
 
 
+def _clock(context: ModeContext, handshake: Handshake, served: ServedModes) -> ClusterClock | None:
+    """Return the cluster clock, or None if a mode uses the clock's peer frame kinds, as in :func:`_relay`."""
+    for kind, mode in served.frame_modes.items():
+        if bytes([kind]) in CLOCK_KINDS:
+            logger.warning("%s, so this node trusts its own clock; change its frame_kinds", served.frame_conflict(mode))
+            return None
+    return ClusterClock(context.topology, context.links, handshake.features)
+
+
 def _hello(config: NodeConfig, topology: Topology, identity: NodeIdentity, modes: Iterable[str]) -> Hello:
     return Hello(
         version=PEER_PROTOCOL_VERSION,
@@ -261,16 +271,22 @@ def assemble(
     readiness = Readiness(topology, links, is_rebuilding=context.is_filling, is_copy=context.is_copy)
 
     def all_support(feature: str) -> bool:
-        # The gate is created after the modes, which call this function only in their steps.
+        # The gate and the clock are created after the modes, which call these functions only in their steps.
         return gate.all_have(feature)
 
-    context = replace(context, has_current_topology=readiness.has_current_topology, all_support=all_support)
+    def confirmed_ms(time_ms: int) -> int:
+        return time_ms if clock is None else clock.confirmed_ms(time_ms)
+
+    context = replace(
+        context, has_current_topology=readiness.has_current_topology, all_support=all_support, confirmed_ms=confirmed_ms
+    )
     served = ServedModes(context, keyspaces, find_mode, readiness, installed_modes())
     hello = _hello(config, topology, identity, served.capabilities)
     handshake = Handshake(hello, topology.index, identity.known, joined=identity.joined, filling=identity.filling,
         topology=topology,
     )  # fmt: skip
     gate = FeatureGate(topology, links, handshake.features)
+    clock = _clock(context, handshake, served)
     held = HeldOperations(config.limits.pending_ops)
     rng = Random(f"topology {config.name} {identity.node_id} {identity.incarnation}")
     membership = Membership(
@@ -300,7 +316,7 @@ def assemble(
             drop_keyspace=served.drop,
         ),
         protocols=ClusterProtocols(
-            gossip=_gossip(config, me, identity), membership=membership, readiness=readiness, gate=gate
+            gossip=_gossip(config, me, identity), membership=membership, readiness=readiness, gate=gate, clock=clock
         ),
         held=held,
         watches=_watches(context, served),

@@ -18,6 +18,9 @@ disk's *stamp*, an identifier that changes when a directory is copied. A copy do
 above every incarnation that may have been used. The copy can compute that incarnation, because no node uses an
 incarnation that is 256 or more intervals ahead of the clock. A start that would exceed this limit waits for the next
 15-second interval. The first start of a copy always waits.
+
+A wrong clock breaks these preconditions. The peers then reject the new or restored directory, and report an incarnation
+that is 256 above the highest one that they have seen. The node stores that incarnation for its next start.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ from zlib import crc32
 
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.ports.disk import HeldDisk
-from kvbus.wire.handshake import INCARNATION_SECONDS, Handshake, KnownPeer
+from kvbus.wire.handshake import INCARNATION_SECONDS, MAX_INCARNATIONS_AHEAD, Handshake, KnownPeer
 
 # The logger's name is a field of every log line, so it does not follow the module's path.
 logger = logging.getLogger("kvbus.identity")
@@ -42,7 +45,6 @@ _FORMAT = 1
 _FORMAT_WITH_TOPOLOGY = 2
 _YEAR_2025_MS = 1_735_689_600_000
 _QUARTER_MINUTE_MS = INCARNATION_SECONDS * 1000
-_MAX_AHEAD = 256
 _INCARNATION_BITS = 26
 """The number of upper bits of a 64-bit version epoch that hold the incarnation. The rest count within one start."""
 
@@ -67,6 +69,7 @@ class NodeIdentity:
         filling: Whether the directory replaces another one and has not been rebuilt yet.
         copy_of: For a copied directory, the last incarnation whose data it has. It is reset when a peer accepts the
             node.
+        min_incarnation: The lowest incarnation that peers require for the next start, or 0.
         rebuilt_in: The incarnation in which the last rebuild finished. It is 0 if there was none, and a copied
             directory resets it.
     """
@@ -84,6 +87,7 @@ class NodeIdentity:
     filling: bool = False
     copy_of: int = 0
     rebuilt_in: int = 0
+    min_incarnation: int = 0
     former_ids: tuple[str, ...] = ()
     """The ids of this cluster's data directories that have been replaced."""
     modes: Mapping[str, str] = field(default_factory=dict[str, str])
@@ -106,6 +110,7 @@ class NodeIdentity:
             filling=handshake.filling,
             copy_of=handshake.copy_of,
             rebuilt_in=handshake.rebuilt_in,
+            min_incarnation=handshake.min_incarnation if handshake.min_incarnation < 1 << _INCARNATION_BITS else 0,
             former_ids=handshake.former_ids,
         )
 
@@ -169,13 +174,20 @@ class IdentityFile:
                 "cannot be changed in this version. Or copy the data with kvbus dump and load into a new cluster"
             )
         started = replace(identity, incarnation=identity.incarnation + 1)
+        if identity.min_incarnation:
+            # The lease would span the incarnations in between, which belong to another directory.
+            incarnation = max(started.incarnation, identity.min_incarnation)
+            started = replace(started, incarnation=incarnation, min_incarnation=0, hold_floor=None)
         elapsed = (wall_ms - _YEAR_2025_MS) // _QUARTER_MINUTE_MS
         if not identity.joined and started.incarnation < elapsed < 1 << _INCARNATION_BITS:
             # Catch up with the clock. Peers may have rejected the previous incarnation because it was not above that of
             # the replaced directory.
             started = replace(started, incarnation=elapsed)
         if identity.stamp != self._disk.stamp():
-            least = self._quarter_minutes(wall_ms) + _MAX_AHEAD
+            least = self._quarter_minutes(wall_ms) + MAX_INCARNATIONS_AHEAD
+            if identity.incarnation > least:
+                # A wrong clock put the original ahead, so the clock does not bound its later starts.
+                least = identity.incarnation + MAX_INCARNATIONS_AHEAD
             started = replace(
                 started,
                 incarnation=max(started.incarnation, least),
@@ -184,7 +196,7 @@ class IdentityFile:
                 rebuilt_in=0,
             )
         quarter_minutes, past_ms = divmod(wall_ms - _YEAR_2025_MS, _QUARTER_MINUTE_MS)
-        if started.incarnation - quarter_minutes == _MAX_AHEAD:
+        if started.incarnation - quarter_minutes == MAX_INCARNATIONS_AHEAD:
             # Wait only if the incarnation is exactly at the limit. If it is further ahead, the clock was set back, and
             # waiting could take arbitrarily long.
             seconds = (_QUARTER_MINUTE_MS - past_ms) / 1000
@@ -301,6 +313,7 @@ class IdentityFile:
             **({"filling": True} if identity.filling else {}),
             **({"copy_of": identity.copy_of} if identity.copy_of else {}),
             **({"rebuilt_in": identity.rebuilt_in} if identity.rebuilt_in else {}),
+            **({"min_incarnation": identity.min_incarnation} if identity.min_incarnation else {}),
             **({"former_ids": list(identity.former_ids)} if identity.former_ids else {}),
             **({"modes": dict(identity.modes)} if identity.modes else {}),
             **({"placements": dict(identity.placements)} if identity.placements else {}),
@@ -337,6 +350,7 @@ class IdentityFile:
                 filling=bool(fields.get("filling", False)),
                 copy_of=_unsigned(fields.get("copy_of", 0), _INCARNATION_BITS),
                 rebuilt_in=_unsigned(fields.get("rebuilt_in", 0), _INCARNATION_BITS),
+                min_incarnation=_unsigned(fields.get("min_incarnation", 0), _INCARNATION_BITS),
                 former_ids=tuple(map(str, cast("list[str]", fields.get("former_ids", [])))),
                 has_topology=fields["format"] == _FORMAT_WITH_TOPOLOGY,
                 modes={str(name): str(mode) for name, mode in cast("dict[str, str]", fields.get("modes", {})).items()},

@@ -43,7 +43,7 @@ from kvbus.runtime.transport.sockets import check_addresses
 from kvbus.runtime.transport.zmq_transport import Addresses, ClientSide, NetworkSettings, PeerSide, ZmqTransport
 from kvbus.system.shell_quoting import shell_word
 
-_WARNING_EVENTS = ("damaged", "job_failed", "read_only")
+_WARNING_EVENTS = ("clock_wrong", "damaged", "job_failed", "read_only")
 _WATCH_SECONDS = 1.0
 _DRAIN_SECONDS = 5.0
 _DRAIN_STEP_SECONDS = 0.01

@@ -8,6 +8,11 @@ WALL_EPOCH_MS = 1_770_000_000_000
 """The correct wall-clock time at the start of a simulation, in milliseconds since the Unix epoch."""
 
 
+def true_time_ms(timeline: Timeline) -> int:
+    """Return the reading of a correct wall clock, in milliseconds since the Unix epoch."""
+    return WALL_EPOCH_MS + int(timeline.now * 1000)
+
+
 class NodeClock:
     """The monotonic clock and the wall clock of one node.
 

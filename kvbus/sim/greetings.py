@@ -32,6 +32,8 @@ class Greetings:
         if refusal is not None:
             if refusal.has_left:
                 greeter.arrivals.has_left = True
+            if greeter.assembly.handshake.handle_min_incarnation(refusal.min_incarnation):
+                greeter.remember_peers()
             if refusal.fences:
                 greeter.take_fence(refusal.reason)
             if refusal.is_outdated:

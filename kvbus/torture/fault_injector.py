@@ -269,10 +269,8 @@ class FaultInjector:
         if processes[name].is_up:
             self._world.kill(name)
         processes[name].disk = disk
-        # Peers reject a node that starts with a replaced disk too soon after its previous start, so advance its clock
-        # past that waiting time. The wait is 15 s per earlier start for an empty disk, and 256 times 15 s for a
-        # restored backup.
-        processes[name].clock.jump_ms(4_000_000)
+        # Peers reject a node that starts with a replaced disk too soon after its previous start, so skip that wait.
+        self._world.skip_directory_wait()
 
     def check_corruption(self, name: str) -> None:
         """Record a failure if a running node has corrupt tables that no fault explains."""

@@ -35,8 +35,9 @@ _SWARM_FAULTS = (
     "add_scratch",
     "drop_scratch",
     "backup",
+    "wrong_clock",
 )
-_MAY_BE_NEGATIVE = ("seed", "by_ms")
+_MAY_BE_NEGATIVE = ("seed", "by_ms", "by_hours")
 _MAX_VALUE = 1_000_000_000
 _MIN_NODES_WITH_SITES = 3
 _PARTITIONS = tuple(1 << bits for bits in range(13))
@@ -55,6 +56,7 @@ FAULT_FIELDS: Mapping[str, Mapping[str, type]] = {
     "resume": {"node": str},
     "run_clock": {"node": str, "rate": float},
     "jump_clock": {"node": str, "by_ms": int},
+    "wrong_clock": {"node": str, "by_hours": int},
     "fill_disk": {"node": str},
     "empty_disk": {"node": str},
     "replace_disk": {"node": str},

@@ -10,13 +10,15 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
-from kvbus.core.membership.features import how_to_get
+from kvbus.core.membership.features import CLUSTER_TIME, how_to_get
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
 from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION, Hello
 
 INCARNATION_SECONDS = 15
 """A new data directory's first incarnation is the time since the start of 2025, in units of this many seconds."""
+MAX_INCARNATIONS_AHEAD = 256
+"""A node whose clock has always been right never uses an incarnation this far ahead of the clock."""
 _MAX_FORMER_IDS = 32
 """The maximum number of replaced directory ids in a hello. It keeps a hello well below its size limit."""
 
@@ -34,13 +36,24 @@ class Refusal(NamedTuple):
 
     ``fences`` means that the sending process is not the member that it claims to be. ``has_left`` means that the member
     was force-removed or decommissioned, even if the sender does not know this. ``is_outdated`` means that this node
-    lacks the topology in which the sender joined, and asks the sender for it.
+    lacks the topology in which the sender joined, and asks the sender for it. ``min_incarnation`` is the lowest
+    incarnation for the sender's next start, or 0 if the sender's clock will provide one.
     """
 
     reason: str
     fences: bool = False
     has_left: bool = False
     is_outdated: bool = False
+    min_incarnation: int = 0
+
+
+def _has_other_clock(hello: Hello, known: KnownPeer) -> bool:
+    """Return whether only a wrong clock, now or at an earlier start, explains the incarnation of a new directory."""
+    if CLUSTER_TIME not in hello.features:
+        return False
+    if hello.copy_of:
+        return known.incarnation > hello.incarnation
+    return not hello.joined and known.incarnation - hello.incarnation > MAX_INCARNATIONS_AHEAD
 
 
 class Handshake:
@@ -58,6 +71,7 @@ class Handshake:
         joined: Whether a peer has ever accepted this node with its current data directory.
         filling: Whether this node has been notified that it lost data and has not finished rebuilding.
         rebuilt_in: The incarnation in which this node last finished rebuilding, or 0.
+        min_incarnation: The lowest incarnation that peers require for this node's next start, or 0.
         former_ids: The ids of replaced data directories, which members propagate in their hellos. They identify a
             restored backup even if no directory from the time of the backup remains.
     """
@@ -86,6 +100,7 @@ class Handshake:
         self.copy_of = own.copy_of
         self.former_ids = own.former_ids
         self.rebuilt_in = own.rebuilt_in
+        self.min_incarnation = 0
         # The incarnation with which each member connected after its data directory was replaced.
         self._replaced: dict[str, int] = {}
 
@@ -166,6 +181,13 @@ class Handshake:
                 f"{hello.name} belongs to another cluster that is also named {own.cluster!r}; stop one cluster, or "
                 "correct the member addresses"
             )
+        if known is not None and _has_other_clock(hello, known):
+            return Refusal(
+                f"{hello.name} has a new or restored data directory, and its clock is far behind that of an earlier "
+                "start; start it again, and it will continue with higher version numbers",
+                fences=True,
+                min_incarnation=known.incarnation + MAX_INCARNATIONS_AHEAD,
+            )
         if known is not None and known.node_id != hello.node_id and known.incarnation >= hello.incarnation:
             if not hello.joined:
                 seconds = (known.incarnation - hello.incarnation + 1) * INCARNATION_SECONDS
@@ -209,6 +231,15 @@ class Handshake:
         is_new = not self.joined or self.copy_of > 0 or (fills and not self.filling)
         self.joined, self.copy_of, self.filling = True, 0, self.filling or fills
         return is_new
+
+    def handle_min_incarnation(self, incarnation: int) -> bool:
+        """Record a peer's requirement for the next start, and return whether the state must be persisted."""
+        # A directory that a peer has accepted must not overtake a later start from another directory.
+        is_unaccepted = self.copy_of > 0 or not self.joined
+        is_higher = is_unaccepted and incarnation > max(self.min_incarnation, self._own.incarnation)
+        if is_higher:
+            self.min_incarnation = incarnation
+        return is_higher
 
     def mark_rebuilt(self) -> None:
         """Record that the rebuild is complete.

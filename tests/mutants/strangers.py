@@ -170,9 +170,9 @@ def cap_drops_siblings() -> None:
     original = siblings._coordinate_any
 
     def coordinate_any(
-        current: Any, context: Any, value: Any, expiry: Any, stamp: int, lease: EpochLease, cap: int
+        current: Any, context: Any, value: Any, expiry: Any, stamp: int, lease: EpochLease, cap: int, *rest: Any
     ) -> Any:
-        record, token = original(current, context, value, expiry, stamp, lease, 1 << 16)
+        record, token = original(current, context, value, expiry, stamp, lease, 1 << 16, *rest)
         kept = [record[span.begin : span.end] for span in spans(record)][-cap:]
         return assemble(kept), token
 

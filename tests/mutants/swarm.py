@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 from kvbus.consensus.messages import Output
 from kvbus.core import keyspace
+from kvbus.core.membership.clock import ClusterClock
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology, changes, replication_factor
 from kvbus.core.topology.change_requests import ChangeFunction, ChangeRequests
@@ -126,7 +127,23 @@ def backup_trusts_one_owner() -> None:
     replace_method(ApExporter, "may_lack_writes", lambda *arguments: False)
 
 
+def clock_is_trusted() -> None:
+    """A node acts on its own wall clock, whatever the other members' clocks say."""
+
+    def read(self: ClusterClock, now: float, wall_ms: int) -> int:
+        self.wall_ms = wall_ms
+        return wall_ms
+
+    replace_method(ClusterClock, "read", read)
+    replace_method(ClusterClock, "_step_to", lambda *arguments: None)
+    replace_method(ClusterClock, "_decide", lambda self, now: setattr(self, "_is_agreed", True))
+
+
 MUTANTS = [
+    Mutant(
+        "clock-is-trusted", "one wrong clock makes values expire early", clock_is_trusted,
+        by=("durable", "locked"), theme=SWARM,
+    ),
     Mutant(
         "backup-does-not-pause", "a backup has a CP write without its predecessor", backup_does_not_pause,
         by=("backups",), theme=SWARM,

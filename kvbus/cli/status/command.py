@@ -15,7 +15,7 @@ from kvbus.cli.options import (
     OutputOption,
 )
 from kvbus.cli.output import Output, print_json, print_styled, report_errors, size_text, table
-from kvbus.cli.status.findings import findings, names, replica_set
+from kvbus.cli.status.findings import findings, names, replica_set, wrong_clocks
 from kvbus.cli.status.guarantees import guarantees, known_settings
 from kvbus.cli.status.survey import NodeReport, Survey, skewed_clocks, survey
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
@@ -137,8 +137,11 @@ def _notes(found: Survey) -> Iterator[tuple[str, str]]:
 
 
 def clock_warnings(found: Survey) -> Iterator[str]:
-    """Yield a warning for each node whose clock differs from the others."""
+    """Yield a warning for each node whose clock differs from the others, unless a finding already reports it."""
+    reported = {finding.name for finding in wrong_clocks(found)}
     for name, seconds in skewed_clocks(found.reports).items():
+        if name in reported:
+            continue
         way = "ahead of" if seconds > 0 else "behind"
         yield (
             f"the clock of {name} is {abs(seconds):,.0f} s {way} the others: deleted keys may be kept for longer, and "

@@ -8,6 +8,7 @@ from typing import NamedTuple, cast
 
 from kvbus.cli.connection import NodeView, keyspace_capabilities, moving_replicas
 from kvbus.cli.status.survey import NodeReport, Survey, lost_links
+from kvbus.core.membership.clock import TOLERANCE_MS
 from kvbus.core.quorum import ReplicaSet, Requirement, mask_of, target_clauses
 from kvbus.core.types import NodeIndex
 
@@ -36,7 +37,7 @@ class Finding(NamedTuple):
 
 def findings(found: Survey) -> list[Finding]:
     """Return all problems, with the most serious first."""
-    return [*_absences(found), *_refusals(found), *_lost_links(found), *_missing_replicas(found)]
+    return [*_absences(found), *_refusals(found), *_lost_links(found), *_missing_replicas(found), *wrong_clocks(found)]
 
 
 def names(all_names: Sequence[str]) -> str:
@@ -67,6 +68,26 @@ def _lost_links(found: Survey) -> Iterator[Finding]:
     up = [node.name for node in found.members if node.status == "up" and found.reports[node.name].stats]
     for name, others in lost_links({name: found.reports[name].members for name in up}).items():
         yield Finding("link", name, f"{name} has no link to {names(others)}")
+
+
+def wrong_clocks(found: Survey) -> Iterator[Finding]:
+    """Yield the members whose clocks disagree with the cluster time, and those that cannot confirm their time."""
+    for name, report in found.reports.items():
+        offset_ms = report.stats.get("clock_offset_ms", 0)
+        if not report.stats.get("clock_confirmed", 1):
+            yield Finding(
+                "member",
+                name,
+                f"{name} cannot confirm the time, so it removes no expired data; synchronise the clocks, and start the "
+                "members that are down",
+            )
+        elif abs(offset_ms) > TOLERANCE_MS:
+            yield Finding(
+                "member",
+                name,
+                f"the clock of {name} is {abs(offset_ms) / 1000:,.0f} s {'ahead of' if offset_ms > 0 else 'behind'} "
+                "the cluster time, which the node uses instead; synchronise the clock",
+            )
 
 
 def _refusals(found: Survey) -> Iterator[Finding]:

@@ -47,6 +47,7 @@ RAISE_REPLICAS = "raise_replicas"
 DROP_KEYSPACE = "drop_keyspace"
 COPYSETS = "copysets"
 PRUNE_CLOCKS = "prune_clocks"
+CLUSTER_TIME = "cluster_time"
 
 WATCH_RELAY = "watch_relay"
 FEATURES: dict[str, Feature] = {
@@ -63,6 +64,7 @@ FEATURES: dict[str, Feature] = {
     DROP_KEYSPACE: Feature(),
     COPYSETS: Feature(),
     PRUNE_CLOCKS: Feature(),
+    CLUSTER_TIME: Feature(),
 }
 """The features of this version. Their names are sent to peers and stored, so they must never change."""
 MODE_PREFIX = "mode:"

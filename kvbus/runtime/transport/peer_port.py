@@ -28,6 +28,7 @@ from kvbus.wire.peer_frames import (
     LEFT,
     MAX_FRAME_BYTES,
     MAX_FRAMES,
+    MIN_INCARNATION,
     OUTDATED,
     REFUSED,
     WELCOME,
@@ -256,6 +257,10 @@ class PeerPort:
                 self._mark_down(peer, "refused")
             elif frame == bytes([OUTDATED]):
                 self._send_offer(link)
+            elif frame[:1] == bytes([MIN_INCARNATION]) and self._handshake.handle_min_incarnation(
+                int.from_bytes(frame[1:5], "little")
+            ):
+                self._on_known()
 
     def _send_offer(self, link: PeerSocket) -> None:
         try:
@@ -372,6 +377,8 @@ class PeerPort:
         self.refusals_total += 1
         self._log_refusal(_THIS_NODE, name, refusal.reason)
         self._answer(routing_id, encode_refusal(refusal.reason, refusal.fences, refusal.has_left))
+        if refusal.min_incarnation:
+            self._answer(routing_id, bytes([MIN_INCARNATION]) + refusal.min_incarnation.to_bytes(4, "little"))
         if refusal.is_outdated:
             if len(self._asked) >= _MAX_CONNECTIONS:
                 self._asked.clear()

@@ -15,6 +15,8 @@ _DENSITIES = (0.15, 0.25, 0.4)
 """Each seed picks one of these values as the probability with which it enables each feature."""
 _ADDED_KEYSPACES = ("orders", "users")
 _QUORUMS = ("one", "quorum", "all")
+_MIN_NODES_WITH_WRONG_CLOCK = 3
+_CLOCK_SHIFTS_HOURS = (2, -2, 48, -48, 8760, -8760)
 
 _FEATURES = (
     "partitions", "bad_lines", "crashes", "pauses", "clocks", "disks", "workers", "blackouts", "outages",
@@ -46,6 +48,9 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
     rng = Random(f"reconfiguration {seed}")
     nemesis = SwarmNemesis(rng, plan)
     faults += [fault for name in _RECONFIGURATIONS if rng.random() < density for fault in getattr(nemesis, name)()]
+    rng = Random(f"wrong clocks {seed}")
+    if nodes >= _MIN_NODES_WITH_WRONG_CLOCK and "clocks" not in features and rng.random() < 1 / 3:
+        faults += SwarmNemesis(rng, plan).wrong_clocks()
     faults += _draw_backups(seed, seconds, faults)
     # The bank and the typed workload have their own random streams too.
     if plan.mode != "ap" and Random(f"bank {seed}").random() < 0.5:
@@ -105,6 +110,18 @@ class SwarmNemesis(Nemesis):
         else:
             yield Fault(begin, "partition", {"sides": name})
             yield Fault(rounded(end + self._end / 4), "heal")
+
+    def wrong_clocks(self) -> Iterator[Fault]:
+        """Shift the wall clocks of a minority by hours or a year. A node may restart with such a clock."""
+        rng = self._rng
+        for _ in range((len(self._founders) - 1) // 2):
+            for begin, end in self._fault_periods(0.5, 8.0):
+                name = rng.choice(self._founders)
+                yield Fault(begin, "wrong_clock", {"node": name, "by_hours": rng.choice(_CLOCK_SHIFTS_HOURS)})
+                if rng.random() < 0.3:
+                    yield Fault(begin, rng.choice(("kill", "lose_power")), {"node": name})
+                    yield Fault(rounded(begin + 0.2), "start", {"node": name})
+                yield Fault(end, "wrong_clock", {"node": name, "by_hours": 0})
 
     def full_disks(self) -> Iterator[Fault]:
         """Keep disks full for so long that background jobs, such as flushes and compactions, fail for lack of space."""

@@ -1,11 +1,12 @@
 """The workload that runs in every keyspace of a swarm run.
 
 Clients write keys once, and may then touch them, delete them or let them expire. In AP keyspaces, clients also add
-elements to shared sets.
+elements to shared sets. In CP keyspaces, they compete for locks.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -23,8 +24,8 @@ from kvbus.torture.swarm.session import Session, outcome_of
 
 WATCHED_PREFIX = "item-"
 _SETS, _EXPIRING, _TOUCHED = "set-", "expiring-", "touched-"
-_SHARED_SETS = 3
-_DAY_MS = 86_400_000
+_SHARED_SETS = _LOCKS = 3
+_HOUR_MS, _DAY_MS = 3_600_000, 86_400_000
 _PADDING = b"|"
 _BATCH_KEYS = 50
 
@@ -57,10 +58,14 @@ class Items:
         # The operations that did not require a quorum, identified by the numbers that the recorder gave them.
         self._weak: set[int] = set()
         self._touches: list[_Touch] = []
+        # The keys whose TTL is a day, and the key of each successful acquisition of a lock.
+        self._long_lived: set[str] = set()
+        self._acquired: list[str] = []
         self._actions: list[Callable[[], None]] = [self._put, self._get]
         self._actions += [self._delete] * ("deletes" in workloads) + [self._put_expiring] * self._has_ttls
         self._actions += [self._add_to_set] * ("sets" in workloads and self._is_ap)
         self._actions += [self._put_and_touch] * self._has_touches
+        self._actions += [self._acquire_lock] * (self._has_ttls and not self._is_ap)
 
     def load(self) -> None:
         """Write a few batches of large values, so that there are tables to corrupt and data to move."""
@@ -88,17 +93,23 @@ class Items:
             session.ask_batch(node, fields, [partial(self._found, number, None) for number in numbers])
 
     def verdicts(self, losses: Losses, *, clocks_are_right: bool) -> list[Verdict]:
-        """Check that no write was lost, that quorum reads saw quorum writes, and that TTLs took effect."""
+        """Check that no write was lost, that quorum reads saw quorum writes, and that TTLs took effect on time.
+
+        If ``clocks_are_right`` is False, a node may have had a wrong time through no fault of its own.
+        """
         recorded = self.recorder.history().operations
         operations = [self._as_promised(number, each, losses) for number, each in enumerate(recorded)]
-        lasting = [each for each in operations if not each.key.startswith((_EXPIRING, _TOUCHED))]
+        unchecked = {each.key for each in operations if each.key.startswith((_EXPIRING, _TOUCHED))}
+        if not clocks_are_right:
+            unchecked |= self._long_lived
+        lasting = [each for each in operations if each.key not in unchecked]
         verdicts = [replace(lost_writes(History(tuple(lasting))), checker="durable")]
         removed = {each.element for each in operations if each.op == "remove"}
         firm = [
             each
             for number, each in enumerate(operations)
             if number not in self._weak and each.element not in removed
-            if not each.final and not each.key.startswith((_EXPIRING, _TOUCHED))
+            if not each.final and each.key not in unchecked
         ]
         if any(each.op == "read" and each.outcome == "ok" for each in firm):
             verdicts.append(visibility(History(tuple(firm))))
@@ -107,6 +118,10 @@ class Items:
             alive = [each.key for each in reads if each.found]
             reason = f"{alive[0]} has outlived its TTL" if alive else "every value with a short TTL expired"
             verdicts.append(Verdict(checker="expired", ok=not alive, reason=reason, judged=len(reads)))
+        if self._acquired and clocks_are_right:
+            stolen = [key for key, count in Counter(self._acquired).items() if count > 1]
+            reason = f"{stolen[0]} was acquired again before its TTL ended" if stolen else "no lock ended early"
+            verdicts.append(Verdict(checker="locked", ok=not stolen, reason=reason, judged=len(self._acquired)))
         if self._has_touches and clocks_are_right:
             verdicts.append(self._check_touches(operations, losses))
         return verdicts
@@ -136,7 +151,21 @@ class Items:
     def _put(self) -> None:
         element = self._new_element()
         ttl = {"ttl_ms": _DAY_MS} if self._has_ttls and self._rng.random() < 0.3 else {}
-        self._add(self._new_key(WATCHED_PREFIX, element), element, element.encode(), ttl)
+        key = self._new_key(WATCHED_PREFIX, element)
+        if ttl:
+            self._long_lived.add(key)
+        self._add(key, element, element.encode(), ttl)
+
+    def _acquire_lock(self) -> None:
+        """Try to take one of a few locks for an hour. No holder releases its lock, so each is acquired only once."""
+        key = f"lock-{self._rng.randrange(_LOCKS)}"
+
+        def answered(reply: Fields | None) -> None:
+            if outcome_of(reply)[0] == "ok":
+                self._acquired.append(key)
+
+        fields = {"op": "cas", "key": key.encode(), "value": b"held", "rev": 0, "ttl_ms": _HOUR_MS}
+        self._session.ask(self._session.choose_node(), fields, answered)
 
     def _put_expiring(self) -> None:
         element = self._new_element()

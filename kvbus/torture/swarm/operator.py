@@ -21,11 +21,13 @@ from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
 from kvbus.torture.fault_injector import FaultInjector
 from kvbus.torture.plan import Fault, Plan
+from kvbus.torture.swarm.clocks import WrongClocks
 from kvbus.torture.swarm.losses import Losses
 
 _POLL_SECONDS = 0.1
 _RESTART_SECONDS = 1.0
 _LOG_HEADER_BYTES = 40
+_HOUR_MS = 3_600_000
 
 
 class _Backup(NamedTuple):
@@ -43,6 +45,7 @@ class Operator:
             different modes for one keyspace indicate a bug.
         replicas: The highest replication factor, summed over all data centres, that the cluster has acknowledged.
         losses: The replicas that faults have destroyed.
+        clocks: The wall clocks that are wrong.
     """
 
     def __init__(self, plan: Plan, world: World, on_keyspace: Callable[[str, str], object]) -> None:
@@ -50,6 +53,7 @@ class Operator:
         self._plan, self._world, self._on_keyspace = plan, world, on_keyspace
         self.injector = FaultInjector(world, plan.names())
         self.losses = Losses(world, self.injector)
+        self.clocks = WrongClocks(world)
         self.modes = {name: [mode] for name, mode in plan.keyspaces().items()}
         self.replicas = plan.replicas
         self._backups: dict[NodeIndex, _Backup] = {}
@@ -85,6 +89,8 @@ class Operator:
             self._world.change_members("admin.weigh", {"name": name, "weight": params["weight"]}, via=via)
         elif kind == "force_remove":
             self._defer(partial(self._force_remove, name, via))
+        elif kind == "wrong_clock":
+            self.clocks.shift(name, cast("int", params["by_hours"]) * _HOUR_MS)
         elif kind == "copy_disk":
             self._back_up(name)
         elif kind in ("replace_disk", "restore_disk"):
@@ -101,6 +107,7 @@ class Operator:
         self._has_ended = True
         self._deferred.clear()
         self._truncating.clear()
+        self.clocks.correct_all()
         self.injector.apply(Fault(0.0, "heal"))
         for name in self._world.processes:
             self.injector.repair_machine(name)
@@ -144,6 +151,9 @@ class Operator:
                     self.injector.apply(Fault(0.0, "start", {"node": name}))
             elif self.losses.is_pending(name) and not self._knows_a_member(name, process.topology.state.living()):
                 self._install(name, None)
+            elif process.assembly.handshake.min_incarnation:
+                # The peers' refusal asks for another start.
+                world.kill(name)
 
     def _stop_former_member(self, name: str) -> None:
         process = self._world.processes[name]
@@ -214,6 +224,7 @@ class Operator:
 
         self._removals[name] += 1
         self._world.change_members("admin.leave", fields, done, via=via, refused=done)
+        self.clocks.keep_minority()
 
     def _force_remove(self, name: str, via: str) -> bool:
         """Force-remove a member, even while another member is being rebuilt.

@@ -209,21 +209,28 @@ class SwarmScenario:
             self._replicated(),
             *([self._scratch.verdict()] if self._scratch is not None else []),
             *([self._bank.verdict()] if self._bank is not None else []),
-            *(_in_keyspace(each.session.keyspace, each.verdict(operator.losses)) for each in self._typed),
+            operator.clocks.verdict(),
         ]
-        clocks_are_right = not any(fault.kind.endswith("_clock") for fault in self._plan.faults)
+        was_misled = operator.clocks.was_misled
+        if not was_misled:
+            verdicts += [_in_keyspace(each.session.keyspace, each.verdict(operator.losses)) for each in self._typed]
+        # Unlike ``wrong_clock``, these faults may affect a majority of the clocks.
+        clocks_are_right = not (
+            was_misled or any(each.kind in ("run_clock", "jump_clock") for each in self._plan.faults)
+        )
         for workload in self._workloads:
             found = workload.items.verdicts(operator.losses, clocks_are_right=clocks_are_right)
             if (registers := workload.registers.history()).operations:
                 found += [linearizability(registers), growing_revisions(registers)]
-            if workload.counters is not None:
+            if workload.counters is not None and not was_misled:
                 found.append(workload.counters.verdict())
             verdicts += [_in_keyspace(workload.session.keyspace, each) for each in found]
         if self._has_backups:
             verdicts.append(self._backups.verdict(operator.losses.ap_writes_after))
         # A watcher may have seen an AP write that a fault legitimately destroyed later. Skip the check if that is
         # possible.
-        if self._watcher is not None and (self._plan.mode == "cp" or operator.losses.weak_writes_after < 0):
+        may_have_lost = was_misled or (self._plan.mode != "cp" and operator.losses.weak_writes_after >= 0)
+        if self._watcher is not None and not may_have_lost:
             verdicts.append(self._watcher.verdict())
         return _one_per_checker(verdicts)
 

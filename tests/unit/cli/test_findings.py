@@ -140,3 +140,17 @@ def test_clock_that_differs_from_the_majority_is_reported(ahead: tuple[float, ..
 def test_read_guarantee_is_described_from_r_and_w(r: int | str, w: int | str, by_dc: dict[str, int], sees: str) -> None:
     nodes = [{"dc": dc} for dc, count in by_dc.items() for _ in range(count)]
     assert read_guarantee({"mode": "ap", "r": r, "w": w}, replica_set(range(len(nodes)), nodes)) == sees
+
+
+@pytest.mark.parametrize(
+    ("stats", "expected"),
+    [
+        ({"clock_offset_ms": 1500, "clock_confirmed": 1}, []),
+        ({"clock_offset_ms": -3_600_000, "clock_confirmed": 1}, ["the clock of n2 is 3,600 s behind the cluster time"]),
+        ({"clock_offset_ms": 0, "clock_confirmed": 0}, ["n2 cannot confirm the time"]),
+    ],
+)
+def test_wrong_or_unconfirmed_clock_is_a_finding(stats, expected):
+    accounts = [account("n1"), account("n2", stats=stats), account("n3")]
+    messages = findings_for({"default": AP}, [view(name) for name in NAMES], *accounts)
+    assert [message.partition(", ")[0] for message in messages] == expected

@@ -1,0 +1,232 @@
+"""Cluster time: the wall-clock time on which a majority of the members agrees. Source: PEER_PROTOCOL.md, "Clocks".
+
+A node's time is its monotonic clock plus an offset. The offset follows the node's own wall clock through small
+adjustments. It takes a large step only to a time on which the wall clocks of a majority agree, so a minority of wrong
+clocks has no effect.
+
+The time is *confirmed* once a majority has agreed with it, and the monotonic clock then carries it through a network
+partition. A node that has just started and finds no agreeing majority takes the time of a peer that is confirmed.
+Until its time is confirmed, a node must not destroy data that looks expired. See :meth:`ClusterClock.confirmed_ms`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from math import inf
+from struct import Struct
+from typing import NamedTuple
+
+from kvbus.core.links import Links
+from kvbus.core.membership.features import CLUSTER_TIME
+from kvbus.core.quorum import majority
+from kvbus.core.tick import Effects, Tick
+from kvbus.core.topology import Topology
+from kvbus.core.types import NodeIndex
+
+CLOCK_QUERY, CLOCK_REPLY = b"\x3c", b"\x3d"
+CLOCK_KINDS = frozenset((CLOCK_QUERY, CLOCK_REPLY))
+"""The first bytes of the peer frames that compare clocks."""
+TOLERANCE_MS = 2000
+"""The largest difference between two clocks that agree."""
+
+_QUERY = Struct("<cdq?")
+_REPLY = Struct("<cdqq?")
+_ADJUSTMENT_MS = 1000
+"""A smaller change of the wall clock is an adjustment, which the time follows. A larger one is a jump."""
+_SAMPLE_SECONDS = 1.0
+"""How long after its query a sample counts. This also limits the round-trip time, and so the error of a sample."""
+_POLL_SECONDS, _DOUBT_POLL_SECONDS = 5.0, 1.0
+_QUERIES_PER_SECOND = 2
+"""The average rate that a node with a correct clock does not exceed, however large the cluster is."""
+
+
+class _Sample(NamedTuple):
+    """A peer's wall clock and confirmed time, as offsets from this node's monotonic clock."""
+
+    queried_at: float
+    wall_offset_ms: float
+    confirmed_offset_ms: float | None
+
+
+class ClusterClock:
+    """Derives the cluster time from this node's clocks and from samples of its peers' wall clocks.
+
+    Args:
+        topology: The node's topology, which is updated in place.
+        links: The node's links.
+        features: Maps each peer's name to the features in its latest hello. The handshake updates it in place.
+
+    Attributes:
+        wall_ms: The reading of this node's own wall clock in the latest step.
+        offset_ms: How far that reading is ahead of the cluster time. It is 0 while the time follows the wall clock.
+        due: The monotonic time from which :meth:`exchange` has queries to send.
+    """
+
+    def __init__(self, topology: Topology, links: Links, features: Mapping[str, Sequence[str]]) -> None:
+        self._topology = topology
+        self._links = links
+        self._features = features
+        self.wall_ms = self.offset_ms = 0
+        self.due = -inf
+        # The offsets of the wall clock and of the cluster time from the monotonic clock. They are equal while the time
+        # follows the wall clock, and infinite before the first step.
+        self._wall_offset_ms = self._time_offset_ms = inf
+        # A sample from before the last jump of this node's clock does not count. Otherwise two clocks that were wrong
+        # one after the other could form a majority.
+        self._jumped_at = -inf
+        self._samples: dict[NodeIndex, _Sample] = {}
+        self._is_agreed = self._has_older_members = self._is_reported = False
+        # If the clocks of a majority have been sampled and disagree, the offset of the latest time that all of them
+        # have passed.
+        self._passed_offset_ms: float | None = None
+
+    @property
+    def time_ms(self) -> int:
+        """The cluster time in the latest step."""
+        return self.wall_ms - self.offset_ms
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the node may act on expiry times.
+
+        A node trusts its own clock while the cluster has members that cannot be sampled, as those members do.
+        """
+        return self._is_agreed or self._has_older_members
+
+    @property
+    def awaits_samples(self) -> bool:
+        """Whether the time is unconfirmed, and too few members have responded to tell if it can be confirmed."""
+        return not self.is_confirmed and self._passed_offset_ms is None and bool(self._peer_features())
+
+    def confirmed_ms(self, time_ms: int) -> int:
+        """Return the latest time that has certainly passed when this node's time is ``time_ms``, or 0 if none has."""
+        if self._is_agreed or self._has_older_members:
+            return time_ms
+        if self._passed_offset_ms is None:
+            return 0
+        return max(0, time_ms - max(0, round(self._time_offset_ms - self._passed_offset_ms)))
+
+    def read(self, now: float, wall_ms: int) -> int:
+        """Return the cluster time for these readings of the node's monotonic clock and wall clock."""
+        self.wall_ms, wall_offset_ms = wall_ms, wall_ms - now * 1000
+        if -_ADJUSTMENT_MS < wall_offset_ms - self._wall_offset_ms < _ADJUSTMENT_MS:
+            if not self.offset_ms:
+                self._wall_offset_ms = self._time_offset_ms = wall_offset_ms
+                return wall_ms
+        else:
+            self._jumped_at, self.due = now, -inf
+            if self._time_offset_ms == inf:
+                self._time_offset_ms = wall_offset_ms
+        self._wall_offset_ms = wall_offset_ms
+        self.offset_ms = round(wall_offset_ms - self._time_offset_ms)
+        return wall_ms - self.offset_ms
+
+    def exchange(self, tick: Tick, out: Effects) -> int:
+        """Take the clock frames out of ``tick``, correct the time and send the queries that are due.
+
+        Call :meth:`read` first. Return the number of malformed frames.
+        """
+        queries, malformed = self._receive(tick)
+        if tick.now >= self.due or tick.links or self._samples:
+            self._decide(tick.now)
+            self._report(out)
+        for peer, queried_at in queries:
+            if self._links.reachable() >> peer & 1:
+                out.send_peer(peer, _REPLY.pack(CLOCK_REPLY, queried_at, self.wall_ms, self.time_ms, self._is_agreed))
+        self._query(tick, [peer for peer, _ in queries], out)
+        return malformed
+
+    def _receive(self, tick: Tick) -> tuple[list[tuple[NodeIndex, float]], int]:
+        """Record the replies in ``tick``. Return its queries and the number of malformed frames."""
+        queries: list[tuple[NodeIndex, float]] = []
+        malformed = 0
+        if frames := [(peer, frame) for peer, frame in tick.frames if frame[:1] in CLOCK_KINDS]:
+            tick.frames = [(peer, frame) for peer, frame in tick.frames if frame[:1] not in CLOCK_KINDS]
+        for peer, frame in frames:
+            if len(frame) != (_QUERY if frame[:1] == CLOCK_QUERY else _REPLY).size:
+                malformed += 1
+            elif frame[:1] == CLOCK_QUERY:
+                _, queried_at, time_ms, is_confirmed = _QUERY.unpack(frame)
+                queries.append((peer, queried_at))
+                if is_confirmed and not self._is_agreed:
+                    # The peer may forward writes before this node has a sample. The query's age is unknown, so its
+                    # time confirms nothing.
+                    self._step_to(time_ms - tick.now * 1000)
+            else:
+                _, queried_at, wall_ms, time_ms, is_confirmed = _REPLY.unpack(frame)
+                # Assume that the peer read its clocks halfway through the round trip.
+                read_ms = (queried_at + tick.now) / 2 * 1000
+                confirmed_offset_ms = time_ms - read_ms if is_confirmed else None
+                self._samples[peer] = _Sample(queried_at, wall_ms - read_ms, confirmed_offset_ms)
+        return queries, malformed
+
+    def _decide(self, now: float) -> None:
+        """Step to the time of a majority, if the current samples show one."""
+        living = self._topology.living
+        self._has_older_members = any(CLUSTER_TIME not in features for features in self._peer_features().values())
+        oldest = max(now - _SAMPLE_SECONDS, self._jumped_at)
+        self._samples = {
+            peer: sample
+            for peer, sample in self._samples.items()
+            if oldest <= sample.queried_at <= now and living >> peer & 1
+        }
+        needed = majority(living)
+        offsets = sorted([self._wall_offset_ms, *(sample.wall_offset_ms for sample in self._samples.values())])
+        groups = [offsets[first : first + needed] for first in range(len(offsets) - needed + 1)]
+        if agreeing := [group for group in groups if group[-1] - group[0] <= TOLERANCE_MS]:
+            has_own = any(self._wall_offset_ms in group for group in agreeing)
+            self._step_to(self._wall_offset_ms if has_own else agreeing[0][needed // 2])
+            self._is_agreed = True
+        elif not self._is_agreed:
+            lent = [each.confirmed_offset_ms for each in self._samples.values() if each.confirmed_offset_ms is not None]
+            if lent:
+                self._step_to(min(lent))
+                self._is_agreed = True
+            elif groups:
+                self._passed_offset_ms = groups[-1][0]
+
+    def _step_to(self, offset_ms: float) -> None:
+        """Adopt the time with this offset from the monotonic clock. Follow the wall clock if it agrees with it."""
+        if abs(offset_ms - self._wall_offset_ms) <= TOLERANCE_MS:
+            self._time_offset_ms = self._wall_offset_ms
+        elif abs(offset_ms - self._time_offset_ms) > _SAMPLE_SECONDS / 2 * 1000:
+            # A smaller difference may be the error of the samples, which would make the time jitter.
+            self._time_offset_ms = offset_ms
+        self.offset_ms = round(self._wall_offset_ms - self._time_offset_ms)
+
+    def _report(self, out: Effects) -> None:
+        """Log once that the wall clock is wrong, and once that it is right again."""
+        if self._is_reported != (abs(self.offset_ms) > TOLERANCE_MS):
+            self._is_reported = not self._is_reported
+            if self._is_reported:
+                out.trace("clock_wrong", offset_s=round(self.offset_ms / 1000))
+            else:
+                out.trace("clock_corrected")
+
+    def _query(self, tick: Tick, querying: Sequence[NodeIndex], out: Effects) -> None:
+        """Query all peers if a poll is due, and otherwise the peers whose links have just come up."""
+        peers = [peer for peer, is_up in tick.links if is_up]
+        if tick.now >= self.due:
+            peers = list(self._peer_features())
+            is_in_doubt = self.offset_ms != 0 or not self._is_agreed
+            seconds = _DOUBT_POLL_SECONDS if is_in_doubt else max(_POLL_SECONDS, len(peers) / _QUERIES_PER_SECOND)
+            self.due = tick.now + seconds
+        elif not self._is_agreed:
+            # A peer replies over its own link, which may have been down at the first query. Its query shows that the
+            # link is up now.
+            peers += [peer for peer in querying if peer not in self._samples]
+        if not peers:
+            return
+        features, reachable = self._peer_features(), self._links.reachable()
+        for peer in dict.fromkeys(peers):
+            if reachable >> peer & 1 and CLUSTER_TIME in features.get(peer, ()):
+                out.send_peer(peer, _QUERY.pack(CLOCK_QUERY, tick.now, self.time_ms, self._is_agreed))
+
+    def _peer_features(self) -> dict[NodeIndex, Sequence[str]]:
+        """Return the features of each other member that this node has ever been connected to."""
+        members = self._topology.members
+        return {
+            peer: self._features[members[peer].name]
+            for peer in self._topology.state.living()
+            if peer != self._links.me and members[peer].name in self._features
+        }
