@@ -20,9 +20,9 @@ from kvbus.ports.engine import Engine
 from kvbus_modes.cp.raft.entries import expiry_of
 
 _RECORDS = 200
-"""The number of records in one read. A step that finds no expired record scans about this many."""
-_RECORDS_PER_EXPIRED = 16
-"""The number of additional records that a step may scan for each expired record that it finds."""
+"""The number of records in one read."""
+_FEW_RECORDS, _RECORDS_PER_EXPIRED = 50, 16
+"""A step reads again if it has scanned only a few records, plus ``_RECORDS_PER_EXPIRED`` for each expired one."""
 _MAX_READS, _MAX_STEP_BYTES = 8, 4 << 20
 """The limits on one step, which bound the delay of requests."""
 _URGENT_LAG_MS = 300_000
@@ -137,7 +137,7 @@ class Expiry:
             scanned += len(records)
             size += sum(len(record) for _, record in records)
             due_ms = min(spans.due_ms)
-            is_worthwhile = is_urgent or scanned < _RECORDS + _RECORDS_PER_EXPIRED * len(found)
+            is_worthwhile = is_urgent or scanned < _FEW_RECORDS + _RECORDS_PER_EXPIRED * len(found)
             if due_ms > wall_ms or size >= _MAX_STEP_BYTES or not is_worthwhile:
                 break
         self.is_scanning = self._earliest()[0] <= wall_ms
