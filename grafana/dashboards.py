@@ -209,6 +209,13 @@ def repairs() -> Dashboard:
             {"collected": "sum(rate(kvbus_collected_keys_total[rate]))"},
             unit="cps",
         ),
+        graph(
+            "Collection lag",
+            "How long the oldest removable record has waited. Disk usage grows while this value keeps rising.",
+            {"{{instance}} {{mode}}": "max by (instance, mode) (kvbus_collection_lag_seconds)"},
+            unit="s",
+            width=24,
+        ),
     )
 
 

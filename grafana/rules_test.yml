@@ -172,6 +172,18 @@ tests:
         expr: sum by (alertname, cluster) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="KvbusMovingForLong", cluster="blue"}', value: 1 }]
 
+  - name: the collection backlog grows in one mode and stays level in the other
+    interval: 1m
+    input_series:
+      - { series: 'kvbus_build_info{job="kv", instance="n1"}', values: "1x30" }
+      - { series: 'kvbus_collection_lag_seconds{job="kv", instance="n1", mode="ap"}', values: "0+60x30" }
+      - { series: 'kvbus_collection_lag_seconds{job="kv", instance="n1", mode="cp"}', values: "150x30" }
+    promql_expr_test:
+      - { eval_time: 19m, expr: 'ALERTS{alertstate="firing"}' }
+      - eval_time: 22m
+        expr: sum by (alertname, instance, mode) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvbusCollectionBehind", instance="n1", mode="ap"}', value: 1 }]
+
   - name: hinted handoff makes no progress although all members are up
     interval: 1m
     input_series:
@@ -323,6 +335,7 @@ tests:
   - name: one clock is an hour behind until it is corrected, and another node cannot confirm its time
     interval: 1m
     input_series:
+      - { series: 'kvbus_build_info{instance="n1"}', values: "1x15" }
       - { series: 'kvbus_clock_offset_seconds{instance="n1"}', values: "0 -3600x9 0x5" }
       - { series: 'kvbus_clock_offset_seconds{instance="n2"}', values: "1.5x15" }
       - { series: 'kvbus_clock_confirmed{instance="n3"}', values: "0x10 1x5" }

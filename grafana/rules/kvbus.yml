@@ -168,6 +168,14 @@ groups:
           summary: "{{ $labels.instance }} has not handed off its data for other nodes, although all members are up."
           runbook: docs/OPERATING.md#kvbuscopiesnothandedover
 
+      - alert: KvbusCollectionBehind
+        expr: kvbus_collection_lag_seconds > 900
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is {{ $value | humanizeDuration }} behind in removing deleted and expired keys ({{ $labels.mode }})."
+          runbook: docs/OPERATING.md#kvbuscollectionbehind
+
       - alert: KvbusFillingForLong
         expr: kvbus_filling == 1
         for: 1h

@@ -276,6 +276,15 @@ def _repair_metrics(node: Node) -> Iterable[Metric]:
         "Deleted and expired keys that tombstone garbage collection has removed from this node.",
         value=metrics.collected_keys_total,
     )
+    lag = GaugeMetricFamily(
+        "kvbus_collection_lag_seconds",
+        "How long the oldest deleted or expired record that this node should remove has waited for its removal.",
+        labels=["mode"],
+    )
+    for name, each in zip(node.modes, status, strict=True):
+        if "collection_lag_seconds" in each:
+            lag.add_metric([name], each["collection_lag_seconds"])
+    yield lag
     yield CounterMetricFamily(
         "kvbus_pruned_actors",
         "Entries that pruning has removed from the vector clocks of this node's records.",

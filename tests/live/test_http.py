@@ -38,6 +38,7 @@ FAMILIES = {
     "kvbus_merkle_exchanges": "counter",
     "kvbus_merkle_keys_repaired": "counter",
     "kvbus_collected_keys": "counter",
+    "kvbus_collection_lag_seconds": "gauge",
     "kvbus_pruned_actors": "counter",
     "kvbus_damaged_reads": "counter",
     "kvbus_peer_protocol_errors": "counter",

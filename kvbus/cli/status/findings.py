@@ -13,6 +13,8 @@ from kvbus.core.quorum import ReplicaSet, Requirement, mask_of, target_clauses
 from kvbus.core.types import NodeIndex
 
 _MAX_NAMES = 5
+_MAX_COLLECTION_LAG_SECONDS = 900
+"""The same threshold as in the alert KvbusCollectionBehind."""
 _STAT_MESSAGES = {
     "engine_read_only": "is read-only; check its log to see whether the disk is full",
     "engine_damaged_tables": "has corrupt tables, so other replicas serve those keys; see kvbus verify",
@@ -37,7 +39,14 @@ class Finding(NamedTuple):
 
 def findings(found: Survey) -> list[Finding]:
     """Return all problems, with the most serious first."""
-    return [*_absences(found), *_refusals(found), *_lost_links(found), *_missing_replicas(found), *wrong_clocks(found)]
+    return [
+        *_absences(found),
+        *_refusals(found),
+        *_lost_links(found),
+        *_missing_replicas(found),
+        *wrong_clocks(found),
+        *_collection_backlogs(found),
+    ]
 
 
 def names(all_names: Sequence[str]) -> str:
@@ -180,3 +189,16 @@ def _missing_replicas(found: Survey) -> Iterator[Finding]:
     for target, count in made_anew.items():
         name = str(nodes[target]["name"])
         yield Finding("copies", name, f"{name} has yet to receive {count} new partition replicas")
+
+
+def _collection_backlogs(found: Survey) -> Iterator[Finding]:
+    for node in found.members:
+        for mode in ("ap", "cp"):
+            seconds = found.reports[node.name].stats.get(f"{mode}_collection_lag_seconds", 0)
+            if seconds > _MAX_COLLECTION_LAG_SECONDS:
+                yield Finding(
+                    "copies",
+                    node.name,
+                    f"{node.name} is {seconds // 60:,} minutes behind in removing deleted and expired {mode.upper()} "
+                    "keys, so disk usage grows; start any member that is down, reduce the write rate or add nodes",
+                )

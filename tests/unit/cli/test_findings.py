@@ -154,3 +154,12 @@ def test_wrong_or_unconfirmed_clock_is_a_finding(stats, expected):
     accounts = [account("n1"), account("n2", stats=stats), account("n3")]
     messages = findings_for({"default": AP}, [view(name) for name in NAMES], *accounts)
     assert [message.partition(", ")[0] for message in messages] == expected
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+@pytest.mark.parametrize(("seconds", "count"), [(120, 0), (1200, 1)])
+def test_collection_backlog_is_a_finding(mode, seconds, count):
+    accounts = [account("n1"), account("n2", stats={f"{mode}_collection_lag_seconds": seconds}), account("n3")]
+    messages = findings_for({"default": AP}, [view(name) for name in NAMES], *accounts)
+    expected = f"n2 is 20 minutes behind in removing deleted and expired {mode.upper()} keys"
+    assert [message.partition(", ")[0] for message in messages] == [expected] * count
