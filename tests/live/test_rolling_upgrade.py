@@ -22,6 +22,7 @@ from tests.live.ports import free_base_port
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
+LATEST_RELEASE = "11d66297"
 PREVIOUS = "6b94003"
 WITHOUT_INCR = "ba072fe"
 SETTINGS = '[keyspaces.default]\n[keyspaces.bank]\nmode = "cp"\n'
@@ -57,9 +58,9 @@ def old_cluster(tmp_path, commit, nodes=3):
 
 
 def is_upgraded(cluster, name):
-    """Earlier releases reject the field before they look at the incomplete request."""
+    """Earlier releases do not compare their clocks."""
     with cluster.connect(name) as wire:
-        return "name must be text" in wire.ask(op="admin.join", features=[])["error"]["message"]
+        return "clock_confirmed" in wire.ask(op="stats")["stats"]
 
 
 def upgrade(cluster, name, *, empty=False):
@@ -135,8 +136,9 @@ def upgrade_all(cluster):
         sleep(MIXED_SECONDS)
 
 
-def test_no_operation_fails_during_a_rolling_upgrade(tmp_path):
-    with old_cluster(tmp_path, PREVIOUS) as cluster, load(cluster):
+@pytest.mark.parametrize("release", [PREVIOUS, LATEST_RELEASE])
+def test_no_operation_fails_during_a_rolling_upgrade(tmp_path, release):
+    with old_cluster(tmp_path, release) as cluster, load(cluster):
         upgrade_all(cluster)
 
 
