@@ -274,11 +274,18 @@ def assemble(
         # The gate and the clock are created after the modes, which call these functions only in their steps.
         return gate.all_have(feature)
 
+    def peer_supports(peer: NodeIndex, feature: str) -> bool:
+        return gate.has(topology.members[peer].name, feature)
+
     def confirmed_ms(time_ms: int) -> int:
         return time_ms if clock is None else clock.confirmed_ms(time_ms)
 
     context = replace(
-        context, has_current_topology=readiness.has_current_topology, all_support=all_support, confirmed_ms=confirmed_ms
+        context,
+        has_current_topology=readiness.has_current_topology,
+        all_support=all_support,
+        peer_supports=peer_supports,
+        confirmed_ms=confirmed_ms,
     )
     served = ServedModes(context, keyspaces, find_mode, readiness, installed_modes())
     hello = _hello(config, topology, identity, served.capabilities)

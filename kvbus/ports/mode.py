@@ -102,6 +102,8 @@ class ModeContext:
     The result is earlier, and possibly 0, while the node cannot confirm its time. A mode must not destroy data whose
     expiry time is later than the result.
     """
+    peer_supports: Callable[[NodeIndex, str], bool] = lambda peer, feature: True
+    """A function that returns whether one member announced a feature when it last connected."""
     prunable_actors: int = PRUNABLE_ACTORS
     """The number of removable entries at which a key's vector clock is pruned."""
 

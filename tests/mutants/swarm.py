@@ -21,6 +21,7 @@ from kvbus_modes.ap.repair.background import Work
 from kvbus_modes.ap.versions import record
 from kvbus_modes.cp.frames import GroupRequest
 from kvbus_modes.cp.raft.entries import Change
+from kvbus_modes.cp.raft.receipt_keys import ReceiptKeys
 from kvbus_modes.cp.requests import counters
 from kvbus_modes.cp.requests.dispatch import Requests
 from tests.mutants.planting import Mutant, replace_function, replace_method
@@ -31,10 +32,10 @@ def increment_id_expires() -> None:
     original = counters.increments
 
     def increments(
-        asked: GroupRequest, ahead: counters.PendingRecords, time_ms: int
+        asked: GroupRequest, ahead: counters.PendingRecords, receipt_keys: ReceiptKeys, time_ms: int
     ) -> tuple[Change, counters.Numbers]:
         with patch.object(counters, "_BEFORE_ANY_EXPIRY_MS", time_ms):
-            return original(asked, ahead, time_ms)
+            return original(asked, ahead, receipt_keys, time_ms)
 
     replace_function(original, increments)
 

@@ -12,8 +12,8 @@ def evaluates_applied_records() -> None:
     """The leader evaluates a transaction against the applied records, and ignores the entries that precede it."""
     original = transactions.evaluate
 
-    def evaluate(request, ahead, index, time_ms):
-        return original(request, counters.PendingRecords([], index, ahead._find), index, time_ms)
+    def evaluate(request, ahead, receipt_keys, index, time_ms):
+        return original(request, counters.PendingRecords([], index, ahead._find), receipt_keys, index, time_ms)
 
     replace_function(original, evaluate)
 

@@ -3,11 +3,17 @@
 import pytest
 
 from kvbus.core.keyspace import Keyspace
+from kvbus.sim.disk import MemoryDisk
+from kvbus.sim.world import World
 from kvbus.testing.harness.simulated import SimulatedCluster
-from kvbus_modes.cp.requests.counters import MAX_USER_KEY_BYTES
+from kvbus_modes.cp.raft import log_budget
+from tests.sim.old_members import run_old_version
+from tests.sim.test_members import end_moves
+from tests.sim.test_rebuilding import wait_until_ready
 
 KEYSPACES = {"default": Keyspace(name="default", mode="cp")}
 HOUR_MS = 3_600_000
+SHORT, LONG = 26, 1051
 
 
 def advance_clocks(cluster, milliseconds):
@@ -17,8 +23,12 @@ def advance_clocks(cluster, milliseconds):
 
 
 def receipts(cluster):
-    engines = [process.engine for process in cluster.world.processes.values()]
-    return [sum(len(key) > MAX_USER_KEY_BYTES for key, _ in engine.scan(b"", b"\xff" * 8)) for engine in engines]
+    return [len(receipt_key_lengths(cluster.world, name)) for name in cluster.world.names]
+
+
+def receipt_key_lengths(world, name):
+    keys = [key for key, _ in world.processes[name].engine.scan(b"", b"\xff" * 8)]
+    return sorted(len(key) for key in keys if not key.endswith(b"counter"))
 
 
 @pytest.mark.parametrize("later_ms", [0, HOUR_MS - 60_000])
@@ -43,3 +53,72 @@ def test_the_receipt_of_an_expired_counter_is_removed_after_two_hours():
     assert receipts(cluster) == [1, 1, 1]
     advance_clocks(cluster, 2 * HOUR_MS)
     assert receipts(cluster) == [0, 0, 0]
+
+
+def three_nodes(**settings):
+    world = World(3, seed=1, keyspaces=KEYSPACES, partitions=4, raft_groups=1, **settings)
+    world.settle()
+    world.timeline.run(5)
+    return world
+
+
+def count(world, *ids, near="n1"):
+    with world.client(near) as client:
+        numbers = [client.incr(b"counter", id=each) for each in ids]
+    world.timeline.run(1)
+    return numbers
+
+
+def restart(world, name, *, is_emptied=False):
+    world.kill(name)
+    if is_emptied:
+        world.processes[name].disk = MemoryDisk()
+        world.skip_directory_wait()
+    world.start(name)
+    wait_until_ready(world, name)
+    world.timeline.run(5)
+
+
+def test_receipts_get_short_keys_after_an_upgrade_and_the_earlier_ones_still_count(monkeypatch):
+    old = run_old_version(monkeypatch, "n3", features=("incr",))
+    world = three_nodes()
+    assert count(world, b"a") == [1]
+    assert receipt_key_lengths(world, "n3") == [LONG]
+    old.clear()
+    restart(world, "n3")
+    assert count(world, b"a", b"b", b"b") == [1, 2, 2]
+    assert receipt_key_lengths(world, "n3") == [SHORT, LONG]
+    for process in world.processes.values():
+        process.clock.jump_ms(2 * HOUR_MS)
+    world.timeline.run(10)
+    assert receipt_key_lengths(world, "n3") == []
+
+
+@pytest.mark.parametrize("is_downgraded", [False, True])
+def test_a_snapshot_carries_the_receipts_in_a_form_that_its_receiver_knows(monkeypatch, is_downgraded):
+    monkeypatch.setattr(log_budget, "_MAX_BYTES", 100)
+    old = run_old_version(monkeypatch, features=("incr",))
+    world = three_nodes()
+    count(world, b"a", b"b", b"c")
+    if is_downgraded:
+        old.add("n3")
+    restart(world, "n3", is_emptied=True)
+    assert receipt_key_lengths(world, "n3") == [LONG if is_downgraded else SHORT] * 3
+    for name in ("n1", "n2"):
+        restart(world, name, is_emptied=True)
+    assert count(world, b"a", b"b", b"c", b"d") == [1, 2, 3, 4]
+
+
+def test_receipts_move_with_their_replica():
+    world = three_nodes(grows=True)
+    count(world, b"a")
+    world.join("n4")
+    world.timeline.run(5)
+    end_moves(world)
+    source = next(name for name in world.names if receipt_key_lengths(world, name))
+    world.change_members("admin.leave", {"name": source})
+    world.timeline.run(5)
+    end_moves(world)
+    world.timeline.run(5)
+    assert [receipt_key_lengths(world, name) for name in world.members()] == [[SHORT]] * 3
+    assert receipt_key_lengths(world, source) == []

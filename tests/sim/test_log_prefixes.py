@@ -17,7 +17,7 @@ from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
 from kvbus_modes.ap.versions.expiry import dead_since
 from kvbus_modes.cp.raft import entries, log_budget
-from kvbus_modes.cp.requests.counters import MAX_USER_KEY_BYTES
+from kvbus_modes.cp.raft.receipt_keys import ReceiptKeys
 from kvbus_storage.log.format import Kind, segment_name, segment_number
 from kvbus_storage.log.payload import decode_batch, decode_entries, decode_keys, decode_state
 from kvbus_storage.log.reader import read_records
@@ -236,7 +236,7 @@ def stored_kind(key, record):
 def entry_kind(change):
     if not change.keys:
         return "Raft empty entry"
-    if len(change.keys[-1]) > MAX_USER_KEY_BYTES:
+    if ReceiptKeys(1).is_receipt(change.keys[-1]):
         return "CP incr with id"
     if change.values[0] is None:
         return "CP delete" if change.is_unconditional else "CP expiry"

@@ -47,6 +47,7 @@ RAISE_REPLICAS = "raise_replicas"
 DROP_KEYSPACE = "drop_keyspace"
 COPYSETS = "copysets"
 PRUNE_CLOCKS = "prune_clocks"
+SHORT_RECEIPTS = "short_receipts"
 CLUSTER_TIME = "cluster_time"
 
 WATCH_RELAY = "watch_relay"
@@ -64,6 +65,7 @@ FEATURES: dict[str, Feature] = {
     DROP_KEYSPACE: Feature(),
     COPYSETS: Feature(),
     PRUNE_CLOCKS: Feature(),
+    SHORT_RECEIPTS: Feature(),
     CLUSTER_TIME: Feature(),
 }
 """The features of this version. Their names are sent to peers and stored, so they must never change."""

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from kvbus.core.keyspace import Keyspace
 from kvbus_modes.cp.frames import GroupRequest
 from kvbus_modes.cp.raft.entries import apply
+from kvbus_modes.cp.raft.receipt_keys import ReceiptKeys
 from kvbus_modes.cp.requests.counters import PendingRecords, increments
 
 HOUR_MS = 3_600_000
@@ -21,7 +22,7 @@ class Records(dict[bytes, bytes]):
 
     def count(self, index: int, once: bytes, time_ms: int) -> bytes:
         asked = GroupRequest("incr", 0, 0, [HEAD + b"k"], [b"1"], [once], 1000)
-        change, (number,) = increments(asked, PendingRecords([], index, self.find), time_ms)
+        change, (number,) = increments(asked, PendingRecords([], index, self.find), ReceiptKeys(64), time_ms)
         self.update(apply([change.encode()], index, self.find).records)
         assert isinstance(number, bytes)
         return number
@@ -34,3 +35,11 @@ def test_an_increment_is_remembered_for_an_hour_also_by_a_leader_whose_clock_is_
         assert records.count(later, b"a", time_ms) == b"1"
     assert records.count(5, b"b", now) == b"2"
     assert records.count(6, b"a", now + 2 * HOUR_MS) == b"3"
+
+
+def test_no_user_key_counts_as_a_receipt_in_a_cluster_with_the_most_partitions():
+    receipt_keys, head = ReceiptKeys(65_536), Keyspace(name="default", mode="cp").engine_head(40_000)
+    assert not receipt_keys.is_receipt(head + b"k")
+    assert all(
+        key.startswith(head) and receipt_keys.is_receipt(key) for key in receipt_keys.candidates(head, b"a", HOUR_MS)
+    )

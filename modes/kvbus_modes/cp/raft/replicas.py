@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import filterfalse
 from math import inf
 from random import Random
 
@@ -34,10 +35,11 @@ from kvbus_modes.cp.raft.expiry import Expiry
 from kvbus_modes.cp.raft.leader_transfer import LeaderTransfer
 from kvbus_modes.cp.raft.log_budget import keep_within_budget
 from kvbus_modes.cp.raft.outbox import Outbox
+from kvbus_modes.cp.raft.receipt_keys import ReceiptKeys
 from kvbus_modes.cp.raft.snapshots import Snapshots
 from kvbus_modes.cp.rebalancing.replica_moves import ReplicaMoves
 from kvbus_modes.cp.requests.calls import MODE
-from kvbus_modes.cp.requests.counters import MAX_USER_KEY_BYTES, Receipts
+from kvbus_modes.cp.requests.counters import Receipts
 
 TIMING = Timing()
 _LOSS_BITS = 16
@@ -76,8 +78,15 @@ class Replicas:
         self.groups: dict[int, Group] = {}
         self.leader_transfer = LeaderTransfer(context, self.groups)
         spaces = [keyspace for keyspace in context.keyspaces.values() if keyspace.mode == MODE]
+        self.receipt_keys = ReceiptKeys(context.topology.partitions, context.all_support, context.peer_supports)
         self.snapshots = Snapshots(
-            context.engine, self.groups, spaces, context.topology, context.changes, context.pacer
+            context.engine,
+            self.groups,
+            spaces,
+            context.topology,
+            context.changes,
+            context.pacer,
+            receipt_keys=self.receipt_keys,
         )
         self._start = context.incarnation << _LOSS_BITS
         self.moves = ReplicaMoves(context, self.groups, self.snapshots, self._new_group, self._log_of, self._store)
@@ -94,8 +103,8 @@ class Replicas:
         # The node's time, and the time that has certainly passed. They differ only while the time is unconfirmed.
         self.wall_ms = self.confirmed_ms = 0
         self.corrupt = CorruptReplicas(context, self.groups, self.snapshots.key_prefixes)
-        self._expiry = Expiry(context.engine, self.snapshots.key_prefixes, self.corrupt.suspect)
-        self._receipts = Receipts(context.engine, self.snapshots.key_prefixes)
+        self._expiry = Expiry(context.engine, self.snapshots.user_prefixes, self.corrupt.suspect)
+        self._receipts = Receipts(context.engine, self.snapshots.user_prefixes, self.receipt_keys)
         # The groups whose committed entries this node cannot apply.
         self._apply_blocked: dict[int, None] = {}
         # Whether the logs are within their memory budget. If they are not, a replica that cannot apply its entries
@@ -438,10 +447,12 @@ class Replicas:
         applied = apply(log.entries(first, last), first, self.engine.multi_get)
         keys, records = self.snapshots.without_dropped(list(applied.records), list(applied.records.values()))
         self._log.apply(number, last, keys, records)
-        if applied.expires_at_ms < inf:
-            self._expiry.record_writes(number, keys, records)
-        if self._context.changes.is_on:
-            self._context.changes.add(key for key in keys if len(key) <= MAX_USER_KEY_BYTES)
+        if applied.expires_at_ms < inf or self._context.changes.is_on:
+            user_keys = list(filterfalse(self.receipt_keys.is_receipt, keys))
+            if applied.expires_at_ms < inf:
+                self._expiry.record_writes(number, user_keys, [applied.records[key] for key in user_keys])
+            if self._context.changes.is_on:
+                self._context.changes.add(user_keys)
         if removed := applied.removed:
             self.engine.purge(removed)
         return applied

@@ -36,6 +36,7 @@ from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly
 from kvbus.ports.engine import Engine, Snapshot
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.cp import frames
+from kvbus_modes.cp.raft.receipt_keys import ReceiptKeys
 
 _PART_BYTES = 128 << 10
 _SMALL_PART_KEYS = 256
@@ -69,13 +70,16 @@ _REST = Struct("<Q?")
 class OutgoingSnapshot:
     """A snapshot that is being sent to ``peer``."""
 
-    def __init__(self, group: Group, peer: NodeIndex, snapshot: Snapshot, heads: Iterable[bytes]) -> None:
+    def __init__(
+        self, group: Group, peer: NodeIndex, snapshot: Snapshot, heads: Iterable[bytes], receipt_keys: ReceiptKeys
+    ) -> None:
         self.group, self.peer, self._snapshot = group, peer, snapshot
         index = group.log.applied
         self.place, self._index_term = SnapshotPosition(group.log.term, index, 0), group.log.term_at(index)
         # Skip the empty records that an interrupted delete leaves behind. They would crash a node that runs an older
         # release.
-        self._records = (found for head in heads for found in snapshot.scan(head, head + AFTER_ALL) if found[1])
+        records = (found for head in heads for found in snapshot.scan(head, head + AFTER_ALL) if found[1])
+        self._records = receipt_keys.for_peer(peer, records)
         self.is_last = False
         self.sent_at = 0.0
         # The earliest time at which the next part may be read.
@@ -132,12 +136,15 @@ class Snapshots:
         topology: Topology,
         changes: ChangeLog | None = None,
         pacer: Pacer | None = None,
+        *,
+        receipt_keys: ReceiptKeys | None = None,
     ) -> None:
         self._engine, self._groups, self._topology = engine, groups, topology
         self._changes = changes or ChangeLog()
-        self._heads: dict[int, list[bytes]] = {}
-        for partition, number in enumerate(topology.raft_group_of):
-            self._heads.setdefault(number, []).extend(space.engine_head(partition) for space in spaces)
+        self.receipt_keys = receipt_keys or ReceiptKeys(topology.partitions)
+        self._heads: dict[int, list[bytes]] = {number: [] for number in topology.raft_group_of}
+        for keyspace in spaces:
+            self.open(keyspace)
         self._sending: OutgoingSnapshot | None = None
         self.pacer = pacer or Pacer()
         # The time at which the next part is sent. It is infinite unless the previous part has been acknowledged.
@@ -158,7 +165,8 @@ class Snapshots:
     def open(self, keyspace: Keyspace) -> None:
         """Include another keyspace's records in snapshots."""
         for partition, number in enumerate(self._topology.raft_group_of):
-            self._heads[number].append(keyspace.engine_head(partition))
+            head = keyspace.engine_head(partition)
+            self._heads[number] += [head, *self.receipt_keys.extra_heads(head)]
 
     def exclude(self, keyspace: Keyspace) -> None:
         """Leave a dropped keyspace's records out of later snapshots."""
@@ -191,7 +199,7 @@ class Snapshots:
             group = self._groups[number]
             if group.lead is not None and not witnesses >> group.me & 1:
                 heads = () if witnesses >> peer & 1 else self.key_prefixes(number)
-                self._sending = OutgoingSnapshot(group, peer, self._engine.snapshot(), heads)
+                self._sending = OutgoingSnapshot(group, peer, self._engine.snapshot(), heads, self.receipt_keys)
                 self._send_part(self._sending, now, out)
                 return
 
@@ -417,6 +425,10 @@ class Snapshots:
     def key_prefixes(self, group: int) -> Sequence[bytes]:
         """Return the prefixes under which the engine stores the group's records."""
         return self._heads.get(group, ())
+
+    def user_prefixes(self, group: int) -> Sequence[bytes]:
+        """Return the prefixes of the group's user keys, which are one head for each keyspace and partition."""
+        return [head for head in self.key_prefixes(group) if not self.receipt_keys.is_receipt(head)]
 
 
 def _covers_snapshot(group: Group, place: SnapshotPosition, index_term: int) -> bool:

@@ -282,7 +282,8 @@ class TransferSource:
                 # Only one snapshot is sent at a time. The target will retry.
                 return
             self._close_snapshot()
-        sending = OutgoingSnapshot(group, peer, self._engine.snapshot(), self._snapshots.key_prefixes(number))
+        heads, receipt_keys = self._snapshots.key_prefixes(number), self._snapshots.receipt_keys
+        sending = OutgoingSnapshot(group, peer, self._engine.snapshot(), heads, receipt_keys)
         sending.sent_at = now
         self._sending = number, peer, sending
         group.log.pin(peer, sending.place.last, now)

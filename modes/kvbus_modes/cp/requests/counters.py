@@ -5,9 +5,9 @@ is safe because a leader never changes its own log. The new entry either commits
 commit at all.
 
 An increment with an id (``once``) is idempotent. Its entry also writes a *receipt*, which is a record that stores the
-result for deduplication. (It is unrelated to the receipt that a client can request.) The receipt's key is the hour of
-the increment plus a hash of the counter's key and the id, and sorts after all user keys of the partition. A retry
-within an hour receives the value stored in the receipt. Leaders remove receipts that are older than two hours.
+result for deduplication. (It is unrelated to the receipt that a client can request.) A retry within an hour receives
+the value stored in the receipt. Leaders remove receipts that are older than two hours.
+:mod:`kvbus_modes.cp.raft.receipt_keys` describes their keys.
 
 An entry has one expiry time for all its keys, so a receipt is stored with the expiry time of its counter. That time
 means nothing for the receipt: lookups ignore it, and the removal of expired records skips receipts.
@@ -16,25 +16,21 @@ means nothing for the receipt: lookups ignore it, and the removal of expired rec
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from hashlib import blake2b
 from itertools import chain, islice
 from struct import pack
 
 from kvbus.core.engine_ranges import iterate
-from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES
 from kvbus.core.typed.writes import incremented
 from kvbus.errors import BadRequest, ClientError, CorruptionError
 from kvbus.ports.engine import Engine
 from kvbus_modes.cp.frames import Answer, Found, GroupRequest
 from kvbus_modes.cp.raft.entries import Change, apply, expiry_of, read_record
+from kvbus_modes.cp.raft.receipt_keys import HOUR_MS, ReceiptKeys
 
 Find = Callable[[Sequence[bytes]], Sequence[bytes | None]]
 Numbers = list[bytes | ClientError]
 """The result of each increment in a request: the new value as text, or an error."""
 
-MAX_USER_KEY_BYTES = ENGINE_HEAD_BYTES + len(AFTER_KEYS) - 1
-"""The maximum length of a user's key as stored in the engine. The keys of receipts are longer."""
-_HOUR_MS = 3_600_000
 _BEFORE_ANY_EXPIRY_MS = 0
 _REMOVAL_BATCH_KEYS = 500
 
@@ -60,11 +56,14 @@ class PendingRecords:
         return [self._records[key] if key in self._records else found[key] for key in keys]
 
 
-def increments(request: GroupRequest, ahead: PendingRecords, time_ms: int) -> tuple[Change, Numbers]:
+def increments(
+    request: GroupRequest, ahead: PendingRecords, receipt_keys: ReceiptKeys, time_ms: int
+) -> tuple[Change, Numbers]:
     """Return one entry for all increments of one key, and the result of each increment."""
     key = request.keys[0]
     receipts = [
-        [] if increment_id is None else receipt_keys(key, increment_id, time_ms) for increment_id in request.expected
+        [] if increment_id is None else receipt_keys.candidates(key, increment_id, time_ms)
+        for increment_id in request.expected
     ]
     names = [name for each in receipts for name in each]
     record, *stored_receipts = ahead.find([key, *names])
@@ -105,11 +104,11 @@ def increment_answers(change: Change, numbers: Numbers, index: int) -> list[Answ
 class Receipts:
     """Finds obsolete receipts. A leader scans for them once an hour, one group at a time.
 
-    The callback ``heads`` returns the prefixes under which the engine stores a group's records.
+    The callback ``heads`` returns the prefixes of a group's user keys.
     """
 
-    def __init__(self, engine: Engine, heads: Callable[[int], Sequence[bytes]]) -> None:
-        self._engine, self._heads = engine, heads
+    def __init__(self, engine: Engine, heads: Callable[[int], Sequence[bytes]], receipt_keys: ReceiptKeys) -> None:
+        self._engine, self._heads, self._receipt_keys = engine, heads, receipt_keys
         # The hour in which each group was last scanned.
         self._hours: dict[int, int] = {}
         # The key at which each unfinished scan continues. Skipping the removed receipts again would be slow.
@@ -128,16 +127,15 @@ class Receipts:
 
     def find_obsolete(self, led: Sequence[int], wall_ms: int) -> tuple[int, list[bytes]]:
         """Return one of the groups in ``led`` and the keys of obsolete receipts in it."""
-        hour = wall_ms // _HOUR_MS
+        hour = wall_ms // HOUR_MS
         group = next((each for each in led if self._hours.get(each) != hour), None)
         if group is None:
             self._behind_since_ms = None
             return 0, []
-        end = AFTER_KEYS + pack(">I", max(0, hour - 1))
+        end = pack(">I", max(0, hour - 1))
         start = self._resume_at.pop(group, b"")
-        found = chain.from_iterable(
-            iterate(self._engine, max(start, head + AFTER_KEYS), head + end) for head in sorted(self._heads(group))
-        )
+        prefixes = sorted(prefix for head in self._heads(group) for prefix in self._receipt_keys.prefixes(head))
+        found = chain.from_iterable(iterate(self._engine, max(start, prefix), prefix + end) for prefix in prefixes)
         try:
             keys = [key for key, _ in islice(found, _REMOVAL_BATCH_KEYS)]
         except CorruptionError:
@@ -154,17 +152,6 @@ class Receipts:
 def read_receipt(record: bytes | None) -> Found:
     """Return a receipt's revision and values, regardless of its expiry time."""
     return read_record(record, _BEFORE_ANY_EXPIRY_MS)
-
-
-def receipt_keys(key: bytes, request_id: bytes, time_ms: int) -> list[bytes]:
-    """Return the key for a new receipt, followed by the other keys at which a receipt may already exist.
-
-    For an increment, ``key`` is the counter's engine key. For a transaction, it is the partition's key prefix.
-    """
-    digest = blake2b(pack("<I", len(key)) + key + request_id, digest_size=16).digest()
-    head, hour = key[:ENGINE_HEAD_BYTES] + AFTER_KEYS, time_ms // _HOUR_MS
-    # Also look in the next hour, because the previous leader's clock may have been ahead of this node's clock.
-    return [head + pack(">I", each) + digest for each in (hour, hour - 1, hour + 1)]
 
 
 def _sum(number: bytes, delta: bytes) -> bytes | ClientError:

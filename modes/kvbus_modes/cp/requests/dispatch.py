@@ -301,7 +301,9 @@ class Requests:
                 requests = self._refuse_unconfirmed_expiries(group, requests, now, out)
                 if not requests:
                     return
-            entries, proposals = build_proposals(requests, group.log, self._replicas.engine, self._replicas.wall_ms)
+            entries, proposals = build_proposals(
+                requests, group.log, self._replicas.engine, self._replicas.receipt_keys, self._replicas.wall_ms
+            )
             first = group.propose(entries, output)
         except CorruptionError as error:
             # Nothing was written, so the requests can keep waiting for the next leader.

@@ -10,6 +10,7 @@ from kvbus.core.transaction import TXN
 from kvbus.ports.engine import Engine
 from kvbus_modes.cp.frames import GroupRequest
 from kvbus_modes.cp.raft.entries import Change, expiry_of, read_record
+from kvbus_modes.cp.raft.receipt_keys import ReceiptKeys
 from kvbus_modes.cp.requests.counters import PendingRecords, increment_answers, increments
 from kvbus_modes.cp.requests.pending import Request
 from kvbus_modes.cp.requests.transactions import evaluate
@@ -32,7 +33,7 @@ class Proposal:
 
 
 def build_proposals(
-    requests: Sequence[Request], log: GroupLog, engine: Engine, time_ms: int
+    requests: Sequence[Request], log: GroupLog, engine: Engine, receipt_keys: ReceiptKeys, time_ms: int
 ) -> tuple[list[bytes], list[Proposal]]:
     """Return the entries to append to ``log`` and a proposal for each.
 
@@ -56,11 +57,11 @@ def build_proposals(
             if request.asked.kind == "keep_ttl":
                 change = _keeping_expiry(request.asked, ahead, time_ms)
             elif request.asked.kind == TXN:
-                change, request.answers = evaluate(request.asked, ahead, index, time_ms)
+                change, request.answers = evaluate(request.asked, ahead, receipt_keys, index, time_ms)
             elif request.asked.kind == "update":
-                change, request.answers = evaluate_updates(request.asked, ahead, index, time_ms)
+                change, request.answers = evaluate_updates(request.asked, ahead, receipt_keys, index, time_ms)
             else:
-                change, numbers = increments(request.asked, ahead, time_ms)
+                change, numbers = increments(request.asked, ahead, receipt_keys, time_ms)
                 request.answers = increment_answers(change, numbers, index)
         entries.append(change.encode())
         if ahead is not None:

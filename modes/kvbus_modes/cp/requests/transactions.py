@@ -22,7 +22,8 @@ from kvbus.core.transaction import MAX_BYTES, Transaction, TransactionCall
 from kvbus.errors import BadRequest, ClientError, Conflict, TooLarge
 from kvbus_modes.cp.frames import Answer, Found, GroupRequest
 from kvbus_modes.cp.raft.entries import REVISION_BYTES, Change, read_record
-from kvbus_modes.cp.requests.counters import PendingRecords, read_receipt, receipt_keys
+from kvbus_modes.cp.raft.receipt_keys import ReceiptKeys
+from kvbus_modes.cp.requests.counters import PendingRecords, read_receipt
 
 _ACTION = Struct("<BQ")
 """The start of a key's row: the flags and the TTL. The value of a put follows."""
@@ -73,12 +74,14 @@ def request_rows(
     return [*engine_keys, engine_keys[0][:ENGINE_HEAD_BYTES]], [*actions, scoped_id], [*expected, None]
 
 
-def evaluate(request: GroupRequest, ahead: PendingRecords, index: int, time_ms: int) -> tuple[Change, list[Answer]]:
+def evaluate(
+    request: GroupRequest, ahead: PendingRecords, receipt_keys: ReceiptKeys, index: int, time_ms: int
+) -> tuple[Change, list[Answer]]:
     """Return a transaction's entry, which will have the log index ``index``, and the result of each row."""
     keys, scoped_id = request.keys[:-1], request.values[-1]
     actions = [action or b"" for action in request.values[:-1]]
     conditions = request.expected[:-1]
-    receipts = [] if scoped_id is None else receipt_keys(request.keys[-1], scoped_id, time_ms)
+    receipts = [] if scoped_id is None else receipt_keys.candidates(request.keys[-1], scoped_id, time_ms)
     records = ahead.find([*keys, *receipts])
     current = [read_record(record, time_ms) for record in records[: len(keys)]]
     # Maps each key of the entry to its value and its expiry time.

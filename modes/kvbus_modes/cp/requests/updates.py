@@ -10,18 +10,19 @@ from kvbus.core.typed.writes import Draft, Edit, decode_write
 from kvbus.errors import ClientError, Corrupt
 from kvbus_modes.cp.frames import Answer, GroupRequest
 from kvbus_modes.cp.raft.entries import Change, expiry_of, read_record
-from kvbus_modes.cp.requests.counters import PendingRecords, read_receipt, receipt_keys
+from kvbus_modes.cp.raft.receipt_keys import ReceiptKeys
+from kvbus_modes.cp.requests.counters import PendingRecords, read_receipt
 
 
 def evaluate_updates(
-    request: GroupRequest, ahead: PendingRecords, index: int, time_ms: int
+    request: GroupRequest, ahead: PendingRecords, receipt_keys: ReceiptKeys, index: int, time_ms: int
 ) -> tuple[Change, list[Answer]]:
     """Return one entry for all updates of one key, which will have the log index ``index``, and the result of each.
 
     Only the last update that changes the key gets the entry's revision, and the others get 0.
     """
     key = request.keys[0]
-    receipts = [[] if once is None else receipt_keys(key, once, time_ms) for once in request.expected]
+    receipts = [[] if once is None else receipt_keys.candidates(key, once, time_ms) for once in request.expected]
     names = [name for each in receipts for name in each]
     record, *stored_receipts = ahead.find([key, *names])
     known = {name: read_receipt(found)[1] for name, found in zip(names, stored_receipts, strict=True)}

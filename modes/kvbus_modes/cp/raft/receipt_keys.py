@@ -1,0 +1,85 @@
+"""The engine keys of *receipts*, the records that deduplicate increments and transactions with an id.
+
+A receipt's *name* is the hour of the request (u32, big-endian) and a 16-byte hash of the request's key and id. Its
+engine key has one of two forms:
+
+- The *short* form is the partition's head with the top bit of the partition set, followed by the name.
+- The *long* form is the partition's head, ``AFTER_KEYS`` (1,025 bytes) and the name. Older releases know only this
+  form. A cluster with 65,536 partitions also needs it, because its heads have no spare bit.
+
+A leader looks for both forms, and writes the short form once every member supports it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from hashlib import blake2b
+from struct import pack
+
+from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES
+from kvbus.core.membership.features import SHORT_RECEIPTS
+from kvbus.core.types import NodeIndex
+
+HOUR_MS = 3_600_000
+_MAX_USER_KEY_BYTES = ENGINE_HEAD_BYTES + len(AFTER_KEYS) - 1
+_MAX_PARTITIONS_WITH_SPARE_BIT = 1 << 15
+_FLAG_BYTE, _FLAG = 4, 0x80
+"""The position and the value of the partition's top bit in a head."""
+
+
+class ReceiptKeys:
+    """Builds and recognizes the keys of receipts in a cluster with this number of ``partitions``.
+
+    ``all_support`` and ``peer_supports`` are the functions of :class:`kvbus.ports.mode.ModeContext`.
+    """
+
+    def __init__(
+        self,
+        partitions: int,
+        all_support: Callable[[str], bool] = lambda feature: True,
+        peer_supports: Callable[[NodeIndex, str], bool] = lambda peer, feature: True,
+    ) -> None:
+        self._has_short_form = partitions <= _MAX_PARTITIONS_WITH_SPARE_BIT
+        self._all_support, self._peer_supports = all_support, peer_supports
+
+    def candidates(self, key: bytes, request_id: bytes, time_ms: int) -> list[bytes]:
+        """Return the key for a new receipt, followed by the other keys at which a receipt may already exist.
+
+        For an increment, ``key`` is the counter's engine key. For a transaction, it is the partition's head.
+        """
+        digest = blake2b(pack("<I", len(key)) + key + request_id, digest_size=16).digest()
+        hour, prefixes = time_ms // HOUR_MS, self.prefixes(key[:ENGINE_HEAD_BYTES])
+        if self._all_support(SHORT_RECEIPTS):
+            prefixes.reverse()
+        # Also look in the next hour, because the previous leader's clock may have been ahead of this node's clock.
+        return [prefix + pack(">I", each) + digest for prefix in prefixes for each in (hour, hour - 1, hour + 1)]
+
+    def prefixes(self, head: bytes) -> list[bytes]:
+        """Return the prefixes that precede the names of a partition's receipts, with the long form first."""
+        return [head + AFTER_KEYS, *self.extra_heads(head)]
+
+    def extra_heads(self, head: bytes) -> list[bytes]:
+        """Return the heads, besides ``head`` itself, under which that partition's receipts are stored."""
+        return [_toggle_flag(head)] if self._has_short_form else []
+
+    def is_receipt(self, key: bytes) -> bool:
+        """Return whether an engine key belongs to a receipt."""
+        return self._is_short(key) or len(key) > _MAX_USER_KEY_BYTES
+
+    def for_peer(self, peer: NodeIndex, records: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+        """Return the records of a snapshot for ``peer``. A member that was downgraded gets the long form."""
+        if self._peer_supports(peer, SHORT_RECEIPTS):
+            return records
+        return ((self._long_form(key), record) for key, record in records)
+
+    def _long_form(self, key: bytes) -> bytes:
+        if not self._is_short(key):
+            return key
+        return _toggle_flag(key[:ENGINE_HEAD_BYTES]) + AFTER_KEYS + key[ENGINE_HEAD_BYTES:]
+
+    def _is_short(self, key: bytes) -> bool:
+        return self._has_short_form and key[_FLAG_BYTE] >= _FLAG
+
+
+def _toggle_flag(head: bytes) -> bytes:
+    return head[:_FLAG_BYTE] + bytes([head[_FLAG_BYTE] ^ _FLAG]) + head[_FLAG_BYTE + 1 :]
