@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 
 from kvbus.core.types import Lsn
-from kvbus_storage.lsm.merge import merge
 from kvbus_storage.memtable import Memtable
+from kvbus_storage.merge import merge
 from kvbus_storage.tombstone import REMOVED
 
 _CHUNKS_PER_SEEK = 4

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from kvbus.errors import CorruptionError
 from kvbus.ports.disk import Disk, ReadFile
-from kvbus_storage.lsm.merge import Chunk, merge
+from kvbus_storage.merge import Chunk, merge
 from kvbus_storage.table.format import Index, table_name
 from kvbus_storage.table.output import OutputPlan, write_tables
 from kvbus_storage.table.table import read_entries, read_footer, read_index

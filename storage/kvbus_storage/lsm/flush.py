@@ -20,7 +20,7 @@ from kvbus_storage.log.payload import (
     decode_range,
 )
 from kvbus_storage.log.reader import read_records, read_records_reversed
-from kvbus_storage.lsm.merge import Chunk
+from kvbus_storage.merge import Chunk
 from kvbus_storage.table.output import OutputPlan, write_tables
 from kvbus_storage.table.writer import TableMeta
 from kvbus_storage.tombstone import REMOVED

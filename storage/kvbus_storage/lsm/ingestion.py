@@ -10,7 +10,7 @@ from itertools import pairwise
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.ports.disk import Disk
 from kvbus_storage.lsm.compaction import table_chunks
-from kvbus_storage.lsm.merge import Chunk
+from kvbus_storage.merge import Chunk
 from kvbus_storage.table.output import OutputPlan, write_tables
 from kvbus_storage.table.table import read_footer, read_index
 from kvbus_storage.table.writer import TableMeta

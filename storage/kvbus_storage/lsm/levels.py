@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from kvbus.ports.engine import ReadPath, ReadTable
-from kvbus_storage.lsm.merge import Chunk
+from kvbus_storage.merge import Chunk
 from kvbus_storage.table.bloom import hash_key
 from kvbus_storage.table.format import table_name
 from kvbus_storage.table.table import Table

@@ -8,8 +8,8 @@ from operator import itemgetter
 
 from kvbus.core.types import Lsn
 from kvbus_storage.lsm.levels import FilterStats, Levels
-from kvbus_storage.lsm.merge import Chunk, merge
 from kvbus_storage.memtable import Memtable
+from kvbus_storage.merge import Chunk, merge
 from kvbus_storage.tombstone import REMOVED
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from kvbus.errors import CorruptionError
 from kvbus.ports.disk import Disk
 from kvbus.ports.worker import keep_on
-from kvbus_storage.lsm.merge import Chunk
+from kvbus_storage.merge import Chunk
 from kvbus_storage.table.compression import Compression
 from kvbus_storage.table.format import table_name
 from kvbus_storage.table.writer import LONG_SYNC_BYTES, TableMeta, TableWriter

@@ -19,8 +19,8 @@ from kvbus_storage import EngineOptions
 from kvbus_storage.lsm.compaction import CompactionTask, Input, compact, table_chunks
 from kvbus_storage.lsm.compaction_picker import Compaction, CompactionPicker, ManualCompaction, choose_guards
 from kvbus_storage.lsm.levels import FilterStats, Levels
-from kvbus_storage.lsm.merge import Chunk, merge
 from kvbus_storage.lsm.range_deletions import RangeTombstone, hidden_by
+from kvbus_storage.merge import Chunk, merge
 from kvbus_storage.table.cache import BlockCache
 from kvbus_storage.table.format import table_name
 from kvbus_storage.table.output import OutputPlan, write_tables

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kvbus.errors import CorruptionError
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage.format_error import FormatError
-from kvbus_storage.lsm.merge import Chunk
+from kvbus_storage.merge import Chunk
 from kvbus_storage.table.bloom import hash_key
 from kvbus_storage.table.cache import BlockCache
 from kvbus_storage.table.compression import Compression
