@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import typer
 
 from kvbus.errors import ClientError, ConfigError, KvbusError
+from kvbus.system.byte_text import readable
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -55,25 +56,6 @@ def print_stderr(text: str) -> None:
 def print_json(value: object) -> None:
     """Print one JSON object on one line."""
     typer.echo(json.dumps(value, ensure_ascii=False))
-
-
-def bytes_for_json(data: bytes) -> str | dict[str, str]:
-    """Convert bytes for JSON output: a string if they are valid UTF-8, otherwise ``{"b64": …}``."""
-    try:
-        return data.decode()
-    except UnicodeDecodeError:
-        from base64 import b64encode
-
-        return {"b64": b64encode(data).decode()}
-
-
-def readable(data: bytes) -> str:
-    """Convert bytes for display: text with unprintable characters escaped, or hex if they are not UTF-8."""
-    try:
-        text = data.decode()
-    except UnicodeDecodeError:
-        return f"0x{data.hex()}"
-    return text if text.isprintable() else "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
 
 
 def size_text(size_bytes: int) -> str:

@@ -1,1 +1,1 @@
-"""Shared operating system facilities: child processes, DNS, durable directories, shell quoting and text files."""
+"""Shared operating system facilities: child processes, DNS, durable directories, shell quoting and text encodings."""

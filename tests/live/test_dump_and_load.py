@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import typer
 
-from kvbus.cli.transfer.dump import open_output
 from kvbus.cli.transfer.load import load
+from kvbus.transfer.export import open_output
 from tests.live.command_server import environment
 from tests.live.local_cluster import LocalCluster, local_cluster, run_kvbus
 

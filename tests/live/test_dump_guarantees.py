@@ -9,7 +9,7 @@ from time import sleep
 import pytest
 
 from kvbus import Client, Conflict
-from kvbus.cli.transfer.dump import open_output
+from kvbus.transfer.export import open_output
 from tests.live.local_cluster import local_cluster, run_kvbus
 
 KEYSPACES = """

@@ -5,12 +5,12 @@ from itertools import product
 
 import pytest
 
-from kvbus.cli.transfer.dump_info import Dumps, with_dump_info
-from kvbus.cli.transfer.records import Record
 from kvbus.core.keyspace import AFTER_KEYS, Keyspace
 from kvbus.errors import BadRequest, ConfigError
 from kvbus.sim.world import World
 from kvbus.torture.workloads.watcher import Watcher
+from kvbus.transfer.dump_info import Dumps, with_dump_info
+from kvbus.transfer.records import Record
 from kvbus_modes.cp.raft import log_budget, snapshots
 from kvbus_modes.cp.requests import ranges
 from kvbus_storage.lsm.engine import LsmEngine

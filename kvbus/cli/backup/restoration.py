@@ -21,11 +21,12 @@ from kvbus.cli.backup.driver import Driver
 from kvbus.cli.backup.page_writer import BulkClient, Counts, PageWriter, with_retries
 from kvbus.cli.backup.repository import Repository
 from kvbus.cli.connection import Connection
-from kvbus.cli.output import print_stderr, readable, waiting
+from kvbus.cli.output import print_stderr, waiting
 from kvbus.client import AsyncClient
 from kvbus.core.typed.values import decode_value
 from kvbus.core.typed.writes import max_put_bytes
 from kvbus.errors import BadRequest, ClientError, ConfigError, NoQuorum, TooLarge
+from kvbus.system.byte_text import readable
 
 _PAGES_IN_FLIGHT = 3
 _DEADLINE_MS = 15_000

@@ -325,8 +325,8 @@ def kill(name: NameArgument, folder: FolderOption, output: OutputOption = Output
 
 
 def _faults_at(folder: Path, nodes: Sequence[LocalNode]) -> list[str]:
+    from kvbus.cli.admin_requests import broadcast, describe_faults
     from kvbus.cli.connection import Target, key_for
-    from kvbus.cli.faults.fault_requests import broadcast, describe_faults
 
     key = key_for(folder, None)
     answers = broadcast({node.name: Target(node.client, node.member_id(), key) for node in nodes}, "faults", {})

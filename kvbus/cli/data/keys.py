@@ -38,16 +38,15 @@ from kvbus.cli.output import (
     EXIT_ERROR,
     EXIT_NOT_FOUND,
     Output,
-    bytes_for_json,
     print_json,
     print_stderr,
-    readable,
     report_errors,
     say,
     table,
 )
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import Unsupported, WrongType
+from kvbus.system.byte_text import bytes_for_json, readable
 from kvbus.system.shell_quoting import shell_word
 
 if TYPE_CHECKING:

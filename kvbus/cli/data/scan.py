@@ -20,18 +20,9 @@ from kvbus.cli.options import (
     ReadQuorumOption,
     StaleOption,
 )
-from kvbus.cli.output import (
-    Output,
-    bytes_for_json,
-    no_match_message,
-    print_json,
-    print_stderr,
-    readable,
-    report_errors,
-    say,
-    table,
-)
+from kvbus.cli.output import Output, no_match_message, print_json, print_stderr, report_errors, say, table
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.system.byte_text import bytes_for_json, readable
 
 if TYPE_CHECKING:
     from kvbus.client import ScanEntry

@@ -25,19 +25,10 @@ from kvbus.cli.options import (
     WritePrimariesOption,
     WriteQuorumOption,
 )
-from kvbus.cli.output import (
-    DEGRADED_WRITE,
-    EXIT_NOT_FOUND,
-    Output,
-    bytes_for_json,
-    print_json,
-    print_stderr,
-    readable,
-    report_errors,
-    say,
-)
+from kvbus.cli.output import DEGRADED_WRITE, EXIT_NOT_FOUND, Output, print_json, print_stderr, report_errors, say
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.typed.values import TypedValue
+from kvbus.system.byte_text import bytes_for_json, readable
 
 if TYPE_CHECKING:
     from kvbus.client import UpdateReply

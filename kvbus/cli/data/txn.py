@@ -19,9 +19,10 @@ from kvbus.cli.options import (
     OutputOption,
     TtlOption,
 )
-from kvbus.cli.output import Output, bytes_for_json, print_json, readable, report_errors, say, table
+from kvbus.cli.output import Output, print_json, report_errors, say, table
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import Conflict
+from kvbus.system.byte_text import bytes_for_json, readable
 
 if TYPE_CHECKING:
     from kvbus.client import GetReply

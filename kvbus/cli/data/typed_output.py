@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvbus.cli.output import bytes_for_json, readable
+from kvbus.system.byte_text import bytes_for_json, readable
 
 if TYPE_CHECKING:
     from kvbus.core.typed.values import TypedValue

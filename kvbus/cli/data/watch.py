@@ -9,8 +9,9 @@ import typer
 from kvbus.cli.connection import connected
 from kvbus.cli.data.typed_output import collection_json, collection_of, collection_text
 from kvbus.cli.options import ConnectOption, FolderOption, KeyspaceOption, OutputOption
-from kvbus.cli.output import Output, bytes_for_json, print_json, readable, report_errors, say
+from kvbus.cli.output import Output, print_json, report_errors, say
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.system.byte_text import bytes_for_json, readable
 
 if TYPE_CHECKING:
     from kvbus.client.api.watch import Change

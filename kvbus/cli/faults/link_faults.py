@@ -8,8 +8,8 @@ from typing import Annotated, cast
 
 import typer
 
+from kvbus.cli.admin_requests import broadcast, failures, fault_text, members, require_accepted
 from kvbus.cli.connection import Target
-from kvbus.cli.faults.fault_requests import broadcast, failures, fault_text, members, require_accepted
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say, table
 from kvbus.core.faults.link_rules import MAX_MS, Rule

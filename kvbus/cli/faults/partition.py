@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
+from kvbus.cli.admin_requests import broadcast, current_and_former_members, failures, members, require_accepted
 from kvbus.cli.connection import Target
-from kvbus.cli.faults.fault_requests import broadcast, current_and_former_members, failures, members, require_accepted
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say
 from kvbus.core.faults.partition_spec import LinkDirection, parse_partition

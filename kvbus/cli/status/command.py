@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence, Set
 from typing import TYPE_CHECKING, cast
 
+from kvbus.cli.admin_requests import describe_faults
 from kvbus.cli.connection import NodeView, Progress, connected, keyspace_capabilities
-from kvbus.cli.faults.fault_requests import describe_faults
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
     ConnectOption,

@@ -8,8 +8,8 @@ from time import monotonic, time
 from typing import TYPE_CHECKING, Self, cast
 
 from kvbus.cli.connection import Connection, NodeView, Target, node_views
+from kvbus.cli.status.rates import StatsWindow
 from kvbus.cli.status.survey import NodeReport, Survey, clock_offset, failed_report, majority_view
-from kvbus.cli.status.top.rates import StatsWindow
 from kvbus.client.api.member_id import MemberId
 from kvbus.errors import ClientError, Unsupported
 

@@ -12,8 +12,8 @@ from typing import Annotated, Literal, cast
 
 import typer
 
+from kvbus.cli.admin_requests import NodeResult, broadcast, failures, members, require_accepted
 from kvbus.cli.connection import Target, connected_to
-from kvbus.cli.faults.fault_requests import NodeResult, broadcast, failures, members, require_accepted
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, table
 from kvbus.errors import ClientError, ConfigError

@@ -1,1 +1,1 @@
-"""The ``dump`` and ``load`` commands and their file formats."""
+"""The ``dump`` and ``load`` commands."""

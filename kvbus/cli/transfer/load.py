@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from functools import cache
 from io import BufferedReader
-from itertools import islice
 from pathlib import Path
 from time import monotonic, time
 from typing import TYPE_CHECKING, Annotated, cast
@@ -37,16 +36,13 @@ from kvbus.cli.output import (
     report_errors,
     say,
 )
-from kvbus.cli.transfer.background import request_thread
-from kvbus.cli.transfer.bulk_writer import BulkWriter, Tally
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
+from kvbus.transfer.bulk_writer import BulkWriter, Tally
 
 if TYPE_CHECKING:
-    from kvbus.cli.transfer.csv_tables import Entry
     from kvbus.client.api.options import WriteOptions
 
-_CHUNK_RECORDS = 4096
 _MAX_PROBLEMS_SHOWN = 10
 _INTERRUPTED = "interrupted"
 _TRUNCATED = (
@@ -128,10 +124,10 @@ def load(
     Invalid lines are reported and skipped, and all other records are stored. Existing values are overwritten, so it is
     safe to load the same file again.
     """
-    from kvbus.cli.transfer.csv_tables import Columns
-    from kvbus.cli.transfer.file_formats import entries
     from kvbus.cli.transfer.revisions import Revisions
     from kvbus.system.text_files import opened_text
+    from kvbus.transfer.csv_tables import Columns
+    from kvbus.transfer.file_formats import entries
 
     tally, place = Tally(), ks or DEFAULT_KEYSPACE
     with report_errors(output), _opened(file) as source, connected(folder, connect, place, "topology") as link:
@@ -157,7 +153,7 @@ def load(
             text = opened_text(source, encoding)
             found = entries(text, Columns(key, value, skip_others), _note, empty_values=empty_values)
             with _progress(source) as advance:
-                _write_all(found, store, tally, advance)
+                store.write_all(found, advance)
         except KeyboardInterrupt:
             tally.stopped = _INTERRUPTED
         except ConfigError as error:
@@ -177,21 +173,6 @@ def load(
         raise typer.Exit(EXIT_ERROR)
     if tally.failed:
         raise typer.Exit(exit_code(tally.failed[0]))
-
-
-def _write_all(found: Iterator[Entry], store: BulkWriter, tally: Tally, advance: Callable[[], None]) -> None:
-    """Write one chunk at a time, in file order, and parse the next chunk meanwhile."""
-    with request_thread() as thread:
-        chunk = list(islice(found, _CHUNK_RECORDS))
-        while chunk and not tally.stopped:
-            writing = thread.submit(store.write_chunk, chunk)
-            try:
-                chunk = list(islice(found, _CHUNK_RECORDS))
-                writing.exception()
-            finally:
-                # Wait even after Ctrl-C, so that the tally includes the chunk in flight.
-                writing.result()
-            advance()
 
 
 @cache

@@ -12,8 +12,8 @@ from time import time_ns
 from kvbus.backup.targets import raise_revisions
 from kvbus.cli.backup.driver import Driver
 from kvbus.cli.connection import Connection, keyspace_capabilities
-from kvbus.cli.transfer.records import Settings
 from kvbus.errors import ClientError, Unauthorized, Unsupported
+from kvbus.transfer.records import Settings
 
 
 class Revisions:

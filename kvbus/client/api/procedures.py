@@ -21,9 +21,8 @@ from kvbus.client.api.batch_errors import UnreadErrors
 from kvbus.client.api.modify import Absent, Merge, Modification, keep_value
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import NO_OPTIONS, Options, RequestParams
-from kvbus.client.api.requests import CallerOptions, Items, OperationFactory, Text
+from kvbus.client.api.requests import PROTOCOL_VERSION, CallerOptions, Items, OperationFactory, Text
 from kvbus.client.failures import Siblings
-from kvbus.client.machine.handshake import PROTOCOL_VERSION
 from kvbus.client.replies import Fields, GetReply, PutReply
 from kvbus.errors import ClientError, UnknownOp, Unsupported
 

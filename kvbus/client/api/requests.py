@@ -27,6 +27,8 @@ from kvbus.core.typed.values import TypedValue
 from kvbus.errors import BadRequest
 from kvbus.wire.typed_fields import WireValue, to_wire
 
+PROTOCOL_VERSION = 1
+
 Text = bytes | str
 """A key or a value. A ``str`` is stored as UTF-8 and is returned as ``bytes``."""
 

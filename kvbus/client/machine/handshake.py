@@ -11,13 +11,13 @@ from collections.abc import Mapping, Sequence
 from typing import cast
 
 from kvbus.client.api.member_id import Expected, MemberId
+from kvbus.client.api.requests import PROTOCOL_VERSION
 from kvbus.client.machine.batching import FRAME_KEYS
 from kvbus.client.machine.routing import RoutingTable
 from kvbus.client.replies import Fields
 from kvbus.errors import Overloaded
 from kvbus.wire.cbor import dumps
 
-PROTOCOL_VERSION = 1
 HELLO_ID = b"hello"
 """The request id of every hello. Operations have numeric ids."""
 _FIRST_PAUSE_SECONDS = 1.0

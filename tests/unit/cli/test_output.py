@@ -15,9 +15,10 @@ import typer
 from kvbus.cli.connection import NodeView, addresses
 from kvbus.cli.data.explain import explain_lines
 from kvbus.cli.data.keys import clock_text
-from kvbus.cli.output import Output, bytes_for_json, exit_code, readable, report_errors, table
+from kvbus.cli.output import Output, exit_code, report_errors, table
 from kvbus.cli.status.ring import replicas_of, ring_lines
 from kvbus.errors import ConfigError, Conflict, Internal, KvbusError, NoQuorum, RequestTimeout, error_from_map
+from kvbus.system.byte_text import bytes_for_json, readable
 from kvbus.system.shell_quoting import own_command, shell_word
 
 

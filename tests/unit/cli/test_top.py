@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from kvbus.cli.connection import NodeView, Progress
-from kvbus.cli.status.top.rates import StatsWindow
+from kvbus.cli.status.rates import StatsWindow
 from kvbus.cli.status.top.screen import frame
 from kvbus.core.metrics import Metrics
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 
-from kvbus.cli.output import Output, print_json, readable, say, table
+from kvbus.cli.output import Output, print_json, say, table
 from kvbus.client import GetReply, PutReply
 from kvbus.errors import ClientError, KvbusError, NoQuorum
+from kvbus.system.byte_text import readable
 
 Outcome = PutReply | GetReply | ClientError
 

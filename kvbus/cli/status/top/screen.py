@@ -12,8 +12,8 @@ from rich.text import Text
 from kvbus.autoscale.view import disk_utilisation
 from kvbus.cli.connection import NO_REBALANCING, NodeView, Progress
 from kvbus.cli.status.findings import absence, names
+from kvbus.cli.status.rates import WINDOW_SECONDS, StatsWindow
 from kvbus.cli.status.survey import lost_links
-from kvbus.cli.status.top.rates import WINDOW_SECONDS, StatsWindow
 
 _SENT = "ap_repaired_keys_total"
 _BAD, _BUSY, _GOOD = "bold red", "yellow", "green"

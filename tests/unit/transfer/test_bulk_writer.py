@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from kvbus.cli.transfer.bulk_writer import BulkWriter, Tally
-from kvbus.cli.transfer.records import Record, Version
 from kvbus.client.api.batch_errors import UnreadErrors
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
@@ -13,6 +11,8 @@ from kvbus.client.failures import Unreachable
 from kvbus.client.pipeline import Pipeline
 from kvbus.client.replies import Outcome, PutReply
 from kvbus.errors import RequestTimeout
+from kvbus.transfer.bulk_writer import BulkWriter, Tally
+from kvbus.transfer.records import Record, Version
 
 STORED = PutReply(b"ctx")
 UNREACHABLE = Unreachable("none could be reached")

@@ -11,9 +11,9 @@ from collections.abc import Callable, Mapping
 from decimal import Decimal, InvalidOperation
 from typing import NamedTuple, cast
 
-from kvbus.cli.output import bytes_for_json
-from kvbus.cli.transfer.number_formats import plain_number
 from kvbus.core.typed.values import TypedValue
+from kvbus.system.byte_text import bytes_for_json
+from kvbus.transfer.number_formats import plain_number
 
 FIELDS = ("key", "value", "ttl_ms", "key_b64", "value_b64", "siblings")
 KEYSPACE = "keyspace"

@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import cast
 
-from kvbus.cli.output import readable
-from kvbus.cli.transfer.records import BadRecord, Record, Version, bytes_of, key_of
+from kvbus.system.byte_text import readable
+from kvbus.transfer.records import BadRecord, Record, Version, bytes_of, key_of
 
 _ETCD_REPLY = frozenset({"header", "kvs", "more", "count"})
 _ETCD_ENTRY = frozenset({"key", "value", "createrevision", "modrevision", "version", "lease"})

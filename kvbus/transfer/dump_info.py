@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import cast
 
-from kvbus.cli.transfer.records import DumpInfo, Record, Settings
 from kvbus.core.capabilities import CONSISTENCY_SETTINGS, default_capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.system.shell_quoting import shell_word
+from kvbus.transfer.records import DumpInfo, Record, Settings
 
 Keyspaces = Mapping[str, Mapping[str, object]]
 """The keyspaces in a reply to ``hello``."""

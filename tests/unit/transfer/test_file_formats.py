@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvbus.cli.transfer.file_formats import entries
-from kvbus.cli.transfer.records import BadRecord, Record, Version, record_line
 from kvbus.errors import ConfigError
 from kvbus.system.text_files import opened_text
+from kvbus.transfer.file_formats import entries
+from kvbus.transfer.records import BadRecord, Record, Version, record_line
 
 PEAR = ("pear", "2.50", None)
 PLUM = ("plum", "a, b", 60_000)

@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from time import sleep, time
 from typing import TYPE_CHECKING, NamedTuple, cast
 
-from kvbus.cli.output import readable
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError, ConfigError, RequestTimeout, UnknownKeyspace
+from kvbus.system.byte_text import readable
+from kvbus.transfer.background import request_thread
 
 if TYPE_CHECKING:
-    from kvbus.cli.transfer.csv_tables import Entry
-    from kvbus.cli.transfer.records import Record, Settings
     from kvbus.client import PutReply
     from kvbus.client.api.options import WriteOptions
     from kvbus.client.pipeline import Pipeline, Ticket
     from kvbus.core.typed.values import TypedValue
+    from kvbus.transfer.csv_tables import Entry
+    from kvbus.transfer.records import Record, Settings
 
+_CHUNK_RECORDS = 4096
 _PAUSES_SECONDS = (0.2, 1.0, 2.0)
 """The delays between retries of a write whose outcome is unknown, for example after a node has crashed."""
 
@@ -83,7 +86,7 @@ class BulkWriter:
         clock: Callable[[], float] | None = time,
         prepare: Callable[[str, Settings], None] = lambda keyspace, source: None,
     ) -> None:
-        from kvbus.cli.transfer.dump_info import Dumps
+        from kvbus.transfer.dump_info import Dumps
 
         self.dumps = Dumps()
         self._clock = clock
@@ -95,6 +98,20 @@ class BulkWriter:
         self._options = options
         self._tally = tally
         self._wait = wait
+
+    def write_all(self, entries: Iterator[Entry], on_chunk: Callable[[], None]) -> None:
+        """Write one chunk at a time, in file order, and parse the next chunk meanwhile."""
+        with request_thread() as thread:
+            chunk = list(islice(entries, _CHUNK_RECORDS))
+            while chunk and not self._tally.stopped:
+                writing = thread.submit(self.write_chunk, chunk)
+                try:
+                    chunk = list(islice(entries, _CHUNK_RECORDS))
+                    writing.exception()
+                finally:
+                    # Wait even after Ctrl-C, so that the tally includes the chunk in flight.
+                    writing.result()
+                on_chunk()
 
     def write_chunk(self, chunk: Sequence[Entry]) -> None:
         """Write a chunk of records. If every write times out or reaches no node, stop the load.

@@ -9,9 +9,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import cast
 
-from kvbus.cli.transfer.csv_tables import Columns, Entry, header_in, rows
-from kvbus.cli.transfer.etcd_consul import EmptyValues, Note, exported
-from kvbus.cli.transfer.records import (
+from kvbus.errors import ConfigError
+from kvbus.transfer.csv_tables import Columns, Entry, header_in, rows
+from kvbus.transfer.etcd_consul import EmptyValues, Note, exported
+from kvbus.transfer.records import (
     COLLECTION_FIELDS,
     FIELDS,
     KNOWN,
@@ -25,7 +26,6 @@ from kvbus.cli.transfer.records import (
     utf8,
     value_of,
 )
-from kvbus.errors import ConfigError
 
 Line = tuple[int, str]
 

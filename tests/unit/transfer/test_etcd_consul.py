@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from kvbus.cli.transfer.file_formats import entries
-from kvbus.cli.transfer.records import BadRecord, Record, Version
+from kvbus.transfer.file_formats import entries
+from kvbus.transfer.records import BadRecord, Record, Version
 
 HEADER = {"cluster_id": 14841639068965178418, "member_id": 10276657743932975437, "revision": 4, "raft_term": 2}
 CART = {"key": "Y2FydA==", "create_revision": 2, "mod_revision": 2, "version": 1, "value": "YXBwbGU="}

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvbus.cli.transfer.csv_tables import Columns, Entry, table_rows
-from kvbus.cli.transfer.file_formats import entries
-from kvbus.cli.transfer.number_formats import plain_number
-from kvbus.cli.transfer.records import DUMP_FIELDS, FIELDS, KEYSPACE, BadRecord, DumpInfo, Record, Version
 from kvbus.errors import ConfigError
 from kvbus.system.text_files import opened_text
+from kvbus.transfer.csv_tables import Columns, Entry, table_rows
+from kvbus.transfer.file_formats import entries
+from kvbus.transfer.number_formats import plain_number
+from kvbus.transfer.records import DUMP_FIELDS, FIELDS, KEYSPACE, BadRecord, DumpInfo, Record, Version
 
 ITEMS = "\nSKU;Name;Größe;Value\n0017;Öl;2,50;x\n0018;Tee;;y\n"
 

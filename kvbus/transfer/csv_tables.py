@@ -10,7 +10,8 @@ from io import StringIO
 from itertools import zip_longest
 from typing import NamedTuple
 
-from kvbus.cli.transfer.records import (
+from kvbus.errors import ConfigError
+from kvbus.transfer.records import (
     COLLECTION_FIELDS,
     DUMP_INFO,
     KNOWN,
@@ -21,7 +22,6 @@ from kvbus.cli.transfer.records import (
     normalise_name,
     record_of,
 )
-from kvbus.errors import ConfigError
 
 Entry = tuple[int, Record | BadRecord]
 """A line number, with either the record that begins on that line or its parse error."""

@@ -1,0 +1,121 @@
+"""The export of a dump: scans become pages of records, which are encoded and written to a file atomically."""
+
+from __future__ import annotations
+
+import os
+import sys
+from codecs import BOM_UTF8
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from concurrent.futures import Executor
+from contextlib import contextmanager, suppress
+from itertools import islice
+from pathlib import Path
+from stat import S_IMODE, S_IRWXG
+from time import time_ns
+from typing import IO, cast
+
+from kvbus.client.replies import HoldsCollection, ScanEntry
+from kvbus.transfer.csv_tables import table_rows
+from kvbus.transfer.records import COLLECTION_FIELDS, DUMP_FIELDS, FIELDS, KEYSPACE, Record, Version, record_line
+
+_PAGE_KEYS = 1000
+_GZIP_LEVEL = 6
+
+
+def record_pages(
+    scans: Mapping[str, Iterator[ScanEntry]],
+    thread: Executor,
+    names_keyspaces: bool,
+    is_plain: bool,
+    reached: Callable[[str, bytes], None],
+) -> Iterator[list[Record]]:
+    """Yield non-empty pages of records. ``thread`` fetches the next page while the caller writes the current one."""
+
+    def fetch(entries: Iterator[ScanEntry]) -> tuple[int, list[ScanEntry]]:
+        # The time is taken before the request, so that a slow reply does not postpone an expiry.
+        return time_ns() // 1_000_000, list(islice(entries, _PAGE_KEYS))
+
+    for keyspace, entries in scans.items():
+        place = keyspace if names_keyspaces else None
+        fetched_at_ms, page = fetch(entries)
+        while page:
+            following = thread.submit(fetch, entries)
+            records: list[Record] = []
+            for entry in page:
+                collection = entry.collection if isinstance(entry, HoldsCollection) else None
+                ttls_ms = [entry.ttl_ms] if collection else entry.ttls_ms
+                is_timed = not is_plain and ttls_ms.count(None) < len(ttls_ms)
+                versions = tuple(map(Version, [collection] if collection else entry.values, ttls_ms))
+                records.append(Record(entry.key, versions, place, fetched_at_ms if is_timed else None))
+            yield records
+            reached(keyspace, page[-1].key)
+            fetched_at_ms, page = following.result()
+
+
+def output_format(
+    path: Path | None, names_keyspaces: bool, is_plain: bool, has_typed: bool
+) -> tuple[bytes, Callable[[Iterable[Record]], bytes]]:
+    """Return the file header and the record encoder. The file name selects CSV or JSON lines."""
+    if path is None or not path.name.lower().removesuffix(".gz").endswith(".csv"):
+        return b"", lambda records: b"".join(map(record_line, records))
+    columns = ((KEYSPACE,) if names_keyspaces else ()) + FIELDS + (COLLECTION_FIELDS if has_typed else ())
+    columns += () if is_plain else DUMP_FIELDS
+    # Without a byte order mark, spreadsheets assume that the file is in Windows-1252.
+    head = BOM_UTF8 + f"{','.join(columns)}\r\n".encode()
+    return head, lambda records: table_rows(columns, records).encode()
+
+
+@contextmanager
+def open_output(path: Path | None) -> Generator[IO[bytes]]:
+    """Open the output. A regular file is renamed into place only after it is complete and fsynced.
+
+    ``-`` means standard output. A file whose name ends in .gz is compressed. A replaced file keeps its
+    permissions.
+    """
+    if path is None or str(path) == "-":
+        yield sys.stdout.buffer
+        sys.stdout.buffer.flush()
+        return
+    if path.exists() and not path.is_file():
+        with path.open("wb") as device:
+            yield device
+        return
+    is_compressed = path.suffix == ".gz"
+    path = path.resolve()
+    part = path.with_name(f".{path.name}.{os.getpid()}")
+    try:
+        replaced = path.stat() if path.exists() else None
+        # When replacing a file, keep the new one private until it has the old permissions. A reader that opened the
+        # file before the chmod would keep its access.
+        part.touch(0o666 if replaced is None else 0o600)
+        with part.open("wb") as file:
+            if replaced is not None:
+                _copy_permissions(replaced, file.fileno())
+            if is_compressed:
+                from gzip import GzipFile
+
+                with GzipFile("", "wb", _GZIP_LEVEL, file) as packed:
+                    yield cast("IO[bytes]", packed)
+            else:
+                yield file
+            file.flush()
+            os.fsync(file.fileno())
+        os.replace(part, path)
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, str(path)) from error
+    finally:
+        part.unlink(missing_ok=True)
+
+
+def _copy_permissions(source: os.stat_result, descriptor: int) -> None:
+    """Copy the file mode from ``source``, and also its owner and group if this user is allowed to set them.
+
+    If the group cannot be copied, the group permissions are removed, so that a different group does not gain access.
+    """
+    for owner, group in ((-1, source.st_gid), (source.st_uid, -1)):
+        with suppress(OSError):
+            os.fchown(descriptor, owner, group)
+    withheld = 0 if os.fstat(descriptor).st_gid == source.st_gid else S_IRWXG
+    # Some file systems have no modes and refuse the call.
+    with suppress(PermissionError):
+        os.fchmod(descriptor, S_IMODE(source.st_mode) & ~withheld)
