@@ -233,7 +233,7 @@ def keyspace_capabilities(hello: Mapping[str, object], keyspace: str) -> Capabil
     return Capabilities.from_map(reported[mode]) if mode in reported else default_capabilities(mode)
 
 
-class Connection:
+class ClusterConnection:
     """A client connected to one coordinator node, with cached information about the cluster."""
 
     def __init__(self, client: Client, keyspace: str, address: str, key: str | Path | None) -> None:
@@ -329,7 +329,7 @@ def _name(nodes: Sequence[NodeView], server: int) -> str:
 @contextmanager
 def connected(
     folder: Path | None, connect: str | None, keyspace: str, routing: Routing = "direct"
-) -> Generator[Connection]:
+) -> Generator[ClusterConnection]:
     """Connect to the first address that responds. With ``direct`` routing, that node coordinates all requests.
 
     Raises:
@@ -350,7 +350,7 @@ def connected(
 
 
 @contextmanager
-def connected_to(target: Target) -> Generator[Connection]:
+def connected_to(target: Target) -> Generator[ClusterConnection]:
     """Connect to one specific node, and reject any other process that responds at its address."""
     with _opened([target.address], {target.address: target.member}, DEFAULT_KEYSPACE, "direct", target.key) as link:
         yield link
@@ -359,10 +359,10 @@ def connected_to(target: Target) -> Generator[Connection]:
 @contextmanager
 def _opened(
     tried: Sequence[str], expected: Expected, keyspace: str, routing: Routing, key: str | Path | None
-) -> Generator[Connection]:
+) -> Generator[ClusterConnection]:
     from kvbus.client import Client
 
     hosts = ",".join(each.removeprefix("tcp://") for each in tried)
     url = f"kvbus://{hosts}/{quote(keyspace, safe='', errors='replace')}"
     with Client.from_url(url, routing=routing, expected=expected, key=key) as client:
-        yield Connection(client, keyspace, tried[0], key)
+        yield ClusterConnection(client, keyspace, tried[0], key)

@@ -13,7 +13,7 @@ from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.state_machine import SWEEP_SECONDS, ClientMachine, Routing
 from kvbus.client.sync.operations import BlockingOperations
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
-from kvbus.sim.network import Connection, Network
+from kvbus.sim.network import Network, SimConnection
 from kvbus.sim.timeline import Timeline
 
 
@@ -57,7 +57,7 @@ class ClientShell:
         self.timeline = timeline
         self._network = network
         self._port = port
-        self._connections: dict[str, Connection] = {}
+        self._connections: dict[str, SimConnection] = {}
         self._flush_planned = self._sweep_planned = False
         network.seat(end, beside)
         network.appear(end)

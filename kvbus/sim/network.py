@@ -64,7 +64,7 @@ class BadLine:
     clog: bool = False
 
 
-class Connection:
+class SimConnection:
     """A connection from the initiator ``near`` to ``far``. :meth:`Network.connect` creates it."""
 
     __slots__ = (
@@ -98,13 +98,17 @@ class Connection:
         self.held: list[tuple[bool, Callable[[], object]]] = []
 
 
+Connection = SimConnection
+"""The name of :class:`SimConnection` in version 0.1.0."""
+
+
 class Network:
     """All connections of a simulated cluster. ``lost_messages`` counts the messages that were dropped."""
 
     def __init__(self, timeline: Timeline, rng: Random) -> None:
         self._timeline = timeline
         self._rng = rng
-        self._connections: dict[Way, Connection] = {}
+        self._connections: dict[Way, SimConnection] = {}
         self._present: dict[int, None] = {}
         self._paused: dict[int, None] = {}
         self._seats: dict[int, int | None] = {}
@@ -115,17 +119,17 @@ class Network:
 
     def connect(
         self, near: int, far: int, *, greet: Callable[[], bool], on_change: Callable[[bool], object]
-    ) -> Connection:
+    ) -> SimConnection:
         """Open a connection from ``near`` to ``far`` that reconnects automatically.
 
         ``greet`` is called on each attempt and returns whether the far endpoint accepts the connection. ``on_change``
         is called with True when the connection is established and with False when it is lost.
         """
-        connection = self._connections[near, far] = Connection(near, far, greet, on_change)
+        connection = self._connections[near, far] = SimConnection(near, far, greet, on_change)
         self._schedule_connect(connection)
         return connection
 
-    def disconnect(self, connection: Connection) -> None:
+    def disconnect(self, connection: SimConnection) -> None:
         """Close a connection permanently and drop its messages in flight."""
         connection.is_up, connection.life = False, None
         self._connections.pop((connection.near, connection.far), None)
@@ -141,7 +145,7 @@ class Network:
         """
         self._seats[end] = beside
 
-    def send(self, connection: Connection, forth: bool, arrive: Callable[[], object]) -> bool:
+    def send(self, connection: SimConnection, forth: bool, arrive: Callable[[], object]) -> bool:
         """Send a message from ``near`` to ``far`` if ``forth`` is true, and from ``far`` to ``near`` otherwise.
 
         Return False if the connection is down. True does not guarantee delivery.
@@ -218,27 +222,27 @@ class Network:
         """Apply the faults in ``rule`` to the messages along ``ways``."""
         self._rules.update(dict.fromkeys(ways, rule))
 
-    def _connections_of(self, end: int) -> list[Connection]:
+    def _connections_of(self, end: int) -> list[SimConnection]:
         return [each for each in self._connections.values() if end in (each.near, each.far)]
 
-    def _way(self, connection: Connection, forth: bool) -> Way:
+    def _way(self, connection: SimConnection, forth: bool) -> Way:
         near = self._seats.get(connection.near, connection.near)
         if near is None:
             return (-1, -1)
         return (near, connection.far) if forth else (connection.far, near)
 
-    def _is_cut(self, connection: Connection, forth: bool) -> bool:
+    def _is_cut(self, connection: SimConnection, forth: bool) -> bool:
         return bool(self._cut) and self._way(connection, forth) in self._cut
 
-    def _is_blocked(self, connection: Connection) -> bool:
+    def _is_blocked(self, connection: SimConnection) -> bool:
         return bool(self._cut) and (self._is_cut(connection, True) or self._is_cut(connection, False))
 
-    def _is_broken(self, connection: Connection) -> bool:
+    def _is_broken(self, connection: SimConnection) -> bool:
         ends = (connection.near, connection.far)
         return any(end not in self._present or end in self._paused for end in ends) or self._is_blocked(connection)
 
     def _send_with_faults(
-        self, connection: Connection, forth: bool, arrive: Callable[[], object], delay: float, rule: BadLine
+        self, connection: SimConnection, forth: bool, arrive: Callable[[], object], delay: float, rule: BadLine
     ) -> bool:
         if rule.clog:
             connection.held.append((forth, arrive))
@@ -258,7 +262,7 @@ class Network:
             at += rng.random() * rng.choice(_DUPLICATE_DELAY_SECONDS)
         return True
 
-    def _arrive(self, connection: Connection, life: object, forth: bool, arrive: Callable[[], object]) -> None:
+    def _arrive(self, connection: SimConnection, life: object, forth: bool, arrive: Callable[[], object]) -> None:
         if connection.life is not life or life is None:
             self.lost_messages += 1
         elif self._cut and self._is_cut(connection, forth):
@@ -266,7 +270,7 @@ class Network:
         else:
             arrive()
 
-    def _schedule_connect(self, connection: Connection) -> None:
+    def _schedule_connect(self, connection: SimConnection) -> None:
         """Schedule a connection attempt if the connection is down and can be established now."""
         if not connection.is_up and not connection.trying and not self._is_broken(connection):
             connection.trying = True
@@ -274,7 +278,7 @@ class Network:
                 self._timeline.now + self._rng.uniform(*_RECONNECT_SECONDS), partial(self._establish, connection)
             )
 
-    def _establish(self, connection: Connection) -> None:
+    def _establish(self, connection: SimConnection) -> None:
         connection.trying = False
         is_kept = self._connections.get((connection.near, connection.far)) is connection
         if not is_kept or connection.is_up or self._is_broken(connection):
@@ -287,7 +291,7 @@ class Network:
         connection.held.clear()
         connection.on_change(True)
 
-    def _start_heartbeat_timeout(self, connection: Connection) -> None:
+    def _start_heartbeat_timeout(self, connection: SimConnection) -> None:
         if not connection.is_up or connection.silent_since is not None:
             return
         mark = connection.silent_since = object()
@@ -295,14 +299,14 @@ class Network:
         life = connection.life
         self._timeline.at(self._timeline.now + wait, partial(self._miss_heartbeats, connection, life, mark))
 
-    def _miss_heartbeats(self, connection: Connection, life: object, mark: object) -> None:
+    def _miss_heartbeats(self, connection: SimConnection, life: object, mark: object) -> None:
         if connection.silent_since is mark:
             self._lose(connection, life)
 
-    def _lose_soon(self, connection: Connection, seconds: float) -> None:
+    def _lose_soon(self, connection: SimConnection, seconds: float) -> None:
         self._timeline.at(self._timeline.now + seconds, partial(self._lose, connection, connection.life))
 
-    def _lose(self, connection: Connection, life: object) -> None:
+    def _lose(self, connection: SimConnection, life: object) -> None:
         if connection.life is not life or not connection.is_up:
             return
         connection.is_up, connection.life, connection.silent_since = False, None, None
@@ -311,7 +315,7 @@ class Network:
         connection.on_change(False)
         self._schedule_connect(connection)
 
-    def _recover(self, connections: list[Connection]) -> None:
+    def _recover(self, connections: list[SimConnection]) -> None:
         for connection in connections:
             if self._is_broken(connection):
                 continue

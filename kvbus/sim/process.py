@@ -39,7 +39,7 @@ from kvbus.ports.mode import ModePlugin
 from kvbus.sim.arrivals import Arrivals
 from kvbus.sim.clock import NodeClock
 from kvbus.sim.disk import MemoryDisk
-from kvbus.sim.network import Connection
+from kvbus.sim.network import SimConnection
 from kvbus.sim.syncer import VirtualSyncer
 from kvbus.sim.timeline import Timeline
 from kvbus.sim.trace import Trace
@@ -91,7 +91,7 @@ class Process:
         self.disk, self.clock = MemoryDisk(), NodeClock(timeline)
         self.clock.reboot(rng.uniform(*_UPTIME_SECONDS))
         self.usual_sync_seconds = self.sync_seconds = _SYNC_SECONDS
-        self.peers: dict[NodeIndex, Connection] = {}
+        self.peers: dict[NodeIndex, SimConnection] = {}
         self.topology = topology
         self._timeline, self._rng, self._trace = timeline, rng, trace
         self._send_peer, self._send_reply, self._publish = send_peer, send_reply, publish

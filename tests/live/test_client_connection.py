@@ -9,7 +9,7 @@ import pytest
 import zmq
 
 from kvbus.client.machine.node_selection import LinkState
-from kvbus.client.transport.connection import Connection
+from kvbus.client.transport.connection import DealerConnection
 from kvbus.client.transport.credentials import Credentials
 from tests.live.ports import free_base_port
 
@@ -37,7 +37,7 @@ def node_at(context: Context, address: str) -> zmq.Socket[bytes]:
     return node
 
 
-def wait_for(connection: Connection, state: LinkState) -> None:
+def wait_for(connection: DealerConnection, state: LinkState) -> None:
     give_up = monotonic() + 10
     while state not in connection.changes():
         assert monotonic() < give_up, f"the connection did not become {state}"
@@ -53,7 +53,7 @@ def heard(node: zmq.Socket[bytes]) -> list[bytes]:
 
 
 def test_send_fails_if_the_node_was_never_reachable(context: Context, address: str) -> None:
-    connection = Connection(context, address, address, Credentials(""))
+    connection = DealerConnection(context, address, address, Credentials(""))
     assert [connection.send(b"early %d" % number) for number in range(3)] == [False] * 3
     wait_for(connection, LinkState.DOWN)
     connection.close()
@@ -61,7 +61,7 @@ def test_send_fails_if_the_node_was_never_reachable(context: Context, address: s
 
 def test_lost_connection_never_reaches_a_new_node_at_the_same_address(context: Context, address: str) -> None:
     with node_at(context, address) as node:
-        connection = Connection(context, address, address, Credentials(""))
+        connection = DealerConnection(context, address, address, Credentials(""))
         wait_for(connection, LinkState.CONNECTED)
         assert connection.send(b"before")
         assert heard(node) == [b"before"]

@@ -37,14 +37,14 @@ dealer.connect(f"tcp://127.0.0.1:{port}")
 flood_and_go(dealer)
 """
 _CLIENT = """
-from kvbus.client.transport.connection import Connection
+from kvbus.client.transport.connection import DealerConnection
 from kvbus.client.transport.credentials import Credentials
 
 router = other.socket(zmq.ROUTER)
 router.set_hwm(0)
 port = router.bind_to_random_port("tcp://127.0.0.1")
 address = f"tcp://127.0.0.1:{port}"
-connection = Connection(own, address, address, Credentials(""))
+connection = DealerConnection(own, address, address, Credentials(""))
 connection.monitor.poll(5000)
 connection.socket.send(b"here I am")
 name, _ = router.recv_multipart()

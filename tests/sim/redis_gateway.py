@@ -13,7 +13,7 @@ from kvbus.client.api.scan import Scan, ScanPage
 from kvbus.core.keyspace import Keyspace
 from kvbus.gateway.context import Gateway
 from kvbus.gateway.metrics import Metrics
-from kvbus.gateway.redis.connection import Connection
+from kvbus.gateway.redis.connection import RedisConnection
 from kvbus.gateway.redis.service import Service
 from kvbus.gateway.settings import Address, Settings
 from kvbus.gateway.users import User, Users
@@ -87,7 +87,7 @@ class Wire(asyncio.Transport):
         self._reader = hiredis.Reader(replyError=Error, notEnoughData=...)
         self._is_reading = True
         self._is_closing = False
-        self._protocol = gateway.run(lambda: Connection(gateway.service, set()))
+        self._protocol = gateway.run(lambda: RedisConnection(gateway.service, set()))
         self._protocol.connection_made(self)
 
     def __call__(self, *arguments):

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvbus.cli.backup.listing import LocationArgument, describe, report_degraded
-from kvbus.cli.connection import Connection, connected
+from kvbus.cli.connection import ClusterConnection, connected
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say, size_text, waiting
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
@@ -115,7 +115,7 @@ def apply_keep(repository: Repository, keep: int, new: Manifest, earlier: Collec
 
 
 async def _back_up(
-    link: Connection, repository: Repository, options: BackupOptions, progress: Callable[[int, int], None]
+    link: ClusterConnection, repository: Repository, options: BackupOptions, progress: Callable[[int, int], None]
 ) -> Manifest:
     from kvbus.backup.procedure import Backup
     from kvbus.backup.survey import survey

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Self, TypeVar, cast
 
 from kvbus.backup.steps import Ask, Discover, Get, Parallel, Procedure, Sleep, Step
-from kvbus.cli.connection import Connection, Target
+from kvbus.cli.connection import ClusterConnection, Target
 from kvbus.client import AsyncClient
 from kvbus.errors import ClientError
 
@@ -23,7 +23,7 @@ class Driver:
     Only a procedure that stores pages needs a ``repository``.
     """
 
-    def __init__(self, link: Connection, repository: Repository | None = None) -> None:
+    def __init__(self, link: ClusterConnection, repository: Repository | None = None) -> None:
         self._link, self._repository = link, repository
         self._targets: dict[str, Target] = {}
         self._clients: dict[Target, AsyncClient] = {}

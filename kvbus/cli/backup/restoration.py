@@ -20,7 +20,7 @@ from kvbus.backup.targets import Target, check_targets, prepare_targets, quorums
 from kvbus.cli.backup.driver import Driver
 from kvbus.cli.backup.page_writer import BulkClient, Counts, PageWriter, with_retries
 from kvbus.cli.backup.repository import Repository
-from kvbus.cli.connection import Connection
+from kvbus.cli.connection import ClusterConnection
 from kvbus.cli.output import print_stderr, waiting
 from kvbus.client import AsyncClient
 from kvbus.core.typed.values import decode_value
@@ -33,7 +33,7 @@ _DEADLINE_MS = 15_000
 _ADVICE = "the restore is unfinished, so run the same command again"
 
 
-def open_client(link: Connection, kind: type[AsyncClient] = AsyncClient) -> AsyncClient:
+def open_client(link: ClusterConnection, kind: type[AsyncClient] = AsyncClient) -> AsyncClient:
     """Return a client that is connected to all members."""
     members = {target.address: target.member for target in map(link.target, link.members)}
     return kind(list(members), deadline_ms=_DEADLINE_MS, expected=members, key=link.key)
@@ -61,7 +61,7 @@ class Restoration:
     if_absent: bool
     clock: Callable[[], int]
 
-    async def run(self, link: Connection, driver: Driver, found: Survey) -> dict[str, Counts]:
+    async def run(self, link: ClusterConnection, driver: Driver, found: Survey) -> dict[str, Counts]:
         """Restore the keyspaces, and return the counts by target keyspace.
 
         Raises:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 import typer
 
 from kvbus.cli.backup.listing import LocationArgument, report_degraded
-from kvbus.cli.connection import Connection, connected
+from kvbus.cli.connection import ClusterConnection, connected
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
 from kvbus.cli.output import EXIT_NOT_FOUND, Output, print_json, print_stderr, report_errors, say
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
@@ -112,7 +112,7 @@ def restore(
 
 
 async def _restore(
-    link: Connection, repository: Repository, name: str, selection: _Selection, *, is_default: bool
+    link: ClusterConnection, repository: Repository, name: str, selection: _Selection, *, is_default: bool
 ) -> tuple[Manifest, dict[str, Counts]]:
     """Restore the backup ``name``. If the user did not choose it (``is_default``), check that choice first."""
     from kvbus.backup.survey import survey
@@ -160,7 +160,7 @@ def _cluster_clock(found: Survey, started: float) -> Callable[[], int]:
 
 
 async def _interrupted_restore(
-    link: Connection, found: Survey, catalog: Catalog, selection: _Selection
+    link: ClusterConnection, found: Survey, catalog: Catalog, selection: _Selection
 ) -> Manifest | None:
     """Return the backup that an earlier run of the same command has left unfinished, or None."""
     from kvbus.backup.marker import Marker

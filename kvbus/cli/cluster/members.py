@@ -17,7 +17,7 @@ import typer
 
 from kvbus.cli.cluster.local import FolderOption as LocalFolderOption
 from kvbus.cli.cluster.local import print_node_result
-from kvbus.cli.connection import Connection, cluster_location, connected, keyspace_capabilities, moving_replicas
+from kvbus.cli.connection import ClusterConnection, cluster_location, connected, keyspace_capabilities, moving_replicas
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
 from kvbus.cli.output import EXIT_ERROR, EXIT_INTERRUPTED, Output, print_json, print_stderr, report_errors, say, waiting
 from kvbus.cli.status.ring import move_lines, moves
@@ -209,7 +209,7 @@ def _parse_replicas(text: str) -> int | dict[str, int]:
     return counts
 
 
-def _replicas_warnings(link: Connection, wanted: int | Mapping[str, int]) -> list[str]:
+def _replicas_warnings(link: ClusterConnection, wanted: int | Mapping[str, int]) -> list[str]:
     """Return warnings if ``wanted`` needs more nodes, or if losing one data centre would stop CP keyspaces."""
     holders = Counter(node.dc for node in link.members if not (node.is_witness or node.is_leaving))
     places = (
@@ -273,7 +273,7 @@ def _request_change(
     return None if preview else cast("int", reply["epoch"])
 
 
-def _print_preview(link: Connection, reply: Mapping[str, object], output: Output) -> None:
+def _print_preview(link: ClusterConnection, reply: Mapping[str, object], output: Output) -> None:
     counts = moves(link.nodes, moving_replicas(reply))
     if output is Output.JSON:
         print_json({"moves": [{"from": source, "to": target, "replicas": n} for (source, target), n in counts.items()]})

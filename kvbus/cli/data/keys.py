@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
-from kvbus.cli.connection import Connection, connected
+from kvbus.cli.connection import ClusterConnection, connected
 from kvbus.cli.data.typed_output import collection_json, collection_lines, collection_of, collection_text
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
@@ -331,7 +331,7 @@ def _context(given: str | None) -> bytes | None:
         raise typer.BadParameter("must be the hexadecimal ctx of an earlier reply", param_hint="--ctx") from None
 
 
-def _version(link: Connection, reply: PutReply | GetReply, debug: bool) -> dict[str, object]:
+def _version(link: ClusterConnection, reply: PutReply | GetReply, debug: bool) -> dict[str, object]:
     version: dict[str, object] = {
         "ctx": reply.ctx.hex() if reply.ctx is not None else None,
         "clock": link.clock(reply.ctx),
@@ -351,7 +351,7 @@ def _version(link: Connection, reply: PutReply | GetReply, debug: bool) -> dict[
     return version
 
 
-def _get_map(link: Connection, key: str, reply: GetReply, debug: bool) -> dict[str, object]:
+def _get_map(link: ClusterConnection, key: str, reply: GetReply, debug: bool) -> dict[str, object]:
     found: dict[str, object] = {
         "key": bytes_for_json(_bytes(key)),
         "values": [bytes_for_json(value) for value in reply.values],
@@ -365,7 +365,7 @@ def _get_map(link: Connection, key: str, reply: GetReply, debug: bool) -> dict[s
     return found
 
 
-def _print_write(link: Connection, done: str, key: str, reply: PutReply, debug: bool, output: Output) -> None:
+def _print_write(link: ClusterConnection, done: str, key: str, reply: PutReply, debug: bool, output: Output) -> None:
     if output is Output.JSON:
         print_json({"key": bytes_for_json(_bytes(key)), **_version(link, reply, debug)})
         return
@@ -386,7 +386,7 @@ def _resolving_put(key: str, reply: GetReply, folder: Path | None, connect: str 
     return f"{' '.join(map(shell_word, words))} VALUE"
 
 
-def _write_value(link: Connection, key: str, reply: GetReply, resolving_put: str) -> None:
+def _write_value(link: ClusterConnection, key: str, reply: GetReply, resolving_put: str) -> None:
     """Write only the value's bytes to standard output. All messages go to standard error."""
     if len(reply.values) > 1:
         siblings = f"{len(reply.values)} siblings, which -o json shows"
@@ -401,11 +401,11 @@ def _write_value(link: Connection, key: str, reply: GetReply, resolving_put: str
     _print_reply_details(link, reply, False, "answered")
 
 
-def _print_not_found(link: Connection, key: str) -> None:
+def _print_not_found(link: ClusterConnection, key: str) -> None:
     print_stderr(f"kvbus: {readable(_bytes(key))} has no value in keyspace {link.keyspace}")
 
 
-def _print_values(link: Connection, key: str, reply: GetReply, debug: bool, resolving_put: str) -> None:
+def _print_values(link: ClusterConnection, key: str, reply: GetReply, debug: bool, resolving_put: str) -> None:
     name = readable(_bytes(key))
     collection = collection_of(reply)
     shown = [collection_text(collection)] if collection else [readable(value) for value in reply.values]
@@ -429,7 +429,7 @@ def _print_values(link: Connection, key: str, reply: GetReply, debug: bool, reso
         draw(reply.explain)
 
 
-def _print_reply_details(link: Connection, reply: PutReply | GetReply, debug: bool, did: str) -> None:
+def _print_reply_details(link: ClusterConnection, reply: PutReply | GetReply, debug: bool, did: str) -> None:
     """Print a warning if the reply is degraded. With ``--receipt``, print which replicas responded.
 
     With ``--debug``, also print the causal context and the writes that it records.

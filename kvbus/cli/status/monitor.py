@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from time import monotonic, time
 from typing import TYPE_CHECKING, Self, cast
 
-from kvbus.cli.connection import Connection, NodeView, Target, node_views
+from kvbus.cli.connection import ClusterConnection, NodeView, Target, node_views
 from kvbus.cli.status.rates import StatsWindow
 from kvbus.cli.status.survey import NodeReport, Survey, clock_offset, failed_report, majority_view
 from kvbus.client.api.member_id import MemberId
@@ -28,7 +28,7 @@ class Monitor:
         accept_faults: The members that had fault injection enabled when they last responded.
     """
 
-    def __init__(self, link: Connection, deadline_ms: int) -> None:
+    def __init__(self, link: ClusterConnection, deadline_ms: int) -> None:
         self.cluster = str(link.hello["cluster"])
         self.windows: dict[str, StatsWindow] = {}
         self.accept_faults: set[str] = set()

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import cast
 
-from kvbus.cli.connection import Connection, NodeView, connected, moving_replicas
+from kvbus.cli.connection import ClusterConnection, NodeView, connected, moving_replicas
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
 from kvbus.cli.output import Output, console, print_json, report_errors, say, table
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
@@ -60,7 +60,9 @@ def move_lines(counts: Mapping[tuple[str, str], int]) -> list[str]:
     return [f"  {source or 'new replicas'} → {target}: {count}" for (source, target), count in counts.items()]
 
 
-def _loads(link: Connection, nodes: Sequence[NodeView], owners: Sequence[Sequence[int]]) -> list[dict[str, object]]:
+def _loads(
+    link: ClusterConnection, nodes: Sequence[NodeView], owners: Sequence[Sequence[int]]
+) -> list[dict[str, object]]:
     from kvbus.core.placement.table import LoadBound, PlacedNode, load_bounds
 
     held = Counter(index for row in owners for index in row)

@@ -9,7 +9,7 @@ from statistics import median_low
 from time import time
 from typing import NamedTuple, cast
 
-from kvbus.cli.connection import Connection, NodeView, Target, connected_to, listens
+from kvbus.cli.connection import ClusterConnection, NodeView, Target, connected_to, listens
 from kvbus.errors import ClientError, Unsupported
 
 _MAX_THREADS = 16
@@ -68,7 +68,7 @@ class Survey(NamedTuple):
     reports: Mapping[str, NodeReport]
 
 
-def survey(link: Connection, deadline_ms: int) -> Survey:
+def survey(link: ClusterConnection, deadline_ms: int) -> Survey:
     """Query all members, including those that the first node does not know about."""
     from concurrent.futures import ThreadPoolExecutor
 
@@ -170,7 +170,7 @@ def _query_node(target: Target, deadline_ms: int) -> NodeReport:
         return failed_report(error)
 
 
-def _rules(link: Connection, deadline_ms: int) -> Sequence[Mapping[str, object]]:
+def _rules(link: ClusterConnection, deadline_ms: int) -> Sequence[Mapping[str, object]]:
     try:
         found = link.client.admin("faults", deadline_ms=deadline_ms)
     except Unsupported:

@@ -11,7 +11,7 @@ from typing import Annotated, cast
 
 import typer
 
-from kvbus.cli.connection import Connection, connected, keyspace_capabilities
+from kvbus.cli.connection import ClusterConnection, connected, keyspace_capabilities
 from kvbus.cli.options import (
     ConnectOption,
     DeadlineOption,
@@ -100,7 +100,7 @@ def dump(
 
 
 @contextmanager
-def _progress(link: Connection) -> Generator[Callable[[str, bytes], None]]:
+def _progress(link: ClusterConnection) -> Generator[Callable[[str, bytes], None]]:
     """Yield a ``reached(keyspace, key)`` callback that draws a progress bar if standard error is a terminal."""
     if not sys.stderr.isatty():
         yield lambda keyspace, key: None

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
-from kvbus.cli.connection import Connection, connected, keyspace_capabilities
+from kvbus.cli.connection import ClusterConnection, connected, keyspace_capabilities
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
     ConnectOption,
@@ -181,7 +181,7 @@ def _note(said: str) -> None:
     print_stderr(f"kvbus: {said}")
 
 
-def _keyspaces(link: Connection) -> dict[str, bool]:
+def _keyspaces(link: ClusterConnection) -> dict[str, bool]:
     """Map each keyspace of the cluster to whether it keeps siblings."""
     return {
         name: keyspace_capabilities(link.hello, name).keeps_siblings

@@ -11,7 +11,7 @@ from time import time_ns
 
 from kvbus.backup.targets import raise_revisions
 from kvbus.cli.backup.driver import Driver
-from kvbus.cli.connection import Connection, keyspace_capabilities
+from kvbus.cli.connection import ClusterConnection, keyspace_capabilities
 from kvbus.errors import ClientError, Unauthorized, Unsupported
 from kvbus.transfer.records import Settings
 
@@ -23,7 +23,7 @@ class Revisions:
         notices: A message for each keyspace whose revisions were not raised.
     """
 
-    def __init__(self, link: Connection, *, restart: bool) -> None:
+    def __init__(self, link: ClusterConnection, *, restart: bool) -> None:
         self._link, self._restart = link, restart
         self.notices: list[str] = []
 

@@ -54,7 +54,7 @@ from kvbus.client.api.watch import Watch
 from kvbus.client.machine.batching import FRAME_KEYS
 from kvbus.client.machine.state_machine import ClientMachine, Routing
 from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
-from kvbus.client.transport.connection import Connection
+from kvbus.client.transport.connection import DealerConnection
 from kvbus.client.transport.credentials import Credentials
 from kvbus.client.transport.sockets import SocketPool
 from kvbus.client.url import parse_addresses, parse_url
@@ -966,15 +966,15 @@ class AsyncClient:
             if connection.readable():
                 loop.call_soon(self._read_if_open, connection)
 
-    def _read_if_open(self, connection: Connection) -> None:
+    def _read_if_open(self, connection: DealerConnection) -> None:
         if not connection.socket.closed:
             self._read_replies(connection)
 
-    def _read_replies(self, connection: Connection) -> None:
+    def _read_replies(self, connection: DealerConnection) -> None:
         self._wiring.read_replies(connection)
         self._flush_if_needed()
 
-    def _read_events(self, connection: Connection) -> None:
+    def _read_events(self, connection: DealerConnection) -> None:
         if connection.socket.closed:
             return
         self._wiring.read_events(connection)
@@ -996,14 +996,14 @@ class AsyncClient:
         if self._loop is not None:
             self._sweep_timer = self._loop.call_later(self._wiring.poll_timeout(), self._sweep)
 
-    def _watch(self, connection: Connection) -> None:
+    def _watch(self, connection: DealerConnection) -> None:
         if self._loop is not None:
             self._loop.add_reader(connection.socket.fileno(), self._read_replies, connection)
             self._loop.add_reader(connection.monitor.fileno(), self._read_events, connection)
             # Read once now, because the edge-triggered descriptor signals nothing until a read has found it empty.
             self._loop.call_soon(self._read_events, connection)
 
-    def _unwatch(self, connection: Connection) -> None:
+    def _unwatch(self, connection: DealerConnection) -> None:
         if self._loop is not None and not self._loop.is_closed():
             self._loop.remove_reader(connection.socket.fileno())
             self._loop.remove_reader(connection.monitor.fileno())

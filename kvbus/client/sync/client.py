@@ -22,7 +22,7 @@ from kvbus.client.sync.lock import Lock
 from kvbus.client.sync.operations import CLIENT_NAME, BlockingOperations
 from kvbus.client.sync.shared_polling import Call, ConditionCall, SharedPoller
 from kvbus.client.sync.watch import Changes
-from kvbus.client.transport.connection import Connection
+from kvbus.client.transport.connection import DealerConnection
 from kvbus.client.transport.credentials import Credentials
 from kvbus.client.transport.sockets import SocketPool
 from kvbus.client.url import parse_addresses, parse_url
@@ -219,8 +219,8 @@ class Client(BlockingOperations):
         )
         # Poll the raw descriptors, because ZeroMQ sockets may be used only while the lock is held.
         self._poller = poll()
-        self._handlers: dict[int, tuple[Callable[[Connection], None], Connection]] = {}
-        self._opened: list[Connection] = []
+        self._handlers: dict[int, tuple[Callable[[DealerConnection], None], DealerConnection]] = {}
+        self._opened: list[DealerConnection] = []
         self._wiring = SocketPool(self._machine, self._watch, self._unwatch, Credentials(self._key))
         # Set these last, because a signal handler may raise during the statements above.
         self._process, self._is_changing = os.getpid(), False
@@ -344,7 +344,7 @@ class Client(BlockingOperations):
                 self._wiring.read_replies(connection)
         self._poll_timeout_ms = int(self._wiring.poll_timeout() * 1000)
 
-    def _watch(self, connection: Connection) -> None:
+    def _watch(self, connection: DealerConnection) -> None:
         self._opened.append(connection)
         for socket, take in (
             (connection.socket, self._wiring.read_replies),
@@ -353,7 +353,7 @@ class Client(BlockingOperations):
             self._handlers[socket.fileno()] = (take, connection)
             self._poller.register(socket, POLLIN)
 
-    def _unwatch(self, connection: Connection) -> None:
+    def _unwatch(self, connection: DealerConnection) -> None:
         for socket in (connection.socket, connection.monitor):
             del self._handlers[socket.fileno()]
             self._poller.unregister(socket)

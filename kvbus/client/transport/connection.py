@@ -35,7 +35,7 @@ _FAILURES = (
 Context = zmq.Context[zmq.Socket[bytes]]
 
 
-class Connection:
+class DealerConnection:
     """A single-use connection to one ``endpoint`` of the node at ``address``.
 
     ZeroMQ would reconnect silently, possibly to a different process. Disabling reconnection also suppresses the event

@@ -15,7 +15,7 @@ import zmq
 from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.state_machine import SWEEP_SECONDS, ClientMachine
 from kvbus.client.transport.address_rotation import AddressRotation
-from kvbus.client.transport.connection import Connection
+from kvbus.client.transport.connection import DealerConnection
 from kvbus.client.transport.credentials import Credentials
 from kvbus.errors import ConfigError
 from kvbus.system.dns import Resolver
@@ -26,7 +26,7 @@ _RECONNECT_SECONDS = 0.05
 # ZeroMQ opens five file descriptors for a context and four for a connection.
 _FILES = 9
 
-OnConnection = Callable[[Connection], None]
+OnConnection = Callable[[DealerConnection], None]
 
 
 def _descriptor_shortage(files: int) -> str:
@@ -46,7 +46,7 @@ def _descriptor_shortage(files: int) -> str:
     return ""
 
 
-def _close_all(process: int, context: zmq.Context[zmq.Socket[bytes]], connections: dict[str, Connection]) -> None:
+def _close_all(process: int, context: zmq.Context[zmq.Socket[bytes]], connections: dict[str, DealerConnection]) -> None:
     # A forked child must not close its parent's sockets.
     if os.getpid() == process:
         for connection in connections.values():
@@ -54,7 +54,7 @@ def _close_all(process: int, context: zmq.Context[zmq.Socket[bytes]], connection
         context.term()
 
 
-def _close_abandoned(context: zmq.Context[zmq.Socket[bytes]], connections: dict[str, Connection]) -> None:
+def _close_abandoned(context: zmq.Context[zmq.Socket[bytes]], connections: dict[str, DealerConnection]) -> None:
     """Close sockets that an exception left in an unknown state. ZeroMQ may block forever on a half-built socket."""
     for connection in connections.values():
         if not connection.socket.closed:
@@ -70,7 +70,7 @@ class SocketPool:
     ) -> None:
         self.machine = machine
         self._credentials = credentials
-        self.connections: dict[str, Connection] = {}
+        self.connections: dict[str, DealerConnection] = {}
         self._on_open = on_open
         self._on_close = on_close
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
@@ -121,23 +121,23 @@ class SocketPool:
             else SWEEP_SECONDS
         )
 
-    def transmit(self) -> list[Connection]:
+    def transmit(self) -> list[DealerConnection]:
         """Send all ready frames, and return every connection on which a send was attempted."""
         now = monotonic()
-        used: dict[str, Connection] = {}
+        used: dict[str, DealerConnection] = {}
         for address, request_id, body in self.machine.flush(now):
             connection = used[address] = self.connections[address]
             if not connection.send(body):
                 self.machine.not_sent(request_id, now)
         return list(used.values())
 
-    def read_replies(self, connection: Connection) -> None:
+    def read_replies(self, connection: DealerConnection) -> None:
         """Pass the replies that have arrived to the state machine."""
         received, address, now = self.machine.received, connection.address, monotonic()
         for body in connection.receive():
             received(address, body, now)
 
-    def read_events(self, connection: Connection) -> None:
+    def read_events(self, connection: DealerConnection) -> None:
         """Report connection events to the state machine, after the replies that preceded them."""
         address = connection.address
         for state in connection.changes():
@@ -201,7 +201,7 @@ class SocketPool:
             self._drop(self.connections.pop(address))
             self.machine.link_changed(address, LinkState.CONNECTING, now)
         try:
-            connection = Connection(self._open_context(), address, endpoint, self._credentials)
+            connection = DealerConnection(self._open_context(), address, endpoint, self._credentials)
         except (zmq.ZMQError, ConfigError) as error:
             self.machine.link_failed(address, str(error))
             return
@@ -218,6 +218,6 @@ class SocketPool:
             self._end = end
         return self._context
 
-    def _drop(self, connection: Connection) -> None:
+    def _drop(self, connection: DealerConnection) -> None:
         self._on_close(connection)
         connection.close()

@@ -26,7 +26,7 @@ PATIENCE_SECONDS = 30.0
 _DRAIN_SECONDS = 5.0
 
 
-class Connection(H11Protocol):
+class HttpConnection(H11Protocol):
     """One client's connection. uvicorn alone would wait for ever for a request, or for a client to read."""
 
     def __init__(self, config: Config, state: ServerState, metrics: Metrics) -> None:
@@ -109,7 +109,7 @@ async def serving(app: App, listener: socket.socket, tls: SSLContext | None) -> 
     config.load()
     state = ServerState()
     server = await asyncio.get_running_loop().create_server(
-        lambda: Connection(config, state, app.metrics), sock=listener, ssl=tls, backlog=BACKLOG
+        lambda: HttpConnection(config, state, app.metrics), sock=listener, ssl=tls, backlog=BACKLOG
     )
     try:
         yield

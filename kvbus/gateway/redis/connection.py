@@ -31,12 +31,12 @@ _PROTOCOL = "redis"
 _TOO_MANY_CLIENTS = RedisError("max number of clients reached")
 
 
-class Connection(asyncio.Protocol):
+class RedisConnection(asyncio.Protocol):
     """The connection of a Redis client. Unless it is rejected, it is a member of ``connections`` while it is open."""
 
     _transport: asyncio.Transport
 
-    def __init__(self, service: Service, connections: set[Connection]) -> None:
+    def __init__(self, service: Service, connections: set[RedisConnection]) -> None:
         self._metrics = service.gateway.metrics
         self._is_tls = service.gateway.tls is not None
         self._connections = connections

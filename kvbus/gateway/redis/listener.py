@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 
 from kvbus.gateway.context import Gateway
 from kvbus.gateway.listeners import BACKLOG
-from kvbus.gateway.redis.connection import Connection
+from kvbus.gateway.redis.connection import RedisConnection
 from kvbus.gateway.redis.service import Service
 
 _HANDSHAKE_SECONDS = 10.0
@@ -22,11 +22,11 @@ async def serve_redis(gateway: Gateway, listener: socket.socket) -> AsyncGenerat
     After the block, the commands that are in flight still get their replies.
     """
     service = Service(gateway)
-    connections: set[Connection] = set()
+    connections: set[RedisConnection] = set()
     # Accepted sockets inherit this option, which detects clients whose machines have disappeared.
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     server = await asyncio.get_running_loop().create_server(
-        lambda: Connection(service, connections),
+        lambda: RedisConnection(service, connections),
         sock=listener,
         backlog=BACKLOG,
         ssl=gateway.tls,

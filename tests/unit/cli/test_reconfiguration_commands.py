@@ -7,7 +7,7 @@ import pytest
 from typer.testing import CliRunner
 
 from kvbus.cli.cluster import keyspace, members
-from kvbus.cli.connection import Connection
+from kvbus.cli.connection import ClusterConnection
 from kvbus.cli.main import app
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.world import World
@@ -22,7 +22,7 @@ def world(monkeypatch):
     @contextmanager
     def connected(folder, connect, name):
         with world.client("n1") as client:
-            yield Connection(client, name, "sim://n1", None)
+            yield ClusterConnection(client, name, "sim://n1", None)
 
     for module in (members, keyspace):
         monkeypatch.setattr(module, "connected", connected)

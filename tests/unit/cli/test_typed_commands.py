@@ -18,7 +18,7 @@ from kvbus.backup.targets import Target, check_targets, prepare_targets
 from kvbus.cli.backup.page_writer import PageWriter
 from kvbus.cli.backup.restoration import _plain_bytes
 from kvbus.cli.cluster import keyspace
-from kvbus.cli.connection import Connection
+from kvbus.cli.connection import ClusterConnection
 from kvbus.cli.data import keys, scan, sets_and_maps, txn, watch
 from kvbus.cli.main import app
 from kvbus.cli.output import Output
@@ -58,7 +58,7 @@ def connect_commands(cluster, monkeypatch):
     @contextmanager
     def connected(folder, connect, name, routing="direct"):
         with cluster.client("n1", keyspace=name) as client:
-            yield Connection(client, name, "sim://n1", None)
+            yield ClusterConnection(client, name, "sim://n1", None)
 
     for module in (keyspace, keys, scan, sets_and_maps, txn, dump, load):
         monkeypatch.setattr(module, "connected", connected)

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from kvbus.sim.network import SILENCE_SECONDS, BadLine, Connection, Network
+from kvbus.sim.network import SILENCE_SECONDS, BadLine, Connection, Network, SimConnection
 from kvbus.sim.timeline import Timeline
 
 
@@ -23,7 +23,7 @@ class Pair:
         self.link_events: list[bool] = []
         self.received: list[int] = []
         self.welcomes = True
-        self.connection: Connection = self.network.connect(
+        self.connection: SimConnection = self.network.connect(
             0, 1, greet=lambda: self.welcomes, on_change=self.link_events.append
         )
         self.network.appear(0)
@@ -161,3 +161,7 @@ def test_nothing_arrives_on_an_abandoned_connection() -> None:
     pair.network.disconnect(pair.connection)
     pair.timeline.run(3.0)
     assert (pair.received, pair.send(2)) == ([], [False])
+
+
+def test_connection_keeps_its_old_name() -> None:
+    assert Connection is SimConnection
