@@ -66,10 +66,10 @@ def greeted(machine: ClientMachine, address: str, **overrides: object) -> None:
 
 
 def introduced(
-    owners: Sequence[Sequence[int]] = ((0, 1, 2),), *, packing: bool = True, first_home: int = 0
+    owners: Sequence[Sequence[int]] = ((0, 1, 2),), *, packing: bool = True, node_offset: int = 0
 ) -> ClientMachine:
     """Return a machine that has the topology and is connected to all nodes."""
-    machine = ClientMachine([A], packing=packing, first_home=first_home)
+    machine = ClientMachine([A], packing=packing, node_offset=node_offset)
     up(machine, A)
     for send in machine.flush(0.0):
         answer(machine, send, **topology(owners))

@@ -67,12 +67,12 @@ class Pipeline:
 
     def __init__(
         self,
-        own: RequestParams,
+        defaults: RequestParams,
         run: Callable[[Sequence[Operation]], list[Outcome]],
         raise_on_error: bool | None,
         unread: UnreadErrors,
     ) -> None:
-        self._terms = own
+        self._defaults = defaults
         self._run = run
         self._raise_on_error = raise_on_error
         self._unread = unread
@@ -96,7 +96,7 @@ class Pipeline:
         Returns:
             A ticket for the acknowledgement, whose ``ctx`` records this write.
         """
-        return self._add(requests.put(_Piped, self._terms, key, value, ctx, options))
+        return self._add(requests.put(_Piped, self._defaults, key, value, ctx, options))
 
     def get(self, key: Text, **options: Unpack[GetOptions]) -> Ticket[GetReply]:
         """Queue a read. See :meth:`Client.get`.
@@ -108,7 +108,7 @@ class Pipeline:
         Returns:
             A ticket for the key's values and their context. ``values`` is empty if the key does not exist.
         """
-        return self._add(requests.get(_Piped, self._terms, key, options))
+        return self._add(requests.get(_Piped, self._defaults, key, options))
 
     def delete(self, key: Text, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]) -> Ticket[PutReply]:
         """Queue a deletion. See :meth:`Client.delete`.
@@ -122,7 +122,7 @@ class Pipeline:
         Returns:
             A ticket for the acknowledgement, whose ``ctx`` records this deletion.
         """
-        return self._add(requests.delete(_Piped, self._terms, key, ctx, options))
+        return self._add(requests.delete(_Piped, self._defaults, key, ctx, options))
 
     def cas(self, key: Text, value: Value | None, *, rev: int, **options: Unpack[CasOptions]) -> Ticket[PutReply]:
         """Queue a compare-and-swap. See :meth:`Client.cas`.
@@ -136,7 +136,7 @@ class Pipeline:
         Returns:
             A ticket for the acknowledgement, whose ``rev`` is the new revision.
         """
-        return self._add(requests.cas(_Piped, self._terms, key, value, rev, options))
+        return self._add(requests.cas(_Piped, self._defaults, key, value, rev, options))
 
     def incr(
         self, key: Text, by: int = 1, *, id: Text | None = None, **options: Unpack[IncrementOptions]
@@ -153,7 +153,7 @@ class Pipeline:
         Returns:
             A ticket for the new number.
         """
-        return self._add(requests.incr(_Piped, self._terms, key, by, id, options))
+        return self._add(requests.incr(_Piped, self._defaults, key, by, id, options))
 
     def add(self, key: Text, *members: Text, **options: Unpack[WriteOptions]) -> Ticket[UpdateReply]:
         """Queue an addition to a set. See :meth:`Client.add`.
@@ -166,7 +166,7 @@ class Pipeline:
         Returns:
             A ticket for the acknowledgement, whose ``added`` counts the new members.
         """
-        return self._add(requests.edit_members(_Piped, self._terms, "add", key, members, options))
+        return self._add(requests.edit_members(_Piped, self._defaults, "add", key, members, options))
 
     def remove(self, key: Text, *members: Text, **options: Unpack[WriteOptions]) -> Ticket[UpdateReply]:
         """Queue a removal from a set. See :meth:`Client.remove`.
@@ -179,7 +179,7 @@ class Pipeline:
         Returns:
             A ticket for the acknowledgement, whose ``removed`` counts the members that existed.
         """
-        return self._add(requests.edit_members(_Piped, self._terms, "remove", key, members, options))
+        return self._add(requests.edit_members(_Piped, self._defaults, "remove", key, members, options))
 
     def members(self, key: Text, **options: Unpack[ReadOptions]) -> Ticket[set[bytes]]:
         """Queue a read of a set. See :meth:`Client.members`.
@@ -192,7 +192,7 @@ class Pipeline:
         Returns:
             A ticket for the members. The set is empty if the key does not exist.
         """
-        return self._add(requests.read_part(_Piped, self._terms, "members", key, options))
+        return self._add(requests.read_part(_Piped, self._defaults, "members", key, options))
 
     def set_fields(self, key: Text, fields: FieldChanges, **options: Unpack[WriteOptions]) -> Ticket[UpdateReply]:
         """Queue a change to a map. See :meth:`Client.set_fields`.
@@ -206,7 +206,7 @@ class Pipeline:
         Returns:
             A ticket for the acknowledgement, which counts the fields that were added and removed.
         """
-        return self._add(requests.set_fields(_Piped, self._terms, key, fields, options))
+        return self._add(requests.set_fields(_Piped, self._defaults, key, fields, options))
 
     def fields(self, key: Text, **options: Unpack[ReadOptions]) -> Ticket[dict[bytes, bytes]]:
         """Queue a read of a map. See :meth:`Client.fields`.
@@ -219,7 +219,7 @@ class Pipeline:
         Returns:
             A ticket for the fields. The dict is empty if the key does not exist.
         """
-        return self._add(requests.read_part(_Piped, self._terms, "fields", key, options))
+        return self._add(requests.read_part(_Piped, self._defaults, "fields", key, options))
 
     def txn(
         self,
@@ -245,7 +245,7 @@ class Pipeline:
         Returns:
             A ticket for the revision of the writes and the values of the keys in ``get``.
         """
-        return self._add(requests.txn(_Piped, self._terms, expect, put, delete, get, id, options))
+        return self._add(requests.txn(_Piped, self._defaults, expect, put, delete, get, id, options))
 
     def __enter__(self) -> Self:
         return self

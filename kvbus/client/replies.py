@@ -288,8 +288,8 @@ def error_of(error: object) -> ClientError:
 
 def retry_after_ms(error: Overloaded) -> float:
     """Return how long to wait before retrying an operation that an overloaded node rejected."""
-    asked = error.details.get("retry_after_ms")
-    return asked if isinstance(asked, int | float) and asked >= 0 else _DEFAULT_RETRY_MS
+    delay_ms = error.details.get("retry_after_ms")
+    return delay_ms if isinstance(delay_ms, int | float) and delay_ms >= 0 else _DEFAULT_RETRY_MS
 
 
 def outcomes(kind: str, count: int, packed: bool, reply: Fields) -> list[Outcome]:
@@ -307,12 +307,12 @@ def outcomes(kind: str, count: int, packed: bool, reply: Fields) -> list[Outcome
     if reply.get("ok") is not True:
         return [error_of(reply.get("error")) for _ in range(count)]
     if shape in ("values", "version"):
-        found = _read_outcomes(count, packed, reply) if shape == "values" else _write_outcomes(count, packed, reply)
-        found = _with_revisions(found, packed, reply) if "rev" in reply or "revs" in reply else found
-        found = _with_ttls(found, packed, reply) if "ttls_ms" in reply else found
+        results = _read_outcomes(count, packed, reply) if shape == "values" else _write_outcomes(count, packed, reply)
+        results = _with_revisions(results, packed, reply) if "rev" in reply or "revs" in reply else results
+        results = _with_ttls(results, packed, reply) if "ttls_ms" in reply else results
         if "any_type" in reply:
-            return [with_collection(each, CollectionGet) if isinstance(each, GetReply) else each for each in found]
-        return found
+            return [with_collection(each, CollectionGet) if isinstance(each, GetReply) else each for each in results]
+        return results
     if shape in ("counts", "set", "map"):
         return [_typed_outcome(shape, reply)]
     if shape == "number":
@@ -372,11 +372,11 @@ def _revised_get(values: list[bytes], revision: int) -> GetReply:
     return with_collection(reply, CollectionGet)
 
 
-def _with_revisions(found: list[Outcome], packed: bool, reply: Fields) -> list[Outcome]:
+def _with_revisions(results: list[Outcome], packed: bool, reply: Fields) -> list[Outcome]:
     """Return the replies with their revisions attached."""
-    revisions = _column(reply, "revs", len(found)) if packed else [reply.get("rev")]
+    revisions = _column(reply, "revs", len(results)) if packed else [reply.get("rev")]
     revised: list[Outcome] = []
-    for outcome, revision in zip(found, revisions, strict=True):
+    for outcome, revision in zip(results, revisions, strict=True):
         if isinstance(outcome, PutReply | GetReply) and type(revision) is int:
             other = RevisedGet(*outcome) if isinstance(outcome, GetReply) else RevisedPut(*outcome)
             other.revision = revision
@@ -385,20 +385,20 @@ def _with_revisions(found: list[Outcome], packed: bool, reply: Fields) -> list[O
     return revised
 
 
-def _with_ttls(found: list[Outcome], packed: bool, reply: Fields) -> list[Outcome]:
+def _with_ttls(results: list[Outcome], packed: bool, reply: Fields) -> list[Outcome]:
     """Attach the remaining TTLs to each read reply."""
-    columns = _column(reply, "ttls_ms", len(found)) if packed else [reply.get("ttls_ms")]
-    for index, (outcome, lives) in enumerate(zip(found, columns, strict=True)):
-        if isinstance(outcome, GetReply) and type(lives) is list:
+    columns = _column(reply, "ttls_ms", len(results)) if packed else [reply.get("ttls_ms")]
+    for index, (outcome, ttls_ms) in enumerate(zip(results, columns, strict=True)):
+        if isinstance(outcome, GetReply) and type(ttls_ms) is list:
             result = outcome if isinstance(outcome, RevisedGet) else ExpiringGet(*outcome)
-            cast("ExpiringGet", result).lives = cast("list[int | None]", lives)
-            found[index] = result
+            cast("ExpiringGet", result).lives = cast("list[int | None]", ttls_ms)
+            results[index] = result
     if "expires_at_ms" in reply:
-        expiries = _column(reply, "expires_at_ms", len(found)) if packed else [reply["expires_at_ms"]]
-        for outcome, expires_at_ms in zip(found, expiries, strict=True):
+        expiries = _column(reply, "expires_at_ms", len(results)) if packed else [reply["expires_at_ms"]]
+        for outcome, expires_at_ms in zip(results, expiries, strict=True):
             if isinstance(outcome, ExpiringGet) and type(expires_at_ms) is int:
                 outcome.expires_at_ms = expires_at_ms
-    return found
+    return results
 
 
 def _write_outcomes(count: int, packed: bool, reply: Fields) -> list[Outcome]:
@@ -406,8 +406,8 @@ def _write_outcomes(count: int, packed: bool, reply: Fields) -> list[Outcome]:
     if not packed:
         return [PutReply(_token(reply.get("ctx")), degraded, acks, receipt)]
     contexts = cast("list[bytes | None]", _column(reply, "ctxs", count))
-    found: list[Outcome] = list(map(_put_reply, zip(contexts, repeat(degraded), repeat(acks), repeat(receipt))))
-    return _with_errors(found, reply)
+    results: list[Outcome] = list(map(_put_reply, zip(contexts, repeat(degraded), repeat(acks), repeat(receipt))))
+    return _with_errors(results, reply)
 
 
 def _read_outcomes(count: int, packed: bool, reply: Fields) -> list[Outcome]:
@@ -420,9 +420,9 @@ def _read_outcomes(count: int, packed: bool, reply: Fields) -> list[Outcome]:
         return [GetReply(cast("list[bytes]", values), _token(reply.get("ctx")), degraded, acks, receipt, explain)]
     columns = cast("list[list[bytes]]", _column(reply, "values", count))
     contexts = cast("list[bytes | None]", _column(reply, "ctxs", count))
-    worth = (repeat(degraded), repeat(acks), repeat(receipt), repeat(explain))
-    found: list[Outcome] = list(map(_get_reply, zip(columns, contexts, *worth, strict=False)))
-    return _with_errors(found, reply)
+    shared_fields = (repeat(degraded), repeat(acks), repeat(receipt), repeat(explain))
+    results: list[Outcome] = list(map(_get_reply, zip(columns, contexts, *shared_fields, strict=False)))
+    return _with_errors(results, reply)
 
 
 def _consistency_fields(reply: Fields) -> tuple[bool, int | None, Fields | None]:
@@ -446,16 +446,16 @@ def _column(reply: Fields, name: str, count: int) -> list[object]:
     return cast("list[object]", column)
 
 
-def _with_errors(found: list[Outcome], reply: Fields) -> list[Outcome]:
+def _with_errors(results: list[Outcome], reply: Fields) -> list[Outcome]:
     errors = reply.get("errors")
     if not errors:
-        return found
+        return results
     if type(errors) is not list:
         raise MalformedReply("errors is not an array")
     for entry in cast("list[object]", errors):
         pair = cast("list[object]", entry) if type(entry) is list else []
         index = pair[0] if len(pair) == 2 else None
-        if type(index) is not int or not 0 <= index < len(found):
+        if type(index) is not int or not 0 <= index < len(results):
             raise MalformedReply("errors has an entry that is not [index, error]")
-        found[index] = error_of(pair[1])
-    return found
+        results[index] = error_of(pair[1])
+    return results

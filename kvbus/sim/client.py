@@ -52,7 +52,7 @@ class ClientShell:
         beside: int | None = None,
         first_home: int = 0,
     ) -> None:
-        self.machine = ClientMachine(addresses, routing=routing, client_name="kvbus-python/sim", first_home=first_home)
+        self.machine = ClientMachine(addresses, routing=routing, client_name="kvbus-python/sim", node_offset=first_home)
         self.end = end
         self.timeline = timeline
         self._network = network

@@ -64,7 +64,7 @@ class AwaitableClient:
         return call
 
     def _scan_page(self, prefix, *, cursor, page_keys, **options):
-        scan = Scan(self._client._terms, prefix, False, page_keys, options)
+        scan = Scan(self._client._defaults, prefix, False, page_keys, options)
         scan.cursor = cursor
         entries = scan.on_page(self._client._one(scan.next_page(Operation)))
         return ScanPage(entries, scan.cursor, scan.degraded)

@@ -61,7 +61,7 @@ class Watcher:
             self._shunned = []
             for source in found:
                 following = NodeWatch(
-                    self._told, source, Operation, self.cluster.now, tells_first=self._is_initial or self._begun
+                    self._told, source, Operation, self.cluster.now, delivers_initial=self._is_initial or self._begun
                 )
                 self._following[source] = following.steps(self.beat_seconds)
         for source, steps in list(self._following.items()):

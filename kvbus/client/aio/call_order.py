@@ -9,7 +9,7 @@ later, when the caller may already have made further calls:
   their keys, the deferred operations on that key are submitted first.
 
 A transaction that waits for a turn on one key is queued on all its keys, so later operations on these keys wait too. A
-*place* is a keyspace and a key. A *frame* is one request message, which may carry many operations.
+*key id* is a keyspace and a key. A *frame* is one request message, which may carry many operations.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from kvbus.client.machine.timeouts import queue_timeout
 from kvbus.client.replies import Outcome
 from kvbus.core.transaction import TXN
 
-Place = tuple[str, bytes]
+KeyId = tuple[str, bytes]
 _DEADLINE_STEPS = 100
 """An operation's waiting time is rounded down to a multiple of its timeout divided by this number.
 
@@ -51,23 +51,23 @@ class CallOrder:
     def __init__(self, to_machine: Callable[[Operation], bool]) -> None:
         self.submit = self._to_machine = to_machine
         # The first item of each queue is the future of the current turn, or a transaction waiting for another key.
-        self._queues: dict[Place, deque[asyncio.Future[None] | Operation]] = {}
+        self._queues: dict[KeyId, deque[asyncio.Future[None] | Operation]] = {}
         self._held: dict[Operation, _Wait] = {}
         # The deferred operations of each key form a linked list, from the last one to the first.
-        self._last_deferred: dict[Place, Operation] = {}
+        self._last_deferred: dict[KeyId, Operation] = {}
         self._deferred: dict[Operation, Operation | None] = {}
 
-    def join(self, place: Place, granted: asyncio.Future[None]) -> bool:
+    def join(self, key_id: KeyId, granted: asyncio.Future[None]) -> bool:
         """Queue a turn, and return whether it starts immediately. Otherwise ``granted`` completes when it starts."""
-        self.submit_deferred(self._last_deferred.get(place))
-        queue = self._queues.setdefault(place, deque())
+        self.submit_deferred(self._last_deferred.get(key_id))
+        queue = self._queues.setdefault(key_id, deque())
         queue.append(granted)
         self._select_submit()
         return len(queue) == 1
 
-    def leave(self, place: Place, granted: asyncio.Future[None]) -> None:
+    def leave(self, key_id: KeyId, granted: asyncio.Future[None]) -> None:
         """End or abandon a turn. Start the operations and the next turn if nothing else blocks them."""
-        self._remove(granted, [place])
+        self._remove(granted, [key_id])
 
     def defer(self, operations: Sequence[Operation]) -> None:
         """Fix the order of ``operations`` without submitting them.
@@ -75,9 +75,9 @@ class CallOrder:
         The caller must later pass each operation to ``submit_deferred`` or ``withdraw``.
         """
         for operation in operations:
-            place = _place_of(operation)
-            self._deferred[operation] = self._last_deferred.get(place)
-            self._last_deferred[place] = operation
+            key_id = _key_id_of(operation)
+            self._deferred[operation] = self._last_deferred.get(key_id)
+            self._last_deferred[key_id] = operation
         self._select_submit()
 
     def submit_deferred(self, operation: Operation | None) -> bool:
@@ -91,12 +91,12 @@ class CallOrder:
             operation = self._deferred.pop(operation)
         if not due:
             return False
-        place, is_full = _place_of(due[0]), False
+        key_id, is_full = _key_id_of(due[0]), False
         for each in reversed(due):
             if each.outcome is None:
-                is_full = self._submit_or_hold([place], each)
-        if self._last_deferred[place] is due[0]:
-            del self._last_deferred[place]
+                is_full = self._submit_or_hold([key_id], each)
+        if self._last_deferred[key_id] is due[0]:
+            del self._last_deferred[key_id]
             self._select_submit()
         return is_full
 
@@ -121,36 +121,36 @@ class CallOrder:
     def _submit_in_order(self, operation: Operation) -> bool:
         if operation.key is None:
             return self._to_machine(operation)
-        places = _places_of(operation)
-        for place in places:
-            self.submit_deferred(self._last_deferred.get(place))
-        return self._submit_or_hold(places, operation)
+        key_ids = _key_ids_of(operation)
+        for key_id in key_ids:
+            self.submit_deferred(self._last_deferred.get(key_id))
+        return self._submit_or_hold(key_ids, operation)
 
-    def _submit_or_hold(self, places: Sequence[Place], operation: Operation) -> bool:
-        if self._queues.keys().isdisjoint(places):
+    def _submit_or_hold(self, key_ids: Sequence[KeyId], operation: Operation) -> bool:
+        if self._queues.keys().isdisjoint(key_ids):
             return self._to_machine(operation)
-        for place in places:
-            self._queues.setdefault(place, deque()).append(operation)
-        seconds = operation.terms.deadline_ms / 1000
+        for key_id in key_ids:
+            self._queues.setdefault(key_id, deque()).append(operation)
+        seconds = operation.params.deadline_ms / 1000
         timeout = asyncio.get_running_loop().call_later(seconds, self._fail_held, operation, queue_timeout())
         self._held[operation] = _Wait(monotonic(), timeout)
         return False
 
-    def _remove(self, item: asyncio.Future[None] | Operation, places: Sequence[Place]) -> None:
+    def _remove(self, item: asyncio.Future[None] | Operation, key_ids: Sequence[KeyId]) -> None:
         """Remove a turn or a held operation from its queues, and start the items that are no longer blocked."""
-        # The places whose queue has a new first item.
-        advanced = {place: None for place in places if self._queues[place][0] is item}
-        for place in places:
-            self._queues[place].remove(item)
+        # The keys whose queue has a new first item.
+        advanced = {key_id: None for key_id in key_ids if self._queues[key_id][0] is item}
+        for key_id in key_ids:
+            self._queues[key_id].remove(item)
         while advanced:
-            place, _ = advanced.popitem()
-            queue = self._queues[place]
+            key_id, _ = advanced.popitem()
+            queue = self._queues[key_id]
             if not queue:
-                del self._queues[place]
+                del self._queues[key_id]
             elif not isinstance(first := queue[0], Operation):
                 first.set_result(None)
             else:
-                needed = _places_of(first)
+                needed = _key_ids_of(first)
                 if all(self._queues[each][0] is first for each in needed):
                     for each in needed:
                         self._queues[each].popleft()
@@ -162,23 +162,23 @@ class CallOrder:
         """Submit a held operation with the remainder of its deadline."""
         since, timeout = self._held.pop(operation)
         timeout.cancel()
-        deadline_ms = operation.terms.deadline_ms
+        deadline_ms = operation.params.deadline_ms
         step_ms = max(1, deadline_ms // _DEADLINE_STEPS)
         waited_ms = int((monotonic() - since) * 1000) // step_ms * step_ms
-        operation.terms = operation.terms._replace(deadline_ms=max(1, deadline_ms - waited_ms))
+        operation.params = operation.params._replace(deadline_ms=max(1, deadline_ms - waited_ms))
         self._to_machine(operation)
 
     def _fail_held(self, operation: Operation, error: Outcome) -> None:
         self._held.pop(operation).timeout.cancel()
-        self._remove(operation, _places_of(operation))
+        self._remove(operation, _key_ids_of(operation))
         operation.settle(error)
 
 
-def _places_of(operation: Operation) -> list[Place]:
+def _key_ids_of(operation: Operation) -> list[KeyId]:
     if operation.kind == TXN:
-        return [(operation.terms.keyspace, key) for key in transaction_keys(operation.terms)]
-    return [_place_of(operation)]
+        return [(operation.params.keyspace, key) for key in transaction_keys(operation.params)]
+    return [_key_id_of(operation)]
 
 
-def _place_of(operation: Operation) -> Place:
-    return operation.terms.keyspace, operation.key or b""
+def _key_id_of(operation: Operation) -> KeyId:
+    return operation.params.keyspace, operation.key or b""

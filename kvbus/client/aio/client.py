@@ -111,8 +111,8 @@ class AsyncClient:
         expected: Expected = ANY_MEMBER,
         key: str | Path | None = None,
     ) -> None:
-        self._terms = default_params(keyspace, deadline_ms)
-        self._caller = Caller(BatchOperation, self._terms, UnreadErrors(), monotonic, random)
+        self._defaults = default_params(keyspace, deadline_ms)
+        self._caller = Caller(BatchOperation, self._defaults, UnreadErrors(), monotonic, random)
         self._make_machine = partial(
             ClientMachine,
             parse_addresses(addresses),
@@ -169,9 +169,9 @@ class AsyncClient:
 
     def _connect(self) -> None:
         self._process = os.getpid()
-        self._machine = self._make_machine(client_name=ASYNC_CLIENT_NAME, first_home=getrandbits(16))
-        self._wiring = SocketPool(self._machine, self._watch, self._unwatch, Credentials(self._key))
-        self._order = CallOrder(self._machine.submit)
+        self._machine = self._make_machine(client_name=ASYNC_CLIENT_NAME, node_offset=getrandbits(16))
+        self._sockets = SocketPool(self._machine, self._register, self._unregister, Credentials(self._key))
+        self._call_order = CallOrder(self._machine.submit)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._flush_scheduled = False
         self._sweep_timer: asyncio.TimerHandle | None = None
@@ -218,7 +218,7 @@ class AsyncClient:
             RequestTimeout: The outcome is unknown. The write may still be applied.
             ClientError: The operation failed for another reason.
         """
-        return self._start(requests.put(FutureOperation, self._terms, key, value, ctx, options))
+        return self._start(requests.put(FutureOperation, self._defaults, key, value, ctx, options))
 
     def get(self, key: Text, **options: Unpack[GetOptions]) -> ReplyFuture[GetReply]:
         """Read the value of ``key``.
@@ -235,7 +235,7 @@ class AsyncClient:
         Raises:
             ClientError: The operation failed.
         """
-        return self._start(requests.get(FutureOperation, self._terms, key, options))
+        return self._start(requests.get(FutureOperation, self._defaults, key, options))
 
     def delete(self, key: Text, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]) -> ReplyFuture[PutReply]:
         """Delete ``key``.
@@ -255,7 +255,7 @@ class AsyncClient:
             RequestTimeout: The outcome is unknown. The write may still be applied.
             ClientError: The operation failed for another reason.
         """
-        return self._start(requests.delete(FutureOperation, self._terms, key, ctx, options))
+        return self._start(requests.delete(FutureOperation, self._defaults, key, ctx, options))
 
     def cas(self, key: Text, value: Value | None, *, rev: int, **options: Unpack[CasOptions]) -> ReplyFuture[PutReply]:
         """Write or delete ``key`` only if it is still at revision ``rev`` (compare-and-swap, CP keyspaces only).
@@ -276,7 +276,7 @@ class AsyncClient:
             RequestTimeout: The outcome is unknown. The write may still be applied.
             ClientError: The operation failed for another reason.
         """
-        return self._start(requests.cas(FutureOperation, self._terms, key, value, rev, options))
+        return self._start(requests.cas(FutureOperation, self._defaults, key, value, rev, options))
 
     def incr(
         self, key: Text, by: int = 1, *, id: Text | None = None, **options: Unpack[IncrementOptions]
@@ -299,7 +299,7 @@ class AsyncClient:
             RequestTimeout: The outcome is unknown. The write may still be applied.
             ClientError: The operation failed for another reason.
         """
-        return self._start(requests.incr(FutureOperation, self._terms, key, by, id, options))
+        return self._start(requests.incr(FutureOperation, self._defaults, key, by, id, options))
 
     def add(self, key: Text, *members: Text, **options: Unpack[WriteOptions]) -> ReplyFuture[UpdateReply]:
         """Add members to the set under ``key`` (typed keyspaces only).
@@ -320,7 +320,7 @@ class AsyncClient:
             RequestTimeout: The outcome is unknown. The write may still be applied.
             ClientError: The operation failed for another reason.
         """
-        return self._start(requests.edit_members(FutureOperation, self._terms, "add", key, members, options))
+        return self._start(requests.edit_members(FutureOperation, self._defaults, "add", key, members, options))
 
     def remove(self, key: Text, *members: Text, **options: Unpack[WriteOptions]) -> ReplyFuture[UpdateReply]:
         """Remove members from the set under ``key`` (typed keyspaces only).
@@ -340,7 +340,7 @@ class AsyncClient:
             RequestTimeout: The outcome is unknown. The write may still be applied.
             ClientError: The operation failed for another reason.
         """
-        return self._start(requests.edit_members(FutureOperation, self._terms, "remove", key, members, options))
+        return self._start(requests.edit_members(FutureOperation, self._defaults, "remove", key, members, options))
 
     def members(self, key: Text, **options: Unpack[ReadOptions]) -> ReplyFuture[set[bytes]]:
         """Read the set under ``key`` (typed keyspaces only).
@@ -359,7 +359,7 @@ class AsyncClient:
             WrongType: The key holds another type.
             ClientError: The operation failed for another reason.
         """
-        return self._start(requests.read_part(FutureOperation, self._terms, "members", key, options))
+        return self._start(requests.read_part(FutureOperation, self._defaults, "members", key, options))
 
     def set_fields(self, key: Text, fields: FieldChanges, **options: Unpack[WriteOptions]) -> ReplyFuture[UpdateReply]:
         """Set or remove fields of the map under ``key`` (typed keyspaces only).
@@ -381,7 +381,7 @@ class AsyncClient:
             RequestTimeout: The outcome is unknown. The write may still be applied.
             ClientError: The operation failed for another reason.
         """
-        return self._start(requests.set_fields(FutureOperation, self._terms, key, fields, options))
+        return self._start(requests.set_fields(FutureOperation, self._defaults, key, fields, options))
 
     def fields(self, key: Text, **options: Unpack[ReadOptions]) -> ReplyFuture[dict[bytes, bytes]]:
         """Read the map under ``key`` (typed keyspaces only).
@@ -400,7 +400,7 @@ class AsyncClient:
             WrongType: The key holds another type.
             ClientError: The operation failed for another reason.
         """
-        return self._start(requests.read_part(FutureOperation, self._terms, "fields", key, options))
+        return self._start(requests.read_part(FutureOperation, self._defaults, "fields", key, options))
 
     def txn(
         self,
@@ -433,7 +433,7 @@ class AsyncClient:
             RequestTimeout: The outcome is unknown. The writes may still be applied, but only all together.
             ClientError: The operation failed for another reason.
         """
-        return self._start(requests.txn(FutureOperation, self._terms, expect, put, delete, get, id, options))
+        return self._start(requests.txn(FutureOperation, self._defaults, expect, put, delete, get, id, options))
 
     # Unlike the other methods, ``transact`` starts only when it is awaited. An early start would move ``fn`` from one
     # task to another, which breaks ``asyncio.timeout`` inside ``fn``.
@@ -641,7 +641,7 @@ class AsyncClient:
                 ...
         """
         scan = Scan(
-            self._terms,
+            self._defaults,
             prefix,
             with_values,
             page_keys,
@@ -687,7 +687,7 @@ class AsyncClient:
             ClientError: The operation failed.
         """
         scan = Scan(
-            self._terms, prefix, with_values, page_keys, options, with_ttl, start=start, end=end, reverse=reverse
+            self._defaults, prefix, with_values, page_keys, options, with_ttl, start=start, end=end, reverse=reverse
         )
         scan.cursor = cursor
         entries = scan.on_page(await self._start(scan.next_page(FutureOperation)))
@@ -806,7 +806,7 @@ class AsyncClient:
                 if change.key is not None:
                     print(change.key, change.values)
         """
-        watch = Watch(self._terms, prefix, keyspace, initial=initial, beat_s=beat_s)
+        watch = Watch(self._defaults, prefix, keyspace, initial=initial, beat_s=beat_s)
         changes = AsyncChanges(watch, self._start_watch)
         # If this client cannot use a running event loop yet, the first iteration starts the watch or raises the error.
         with suppress(RuntimeError):
@@ -839,8 +839,8 @@ class AsyncClient:
         self._closed = True
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()
-        self._order.close()
-        self._wiring.close()
+        self._call_order.close()
+        self._sockets.close()
         self._loop = None
 
     def _start_watch(self, watch: Watch) -> None:
@@ -874,16 +874,16 @@ class AsyncClient:
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._bind(loop)
-        order, granted = self._order, loop.create_future()
+        call_order, granted = self._call_order, loop.create_future()
         try:
             waited: float | None = 0.0
-            if not order.join(turn.place, granted):
-                begun = monotonic()
+            if not call_order.join(turn.key_id, granted):
+                started_at = monotonic()
                 await asyncio.wait([granted], timeout=turn.max_wait_seconds)
-                waited = monotonic() - begun if granted.done() else None
+                waited = monotonic() - started_at if granted.done() else None
             return await self._perform(procedure, waited, has_turn=True)
         finally:
-            order.leave(turn.place, granted)
+            call_order.leave(turn.key_id, granted)
             self._flush_if_open(loop)
 
     def _start(self, operation: FutureOperation) -> ReplyFuture[Any]:
@@ -892,7 +892,7 @@ class AsyncClient:
             self._bind(loop)
         future: ReplyFuture[Any] = ReplyFuture(loop=loop)
         operation.future = future
-        full = self._order.submit(operation)
+        full = self._call_order.submit(operation)
         if not self._flush_scheduled:
             self._schedule_flush(loop)
         if full:
@@ -909,8 +909,8 @@ class AsyncClient:
             self._bind(loop)
         chunks = [operations[start : start + CHUNK] for start in range(0, len(operations), CHUNK)]
         futures = [shared_future(loop, chunk) for chunk in chunks]
-        order, later = self._order, operations[CHUNK:]
-        submit: Callable[[Operation], bool] = self._machine.submit if has_turn else order.submit
+        call_order, later = self._call_order, operations[CHUNK:]
+        submit: Callable[[Operation], bool] = self._machine.submit if has_turn else call_order.submit
         try:
             for chunk, future in zip(chunks, futures, strict=True):
                 for operation in chunk:
@@ -918,13 +918,13 @@ class AsyncClient:
                         self._send(loop)
                 self._schedule_flush(loop)
                 if later and chunk is chunks[0]:
-                    order.defer(later)
-                    submit = order.submit_deferred
+                    call_order.defer(later)
+                    submit = call_order.submit_deferred
                 await future
                 if later and is_unreachable(chunk):
-                    order.withdraw(later, NOT_SENT)
+                    call_order.withdraw(later, NOT_SENT)
         except BaseException:
-            order.withdraw(later, "the batch was cancelled before the request was sent")
+            call_order.withdraw(later, "the batch was cancelled before the request was sent")
             self._flush_if_open(loop)
             raise
         return [cast("Outcome", operation.outcome) for operation in operations]
@@ -953,8 +953,8 @@ class AsyncClient:
         self._flush_scheduled = False
         if self._closed:
             return
-        self._wiring.reconcile()
-        for connection in self._wiring.transmit():
+        self._sockets.reconcile()
+        for connection in self._sockets.transmit():
             if connection.readable():
                 self._read_replies(connection)
         if self._sweep_timer is None and self._machine.busy:
@@ -962,7 +962,7 @@ class AsyncClient:
 
     def _send(self, loop: asyncio.AbstractEventLoop) -> None:
         """Send immediately. Replies that are found while sending are read after the caller yields to the loop."""
-        for connection in self._wiring.transmit():
+        for connection in self._sockets.transmit():
             if connection.readable():
                 loop.call_soon(self._read_if_open, connection)
 
@@ -971,13 +971,13 @@ class AsyncClient:
             self._read_replies(connection)
 
     def _read_replies(self, connection: DealerConnection) -> None:
-        self._wiring.read_replies(connection)
+        self._sockets.read_replies(connection)
         self._flush_if_needed()
 
     def _read_events(self, connection: DealerConnection) -> None:
         if connection.socket.closed:
             return
-        self._wiring.read_events(connection)
+        self._sockets.read_events(connection)
         self._flush_if_needed()
 
     def _flush_if_needed(self) -> None:
@@ -986,7 +986,7 @@ class AsyncClient:
 
     def _sweep(self) -> None:
         self._sweep_timer = None
-        self._wiring.reconcile()
+        self._sockets.reconcile()
         self._machine.sweep(monotonic())
         self._flush_if_needed()
         if self._machine.busy:
@@ -994,16 +994,16 @@ class AsyncClient:
 
     def _schedule_sweep(self) -> None:
         if self._loop is not None:
-            self._sweep_timer = self._loop.call_later(self._wiring.poll_timeout(), self._sweep)
+            self._sweep_timer = self._loop.call_later(self._sockets.poll_timeout(), self._sweep)
 
-    def _watch(self, connection: DealerConnection) -> None:
+    def _register(self, connection: DealerConnection) -> None:
         if self._loop is not None:
             self._loop.add_reader(connection.socket.fileno(), self._read_replies, connection)
             self._loop.add_reader(connection.monitor.fileno(), self._read_events, connection)
             # Read once now, because the edge-triggered descriptor signals nothing until a read has found it empty.
             self._loop.call_soon(self._read_events, connection)
 
-    def _unwatch(self, connection: DealerConnection) -> None:
+    def _unregister(self, connection: DealerConnection) -> None:
         if self._loop is not None and not self._loop.is_closed():
             self._loop.remove_reader(connection.socket.fileno())
             self._loop.remove_reader(connection.monitor.fileno())

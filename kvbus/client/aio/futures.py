@@ -76,34 +76,34 @@ class FutureOperation(Operation):
 
 
 class PendingBatch:
-    """A batch of operations that share one future, which is resolved when ``left`` reaches zero."""
+    """A batch of operations that share one future, which is resolved when ``remaining`` reaches zero."""
 
-    __slots__ = ("future", "left")
+    __slots__ = ("future", "remaining")
 
-    def __init__(self, future: asyncio.Future[None], left: int) -> None:
+    def __init__(self, future: asyncio.Future[None], remaining: int) -> None:
         self.future = future
-        self.left = left
+        self.remaining = remaining
 
 
 class BatchOperation(Operation):
     """An operation that belongs to a batch with a shared future."""
 
-    __slots__ = ("gathering",)
+    __slots__ = ("batch",)
 
-    gathering: PendingBatch
+    batch: PendingBatch
 
     def settle(self, outcome: Outcome) -> None:
         """Store the outcome, and wake the caller if this was the last operation of the batch."""
         self.outcome = outcome
-        gathering = self.gathering
-        gathering.left -= 1
-        if not gathering.left and not gathering.future.done():
-            gathering.future.set_result(None)
+        batch = self.batch
+        batch.remaining -= 1
+        if not batch.remaining and not batch.future.done():
+            batch.future.set_result(None)
 
 
 def shared_future(loop: asyncio.AbstractEventLoop, operations: Sequence[BatchOperation]) -> asyncio.Future[None]:
     """Return a future that completes when all of ``operations`` have an outcome."""
     batch = PendingBatch(loop.create_future(), len(operations))
     for operation in operations:
-        operation.gathering = batch
+        operation.batch = batch
     return batch.future

@@ -69,11 +69,11 @@ class AsyncLock(LockState):
             True if the lock was lost or released, or False if it is still held after the timeout.
         """
         lease, renewer, clock = self._lease, self._renewer, self._caller.clock
-        end = inf if timeout_ms is None else clock() + timeout_ms / 1000
-        while renewer is not None and not renewer.done() and (left := lease.seconds_left()):
-            if clock() >= end:
+        deadline = inf if timeout_ms is None else clock() + timeout_ms / 1000
+        while renewer is not None and not renewer.done() and (remaining := lease.seconds_left()):
+            if clock() >= deadline:
                 return False
-            await asyncio.wait([renewer], timeout=min(left, end - clock()))
+            await asyncio.wait([renewer], timeout=min(remaining, deadline - clock()))
         return True
 
     async def __aenter__(self) -> Self:

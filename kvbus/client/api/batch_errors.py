@@ -28,17 +28,17 @@ class UnreadErrors:
     def __init__(self) -> None:
         self.error: ClientError | None = None
 
-    def settle(self, found: list[Outcome], raise_on_error: bool | None) -> list[Outcome]:
+    def settle(self, outcomes: list[Outcome], raise_on_error: bool | None) -> list[Outcome]:
         """Return a batch's outcomes, or raise its first error if ``raise_on_error`` is true.
 
         If ``raise_on_error`` is None, the returned list tracks whether the caller reads it.
         """
-        error = None if raise_on_error is False else first_error(found)
+        error = None if raise_on_error is False else first_error(outcomes)
         if error is None:
-            return found
+            return outcomes
         if raise_on_error:
             raise error
-        replies = TrackedReplies(found)
+        replies = TrackedReplies(outcomes)
         replies.track(error, self)
         return replies
 
@@ -49,9 +49,9 @@ class UnreadErrors:
             raise error
 
 
-def first_error(found: list[Outcome]) -> ClientError | None:
+def first_error(outcomes: list[Outcome]) -> ClientError | None:
     """Return the first error of a batch."""
-    return next((outcome for outcome in found if isinstance(outcome, ClientError)), None)
+    return next((outcome for outcome in outcomes if isinstance(outcome, ClientError)), None)
 
 
 def is_unreachable(chunk: Sequence[Operation]) -> bool:

@@ -106,10 +106,10 @@ class Lease:
         """Return how long the lease is certain to last without a renewal, or 0 if it is not held."""
         if not self._is_active or self.loss is not None:
             return 0.0
-        left = self._confirmed_at + self._ttl_seconds * _VALID_SHARE - self._clock()
-        if left <= 0:
+        remaining = self._confirmed_at + self._ttl_seconds * _VALID_SHARE - self._clock()
+        if remaining <= 0:
             self.lose(f"no renewal was confirmed within its TTL of {self._settings.ttl_ms} ms")
-        return max(left, 0.0)
+        return max(remaining, 0.0)
 
     def seconds_to_renewal(self) -> float:
         return max(self._renew_at - self._clock(), 0.0)
@@ -129,12 +129,12 @@ class Lease:
     def acquire(self) -> Procedure[None]:
         """Poll with backoff until the lock is acquired. The caller must run :meth:`release` if this fails."""
         timeout_ms = self._settings.timeout_ms
-        end = inf if timeout_ms is None else self._clock() + timeout_ms / 1000
+        deadline = inf if timeout_ms is None else self._clock() + timeout_ms / 1000
         pause = _FIRST_POLL_SECONDS
         failure: ClientError | None = None
         while True:
             try:
-                if (yield from self._try_to_acquire(max(end, self._clock() + _MIN_REQUEST_SECONDS))):
+                if (yield from self._try_to_acquire(max(deadline, self._clock() + _MIN_REQUEST_SECONDS))):
                     self._is_active = True
                     return
                 failure = None
@@ -144,26 +144,26 @@ class Lease:
                 if failure is None:
                     _log.warning("%s cannot be acquired at the moment: %s", self._name, error)
                 failure = error
-            left = end - self._clock()
-            if left <= 0:
+            remaining = deadline - self._clock()
+            if remaining <= 0:
                 reason = failure or "another client holds it"
                 raise LockTimeout(f"{self._name} was not acquired within {timeout_ms} ms: {reason}") from failure
-            yield Pause(min(left, pause * (0.5 + self._caller.random() / 2)))
+            yield Pause(min(remaining, pause * (0.5 + self._caller.random() / 2)))
             pause = min(pause * 2, _LAST_POLL_SECONDS)
 
-    def _try_to_acquire(self, end: float) -> Procedure[bool]:
-        found = yield from self._get(end)
-        if found.rev is None:
+    def _try_to_acquire(self, deadline: float) -> Procedure[bool]:
+        current = yield from self._get(deadline)
+        if current.rev is None:
             raise Unsupported(
                 f"a lock needs a CP keyspace, but {self._settings.keyspace!r} has no revisions, so two clients could "
                 "hold the lock at once; pass the name of a CP keyspace as keyspace="
             )
-        if found.value is None:
+        if current.value is None:
             stored = b"%s %s" % (os.urandom(_ID_BYTES).hex().encode(), self._settings.value)
             self._written.add(stored)
-            sent = self._clock()
+            sent_at = self._clock()
             try:
-                reply = yield from self._cas(stored, 0, end)
+                reply = yield from self._cas(stored, 0, deadline)
             except ClientError as error:
                 if error.definite:
                     self._written.discard(stored)
@@ -171,9 +171,9 @@ class Lease:
                     return False
                 raise
             self._stored, self._rev = stored, reply.rev
-            self._confirm(sent)
-        elif found.value in self._written:
-            self._stored, self._rev = found.value, found.rev
+            self._confirm(sent_at)
+        elif current.value in self._written:
+            self._stored, self._rev = current.value, current.rev
             self._renew_at = -inf
         else:
             return False
@@ -181,20 +181,20 @@ class Lease:
         if self.seconds_to_renewal():
             return True
         # The write's reply was lost or late, so an unknown part of the TTL has passed. Renew the lock before use.
-        sent = self._clock()
-        if not (yield from self._extend(end)):
+        sent_at = self._clock()
+        if not (yield from self._extend(deadline)):
             return False
-        self._confirm(sent)
+        self._confirm(sent_at)
         return self._is_within_ttl()
 
     def renew(self) -> Procedure[None]:
         """Make one attempt to renew the lease, and schedule the next one."""
-        sent = self._clock()
-        if not (left := self.seconds_left()):
+        sent_at = self._clock()
+        if not (remaining := self.seconds_left()):
             return
         try:
             # A short deadline leaves time for another attempt if a node hangs.
-            is_extended = yield from self._extend(sent + min(left, self._ttl_seconds / _RENEWALS_PER_TTL))
+            is_extended = yield from self._extend(sent_at + min(remaining, self._ttl_seconds / _RENEWALS_PER_TTL))
         except _PERMANENT as error:
             self.lose(f"its renewal was rejected ({error})")
         except ClientError:
@@ -203,32 +203,32 @@ class Lease:
             if not self.seconds_left():
                 return
             if is_extended:
-                self._confirm(sent)
+                self._confirm(sent_at)
             else:
                 self.lose("its key has expired, or was deleted or overwritten")
 
     def release(self) -> Procedure[None]:
         """Delete the key if this lease wrote it. If the cluster does not respond, let the key expire."""
         self.end()
-        patience = min(self._ttl_seconds, self._caller.defaults.deadline_ms / 1000)
-        end = self._clock() + (patience if self._is_within_ttl() else _MIN_REQUEST_SECONDS)
+        timeout = min(self._ttl_seconds, self._caller.defaults.deadline_ms / 1000)
+        deadline = self._clock() + (timeout if self._is_within_ttl() else _MIN_REQUEST_SECONDS)
         rev, may_be_deleted = self._rev, False
         while self._written:
             try:
                 if not rev:
-                    found = yield from self._get(end)
-                    if found.value not in self._written:
+                    current = yield from self._get(deadline)
+                    if current.value not in self._written:
                         if self._is_within_ttl() and not may_be_deleted:
                             self.lose("its key was deleted or overwritten")
                         return
-                    rev = found.rev
-                yield from self._cas(None, rev, end)
+                    rev = current.rev
+                yield from self._cas(None, rev, deadline)
                 return
             except Conflict:
                 rev = 0
             except ClientError as error:
                 may_be_deleted |= not error.definite
-                if isinstance(error, _PERMANENT) or self._clock() + _RETRY_SECONDS >= end:
+                if isinstance(error, _PERMANENT) or self._clock() + _RETRY_SECONDS >= deadline:
                     _log.warning("%s was not released and may stay taken until its TTL ends: %s", self._name, error)
                     return
                 yield Pause(_RETRY_SECONDS)
@@ -236,43 +236,47 @@ class Lease:
     def _is_within_ttl(self) -> bool:
         return self._clock() < self._confirmed_at + self._ttl_seconds * _VALID_SHARE
 
-    def _confirm(self, sent: float) -> None:
-        self._confirmed_at, self._renew_at = sent, sent + self._ttl_seconds / _RENEWALS_PER_TTL
+    def _confirm(self, sent_at: float) -> None:
+        self._confirmed_at, self._renew_at = sent_at, sent_at + self._ttl_seconds / _RENEWALS_PER_TTL
 
-    def _extend(self, end: float) -> Procedure[bool]:
+    def _extend(self, deadline: float) -> Procedure[bool]:
         """Restart the key's TTL. Return False if the key no longer holds this lease's value."""
-        while not (yield from self._extend_revision(end)):
+        while not (yield from self._extend_revision(deadline)):
             # An earlier renewal by cas may have been applied although it timed out.
-            found = yield from self._get(end)
-            if found.value != self._stored or found.rev == self._rev:
+            current = yield from self._get(deadline)
+            if current.value != self._stored or current.rev == self._rev:
                 return False
-            self._rev = found.rev
+            self._rev = current.rev
         return True
 
-    def _extend_revision(self, end: float) -> Procedure[bool]:
-        make, defaults, key = self._caller.make, self._caller.defaults, self._settings.key
-        options = {**self._options(end), "rev": self._rev}
+    def _extend_revision(self, deadline: float) -> Procedure[bool]:
+        factory, defaults, key = self._caller.factory, self._caller.defaults, self._settings.key
+        options = {**self._options(deadline), "rev": self._rev}
         try:
-            reply = yield from reply_to(requests.touch(make, defaults, key, self._settings.ttl_ms, options))
+            reply = yield from reply_to(requests.touch(factory, defaults, key, self._settings.ttl_ms, options))
         except (UnknownOp, Unsupported):
             # A member's version is too old for this touch. Write the value again, which changes only the revision and
             # the TTL. The fencing token stays the same.
             try:
-                self._rev = (yield from self._cas(self._stored, self._rev, end)).rev
+                self._rev = (yield from self._cas(self._stored, self._rev, deadline)).rev
             except Conflict:
                 return False
             return True
         return reply.get("touched") is True
 
-    def _get(self, end: float) -> Procedure[Any]:
-        return reply_to(requests.get(self._caller.make, self._caller.defaults, self._settings.key, self._options(end)))
+    def _get(self, deadline: float) -> Procedure[Any]:
+        return reply_to(
+            requests.get(self._caller.factory, self._caller.defaults, self._settings.key, self._options(deadline))
+        )
 
-    def _cas(self, value: bytes | None, rev: int, end: float) -> Procedure[Any]:
-        options = {**self._options(end), "ttl_ms": None if value is None else self._settings.ttl_ms}
-        return reply_to(requests.cas(self._caller.make, self._caller.defaults, self._settings.key, value, rev, options))
+    def _cas(self, value: bytes | None, rev: int, deadline: float) -> Procedure[Any]:
+        options = {**self._options(deadline), "ttl_ms": None if value is None else self._settings.ttl_ms}
+        return reply_to(
+            requests.cas(self._caller.factory, self._caller.defaults, self._settings.key, value, rev, options)
+        )
 
-    def _options(self, end: float) -> dict[str, object]:
-        left_ms = min(self._caller.defaults.deadline_ms, (end - self._clock()) * 1000)
+    def _options(self, deadline: float) -> dict[str, object]:
+        left_ms = min(self._caller.defaults.deadline_ms, (deadline - self._clock()) * 1000)
         return {"keyspace": self._settings.keyspace, "deadline_ms": max(1, ceil(left_ms))}
 
 

@@ -34,7 +34,7 @@ Only requests with equal timeouts can be batched, so exact remaining times would
 # Tuned by simulation: with 24 writers, deadlines are rarely missed and the nodes reject few writes.
 _FIRST_PAUSE = 8
 """The maximum first backoff, as a multiple of the attempt's duration. It doubles with each attempt."""
-_MOST_DOUBLINGS = 10
+_MAX_DOUBLINGS = 10
 _PAUSE_SHARE = 1 / 4
 """The maximum backoff, as a fraction of the remaining time."""
 _QUEUE_SHARE = 9 / 10
@@ -47,30 +47,30 @@ class Absent(Exception):
     """Raised by ``keep_value`` if the key has no value."""
 
 
-def keep_value(found: list[bytes]) -> bytes:
+def keep_value(values: list[bytes]) -> bytes:
     """Return the key's only value unchanged. A ``touch`` that has to rewrite the value uses this function.
 
     Raises:
         Absent: The key has no value.
         Siblings: The key has several values.
     """
-    if not found:
+    if not values:
         raise Absent
-    if len(found) > 1:
-        raise Siblings(found, None)
-    return found[0]
+    if len(values) > 1:
+        raise Siblings(values, None)
+    return values[0]
 
 
-def _exact_expiry(found: GetReply) -> Options:
+def _exact_expiry(reply: GetReply) -> Options:
     """Return the request fields that make a write keep the expiry time of the values that were read.
 
     A ``cas`` asks the node to keep the key's current expiry time. The time that was read may be out of date, because a
     ``touch`` changes the expiry time without changing the revision.
     """
-    if found.rev:
+    if reply.rev:
         return (("keep_ttl", True),)
-    if isinstance(found, ExpiringGet) and found.expires_at_ms is not None:
-        return (("expires_at_ms", found.expires_at_ms),)
+    if isinstance(reply, ExpiringGet) and reply.expires_at_ms is not None:
+        return (("expires_at_ms", reply.expires_at_ms),)
     return NO_OPTIONS
 
 
@@ -80,7 +80,7 @@ class Modification:
     The caller repeats three steps until ``reply`` is set: sleep for ``pause`` seconds, send the result of ``request``,
     and pass its outcome to ``on_outcome``.
 
-    One client's calls on the same ``place`` (keyspace and key) run one at a time, so only other clients can conflict
+    One client's calls on the same ``key_id`` (keyspace and key) run one at a time, so only other clients can conflict
     with them. All waiting and all failed attempts count towards the deadline, including the time that these attempts
     spent in ``merge``. The current attempt writes its result no matter how long ``merge`` took.
 
@@ -88,28 +88,28 @@ class Modification:
     """
 
     def __init__(
-        self, own: RequestParams, key: object, merge: Merge, asked: CallerOptions, random: Callable[[], float]
+        self, defaults: RequestParams, key: object, merge: Merge, options: CallerOptions, random: Callable[[], float]
     ) -> None:
-        self._writing = resolve_params(own, asked, WRITE_OPTIONS, "modify")
-        shared = {name: asked.get(name) for name in ("cl", "deadline_ms", "keyspace")}
-        self._reading = resolve_params(own, shared, READ_OPTIONS, "modify")
-        self._keeps_ttl = asked.get("ttl_ms") is None
+        self._write_params = resolve_params(defaults, options, WRITE_OPTIONS, "modify")
+        shared = {name: options.get(name) for name in ("cl", "deadline_ms", "keyspace")}
+        self._read_params = resolve_params(defaults, shared, READ_OPTIONS, "modify")
+        self._keeps_ttl = options.get("ttl_ms") is None
         self._key = to_bytes(key, "key")
-        self.place = self._writing.keyspace, self._key
-        self.max_queue_seconds = self._writing.deadline_ms / 1000 * _QUEUE_SHARE
+        self.key_id = self._write_params.keyspace, self._key
+        self.max_queue_seconds = self._write_params.deadline_ms / 1000 * _QUEUE_SHARE
         self._merge = merge
         self._random = random
-        self._found: GetReply | None = None
+        self._read_reply: GetReply | None = None
         # The causal context of the latest read.
         self.ctx: bytes | None = None
         # ``_can_keep_expiry`` becomes False when a node rejects the request to keep the exact expiry time.
         # ``_expiry_field`` is the name of the field that made this request in the last write.
         self._can_keep_expiry, self._expiry_field = True, ""
         self._value = b""
-        self._tries = 0
+        self._attempts = 0
         self._waited = 0.0
-        self._try_begun: float = 0.0
-        self._asked_at = 0.0
+        self._attempt_started: float = 0.0
+        self._sent_at = 0.0
         self._read_at = 0.0
         self._merge_seconds = 0.0
         self.pause = 0.0
@@ -126,27 +126,30 @@ class Modification:
                 "earlier calls of modify on this key through the same client used up the deadline, and nothing was"
                 " written; give it a longer deadline_ms, or change more in one call"
             )
-        self._waited = self._try_begun = waited
+        self._waited = self._attempt_started = waited
 
-    def request(self, make: OperationFactory[Request], now: float) -> Request:
+    def request(self, factory: OperationFactory[Request], now: float) -> Request:
         """Return the next request, which is either the read or the write of the merged value."""
-        self._asked_at = now
-        found, deadline_ms = self._found, self._writing.deadline_ms
+        self._sent_at = now
+        read_reply, deadline_ms = self._read_reply, self._write_params.deadline_ms
         step_ms = max(1, deadline_ms // _DEADLINE_STEPS)
         left_ms = deadline_ms - int(self._waited * 1000) // step_ms * step_ms
-        if found is None:
-            reading = self._reading.with_fields(_WITH_TTL if self._keeps_ttl else ())
-            return make("get", reading._replace(deadline_ms=left_ms), self._key, None, None)
+        if read_reply is None:
+            read_params = self._read_params.with_fields(_WITH_TTL if self._keeps_ttl else ())
+            return factory("get", read_params._replace(deadline_ms=left_ms), self._key, None, None)
         self._merge_seconds = now - self._read_at
-        exact = _exact_expiry(found) if self._keeps_ttl and self._can_keep_expiry else NO_OPTIONS
+        exact = _exact_expiry(read_reply) if self._keeps_ttl and self._can_keep_expiry else NO_OPTIONS
         self._expiry_field = exact[0][0] if exact else ""
-        writing = self._writing._replace(deadline_ms=left_ms).with_fields(exact)
-        if self._keeps_ttl and not exact and found.values and None not in found.ttls_ms:
-            writing = writing.with_fields((("ttl_ms", max(1, *filter(None, found.ttls_ms))),))
-        if found.rev is None:
-            return make("put", writing, self._key, self._value, found.ctx)
-        options = (*(field for field in writing.options if field[0] not in _QUORUM_OPTIONS), ("rev", found.rev))
-        return make("cas", writing._replace(options=options), self._key, self._value, None)
+        write_params = self._write_params._replace(deadline_ms=left_ms).with_fields(exact)
+        if self._keeps_ttl and not exact and read_reply.values and None not in read_reply.ttls_ms:
+            write_params = write_params.with_fields((("ttl_ms", max(1, *filter(None, read_reply.ttls_ms))),))
+        if read_reply.rev is None:
+            return factory("put", write_params, self._key, self._value, read_reply.ctx)
+        options = (
+            *(field for field in write_params.options if field[0] not in _QUORUM_OPTIONS),
+            ("rev", read_reply.rev),
+        )
+        return factory("cas", write_params._replace(options=options), self._key, self._value, None)
 
     def on_outcome(self, outcome: Outcome, now: float) -> None:
         """Process the outcome of the last request. Exceptions from ``merge`` propagate.
@@ -156,19 +159,19 @@ class Modification:
                 written.
             TypeError: ``merge`` did not return ``bytes`` or ``str``.
         """
-        self._waited += now - self._asked_at
+        self._waited += now - self._sent_at
         self.pause = 0.0
         if isinstance(outcome, PutReply):
             self.reply = outcome
         elif isinstance(outcome, GetReply):
-            if self._waited * 1000 >= self._writing.deadline_ms:
+            if self._waited * 1000 >= self._write_params.deadline_ms:
                 raise Unreachable("the deadline passed while the key was read, and nothing was written")
             self._read_at = now
             self.ctx = outcome.ctx
-            self._found, self._value = outcome, to_bytes(self._merge(outcome.values), "the result of merge")
+            self._read_reply, self._value = outcome, to_bytes(self._merge(outcome.values), "the result of merge")
         elif isinstance(outcome, Conflict | TooManySiblings):
             self._schedule_retry(outcome)
-        elif isinstance(outcome, BadRequest) and self._found is None and self._keeps_ttl:
+        elif isinstance(outcome, BadRequest) and self._read_reply is None and self._keeps_ttl:
             # Nodes of older versions reject ``with_ttl``.
             self._keeps_ttl = False
         elif (
@@ -184,23 +187,23 @@ class Modification:
         elif isinstance(outcome, ClientError):
             raise outcome
 
-    def _schedule_retry(self, refusal: ClientError) -> None:
+    def _schedule_retry(self, rejection: ClientError) -> None:
         """Schedule a new read after an exponential backoff. Calls that have waited longer back off less."""
-        self._tries += 1
+        self._attempts += 1
         self._waited += self._merge_seconds
-        took = self._waited - self._try_begun
-        deadline = self._writing.deadline_ms / 1000
-        left = deadline - self._waited
-        if left <= took:
+        elapsed = self._waited - self._attempt_started
+        deadline = self._write_params.deadline_ms / 1000
+        remaining = deadline - self._waited
+        if remaining <= elapsed:
             # Stop now, because a write that times out would have an unknown outcome.
-            raise type(refusal)(
-                f"other writes conflicted with all {self._tries} attempts, and nothing was written; give it a longer"
-                f" deadline_ms ({refusal.message})",
-                details=refusal.details,
+            raise type(rejection)(
+                f"other writes conflicted with all {self._attempts} attempts, and nothing was written; give it a longer"
+                f" deadline_ms ({rejection.message})",
+                details=rejection.details,
             )
-        doublings = min(self._tries - 1, _MOST_DOUBLINGS)
-        longest = min(took * _FIRST_PAUSE * (1 << doublings), left * _PAUSE_SHARE, left - took)
-        self.pause = self._random() * longest * pow(left / deadline, _BACKOFF_DECAY)
+        doublings = min(self._attempts - 1, _MAX_DOUBLINGS)
+        max_pause = min(elapsed * _FIRST_PAUSE * (1 << doublings), remaining * _PAUSE_SHARE, remaining - elapsed)
+        self.pause = self._random() * max_pause * pow(remaining / deadline, _BACKOFF_DECAY)
         self._waited += self.pause
-        self._try_begun = self._waited
-        self._found = None
+        self._attempt_started = self._waited
+        self._read_reply = None

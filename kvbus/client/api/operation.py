@@ -25,7 +25,7 @@ class Operation:
         "key",
         "kind",
         "outcome",
-        "terms",
+        "params",
         "tries",
         "value",
     )
@@ -35,13 +35,13 @@ class Operation:
     def __init__(
         self,
         kind: str,
-        terms: RequestParams,
+        params: RequestParams,
         key: bytes | None,
         value: WireValue | None = None,
         ctx: bytes | None = None,
     ) -> None:
         self.kind = kind
-        self.terms = terms
+        self.params = params
         self.key = key
         self.value = value
         self.ctx = ctx

@@ -170,9 +170,9 @@ class RequestParams(NamedTuple):
 
 
 def resolve_params(
-    own: RequestParams, asked: Mapping[str, object], allowed: frozenset[str], operation: str
+    defaults: RequestParams, options: Mapping[str, object], allowed: frozenset[str], operation: str
 ) -> RequestParams:
-    """Return the defaults ``own`` combined with the caller's options ``asked``.
+    """Return the defaults ``defaults`` combined with the caller's options ``options``.
 
     ``allowed`` contains the names of the options that ``operation`` accepts.
 
@@ -181,18 +181,18 @@ def resolve_params(
         UnicodeEncodeError: A string cannot be encoded as UTF-8.
         BadRequest: A number is outside the range that a request can carry.
     """
-    for name in asked:
+    for name in options:
         if name not in allowed:
             raise TypeError(f"{operation}() takes no option {name!r}; it takes {', '.join(sorted(allowed))}")
-    keyspace = asked.get("keyspace") or own.keyspace
-    deadline_ms = asked.get("deadline_ms")
+    keyspace = options.get("keyspace") or defaults.keyspace
+    deadline_ms = options.get("deadline_ms")
     if deadline_ms is None:
-        deadline_ms = own.deadline_ms
+        deadline_ms = defaults.deadline_ms
     if type(keyspace) is not str or type(deadline_ms) is not int or deadline_ms < 1:
         raise TypeError("keyspace must be a str and deadline_ms a positive int")
     if deadline_ms > MAX_DEADLINE_MS:
         raise BadRequest(f"deadline_ms must be an integer from 1 to {MAX_DEADLINE_MS}")
-    for name, value in asked.items():
+    for name, value in options.items():
         # Fail here, because a value that cannot be encoded would block every operation that is sent with it.
         if isinstance(value, str):
             value.encode()
@@ -202,10 +202,10 @@ def resolve_params(
             raise BadRequest(f"{name} must be an unsigned integer of 64 bits")
     fields = [
         (name, value)
-        for name, value in sorted(asked.items())
+        for name, value in sorted(options.items())
         if value is not None and value is not False and name not in ("keyspace", "deadline_ms")
     ]
-    return RequestParams(keyspace, deadline_ms, (*own.options, *fields))
+    return RequestParams(keyspace, deadline_ms, (*defaults.options, *fields))
 
 
 def default_params(keyspace: str, deadline_ms: int) -> RequestParams:
@@ -216,14 +216,14 @@ def default_params(keyspace: str, deadline_ms: int) -> RequestParams:
     )
 
 
-def bytes_only(value: object, what: str) -> bytes:
+def bytes_only(value: object, name: str) -> bytes:
     """Return ``value`` if it is ``bytes``, and raise ``TypeError`` otherwise."""
     if type(value) is bytes:
         return value
-    raise TypeError(f"{what} must be bytes, not {type(value).__name__}")
+    raise TypeError(f"{name} must be bytes, not {type(value).__name__}")
 
 
-def to_bytes(value: object, what: str) -> bytes:
+def to_bytes(value: object, name: str) -> bytes:
     """Convert a key or a value to ``bytes``. A ``str`` is encoded as UTF-8.
 
     Raises:
@@ -233,7 +233,7 @@ def to_bytes(value: object, what: str) -> bytes:
         return value
     if isinstance(value, str):
         return value.encode()
-    raise TypeError(f"{what} must be bytes or str, not {type(value).__name__}")
+    raise TypeError(f"{name} must be bytes or str, not {type(value).__name__}")
 
 
 WRITE_OPTIONS = frozenset(WriteOptions.__annotations__)

@@ -36,12 +36,12 @@ class Pause(NamedTuple):
 
 
 class Turn(NamedTuple):
-    """A step that waits for exclusive use of ``place`` (a keyspace and a key) within this client.
+    """A step that waits for exclusive use of ``key_id`` (a keyspace and a key) within this client.
 
     The procedure keeps its turn until it ends. It may take only one turn, and must then use only that key.
     """
 
-    place: tuple[str, bytes]
+    key_id: tuple[str, bytes]
     max_wait_seconds: float
 
 
@@ -51,7 +51,7 @@ Procedure = Generator[Sequence[Operation] | Pause | Turn, Any, T]
 class Caller(NamedTuple):
     """The parts of a client that a procedure uses. ``random`` returns numbers from 0 to 1."""
 
-    make: OperationFactory[Operation]
+    factory: OperationFactory[Operation]
     defaults: RequestParams
     unread: UnreadErrors
     clock: Callable[[], float]
@@ -61,51 +61,51 @@ class Caller(NamedTuple):
 def get_many(
     caller: Caller, keys: Iterable[Text], raise_on_error: bool | None, options: CallerOptions
 ) -> Procedure[list[GetReply | ClientError]]:
-    return _batch(caller, requests.gets(caller.make, caller.defaults, keys, options), raise_on_error)
+    return _batch(caller, requests.gets(caller.factory, caller.defaults, keys, options), raise_on_error)
 
 
 def put_many(
     caller: Caller, items: Items, raise_on_error: bool | None, options: CallerOptions
 ) -> Procedure[list[PutReply | ClientError]]:
-    return _batch(caller, requests.puts(caller.make, caller.defaults, items, options), raise_on_error)
+    return _batch(caller, requests.puts(caller.factory, caller.defaults, items, options), raise_on_error)
 
 
 def delete_many(
     caller: Caller, keys: Iterable[Text], raise_on_error: bool | None, options: CallerOptions
 ) -> Procedure[list[PutReply | ClientError]]:
-    return _batch(caller, requests.deletes(caller.make, caller.defaults, keys, options), raise_on_error)
+    return _batch(caller, requests.deletes(caller.factory, caller.defaults, keys, options), raise_on_error)
 
 
 def modify(caller: Caller, key: Text, merge: Merge, options: CallerOptions) -> Procedure[PutReply]:
-    change = Modification(caller.defaults, key, merge, options, caller.random)
-    yield from _take_turn(change)
-    return (yield from _read_and_write(caller, change))
+    modification = Modification(caller.defaults, key, merge, options, caller.random)
+    yield from _wait_for_turn(modification)
+    return (yield from _read_and_write(caller, modification))
 
 
-def _take_turn(change: Modification) -> Procedure[float]:
+def _wait_for_turn(modification: Modification) -> Procedure[float]:
     """Wait for the client's earlier calls on the key, and return the seconds that this took."""
-    waited: float | None = yield Turn(change.place, change.max_queue_seconds)
-    change.begin(waited is not None, waited or 0.0)
+    waited: float | None = yield Turn(modification.key_id, modification.max_queue_seconds)
+    modification.begin(waited is not None, waited or 0.0)
     return waited or 0.0
 
 
-def _read_and_write(caller: Caller, change: Modification) -> Procedure[PutReply]:
-    while change.reply is None:
-        if change.pause:
-            yield Pause(change.pause)
-        (outcome,) = yield [change.request(caller.make, caller.clock())]
-        change.on_outcome(outcome, caller.clock())
-    return change.reply
+def _read_and_write(caller: Caller, modification: Modification) -> Procedure[PutReply]:
+    while modification.reply is None:
+        if modification.pause:
+            yield Pause(modification.pause)
+        (outcome,) = yield [modification.request(caller.factory, caller.clock())]
+        modification.on_outcome(outcome, caller.clock())
+    return modification.reply
 
 
 def touch(caller: Caller, key: Text, ttl_ms: int, options: CallerOptions) -> Procedure[bool]:
     """Set a key's TTL with a ``touch`` request. If the node or the mode lacks ``touch``, write the value again."""
-    operation = requests.touch(caller.make, caller.defaults, key, ttl_ms, options)
+    operation = requests.touch(caller.factory, caller.defaults, key, ttl_ms, options)
     write_options = {name: value for name, value in options.items() if name != "rev"} | {"ttl_ms": ttl_ms}
     rewrite = Modification(caller.defaults, key, keep_value, write_options, caller.random)
     # Take a turn on the key, so that the client's later calls cannot overtake the rewrite if one is needed.
-    waited_ms = int((yield from _take_turn(rewrite)) * 1000)
-    operation.terms = operation.terms._replace(deadline_ms=max(1, operation.terms.deadline_ms - waited_ms))
+    waited_ms = int((yield from _wait_for_turn(rewrite)) * 1000)
+    operation.params = operation.params._replace(deadline_ms=max(1, operation.params.deadline_ms - waited_ms))
     (outcome,) = yield [operation]
     if not isinstance(outcome, ClientError):
         if "values" in outcome:
@@ -158,5 +158,5 @@ def _batch(caller: Caller, operations: Sequence[Operation], raise_on_error: bool
 
 
 def _node_request(caller: Caller, kind: str, fields: Options, options: CallerOptions) -> Procedure[Fields]:
-    reply: Fields = yield from reply_to(requests.node_request(caller.make, caller.defaults, kind, fields, options))
+    reply: Fields = yield from reply_to(requests.node_request(caller.factory, caller.defaults, kind, fields, options))
     return reply

@@ -57,14 +57,19 @@ OperationFactory = Callable[[str, RequestParams, bytes | None, WireValue | None,
 
 
 def put(
-    make: OperationFactory[Request], own: RequestParams, key: object, value: object, ctx: object, asked: CallerOptions
+    factory: OperationFactory[Request],
+    defaults: RequestParams,
+    key: object,
+    value: object,
+    ctx: object,
+    options: CallerOptions,
 ) -> Request:
-    if asked:
-        own = resolve_params(own, asked, WRITE_OPTIONS, "put")
+    if options:
+        defaults = resolve_params(defaults, options, WRITE_OPTIONS, "put")
     context = None if ctx is None else bytes_only(ctx, "ctx")
     if type(key) is bytes and type(value) is bytes:
-        return make("put", own, key, value, context)
-    operation = make("put", own, to_bytes(key, "key"), _wire_value(value), context)
+        return factory("put", defaults, key, value, context)
+    operation = factory("put", defaults, to_bytes(key, "key"), _wire_value(value), context)
     # Batches are sized by the length of their values, which does not measure a collection.
     operation.alone = type(operation.value) is dict
     return operation
@@ -82,103 +87,113 @@ def _wire_value(value: object) -> WireValue:
     return to_wire(TypedValue(plain, frozenset(to_bytes(member, "a member") for member in value.members), fields))
 
 
-def get(make: OperationFactory[Request], own: RequestParams, key: object, asked: CallerOptions) -> Request:
-    if asked:
-        own = resolve_params(own, asked, GET_OPTIONS, "get")
-    return make("get", own, key if type(key) is bytes else to_bytes(key, "key"), None, None)
+def get(factory: OperationFactory[Request], defaults: RequestParams, key: object, options: CallerOptions) -> Request:
+    if options:
+        defaults = resolve_params(defaults, options, GET_OPTIONS, "get")
+    return factory("get", defaults, key if type(key) is bytes else to_bytes(key, "key"), None, None)
 
 
 def delete(
-    make: OperationFactory[Request], own: RequestParams, key: object, ctx: object, asked: CallerOptions
+    factory: OperationFactory[Request], defaults: RequestParams, key: object, ctx: object, options: CallerOptions
 ) -> Request:
-    if asked:
-        own = resolve_params(own, asked, DELETE_OPTIONS, "delete")
-    return make("delete", own, to_bytes(key, "key"), None, None if ctx is None else bytes_only(ctx, "ctx"))
+    if options:
+        defaults = resolve_params(defaults, options, DELETE_OPTIONS, "delete")
+    return factory("delete", defaults, to_bytes(key, "key"), None, None if ctx is None else bytes_only(ctx, "ctx"))
 
 
 def cas(
-    make: OperationFactory[Request], own: RequestParams, key: object, value: object, rev: object, asked: CallerOptions
+    factory: OperationFactory[Request],
+    defaults: RequestParams,
+    key: object,
+    value: object,
+    rev: object,
+    options: CallerOptions,
 ) -> Request:
     """Build a compare-and-swap. If ``value`` is None, the operation deletes the key."""
-    agreed = resolve_params(own, {**asked, "rev": rev}, CAS_OPTIONS | {"rev"}, "cas")
+    params = resolve_params(defaults, {**options, "rev": rev}, CAS_OPTIONS | {"rev"}, "cas")
     if type(rev) is not int:
         raise TypeError("rev must be an int: the rev of an earlier reply, or 0 for a key that must not exist")
-    return make("cas", agreed, to_bytes(key, "key"), None if value is None else _wire_value(value), None)
+    return factory("cas", params, to_bytes(key, "key"), None if value is None else _wire_value(value), None)
 
 
 def incr(
-    make: OperationFactory[Request], own: RequestParams, key: object, by: object, once: object, asked: CallerOptions
+    factory: OperationFactory[Request],
+    defaults: RequestParams,
+    key: object,
+    by: object,
+    idempotency_key: object,
+    options: CallerOptions,
 ) -> Request:
-    """Build an increment. ``once`` is its optional idempotency key."""
-    agreed = resolve_params(own, asked, INCREMENT_OPTIONS, "incr") if asked else own
+    """Build an increment. ``idempotency_key`` is its optional idempotency key."""
+    params = resolve_params(defaults, options, INCREMENT_OPTIONS, "incr") if options else defaults
     if type(by) is not int:
         raise TypeError(f"by must be an int, not {type(by).__name__}")
     fields: Options = (("by", by),) if by != 1 else ()
-    if once is not None:
-        fields += (("once", to_bytes(once, "id")),)
-    return make("incr", agreed.with_fields(fields), to_bytes(key, "key"), None, None)
+    if idempotency_key is not None:
+        fields += (("once", to_bytes(idempotency_key, "id")),)
+    return factory("incr", params.with_fields(fields), to_bytes(key, "key"), None, None)
 
 
 def edit_members(
-    make: OperationFactory[Request],
-    own: RequestParams,
+    factory: OperationFactory[Request],
+    defaults: RequestParams,
     action: str,
     key: object,
     members: Iterable[object],
-    asked: CallerOptions,
+    options: CallerOptions,
 ) -> Request:
     """Build an update of a set. ``action`` is ``add`` or ``remove``."""
-    params = resolve_params(own, asked, WRITE_OPTIONS, action) if asked else own
+    params = resolve_params(defaults, options, WRITE_OPTIONS, action) if options else defaults
     items = tuple(to_bytes(member, "a member") for member in members)
     if not items:
         raise BadRequest(f"{action}() needs at least one member")
-    return make("update", params.with_fields(((action, items),)), to_bytes(key, "key"), None, None)
+    return factory("update", params.with_fields(((action, items),)), to_bytes(key, "key"), None, None)
 
 
 def set_fields(
-    make: OperationFactory[Request], own: RequestParams, key: object, changes: object, asked: CallerOptions
+    factory: OperationFactory[Request], defaults: RequestParams, key: object, changes: object, options: CallerOptions
 ) -> Request:
-    params = resolve_params(own, asked, WRITE_OPTIONS, "set_fields") if asked else own
+    params = resolve_params(defaults, options, WRITE_OPTIONS, "set_fields") if options else defaults
     items = tuple(
         (to_bytes(name, "a field's name"), None if value is None else to_bytes(value, "a field's value"))
         for name, value in _pairs(changes, "fields")
     )
     if not items:
         raise BadRequest("set_fields() needs at least one field")
-    return make("update", params.with_fields((("fields", items),)), to_bytes(key, "key"), None, None)
+    return factory("update", params.with_fields((("fields", items),)), to_bytes(key, "key"), None, None)
 
 
 def read_part(
-    make: OperationFactory[Request], own: RequestParams, part: str, key: object, asked: CallerOptions
+    factory: OperationFactory[Request], defaults: RequestParams, part: str, key: object, options: CallerOptions
 ) -> Request:
     """Build a read of a set or a map. ``part`` is ``members`` or ``fields``."""
-    params = resolve_params(own, asked, PART_OPTIONS, part) if asked else own
-    return make(part, params, to_bytes(key, "key"), None, None)
+    params = resolve_params(defaults, options, PART_OPTIONS, part) if options else defaults
+    return factory(part, params, to_bytes(key, "key"), None, None)
 
 
 def touch(
-    make: OperationFactory[Request], own: RequestParams, key: object, ttl_ms: object, options: CallerOptions
+    factory: OperationFactory[Request], defaults: RequestParams, key: object, ttl_ms: object, options: CallerOptions
 ) -> Request:
     if type(ttl_ms) is not int:
         raise TypeError(f"ttl_ms must be an int, not {type(ttl_ms).__name__}")
     if type(options.get("rev")) not in (int, type(None)):
         raise TypeError("rev must be an int: the rev of an earlier reply")
-    params = resolve_params(own, {**options, "ttl_ms": ttl_ms}, TOUCH_OPTIONS, "touch")
-    return make("touch", params, to_bytes(key, "key"), None, None)
+    params = resolve_params(defaults, {**options, "ttl_ms": ttl_ms}, TOUCH_OPTIONS, "touch")
+    return factory("touch", params, to_bytes(key, "key"), None, None)
 
 
 def txn(
-    make: OperationFactory[Request],
-    own: RequestParams,
+    factory: OperationFactory[Request],
+    defaults: RequestParams,
     expect: Revisions | None,
     put: Puts | None,
     delete: Iterable[Text],
     get: Iterable[Text],
-    once: object,
+    idempotency_key: object,
     options: CallerOptions,
 ) -> Request:
-    """Build a transaction, which is routed by its first key. ``once`` is its optional idempotency key."""
-    params = resolve_params(own, options, TXN_OPTIONS, "txn") if options else own
+    """Build a transaction, which is routed by its first key. ``idempotency_key`` is its optional idempotency key."""
+    params = resolve_params(defaults, options, TXN_OPTIONS, "txn") if options else defaults
     arrays = {
         "expect": tuple((to_bytes(key, "key"), _unsigned(rev, "a revision")) for key, rev in _pairs(expect, "expect")),
         "put": tuple(_txn_put(key, value) for key, value in _pairs(put, "put")),
@@ -188,10 +203,10 @@ def txn(
     fields: Options = tuple((name, items) for name, items in arrays.items() if items)
     if not fields:
         raise BadRequest("a transaction needs at least one key in expect, put, delete or get")
-    if once is not None:
-        fields += (("once", to_bytes(once, "id")),)
+    if idempotency_key is not None:
+        fields += (("once", to_bytes(idempotency_key, "id")),)
     params = params.with_fields(fields)
-    return make(TXN, params, transaction_keys(params)[0], None, None)
+    return factory(TXN, params, transaction_keys(params)[0], None, None)
 
 
 def transaction_keys(params: RequestParams) -> list[bytes]:
@@ -205,18 +220,18 @@ def transaction_keys(params: RequestParams) -> list[bytes]:
     return list(dict.fromkeys(keys))
 
 
-def _pairs(given: object, name: str) -> Iterable[tuple[object, object]]:
-    if given is None:
+def _pairs(mapping: object, name: str) -> Iterable[tuple[object, object]]:
+    if mapping is None:
         return ()
-    if not isinstance(given, Mapping):
-        raise TypeError(f"{name} must be a dict, not {type(given).__name__}")
-    return cast("Mapping[object, object]", given).items()
+    if not isinstance(mapping, Mapping):
+        raise TypeError(f"{name} must be a dict, not {type(mapping).__name__}")
+    return cast("Mapping[object, object]", mapping).items()
 
 
-def _txn_put(key: object, given: object) -> tuple[object, ...]:
-    if not isinstance(given, tuple):
-        return to_bytes(key, "key"), _wire_value(given)
-    pair = cast("tuple[object, ...]", given)
+def _txn_put(key: object, value: object) -> tuple[object, ...]:
+    if not isinstance(value, tuple):
+        return to_bytes(key, "key"), _wire_value(value)
+    pair = cast("tuple[object, ...]", value)
     if len(pair) != 2:
         raise TypeError("put maps each key to a value or to (value, ttl_ms)")
     return to_bytes(key, "key"), _wire_value(pair[0]), None if pair[1] is None else _unsigned(pair[1], "ttl_ms")
@@ -236,44 +251,48 @@ def _unsigned(number: object, name: str) -> int:
     return number
 
 
-def puts(make: OperationFactory[Request], own: RequestParams, items: Items, asked: CallerOptions) -> list[Request]:
+def puts(
+    factory: OperationFactory[Request], defaults: RequestParams, items: Items, options: CallerOptions
+) -> list[Request]:
     """Return a put for each item, in order."""
     _reject_string(items, "put", "a dict or a list of (key, value) pairs")
-    agreed = resolve_params(own, asked, WRITE_OPTIONS, "put_many") if asked else own
+    params = resolve_params(defaults, options, WRITE_OPTIONS, "put_many") if options else defaults
     if isinstance(items, Mapping):
         items = cast("Mapping[Text, Text]", items).items()
-    found = list(items)
-    if any(isinstance(item, str | bytes) or not 2 <= len(item) <= 3 for item in found):
+    item_list = list(items)
+    if any(isinstance(item, str | bytes) or not 2 <= len(item) <= 3 for item in item_list):
         raise TypeError("an item of put_many is (key, value) or (key, value, ctx); or give a dict")
-    return [put(make, agreed, item[0], item[1], item[2] if len(item) > 2 else None, {}) for item in found]
+    return [put(factory, params, item[0], item[1], item[2] if len(item) > 2 else None, {}) for item in item_list]
 
 
 def gets(
-    make: OperationFactory[Request], own: RequestParams, keys: Iterable[Text], asked: CallerOptions
+    factory: OperationFactory[Request], defaults: RequestParams, keys: Iterable[Text], options: CallerOptions
 ) -> list[Request]:
     """Return a get for each key, in order."""
     _reject_string(keys, "get", "a list of keys")
-    agreed = resolve_params(own, asked, GET_OPTIONS, "get_many") if asked else own
-    return [get(make, agreed, key, {}) for key in keys]
+    params = resolve_params(defaults, options, GET_OPTIONS, "get_many") if options else defaults
+    return [get(factory, params, key, {}) for key in keys]
 
 
 def deletes(
-    make: OperationFactory[Request], own: RequestParams, keys: Iterable[Text], asked: CallerOptions
+    factory: OperationFactory[Request], defaults: RequestParams, keys: Iterable[Text], options: CallerOptions
 ) -> list[Request]:
     """Return a delete for each key, in order."""
     _reject_string(keys, "delete", "a list of keys")
-    return [delete(make, own, key, None, asked) for key in keys]
+    return [delete(factory, defaults, key, None, options) for key in keys]
 
 
 def node_request(
-    make: OperationFactory[Request], own: RequestParams, kind: str, fields: Options, asked: CallerOptions
+    factory: OperationFactory[Request], defaults: RequestParams, kind: str, fields: Options, options: CallerOptions
 ) -> Request:
     """Build a request that has no key, such as ``ping``, ``hello``, ``topology`` or ``stats``."""
-    agreed = resolve_params(own, asked, NODE_OPTIONS, kind) if asked else own
-    return make(kind, agreed.with_fields(fields), None, None, None)
+    params = resolve_params(defaults, options, NODE_OPTIONS, kind) if options else defaults
+    return factory(kind, params.with_fields(fields), None, None, None)
 
 
-def _reject_string(batch: object, kind: str, wanted: str) -> None:
+def _reject_string(batch: object, kind: str, expected: str) -> None:
     """Reject a string in place of a collection, because iterating over it would treat each character as a key."""
     if isinstance(batch, str | bytes):
-        raise TypeError(f"{kind}_many() takes {wanted}, not a single {type(batch).__name__}; for one key, use {kind}()")
+        raise TypeError(
+            f"{kind}_many() takes {expected}, not a single {type(batch).__name__}; for one key, use {kind}()"
+        )

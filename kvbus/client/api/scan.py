@@ -42,11 +42,11 @@ class Scan:
 
     def __init__(
         self,
-        own: RequestParams,
+        defaults: RequestParams,
         prefix: object,
         with_values: bool,
         page_keys: int | None,
-        asked: Mapping[str, object],
+        options: Mapping[str, object],
         with_ttl: bool = False,
         *,
         start: object = None,
@@ -54,33 +54,33 @@ class Scan:
         reverse: bool = False,
         limit: int | None = None,
     ) -> None:
-        self._terms = resolve_params(own, asked, READ_OPTIONS, "scan") if asked else own
-        fixed: dict[str, object] = {"prefix": to_bytes(prefix, "prefix")}
+        self._params = resolve_params(defaults, options, READ_OPTIONS, "scan") if options else defaults
+        fields: dict[str, object] = {"prefix": to_bytes(prefix, "prefix")}
         if with_values:
-            fixed["with_values"] = True
+            fields["with_values"] = True
         if with_ttl:
-            fixed["with_ttl"] = True
+            fields["with_ttl"] = True
         for name, bound in (("start", start), ("end", end)):
             if bound is not None:
-                fixed[name] = to_bytes(bound, name)
+                fields[name] = to_bytes(bound, name)
         if reverse:
-            fixed["reverse"] = True
+            fields["reverse"] = True
         if limit is not None and (type(limit) is not int or limit < 1):
             raise ValueError(f"limit must be an integer above 0, not {limit!r}")
         self._page_keys, self._keys_left = page_keys, limit
-        self._fixed: Options = tuple(fixed.items())
+        self._fields: Options = tuple(fields.items())
         self.cursor: bytes | None = None
         self.finished = self.degraded = False
         self.receipt: Fields | None = None
 
-    def next_page(self, make: OperationFactory[Request]) -> Request:
+    def next_page(self, factory: OperationFactory[Request]) -> Request:
         """Return the request for the next page."""
         cursor: Options = () if self.cursor is None else (("cursor", self.cursor),)
         count = self._page_keys
         if self._keys_left is not None:
             count = min(self._keys_left, _PAGE_KEYS if count is None else count)
         limit: Options = () if count is None else (("limit", count),)
-        return make("scan", self._terms.with_fields((*self._fixed, *limit, *cursor)), None, None, None)
+        return factory("scan", self._params.with_fields((*self._fields, *limit, *cursor)), None, None, None)
 
     def on_page(self, reply: Fields) -> list[ScanEntry]:
         """Return the entries of a page and save its cursor.
@@ -96,14 +96,14 @@ class Scan:
         self.receipt = cast("Fields | None", reply.get("receipt"))
         degraded = reply.get("degraded") is True
         self.degraded = self.degraded or degraded
-        found = cast("list[bytes]", keys)
+        page_keys = cast("list[bytes]", keys)
         if self._keys_left is not None:
-            self._keys_left -= len(found)
+            self._keys_left -= len(page_keys)
             self.finished = self.finished or self._keys_left <= 0
         if type(values) is not list:
-            return [ScanEntry(key, [], degraded) for key in found]
+            return [ScanEntry(key, [], degraded) for key in page_keys]
         columns = cast("list[list[bytes]]", values)
-        entries = _entries(found, columns, reply.get("ttls_ms"), degraded)
+        entries = _entries(page_keys, columns, reply.get("ttls_ms"), degraded)
         if dict in map(type, chain.from_iterable(cast("list[list[object]]", columns))):
             return [with_collection(entry, CollectionEntry) for entry in entries]
         return entries
@@ -111,19 +111,19 @@ class Scan:
 
 def _entries(keys: list[bytes], columns: list[list[bytes]], ttls: object, degraded: bool) -> list[ScanEntry]:
     if type(ttls) is not list:
-        return [ScanEntry(key, held, degraded) for key, held in zip(keys, columns, strict=False)]
-    entries = [ExpiringEntry(key, held, degraded) for key, held in zip(keys, columns, strict=False)]
-    for entry, left in zip(entries, cast("list[list[int | None]]", ttls), strict=False):
-        entry.lives = left
+        return [ScanEntry(key, values, degraded) for key, values in zip(keys, columns, strict=False)]
+    entries = [ExpiringEntry(key, values, degraded) for key, values in zip(keys, columns, strict=False)]
+    for entry, ttls_ms in zip(entries, cast("list[list[int | None]]", ttls), strict=False):
+        entry.lives = ttls_ms
     return list(entries)
 
 
 class Entries(Iterator[ScanEntry]):
     """An iterator over the entries of a scan."""
 
-    def __init__(self, scan: Scan, found: Generator[ScanEntry]) -> None:
+    def __init__(self, scan: Scan, entries: Generator[ScanEntry]) -> None:
         self._scan = scan
-        self._found = found
+        self._entries = entries
 
     @property
     def degraded(self) -> bool:
@@ -136,19 +136,19 @@ class Entries(Iterator[ScanEntry]):
         return self._scan.receipt
 
     def __next__(self) -> ScanEntry:
-        return next(self._found)
+        return next(self._entries)
 
     def close(self) -> None:
         """Stop the scan early."""
-        self._found.close()
+        self._entries.close()
 
 
 class AsyncEntries(AsyncIterator[ScanEntry]):
     """An asynchronous iterator over the entries of a scan."""
 
-    def __init__(self, scan: Scan, found: AsyncGenerator[ScanEntry, None]) -> None:
+    def __init__(self, scan: Scan, entries: AsyncGenerator[ScanEntry, None]) -> None:
         self._scan = scan
-        self._found = found
+        self._entries = entries
 
     @property
     def degraded(self) -> bool:
@@ -161,8 +161,8 @@ class AsyncEntries(AsyncIterator[ScanEntry]):
         return self._scan.receipt
 
     async def __anext__(self) -> ScanEntry:
-        return await anext(self._found)
+        return await anext(self._entries)
 
     async def aclose(self) -> None:
         """Stop the scan early."""
-        await self._found.aclose()
+        await self._entries.aclose()

@@ -31,7 +31,7 @@ class Attempt:
     def __init__(self, caller: Caller, params: RequestParams) -> None:
         self._caller = caller
         self.params = params
-        self.begun = caller.clock()
+        self.started_at = caller.clock()
         self.reads: dict[bytes, GetReply] = {}
         self.writes: dict[bytes, tuple[bytes, int | None] | None] = {}
         self.has_ended = False
@@ -52,7 +52,7 @@ class Attempt:
             write = self.writes[key]
             return None if write is None else write[0]
         if key not in self.reads:
-            reply = yield from reply_to(self._caller.make("get", self.params, key, None, None))
+            reply = yield from reply_to(self._caller.factory("get", self.params, key, None, None))
             if reply.rev is None:
                 raise Unsupported(f"transact needs a keyspace of mode cp, which {self.params.keyspace} is not")
             self.reads.setdefault(key, reply)
@@ -145,13 +145,13 @@ class TransactLoop:
         is_replayed: Whether an earlier call with the same id had already committed.
     """
 
-    def __init__(self, caller: Caller, once: Text | None, options: CallerOptions) -> None:
+    def __init__(self, caller: Caller, idempotency_key: Text | None, options: CallerOptions) -> None:
         self._caller = caller
-        self._once = None if once is None else to_bytes(once, "id")
+        self._idempotency_key = None if idempotency_key is None else to_bytes(idempotency_key, "id")
         params = resolve_params(caller.defaults, options, TRANSACT_OPTIONS, "transact")
         self.attempt = Attempt(caller, params)
-        self._deadline = self.attempt.begun + params.deadline_ms / 1000
-        self._tries = 0
+        self._deadline = self.attempt.started_at + params.deadline_ms / 1000
+        self._attempts = 0
         self.is_replayed = False
 
     def finish(self, error: Exception | None) -> Procedure[bool]:
@@ -169,10 +169,12 @@ class TransactLoop:
         put = {key: write for key, write in writes.items() if write is not None}
         delete = [key for key, write in writes.items() if write is None]
         # An attempt that only read one key cannot have seen an inconsistent state, so it needs no validation.
-        needs_request = writes or len(expect) > 1 or (expect and self._once is not None)
+        needs_request = writes or len(expect) > 1 or (expect and self._idempotency_key is not None)
         if needs_request and not isinstance(error, ClientError):
-            make = self._caller.make
-            (outcome,) = yield [requests.txn(make, attempt.params, expect, put, delete, (), self._once, {})]
+            factory = self._caller.factory
+            (outcome,) = yield [
+                requests.txn(factory, attempt.params, expect, put, delete, (), self._idempotency_key, {})
+            ]
             if isinstance(outcome, TxnConflict):
                 yield Pause(self._backoff(outcome))
                 left_ms = max(1, int((self._deadline - self._caller.clock()) * 1000))
@@ -187,15 +189,15 @@ class TransactLoop:
 
     def _backoff(self, conflict: TxnConflict) -> float:
         """Return the seconds to wait before the next attempt, or raise the conflict if too little time remains."""
-        self._tries += 1
+        self._attempts += 1
         now = self._caller.clock()
-        took = now - self.attempt.begun
-        spare = self._deadline - now - took * _LAST_ATTEMPT
+        elapsed = now - self.attempt.started_at
+        spare = self._deadline - now - elapsed * _LAST_ATTEMPT
         if spare <= 0:
             raise TxnConflict(
-                f"other writes conflicted with all {self._tries} attempts; give transact a longer deadline_ms"
+                f"other writes conflicted with all {self._attempts} attempts; give transact a longer deadline_ms"
                 f" ({conflict.message})",
                 details=conflict.details,
             )
-        longest = took * _FIRST_PAUSE * (1 << min(self._tries - 1, _MAX_DOUBLINGS))
-        return self._caller.random() * min(longest, spare * _PAUSE_SHARE)
+        max_pause = elapsed * _FIRST_PAUSE * (1 << min(self._attempts - 1, _MAX_DOUBLINGS))
+        return self._caller.random() * min(max_pause, spare * _PAUSE_SHARE)

@@ -123,10 +123,12 @@ class Watch:
         listeners: The functions to call when the watch may have become readable.
     """
 
-    def __init__(self, own: RequestParams, prefix: object, keyspace: object, *, initial: bool, beat_s: float) -> None:
+    def __init__(
+        self, defaults: RequestParams, prefix: object, keyspace: object, *, initial: bool, beat_s: float
+    ) -> None:
         if type(beat_s) not in (int, float) or not beat_s > 0:
             raise ValueError(f"beat_s must be a number of seconds above 0, not {beat_s!r}")
-        params = resolve_params(own, {"keyspace": keyspace}, frozenset({"keyspace"}), "watch")
+        params = resolve_params(defaults, {"keyspace": keyspace}, frozenset({"keyspace"}), "watch")
         self.params = RequestParams(params.keyspace, max(params.deadline_ms, _MIN_DEADLINE_MS), NO_OPTIONS)
         self.prefix = to_bytes(prefix, "prefix")
         self.is_initial, self.beat_seconds = initial, beat_s
@@ -202,51 +204,51 @@ class Source(NamedTuple):
 
 
 def choose_sources(
-    topology: Fields, keyspace: str, missing: Sequence[int], shunned: Sequence[str], indirect: Sequence[str] = ()
+    topology: Fields, keyspace: str, missing: Sequence[int], avoided: Sequence[str], indirect: Sequence[str] = ()
 ) -> list[Source]:
     """Choose a few nodes that together store all ``missing`` partitions.
 
     - The leader of a Raft group is preferred, because it sees changes first.
     - A replica that is being moved by rebalancing is chosen only if the partition has no other replica.
-    - The nodes in ``shunned`` have failed or are down, so they are avoided if possible.
+    - The nodes in ``avoided`` have failed or are down, so they are avoided if possible.
     - The nodes in ``indirect`` are reachable only through another node, so directly connected nodes are preferred.
     """
     nodes = cast("Sequence[Mapping[str, Any]]", topology["nodes"])
     owners = cast("Sequence[Sequence[int]]", topology["owners"])
     groups = cast("Mapping[str, int]", topology.get("raft_groups") or {})
-    run = len(owners) // groups.get(keyspace, len(owners))
+    group_size = len(owners) // groups.get(keyspace, len(owners))
     leaders = cast("Sequence[int | None]", topology.get("leaders") or ()) if keyspace in groups else ()
-    left = set(missing)
-    copies: dict[int, set[int]] = {}
+    uncovered = set(missing)
+    partitions_of: dict[int, set[int]] = {}
     moving = cast("Sequence[tuple[int, int | None, int]]", topology.get("moving", ()))
-    unsteady = {(partition, node) for partition, *ends in moving for node in ends}
-    for partition in left:
-        first = partition - partition % run
-        steady = [node for node in owners[first] if (first, node) not in unsteady] or owners[first]
+    moving_replicas = {(partition, node) for partition, *ends in moving for node in ends}
+    for partition in uncovered:
+        first = partition - partition % group_size
+        stable = [node for node in owners[first] if (first, node) not in moving_replicas] or owners[first]
         leader = leaders[first] if leaders else None
-        led = [node for node in steady if node == leader and nodes[node].get("client") not in (*shunned, *indirect)]
-        for node in led or steady:
-            copies.setdefault(node, set()).add(partition)
-    found: list[Source] = []
+        leading = [node for node in stable if node == leader and nodes[node].get("client") not in (*avoided, *indirect)]
+        for node in leading or stable:
+            partitions_of.setdefault(node, set()).add(partition)
+    sources: list[Source] = []
     placement = cast("Mapping[str, str]", topology.get("placements") or {}).get(keyspace, "keys")
-    while left and copies:
-        worth = {
+    while uncovered and partitions_of:
+        scores = {
             node: (
-                nodes[node].get("client") not in shunned,
+                nodes[node].get("client") not in avoided,
                 nodes[node].get("client") not in indirect,
                 nodes[node].get("status") == "up",
-                len(held & left),
+                len(stored & uncovered),
                 -node,
             )
-            for node, held in copies.items()
+            for node, stored in partitions_of.items()
         }
-        best = max(worth, key=worth.__getitem__)
-        partitions, address = copies.pop(best) & left, nodes[best].get("client")
+        best = max(scores, key=scores.__getitem__)
+        partitions, address = partitions_of.pop(best) & uncovered, nodes[best].get("client")
         if partitions and address:
-            left -= partitions
+            uncovered -= partitions
             member = MemberId("", str(nodes[best]["name"]), str(nodes[best].get("node_id") or ""))
-            found.append(Source(str(address), member, tuple(sorted(partitions)), placement))
-    return found
+            sources.append(Source(str(address), member, tuple(sorted(partitions)), placement))
+    return sources
 
 
 def covers(runs: Sequence[Run], others: Sequence[Run]) -> bool:
@@ -272,8 +274,8 @@ class WatchState:
         lagged_at: The last time at which the watch was found to have fallen behind.
     """
 
-    def __init__(self, own: RequestParams, prefix: bytes, partitions: int, is_older: IsOlder) -> None:
-        self.terms = own
+    def __init__(self, defaults: RequestParams, prefix: bytes, partitions: int, is_older: IsOlder) -> None:
+        self.params = defaults
         self.prefix = prefix
         self.pending: list[Change] = []
         self.lagged_at = -inf
@@ -282,11 +284,11 @@ class WatchState:
         # The context or revision of each existing key, and its number of values.
         self._tokens: dict[bytes, tuple[bytes | int | None, int]] = {}
         # The contexts of the most recently deleted keys.
-        self._gone: dict[bytes, bytes] = {}
+        self._deleted: dict[bytes, bytes] = {}
 
     def keys_in(self, partitions: Sequence[int], placement: str = "keys") -> set[bytes]:
         """Return the keys in ``partitions`` that exist according to the recorded state."""
-        wanted, keyspace = set(partitions), self.terms.keyspace
+        wanted, keyspace = set(partitions), self.params.keyspace
         return {key for key in self._tokens if key_partition(keyspace, placement, key, self._shift) in wanted}
 
     def record(self, key: bytes, reply: GetReply, *, delivers: bool, is_conclusive: bool = False) -> bool:
@@ -301,15 +303,15 @@ class WatchState:
         before = self._tokens.get(key)
         if before == token or not (before or count):
             return True
-        known = before[0] if before else self._gone.get(key)
+        known = before[0] if before else self._deleted.get(key)
         if isinstance(known, bytes):
-            if not is_conclusive and self._is_behind(reply, known, is_gone=before is None):
+            if not is_conclusive and self._is_behind(reply, known, is_deleted=before is None):
                 return False
-            self._gone.pop(key, None)
+            self._deleted.pop(key, None)
             if not count:
-                self._gone[key] = reply.ctx or known
-                if len(self._gone) > _MAX_DELETED_KEYS:
-                    del self._gone[next(iter(self._gone))]
+                self._deleted[key] = reply.ctx or known
+                if len(self._deleted) > _MAX_DELETED_KEYS:
+                    del self._deleted[next(iter(self._deleted))]
         if count:
             self._tokens[key] = token
         else:
@@ -324,36 +326,36 @@ class WatchState:
         The watch never delivered the key. However, the caller may know the key from its own requests, and may be
         waiting for it to disappear.
         """
-        if not (_value_count(reply) or key in self._tokens or (reply.ctx and reply.ctx == self._gone.get(key))):
+        if not (_value_count(reply) or key in self._tokens or (reply.ctx and reply.ctx == self._deleted.get(key))):
             self.pending.append(_change(key, reply))
 
-    def _is_behind(self, reply: GetReply, known: bytes, *, is_gone: bool) -> bool:
+    def _is_behind(self, reply: GetReply, known: bytes, *, is_deleted: bool) -> bool:
         if reply.ctx == known:
             # With equal contexts, only expiry can explain the difference. If the value was already reported as expired,
             # a node whose clock is behind must not bring it back.
-            return is_gone
+            return is_deleted
         # An empty context counts as older. Either the responding nodes have missed the key, or its tombstone has been
         # garbage-collected. Only a read of all replicas distinguishes the two cases.
         return self._is_older(reply.ctx, known)
 
 
 class NodeWatch:
-    """Watches the keys on one node. The caller receives their initial values only if ``tells_first`` is true."""
+    """Watches the keys on one node. The caller receives their initial values only if ``delivers_initial`` is true."""
 
     def __init__(
         self,
         state: WatchState,
         source: Source,
-        make: OperationFactory[Operation],
+        factory: OperationFactory[Operation],
         clock: Callable[[], float],
         *,
-        tells_first: bool,
+        delivers_initial: bool,
     ) -> None:
         self._state = state
         self._source = source
-        self._make = make
+        self._factory = factory
         self._clock = clock
-        self._delivers = tells_first
+        self._delivers = delivers_initial
         # The keys whose last read returned an older state than the watch has delivered.
         self._behind: set[bytes] = set()
         # A heap of the times at which to reread keys, because the node may not report that a value has expired. A key
@@ -416,11 +418,11 @@ class NodeWatch:
         self, name: str, value: object, wait_ms: int = 0
     ) -> Generator[Sequence[Operation], Sequence[Outcome], Fields]:
         state, fields = self._state, (("prefix", self._state.prefix), ("partitions", self._source.partitions))
-        asked = {"deadline_ms": wait_ms + _POLL_MARGIN_MS if name == "position" else state.terms.deadline_ms}
-        given = cast("Options", ((name, value), ("wait_ms", wait_ms), *fields))
+        options = {"deadline_ms": wait_ms + _POLL_MARGIN_MS if name == "position" else state.params.deadline_ms}
+        request_fields = cast("Options", ((name, value), ("wait_ms", wait_ms), *fields))
         if self._source.placement != "keys":
-            given += (("placement", self._source.placement),)
-        (outcome,) = yield [requests.node_request(self._make, state.terms, "watch", given, asked)]
+            request_fields += (("placement", self._source.placement),)
+        (outcome,) = yield [requests.node_request(self._factory, state.params, "watch", request_fields, options)]
         if isinstance(outcome, ClientError):
             raise outcome
         if not isinstance(outcome, Mapping):
@@ -434,27 +436,27 @@ class NodeWatch:
             heappush(self._rereads, (at, key))
 
     def _due(self) -> list[bytes]:
-        now, found = self._clock(), list[bytes]()
+        now, due = self._clock(), list[bytes]()
         while self._rereads and self._rereads[0][0] <= now:
             at, key = heappop(self._rereads)
             if self._reread_at.get(key) == at:
                 del self._reread_at[key]
-                found.append(key)
-        return found
+                due.append(key)
+        return due
 
     def _reread(self, keys: Sequence[bytes]) -> Steps:
         """Read the keys again. Read those that are still behind from all replicas, in case the newer state is lost."""
         yield from self._read(keys)
         if behind := [key for key in keys if key in self._behind][:_READ_BATCH_KEYS]:
-            asked = dict((ALL_REPLICAS,), with_ttl=True, deadline_ms=_ALL_REPLICAS_DEADLINE_MS)
-            outcomes = yield requests.gets(self._make, self._state.terms, behind, asked)
+            options = dict((ALL_REPLICAS,), with_ttl=True, deadline_ms=_ALL_REPLICAS_DEADLINE_MS)
+            outcomes = yield requests.gets(self._factory, self._state.params, behind, options)
             for key, outcome in zip(behind, outcomes, strict=True):
                 if isinstance(outcome, GetReply):
                     self._record(key, outcome, is_conclusive=not outcome.degraded)
 
     def _record(self, key: bytes, reply: GetReply, *, is_conclusive: bool = False) -> None:
-        if lives := [life for life in reply.ttls_ms if life is not None]:
-            self._schedule_reread(key, min(lives) / 1000)
+        if ttls_ms := [ttl_ms for ttl_ms in reply.ttls_ms if ttl_ms is not None]:
+            self._schedule_reread(key, min(ttls_ms) / 1000)
         if self._state.record(key, reply, delivers=self._delivers, is_conclusive=is_conclusive):
             self._behind.discard(key)
         else:
@@ -468,7 +470,7 @@ class NodeWatch:
         """
         for start in range(0, len(keys), _READ_BATCH_KEYS):
             part = keys[start : start + _READ_BATCH_KEYS]
-            outcomes = yield requests.gets(self._make, self._state.terms, part, {"with_ttl": True})
+            outcomes = yield requests.gets(self._factory, self._state.params, part, {"with_ttl": True})
             count = len(self._state.pending)
             for key, outcome in zip(part, outcomes, strict=True):
                 if isinstance(outcome, ClientError):

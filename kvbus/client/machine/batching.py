@@ -69,14 +69,14 @@ class Frame:
             for name, value in (("key", first.key), ("value", first.value), ("ctx", first.ctx)):
                 if value is not None:
                     fields[name] = value
-        keyspace, asked_ms, options = first.terms
+        keyspace, timeout_ms, options = first.params
         if keyspace != DEFAULT_KEYSPACE:
             fields["ks"] = keyspace
         fields.update(options)
         if first.kind == "incr" and len(operations) > 1:
             fields["by"] = _step(first) * len(operations)
         left_ms = max(1, round((first.deadline - now) * 1000))
-        deadline_ms = min(asked_ms, left_ms)
+        deadline_ms = min(timeout_ms, left_ms)
         if deadline_ms != DEFAULT_DEADLINE_MS:
             fields["deadline_ms"] = deadline_ms
         return dumps(fields)
@@ -118,36 +118,36 @@ def pack(
     frame: Frame | None = None
     # The latest frame of increments for each key. Joining an earlier frame would change the order of the results.
     sums: dict[tuple[str, bytes | None], Frame] = {}
-    everywhere = table is not None and len(table.groups) == 1
+    is_single_group = table is not None and len(table.groups) == 1
     for operation in operations:
-        key, kind, terms = operation.key, operation.kind, operation.terms
+        key, kind, params = operation.key, operation.kind, operation.params
         if table is None or key is None:
             group = ANY_NODE
-        elif everywhere:
+        elif is_single_group:
             group = 0
         else:
-            group = table.group_of(terms.keyspace, key)
+            group = table.group_of(params.keyspace, key)
             if merged:
                 group = merged[group]
         if key is None or not packing or operation.alone or kind not in BATCH_FOR:
-            is_increment = kind == "incr" and packing and terms.keyspace in typed
-            latest = sums.get((terms.keyspace, key)) if is_increment else None
+            is_increment = kind == "incr" and packing and params.keyspace in typed
+            latest = sums.get((params.keyspace, key)) if is_increment else None
             if latest is not None and _can_add(latest, operation, batch_keys):
                 latest.operations.append(operation)
                 continue
             single = Frame(group)
             if is_increment:
-                sums[terms.keyspace, key] = single
+                sums[params.keyspace, key] = single
             frames.append(single)
             single.operations.append(operation)
             continue
         # A frame has one deadline, so only operations with equal deadlines share it. Otherwise an older operation would
         # shorten the deadline of newer ones.
-        asked = (kind, terms, group, operation.deadline)
-        if asked != shared:
-            shared, frame = asked, open_frames.get(asked)
+        batch_key = (kind, params, group, operation.deadline)
+        if batch_key != shared:
+            shared, frame = batch_key, open_frames.get(batch_key)
         if frame is None or len(frame.operations) >= batch_keys or frame.size_bytes >= FRAME_BYTES:
-            frame = open_frames[asked] = Frame(group)
+            frame = open_frames[batch_key] = Frame(group)
             frames.append(frame)
         frame.operations.append(operation)
         frame.size_bytes += len(key)
@@ -157,14 +157,14 @@ def pack(
 
 
 def _step(increment: Operation) -> int:
-    return cast("int", dict(increment.terms.options).get("by", 1))
+    return cast("int", dict(increment.params.options).get("by", 1))
 
 
 def _can_add(frame: Frame, increment: Operation, batch_keys: int) -> bool:
     """Return whether an increment may join a frame of equal increments. One with an idempotency key never may."""
-    first, terms = frame.operations[0], increment.terms
-    if first.alone or increment.alone or first.terms != terms or len(frame.operations) >= batch_keys:
+    first, params = frame.operations[0], increment.params
+    if first.alone or increment.alone or first.params != params or len(frame.operations) >= batch_keys:
         return False
-    if not 0 <= increment.deadline - first.deadline <= terms.deadline_ms * 0.001 * DEADLINE_SHARE:
+    if not 0 <= increment.deadline - first.deadline <= params.deadline_ms * 0.001 * DEADLINE_SHARE:
         return False
-    return "once" not in dict(terms.options) and abs(_step(increment)) <= _MAX_SUMMED_STEP
+    return "once" not in dict(params.options) and abs(_step(increment)) <= _MAX_SUMMED_STEP

@@ -15,7 +15,7 @@ class Coordinators:
 
     Args:
         table: The routing table.
-        near: The local nodes, which are preferred. An empty set means no preference.
+        local: The local nodes, which are preferred. An empty set means no preference.
         offset: Any number. It selects the first coordinator and breaks ties, which spreads clients over all nodes.
 
     Attributes:
@@ -24,28 +24,28 @@ class Coordinators:
         merged: For each replica set, the number of the first set that has the same coordinator.
     """
 
-    def __init__(self, table: RoutingTable, near: frozenset[str], offset: int) -> None:
-        self.table, self.near = table, near
+    def __init__(self, table: RoutingTable, local: frozenset[str], offset: int) -> None:
+        self.table, self.local = table, local
         self.of_group: dict[int, str] = {}
         self.addresses: list[str] = []
         self.merged = list(range(len(table.groups)))
-        left = {
-            number: [address for address in group if address in near] or group
+        uncovered = {
+            number: [address for address in group if address in local] or group
             for number, group in enumerate(table.groups)
             if group
         }
-        nodes = sorted({address for group in left.values() for address in group})
-        while left:
+        nodes = sorted({address for group in uncovered.values() for address in group})
+        while uncovered:
             gains: Counter[str] = Counter()
-            for number, group in left.items():
+            for number, group in uncovered.items():
                 gains.update(dict.fromkeys(group, table.sizes[number]))
-            most = max(gains.values())
-            best = [address for address in nodes if gains[address] == most] if self.addresses else nodes
-            offset, place = divmod(offset, len(best))
+            max_gain = max(gains.values())
+            best = [address for address in nodes if gains[address] == max_gain] if self.addresses else nodes
+            offset, index = divmod(offset, len(best))
             # Keep the remainder in the offset, so that a small offset also varies the later choices.
-            offset += place
-            covered = [number for number, group in left.items() if best[place] in group]
-            self.addresses.append(best[place])
+            offset += index
+            covered = [number for number, group in uncovered.items() if best[index] in group]
+            self.addresses.append(best[index])
             for number in covered:
-                self.of_group[number], self.merged[number] = best[place], covered[0]
-                del left[number]
+                self.of_group[number], self.merged[number] = best[index], covered[0]
+                del uncovered[number]

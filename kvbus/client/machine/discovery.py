@@ -18,15 +18,15 @@ _REFRESH_SECONDS = 30.0
 
 
 class _TopologyRequest(Operation):
-    __slots__ = ("introduction",)
+    __slots__ = ("discovery",)
 
-    def __init__(self, introduction: TopologyDiscovery) -> None:
+    def __init__(self, discovery: TopologyDiscovery) -> None:
         super().__init__("topology", RequestParams(DEFAULT_KEYSPACE, _DEADLINE_MS, NO_OPTIONS), None)
-        self.introduction = introduction
+        self.discovery = discovery
 
     def settle(self, outcome: Outcome) -> None:
         """Pass the outcome to the discovery object instead of storing it."""
-        self.introduction.on_outcome(outcome)
+        self.discovery.on_outcome(outcome)
 
 
 class TopologyDiscovery:
@@ -42,31 +42,31 @@ class TopologyDiscovery:
     def __init__(self) -> None:
         self.table: RoutingTable | None = None
         self.fresh: RoutingTable | None = None
-        self._asking = False
-        self._wanted = True
+        self._is_in_flight = False
+        self._needs_refresh = True
         self._not_before = 0.0
 
     def request_refresh(self) -> None:
         """Schedule a refresh, which is sent once the minimum interval since the last request has passed."""
-        self._wanted = True
+        self._needs_refresh = True
 
     def due_requests(self, now: float) -> list[Operation]:
         """Return the topology request if one is due. Call this method only when a node is reachable."""
         is_old = self.table is not None and now >= self._not_before + _REFRESH_SECONDS
-        if not (self._wanted or is_old) or self._asking or now < self._not_before:
+        if not (self._needs_refresh or is_old) or self._is_in_flight or now < self._not_before:
             return []
-        self._asking, self._wanted, self._not_before = True, False, now + _PAUSE_SECONDS
-        question = _TopologyRequest(self)
-        question.deadline = now + _DEADLINE_MS * 0.001
-        return [question]
+        self._is_in_flight, self._needs_refresh, self._not_before = True, False, now + _PAUSE_SECONDS
+        request = _TopologyRequest(self)
+        request.deadline = now + _DEADLINE_MS * 0.001
+        return [request]
 
     def on_outcome(self, outcome: Outcome) -> None:
         """Update the routing table from a reply, or schedule a retry after a transient error."""
-        self._asking = False
+        self._is_in_flight = False
         if isinstance(outcome, Mapping):
             self._update(outcome)
         elif not isinstance(outcome, UnknownOp | Unauthorized):
-            self._wanted = True
+            self._needs_refresh = True
 
     def observe(self, outcome: Outcome) -> None:
         """Update the routing table from any newer topology reply, including one that the application requested.

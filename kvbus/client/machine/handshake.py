@@ -27,10 +27,10 @@ _LONGEST_PAUSE_SECONDS = 30.0
 class _PendingHello:
     """The hello schedule of an unverified connection. The hello is repeated with exponential backoff."""
 
-    __slots__ = ("due", "pause", "said_at")
+    __slots__ = ("due", "pause", "sent_at")
 
     def __init__(self) -> None:
-        self.due = self.said_at = 0.0
+        self.due = self.sent_at = 0.0
         self.pause = _FIRST_PAUSE_SECONDS
 
 
@@ -58,18 +58,18 @@ class Handshakes:
         self._expected = expected
         self._members: Mapping[str, MemberId] = {}
         self._node_ids: Mapping[str, str] = {}
-        self._greetings: dict[str, _PendingHello] = {}
+        self._pending: dict[str, _PendingHello] = {}
         # The identities that verified nodes reported, by address.
         self._verified: dict[str, MemberId] = {}
 
     def connected(self, address: str) -> None:
         """Start the handshake on a new connection."""
-        self._greetings[address] = _PendingHello()
+        self._pending[address] = _PendingHello()
         self.is_due = True
 
     def lost(self, address: str) -> None:
         """Forget a lost connection. A different node may respond at this address next time."""
-        self._greetings.pop(address, None)
+        self._pending.pop(address, None)
         self._verified.pop(address, None)
 
     def apply_topology(self, table: RoutingTable) -> dict[str, str]:
@@ -82,15 +82,15 @@ class Handshakes:
         if (table.members, table.node_ids) == (self._members, self._node_ids):
             return {}
         self._members, self._node_ids = table.members, table.node_ids
-        for greeting in self._greetings.values():
-            greeting.due = 0.0
+        for pending in self._pending.values():
+            pending.due = 0.0
             self.is_due = True
         is_alone = len(self._verified) == 1
-        found = {
+        reasons = {
             address: self._mismatch(address, identity, is_alone=is_alone)
             for address, identity in self._verified.items()
         }
-        return self._restart({address: objection for address, objection in found.items() if objection})
+        return self._restart({address: reason for address, reason in reasons.items() if reason})
 
     def names(self) -> dict[str, str]:
         """Return the name of the verified node at each address."""
@@ -98,25 +98,25 @@ class Handshakes:
 
     def check_due(self, now: float) -> None:
         """Set ``is_due`` if a hello must be repeated."""
-        self.is_due = self.is_due or any(greeting.due <= now for greeting in self._greetings.values())
+        self.is_due = self.is_due or any(pending.due <= now for pending in self._pending.values())
 
     def hellos(self, now: float) -> list[tuple[str, bytes, bool]]:
         """Return the hellos to send now, each as (address, body, whether it repeats an unsuccessful hello)."""
         self.is_due = False
-        found: list[tuple[str, bytes, bool]] = []
-        for address, greeting in self._greetings.items():
-            if greeting.due <= now:
-                is_again = greeting.pause > _FIRST_PAUSE_SECONDS
-                greeting.due, greeting.said_at = now + greeting.pause, now
-                greeting.pause = min(greeting.pause * 2, _LONGEST_PAUSE_SECONDS)
+        hellos: list[tuple[str, bytes, bool]] = []
+        for address, pending in self._pending.items():
+            if pending.due <= now:
+                is_retry = pending.pause > _FIRST_PAUSE_SECONDS
+                pending.due, pending.sent_at = now + pending.pause, now
+                pending.pause = min(pending.pause * 2, _LONGEST_PAUSE_SECONDS)
                 hello = {"id": HELLO_ID, "op": "hello", "v": PROTOCOL_VERSION, "client": self._client_name}
-                found.append((address, dumps(hello), is_again))
-        return found
+                hellos.append((address, dumps(hello), is_retry))
+        return hellos
 
     def hello_sent_at(self, address: str) -> float | None:
         """Return when the last hello was sent to ``address``, or None if no handshake is in progress there."""
-        greeting = self._greetings.get(address)
-        return None if greeting is None else greeting.said_at
+        pending = self._pending.get(address)
+        return None if pending is None else pending.sent_at
 
     def verify(self, address: str, reply: Fields, *, is_alone: bool) -> str:
         """Verify the reply to a hello. Return the reason to reject the node, or an empty string to accept it.
@@ -127,47 +127,47 @@ class Handshakes:
         """
         error = reply.get("error")
         if isinstance(error, Mapping) and cast("Fields", error).get("code") == Overloaded.code:
-            self._greetings[address].pause = _FIRST_PAUSE_SECONDS
+            self._pending[address].pause = _FIRST_PAUSE_SECONDS
             return "it is overloaded"
         identity = MemberId.from_fields(reply.get("cluster"), reply.get("node"), reply.get("node_id"))
-        objection = self._mismatch(address, identity, is_alone=is_alone)
-        if not objection:
-            del self._greetings[address]
+        reason = self._mismatch(address, identity, is_alone=is_alone)
+        if not reason:
+            del self._pending[address]
             self._verified[address] = identity
             self._learn_limits(reply)
-        return objection
+        return reason
 
     def bind_cluster(self, address: str) -> dict[str, str]:
         """Accept only the cluster of the node at ``address`` from now on.
 
         Return the reason for rejection for each address whose node belongs to another cluster.
         """
-        self.cluster = meant = self._verified[address].cluster
-        others = {other: identity.cluster for other, identity in self._verified.items() if identity.cluster != meant}
-        return self._restart({other: _other_cluster(cluster, meant) for other, cluster in others.items()})
+        self.cluster = expected = self._verified[address].cluster
+        others = {other: identity.cluster for other, identity in self._verified.items() if identity.cluster != expected}
+        return self._restart({other: _other_cluster(cluster, expected) for other, cluster in others.items()})
 
-    def _restart(self, objections: dict[str, str]) -> dict[str, str]:
-        for address in objections:
+    def _restart(self, rejections: dict[str, str]) -> dict[str, str]:
+        for address in rejections:
             self.lost(address)
             self.connected(address)
-        return objections
+        return rejections
 
     def _mismatch(self, address: str, identity: MemberId, *, is_alone: bool) -> str:
         is_seed = address in self._seeds
-        meant = self._expected.get(address) or (MemberId() if is_seed else self._members.get(address, MemberId()))
-        cluster = self.cluster or meant.cluster
+        expected = self._expected.get(address) or (MemberId() if is_seed else self._members.get(address, MemberId()))
+        cluster = self.cluster or expected.cluster
         if cluster and identity.cluster != cluster:
             return _other_cluster(identity.cluster, cluster)
-        if meant.name and identity.name != meant.name:
-            return f"{identity.name or 'something else'} answers there, not {meant.name}"
+        if expected.name and identity.name != expected.name:
+            return f"{identity.name or 'something else'} answers there, not {expected.name}"
         if self._node_ids and identity.name not in self._node_ids:
             return f"{identity.name or 'something else'} answers there, but is not a member of cluster {cluster!r}"
-        node_id = meant.node_id or self._node_ids.get(identity.name)
+        node_id = expected.node_id or self._node_ids.get(identity.name)
         if (
             node_id
             and identity.node_id
             and identity.node_id != node_id
-            and not (is_seed and is_alone and not meant.node_id)
+            and not (is_seed and is_alone and not expected.node_id)
         ):
             return f"a different node called {identity.name} answers there, from another cluster {identity.cluster!r}"
         return ""
@@ -180,6 +180,6 @@ class Handshakes:
                 self.batch_keys = min(self._frame_keys, batch_keys)
 
 
-def _other_cluster(actual: str, meant: str) -> str:
+def _other_cluster(actual: str, expected: str) -> str:
     who = f"a node of cluster {actual!r}" if actual else "a server that reports no cluster name"
-    return f"{who} answers there, not one of {meant!r}"
+    return f"{who} answers there, not one of {expected!r}"

@@ -15,11 +15,11 @@ _LOCAL_MARGIN_SECONDS = 0.005
 class Locality:
     """Tracks the nodes in the local data centres.
 
-    ``near`` holds their addresses. It is empty if all nodes are local or no round-trip time has been measured.
+    ``local`` holds their addresses. It is empty if all nodes are local or no round-trip time has been measured.
     """
 
     def __init__(self) -> None:
-        self.near: frozenset[str] = frozenset()
+        self.local: frozenset[str] = frozenset()
         self._seconds: dict[str, float] = {}
         self._dcs: Mapping[str, str] = {}
 
@@ -34,11 +34,11 @@ class Locality:
         self._recompute()
 
     def _recompute(self) -> None:
-        quickest: dict[str, float] = {}
+        fastest: dict[str, float] = {}
         for address, dc in self._dcs.items():
             if (seconds := self._seconds.get(address)) is not None:
-                quickest[dc] = min(seconds, quickest.get(dc, seconds))
-        least = min(quickest.values(), default=0.0)
-        chosen = [dc for dc, seconds in quickest.items() if seconds <= least + _LOCAL_MARGIN_SECONDS]
+                fastest[dc] = min(seconds, fastest.get(dc, seconds))
+        lowest = min(fastest.values(), default=0.0)
+        chosen = [dc for dc, seconds in fastest.items() if seconds <= lowest + _LOCAL_MARGIN_SECONDS]
         is_all = len(chosen) == len(set(self._dcs.values()))
-        self.near = frozenset() if is_all else frozenset(each for each, dc in self._dcs.items() if dc in chosen)
+        self.local = frozenset() if is_all else frozenset(each for each, dc in self._dcs.items() if dc in chosen)

@@ -15,7 +15,7 @@ class LinkState(Enum):
     DOWN = auto()
 
 
-class NodeConnections:
+class NodeLinks:
     """The state of each node's connection, by address, in the order in which the addresses were given.
 
     ``changed`` signals to the I/O layer that addresses were added or removed, so it must open or close connections.
@@ -33,7 +33,7 @@ class NodeConnections:
         # The nodes that need a new connection, because the current one uses outdated credentials.
         self.outdated: dict[str, None] = {}
         # The local nodes, which are preferred. An empty set means no preference.
-        self.near: frozenset[str] = frozenset()
+        self.local: frozenset[str] = frozenset()
         # The nodes at which authentication failed.
         self._unauthorized: dict[str, None] = {}
 
@@ -102,11 +102,11 @@ class NodeConnections:
 
     def set_members(self, members: Iterable[str]) -> list[str]:
         """Restrict the addresses to the seeds and ``members``, and return the addresses that were removed."""
-        wanted = dict.fromkeys((*self._seeds, *members))
-        dropped = [address for address in self._states if address not in wanted]
-        self.changed = self.changed or bool(dropped) or any(address not in self._states for address in wanted)
-        self._states = {address: self._states.get(address, LinkState.CONNECTING) for address in wanted}
-        self._unauthorized = {address: None for address in self._unauthorized if address in wanted}
+        addresses = dict.fromkeys((*self._seeds, *members))
+        dropped = [address for address in self._states if address not in addresses]
+        self.changed = self.changed or bool(dropped) or any(address not in self._states for address in addresses)
+        self._states = {address: self._states.get(address, LinkState.CONNECTING) for address in addresses}
+        self._unauthorized = {address: None for address in self._unauthorized if address in addresses}
         self._any_up = LinkState.UP in self._states.values()
         return dropped
 
@@ -116,41 +116,43 @@ class NodeConnections:
 
     def avoid_local(self, address: str, until: float) -> None:
         """Avoid ``address`` until the given time. If it is local, avoid all local nodes."""
-        for each in self.near if address in self.near else (address,):
+        for each in self.local if address in self.local else (address,):
             self._avoided[each] = max(until, self._avoided.get(each, until))
 
-    def choose(self, replicas: Sequence[str], place: int, now: float) -> str | None:
+    def choose(self, replicas: Sequence[str], index: int, now: float) -> str | None:
         """Return the node for a request, or None if no node is up.
 
-        The choice is the live replica at index ``place`` (modulo their number), or any live node if no replica is
+        The choice is the live replica at index ``index`` (modulo their number), or any live node if no replica is
         available. Local nodes are preferred. A node that is being avoided is chosen only as a last resort.
         """
-        everybody = self._states
-        choices: list[Iterable[str]] = [replicas, everybody] if replicas else [everybody]
-        if self.near:
-            choices.insert(0, [address for address in choices[0] if address in self.near])
+        states = self._states
+        choices: list[Iterable[str]] = [replicas, states] if replicas else [states]
+        if self.local:
+            choices.insert(0, [address for address in choices[0] if address in self.local])
         for candidates in choices:
-            live = [address for address in candidates if everybody.get(address) is LinkState.UP]
-            welcome = [address for address in live if self._avoided.get(address, 0.0) <= now] if self._avoided else live
-            if welcome:
-                return welcome[place % len(welcome)]
-        live = [address for address, state in everybody.items() if state is LinkState.UP]
-        return live[place % len(live)] if live else None
+            live = [address for address in candidates if states.get(address) is LinkState.UP]
+            preferred = (
+                [address for address in live if self._avoided.get(address, 0.0) <= now] if self._avoided else live
+            )
+            if preferred:
+                return preferred[index % len(preferred)]
+        live = [address for address, state in states.items() if state is LinkState.UP]
+        return live[index % len(live)] if live else None
 
     def first(self, now: float) -> str | None:
         """Return the first reachable address among those that the caller supplied (the seeds).
 
         Return None if an earlier seed is still connecting.
         """
-        second_choice: str | None = None
+        fallback: str | None = None
         for address in self._seeds:
             state = self._states[address]
             if address in self.failures or address in self._unresponsive:
                 continue
             if state in (LinkState.CONNECTING, LinkState.CONNECTED):
-                return second_choice
+                return fallback
             if state is LinkState.UP:
                 if self._avoided.get(address, 0.0) <= now:
                     return address
-                second_choice = second_choice or address
-        return second_choice
+                fallback = fallback or address
+        return fallback

@@ -36,45 +36,45 @@ class KeyOrders:
 
     def begin(self, operations: Sequence[Operation], now: float) -> list[Operation]:
         """Set the deadlines of new operations and return those that may be sent. The others are queued."""
-        begun: list[Operation] = []
-        known: RequestParams | None = None
+        ready: list[Operation] = []
+        params: RequestParams | None = None
         order, seconds = KeyOrder[Operation](), 0.0
-        under_way = order.open
+        in_flight = order.open
         for operation in operations:
-            if operation.terms is not known:
-                known = operation.terms
-                seconds = known.deadline_ms * 0.001
-                order = self._orders.get(known.keyspace) or self._orders.setdefault(known.keyspace, KeyOrder())
-                under_way = order.open
-                # Each transaction has its own ``terms`` object, so a transaction always reaches this check.
+            if operation.params is not params:
+                params = operation.params
+                seconds = params.deadline_ms * 0.001
+                order = self._orders.get(params.keyspace) or self._orders.setdefault(params.keyspace, KeyOrder())
+                in_flight = order.open
+                # Each transaction has its own ``params`` object, so a transaction always reaches this check.
                 if operation.kind == TXN:
                     operation.deadline = now + seconds
-                    _, awaited = order.reserve(transaction_keys(known), operation)
+                    _, awaited = order.reserve(transaction_keys(params), operation)
                     if awaited:
                         self._awaited[operation] = awaited
                     else:
-                        begun.append(operation)
+                        ready.append(operation)
                     continue
             operation.deadline = now + seconds
             key = operation.key
             if key is not None:
-                if key not in under_way:
-                    under_way[key] = operation.kind
+                if key not in in_flight:
+                    in_flight[key] = operation.kind
                 elif not order.try_start(key, operation.kind):
                     order.wait(key, operation)
                     continue
-            begun.append(operation)
-        return begun
+            ready.append(operation)
+        return ready
 
     def ended(self, operations: Sequence[Operation]) -> list[Operation]:
         """Record that operations in one keyspace have completed, and return the operations that this unblocks."""
         if not operations or operations[0].key is None:
             return []
-        order = self._orders[operations[0].terms.keyspace]
-        begun: list[Operation] = []
+        order = self._orders[operations[0].params.keyspace]
+        ready: list[Operation] = []
         if operations[0].kind == TXN:
             unreserved = self._awaited.pop(operations[0], {})
-            keys = [key for key in transaction_keys(operations[0].terms) if key not in unreserved]
+            keys = [key for key in transaction_keys(operations[0].params) if key not in unreserved]
         else:
             keys = cast("list[bytes]", [operation.key for operation in operations])
         for key in order.finish(keys):
@@ -84,24 +84,24 @@ class KeyOrders:
                 if self._awaited[first]:
                     continue
                 del self._awaited[first]
-            begun.append(first)
+            ready.append(first)
             while (following := order.next(key)) is not None and _are_interchangeable(first, following):
-                begun.append(order.begin(key))
-        return begun
+                ready.append(order.begin(key))
+        return ready
 
     def fill(self, frame: Frame, batch_keys: int) -> None:
         """Add to ``frame`` the queued puts that directly follow its own puts on the same keys, until it is full."""
         first = frame.operations[0]
-        order = self._orders.get(first.terms.keyspace)
+        order = self._orders.get(first.params.keyspace)
         if order is None or not order.has_waiting or first.kind != "put" or first.alone:
             return
-        latest = first.deadline + first.terms.deadline_ms * (0.001 * DEADLINE_SHARE)
+        latest = first.deadline + first.params.deadline_ms * (0.001 * DEADLINE_SHARE)
         for key in [operation.key or b"" for operation in frame.operations]:
             while len(frame.operations) < batch_keys and frame.size_bytes < FRAME_BYTES:
                 following = order.next(key)
                 if following is None or following.alone or following.deadline > latest:
                     break
-                if following.kind != "put" or following.terms != first.terms:
+                if following.kind != "put" or following.params != first.params:
                     break
                 frame.add(order.begin(key))
 
@@ -117,7 +117,7 @@ class KeyOrders:
             return list(operations)
         for operation in reversed(operations):
             if operation.key is not None and firsts[operation.key] is not operation:
-                self._orders[operation.terms.keyspace].requeue(operation.key, operation)
+                self._orders[operation.params.keyspace].requeue(operation.key, operation)
         return list(firsts.values())
 
     def overdue(self, now: float) -> list[Operation]:
@@ -125,14 +125,14 @@ class KeyOrders:
 
         Pass each transaction among them to :meth:`ended`, which releases the keys that it has reserved.
         """
-        found: dict[Operation, None] = {}
+        overdue: dict[Operation, None] = {}
         for order in self._orders.values():
             if order.has_waiting:
                 late = [(key, operation) for key, operation in order.waiting() if operation.deadline <= now]
                 for key, operation in late:
                     order.withdraw(key, operation)
-                    found[operation] = None
-        return list(found)
+                    overdue[operation] = None
+        return list(overdue)
 
     def waiting(self) -> int:
         """Return the number of queued operations."""
@@ -149,6 +149,6 @@ def _are_interchangeable(one: Operation, other: Operation) -> bool:
     overlap = _OVERLAP.get(one.kind)
     if overlap == "equal_action":
         # The last field of an update is its action, together with the members or fields.
-        (*options, (action, _)), (*other_options, (other_action, _)) = one.terms.options, other.terms.options
+        (*options, (action, _)), (*other_options, (other_action, _)) = one.params.options, other.params.options
         return action == other_action != "fields" and options == other_options
-    return overlap == "always" or (overlap == "equal_options" and one.terms == other.terms)
+    return overlap == "always" or (overlap == "equal_options" and one.params == other.params)

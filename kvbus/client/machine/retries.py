@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvbus.client.api.operation import Operation
-from kvbus.client.machine.node_selection import NodeConnections
+from kvbus.client.machine.node_selection import NodeLinks
 from kvbus.client.replies import retry_after_ms
 from kvbus.core.authorization import WITHDRAWN
 from kvbus.errors import BadRequest, ClientError, NoQuorum, Overloaded, ShuttingDown, StaleEpoch, TooLarge
@@ -23,20 +23,22 @@ class RetryPolicy:
     ``is_direct`` is true if the client sends all requests to a single node.
     """
 
-    def __init__(self, links: NodeConnections, ask_for_topology: Callable[[], object], *, is_direct: bool) -> None:
+    def __init__(self, links: NodeLinks, refresh_topology: Callable[[], object], *, is_direct: bool) -> None:
         self._links = links
-        self._ask_for_topology = ask_for_topology
+        self._refresh_topology = refresh_topology
         self._is_direct = is_direct
 
-    def should_retry(self, operation: Operation, error: ClientError, address: str, crowded: bool, now: float) -> bool:
+    def should_retry(
+        self, operation: Operation, error: ClientError, address: str, is_batched: bool, now: float
+    ) -> bool:
         """Return whether to retry a failed operation, and set its ``due`` time.
 
-        ``crowded`` means that the operation was part of a batch and might succeed on its own.
+        ``is_batched`` means that the operation was part of a batch and might succeed on its own.
         """
         operation.due = now
         if not error.definite:
             return False
-        if crowded and isinstance(error, BadRequest | TooLarge):
+        if is_batched and isinstance(error, BadRequest | TooLarge):
             # Retry the operation outside the batch. The node may have rejected the batch because of another operation,
             # or the reply may have had no room for this operation's result.
             operation.alone = True
@@ -47,12 +49,12 @@ class RetryPolicy:
         elif isinstance(error, ShuttingDown):
             self._links.avoid(address, now + AVOID_SECONDS)
             # The node may have left permanently, and it may be the only node that the client knows.
-            self._ask_for_topology()
+            self._refresh_topology()
             if operation.tries == MAX_TRIES - 2:
                 operation.due += _TO_CONNECT_SECONDS
         elif isinstance(error, StaleEpoch):
             self._links.avoid(address, now + BRIEF_AVOID_SECONDS)
-            self._ask_for_topology()
+            self._refresh_topology()
         elif isinstance(error, NoQuorum) and not self._is_direct and not operation.tries:
             # Another node, preferably in another data centre, may reach the replicas that this node cannot.
             self._links.avoid_local(address, now + BRIEF_AVOID_SECONDS)

@@ -103,12 +103,12 @@ def _raft_groups(reply: Fields, partitions: int) -> dict[str, int]:
     groups = reply.get("raft_groups", {})
     if not isinstance(groups, Mapping):
         raise MalformedReply("raft_groups must be a map")
-    found: dict[str, int] = {}
+    counts: dict[str, int] = {}
     for keyspace, count in cast("Fields", groups).items():
         if type(count) is not int or not 0 < count <= partitions:
             raise MalformedReply(f"raft_groups must be numbers from 1 to {partitions}")
-        found[keyspace] = count
-    return found
+        counts[keyspace] = count
+    return counts
 
 
 def _placements(reply: Fields) -> dict[str, str]:

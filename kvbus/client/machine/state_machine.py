@@ -37,7 +37,7 @@ from kvbus.client.machine.coordinators import Coordinators
 from kvbus.client.machine.discovery import TopologyDiscovery
 from kvbus.client.machine.handshake import HELLO_ID, Handshakes
 from kvbus.client.machine.locality import Locality
-from kvbus.client.machine.node_selection import LinkState, NodeConnections
+from kvbus.client.machine.node_selection import LinkState, NodeLinks
 from kvbus.client.machine.per_key_order import KeyOrders
 from kvbus.client.machine.retries import AVOID_SECONDS, RetryPolicy
 from kvbus.client.machine.routing import ANY_NODE, RoutingTable
@@ -111,7 +111,7 @@ class ClientMachine:
             requests to the first reachable address.
         packing: Whether operations may share a frame.
         client_name: The name that the client reports in its hello.
-        first_home: Any number, preferably random. It spreads clients over the replicas.
+        node_offset: Any number, preferably random. It spreads clients over the replicas.
         expected: See :class:`kvbus.client.machine.handshake.Handshakes`.
         frame_keys: The maximum number of operations in a frame, unless the nodes have a lower limit.
     """
@@ -123,11 +123,11 @@ class ClientMachine:
         routing: Routing = "topology",
         packing: bool = True,
         client_name: str = "kvbus-python",
-        first_home: int = 0,
+        node_offset: int = 0,
         expected: Expected = ANY_MEMBER,
         frame_keys: int = FRAME_KEYS,
     ) -> None:
-        self.links = NodeConnections(addresses)
+        self.links = NodeLinks(addresses)
         self.unmatched_replies = 0
         self.degraded_writes = 0
         self.watches = Watches(self)
@@ -136,18 +136,18 @@ class ClientMachine:
         self._handshakes = Handshakes(client_name, addresses, expected, frame_keys)
         self._locality = Locality()
         self._discovery = None if self._direct else TopologyDiscovery()
-        self._retries = RetryPolicy(self.links, self._ask_for_topology, is_direct=self._direct)
+        self._retry_policy = RetryPolicy(self.links, self._refresh_topology, is_direct=self._direct)
         self._submitted: list[Operation] = []
         self._waiting: list[Operation] = []
         self._requeued = 0
         self._delayed: list[Operation] = []
-        self._orders = KeyOrders()
+        self._key_orders = KeyOrders()
         self._in_flight: dict[int, _Request] = {}
         self._open_operations = 0
         self._next_id = 0
         # The keyspaces that were typed according to the reply to their latest successful increment.
         self._typed: set[str] = set()
-        self._first_home = first_home
+        self._node_offset = node_offset
         # This is None if there is at most one replica set.
         self._coordinators: Coordinators | None = None
         self._first_used: tuple[str, ...] = ()
@@ -202,19 +202,19 @@ class ClientMachine:
         self._admit(now)
         sends: list[Send] = []
         if self._handshakes.is_due:
-            for newcomer, hello, is_again in self._handshakes.hellos(now):
-                sends.append(Send(newcomer, _HELLO, hello))
-                if is_again:
-                    self.links.mark_unresponsive(newcomer)
+            for unverified, hello, is_retry in self._handshakes.hellos(now):
+                sends.append(Send(unverified, _HELLO, hello))
+                if is_retry:
+                    self.links.mark_unresponsive(unverified)
         if self._discovery is not None and self.links.any_up:
             self._waiting += self._discovery.due_requests(now)
         if not (self._waiting and self.links.any_up and self._has_room()):
             return sends
         count = _FLUSH_OPERATIONS if self._packing else MAX_FRAMES_IN_FLIGHT - len(self._in_flight)
         operations, later = self._waiting[:count], self._waiting[count:]
-        kept: list[Operation] = []
+        unsent: list[Operation] = []
         self._requeued = 0
-        homes: dict[int, str | None] = {}
+        addresses: dict[int, str | None] = {}
         too_large: list[Operation] = []
         table = self._discovery.table if self._discovery is not None else None
         merged = () if self._coordinators is None or len(operations) == 1 else self._merged(self._coordinators, now)
@@ -223,9 +223,9 @@ class ClientMachine:
             operations, table, packing=self._packing, batch_keys=batch_keys, merged=merged, typed=self._typed
         ):
             group = frame.group
-            if group not in homes:
-                homes[group] = self._choose_node(group, now)
-            address = homes[group]
+            if group not in addresses:
+                addresses[group] = self._choose_node(group, now)
+            address = addresses[group]
             first = frame.operations[0]
             if type(first) is WatchRequest and first.address is not None:
                 address = first.address
@@ -233,9 +233,9 @@ class ClientMachine:
                     first.settle(Unreachable(f"the connection to {address} was lost"))
                     continue
             if address is None or len(self._in_flight) >= MAX_FRAMES_IN_FLIGHT:
-                kept += frame.operations
+                unsent += frame.operations
                 continue
-            self._orders.fill(frame, batch_keys)
+            self._key_orders.fill(frame, batch_keys)
             self._next_id += 1
             body = frame.encode(self._next_id, now)
             if len(body) > REQUEST_BYTES:
@@ -246,7 +246,7 @@ class ClientMachine:
             self._in_flight[self._next_id] = _Request(address, frame, frame.operations[0].deadline)
             self._open_operations += len(frame.operations)
             sends.append(Send(address, self._next_id, body))
-        self._waiting = kept + later
+        self._waiting = unsent + later
         self._unblock_each(too_large)
         return sends
 
@@ -270,30 +270,30 @@ class ClientMachine:
         count = len(operations)
         is_pinned = _is_pinned(operations[0])
         try:
-            found = outcomes("watch" if is_pinned else operations[0].kind, count, count > 1, reply)
+            results = outcomes("watch" if is_pinned else operations[0].kind, count, count > 1, reply)
         except MalformedReply as error:
-            found = [Internal(f"{address} sent a reply that breaks the protocol: {error}") for _ in operations]
-        if operations[0].kind == "incr" and isinstance(total := found[0], int):
-            (self._typed.add if reply.get("typed") is True else self._typed.discard)(operations[0].terms.keyspace)
-            found = [*request.frame.numbers(total)]
+            results = [Internal(f"{address} sent a reply that breaks the protocol: {error}") for _ in operations]
+        if operations[0].kind == "incr" and isinstance(total := results[0], int):
+            (self._typed.add if reply.get("typed") is True else self._typed.discard)(operations[0].params.keyspace)
+            results = [*request.frame.numbers(total)]
         if reply.get("degraded") is True and operations[0].kind in WRITES:
-            self.degraded_writes += sum(not isinstance(outcome, ClientError) for outcome in found)
+            self.degraded_writes += sum(not isinstance(outcome, ClientError) for outcome in results)
         if operations[0].kind == "topology" and self._discovery is not None:
-            self._discovery.observe(found[0])
-        refused_whole = reply.get("ok") is not True
-        again: list[Operation] = []
-        for operation, outcome in zip(operations, found, strict=True):
+            self._discovery.observe(results[0])
+        is_frame_rejected = reply.get("ok") is not True
+        retries: list[Operation] = []
+        for operation, outcome in zip(operations, results, strict=True):
             if isinstance(outcome, ClientError) and (not is_pinned or _is_about_connection(outcome)):
-                crowded = count > 1 and (refused_whole or operation.kind == "get")
-                if self._retries.should_retry(operation, outcome, address, crowded, now):
-                    again.append(operation)
+                is_batched = count > 1 and (is_frame_rejected or operation.kind == "get")
+                if self._retry_policy.should_retry(operation, outcome, address, is_batched, now):
+                    retries.append(operation)
                     continue
             operation.settle(outcome)
-        if again:
-            self._send_again(again, now)
-            kept = dict.fromkeys(again)
-            operations = [operation for operation in operations if operation not in kept]
-        self._waiting += self._orders.ended(operations)
+        if retries:
+            self._resend(retries, now)
+            retried = dict.fromkeys(retries)
+            operations = [operation for operation in operations if operation not in retried]
+        self._waiting += self._key_orders.ended(operations)
         self._apply_topology(now)
 
     def outdated(self) -> list[str]:
@@ -301,8 +301,8 @@ class ClientMachine:
 
         A connection can be replaced when all its requests in flight belong to watches.
         """
-        asked = {each.address for each in self._in_flight.values() if not _is_pinned(each.frame.operations[0])}
-        return [address for address in self.links.outdated if address not in asked]
+        busy_addresses = {each.address for each in self._in_flight.values() if not _is_pinned(each.frame.operations[0])}
+        return [address for address in self.links.outdated if address not in busy_addresses]
 
     def link_changed(self, address: str, state: LinkState, now: float) -> None:
         """Record a connection's new state. If it was lost, retry its reads and fail its writes."""
@@ -322,7 +322,7 @@ class ClientMachine:
             return
         request = self._close(request_id)
         self.links.avoid(request.address, now + SWEEP_SECONDS)
-        operations = self._orders.requeue(request.frame.operations)
+        operations = self._key_orders.requeue(request.frame.operations)
         self._waiting[self._requeued : self._requeued] = operations
         self._requeued += len(operations)
 
@@ -336,7 +336,7 @@ class ClientMachine:
             self.links.avoid(request.address, now + AVOID_SECONDS)
             for operation in request.frame.operations:
                 operation.settle(timeout(operation, request.address))
-            self._waiting += self._orders.ended(request.frame.operations)
+            self._waiting += self._key_orders.ended(request.frame.operations)
         self._admit(now)
         if self._waiting:
             self._handshakes.check_due(now)
@@ -346,7 +346,7 @@ class ClientMachine:
             for operation in overdue:
                 operation.settle(self._unsent_error(operation, now))
             self._unblock_each(overdue)
-        queued = self._orders.overdue(now)
+        queued = self._key_orders.overdue(now)
         for operation in queued:
             operation.settle(queue_timeout())
         self._unblock_each([operation for operation in queued if operation.kind == TXN])
@@ -354,7 +354,7 @@ class ClientMachine:
     def close(self) -> None:
         """Stop all watches and fail all pending operations. Operations in flight fail with an unknown outcome."""
         self.watches.close()
-        for operation in (*self._submitted, *self._waiting, *self._delayed, *self._orders.overdue(inf)):
+        for operation in (*self._submitted, *self._waiting, *self._delayed, *self._key_orders.overdue(inf)):
             operation.settle(Unreachable("the client was closed before the request was sent"))
         self._submitted, self._waiting, self._delayed = [], [], []
         for request_id in list(self._in_flight):
@@ -370,14 +370,14 @@ class ClientMachine:
                 - self._open_operations
                 - len(self._waiting)
                 - len(self._delayed)
-                - self._orders.waiting()
+                - self._key_orders.waiting()
             )
             for operation in operations[max(0, room) :]:
                 operation.settle(
                     Overloaded(f"{MAX_PENDING_OPERATIONS} operations are in flight; await some before sending more")
                 )
             del operations[max(0, room) :]
-            self._waiting += self._orders.begin(operations, now)
+            self._waiting += self._key_orders.begin(operations, now)
         if self._delayed:
             self._waiting += [operation for operation in self._delayed if operation.due <= now]
             self._delayed = [operation for operation in self._delayed if operation.due > now]
@@ -403,7 +403,7 @@ class ClientMachine:
 
     def _choose_coordinators(self, table: RoutingTable) -> None:
         is_single = len(table.groups) == 1
-        self._coordinators = None if is_single else Coordinators(table, self.links.near, self._first_home)
+        self._coordinators = None if is_single else Coordinators(table, self.links.local, self._node_offset)
 
     def _choose_node(self, group: int, now: float) -> str | None:
         chosen = None if self._coordinators is None else self._coordinators.of_group.get(group)
@@ -418,7 +418,7 @@ class ClientMachine:
             replicas = (
                 self._first_used if table is None else table.holders if group == ANY_NODE else table.groups[group]
             )
-            address = self.links.choose(replicas, self._first_home + group, now)
+            address = self.links.choose(replicas, self._node_offset + group, now)
         if address is not None and self._handshakes.cluster is None:
             self._first_used = (address,)
             self._refuse(self._handshakes.bind_cluster(address))
@@ -432,10 +432,10 @@ class ClientMachine:
     def _unblock_each(self, operations: Sequence[Operation]) -> None:
         """Unblock the operations that were waiting for ``operations``, which may be in different keyspaces."""
         for operation in operations:
-            self._waiting += self._orders.ended([operation])
+            self._waiting += self._key_orders.ended([operation])
 
-    def _send_again(self, operations: Sequence[Operation], now: float) -> None:
-        for operation in self._orders.requeue(operations):
+    def _resend(self, operations: Sequence[Operation], now: float) -> None:
+        for operation in self._key_orders.requeue(operations):
             (self._delayed if operation.due > now else self._waiting).append(operation)
 
     def _unsent_error(self, operation: Operation, now: float) -> Outcome:
@@ -447,54 +447,54 @@ class ClientMachine:
 
     def _on_hello_reply(self, address: str, reply: Fields, now: float) -> None:
         """Process the reply to a hello, and either mark the connection as up or record why it was rejected."""
-        said_at = self._handshakes.hello_sent_at(address)
-        if said_at is None:
+        sent_at = self._handshakes.hello_sent_at(address)
+        if sent_at is None:
             return
-        objection = self._handshakes.verify(address, reply, is_alone=not self.links.any_up)
-        if objection:
-            self.links.refuse(address, objection)
-            self._ask_for_topology()
+        reason = self._handshakes.verify(address, reply, is_alone=not self.links.any_up)
+        if reason:
+            self.links.refuse(address, reason)
+            self._refresh_topology()
         else:
             self.links.set(address, LinkState.UP)
-            self._locality.record_round_trip(address, now - said_at)
-            self.links.near = self._locality.near
-            if self._coordinators is not None and self._coordinators.near != self.links.near:
+            self._locality.record_round_trip(address, now - sent_at)
+            self.links.local = self._locality.local
+            if self._coordinators is not None and self._coordinators.local != self.links.local:
                 self._choose_coordinators(self._coordinators.table)
 
-    def _refuse(self, objections: Mapping[str, str]) -> None:
-        for address, objection in objections.items():
-            self.links.refuse(address, objection)
+    def _refuse(self, rejections: Mapping[str, str]) -> None:
+        for address, reason in rejections.items():
+            self.links.refuse(address, reason)
 
     def _lost(self, address: str, now: float) -> None:
         self._handshakes.lost(address)
         lost = [number for number, request in self._in_flight.items() if request.address == address]
         if lost:
-            self._ask_for_topology()
+            self._refresh_topology()
         for request_id in lost:
             operations = self._close(request_id).frame.operations
             if operations[0].kind in WRITES:
                 for operation in operations:
                     operation.settle(unknown_outcome(f"the connection to {address} was lost", "connection lost"))
-                operations = self._orders.ended(operations)
+                operations = self._key_orders.ended(operations)
             elif _is_pinned(operations[0]):
                 operations.pop().settle(Unreachable(f"the connection to {address} was lost"))
             self._waiting += operations
 
-    def _ask_for_topology(self) -> None:
+    def _refresh_topology(self) -> None:
         if self._discovery is not None:
             self._discovery.request_refresh()
 
     def _apply_topology(self, now: float) -> None:
         """Apply a new topology: connect to new members and disconnect from those that have left."""
-        introduction = self._discovery
-        if introduction is not None and introduction.fresh is not None:
-            table, introduction.fresh = introduction.fresh, None
+        discovery = self._discovery
+        if discovery is not None and discovery.fresh is not None:
+            table, discovery.fresh = discovery.fresh, None
             self._flush_threshold = self._frame_keys * len(table.groups)
             self._refuse(self._handshakes.apply_topology(table))
             self._locality.set_data_centres(table.dcs)
-            self.links.near = self._locality.near
+            self.links.local = self._locality.local
             self._choose_coordinators(table)
             # Keep connections with requests in flight, because a node that has left still replies to them.
-            asked = [request.address for request in self._in_flight.values()]
-            for address in self.links.set_members((*table.members, *asked)):
+            busy_addresses = [request.address for request in self._in_flight.values()]
+            for address in self.links.set_members((*table.members, *busy_addresses)):
                 self._lost(address, now)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.failures import Unreachable
-from kvbus.client.machine.node_selection import NodeConnections
+from kvbus.client.machine.node_selection import NodeLinks
 from kvbus.client.replies import Outcome
 from kvbus.core.operations import WRITES
 from kvbus.errors import RequestTimeout, Unauthorized
@@ -13,20 +13,22 @@ from kvbus.errors import RequestTimeout, Unauthorized
 def timeout(operation: Operation, address: str) -> Outcome:
     """Return the error for an operation that was sent to ``address`` and timed out."""
     if operation.kind in WRITES:
-        return unknown_outcome(f"no answer from {address} within {operation.terms.deadline_ms} ms", "deadline")
+        return unknown_outcome(f"no answer from {address} within {operation.params.deadline_ms} ms", "deadline")
     return no_answer(operation, address)
 
 
 def no_answer(operation: Operation, address: str) -> Outcome:
     """Return the error for an operation that had no effect and timed out waiting for ``address``."""
-    message = f"no answer from {address} within {operation.terms.deadline_ms} ms"
+    message = f"no answer from {address} within {operation.params.deadline_ms} ms"
     fix = "retry, set a longer deadline_ms, or check that this is a node's client address"
     return RequestTimeout(f"{message}; {fix}", details={"cause": "deadline"})
 
 
-def unknown_outcome(what: str, cause: str) -> Outcome:
+def unknown_outcome(message: str, cause: str) -> Outcome:
     """Return the error for a write that may have been applied."""
-    return RequestTimeout(f"{what}; a write may have been applied, so read the key to check", details={"cause": cause})
+    return RequestTimeout(
+        f"{message}; a write may have been applied, so read the key to check", details={"cause": cause}
+    )
 
 
 def queue_timeout() -> Outcome:
@@ -34,12 +36,12 @@ def queue_timeout() -> Outcome:
     return Unreachable("too many operations were issued before it; issue fewer at a time or set a longer deadline_ms")
 
 
-def unreachable(links: NodeConnections) -> Outcome:
+def unreachable(links: NodeLinks) -> Outcome:
     """Return the error for an operation that could not be sent to any node."""
     if links.all_unauthorized:
         by_reason: dict[str, list[str]] = {}
         for name in links.addresses:
             by_reason.setdefault(links.failures[name], []).append(name)
-        return Unauthorized("; ".join(f"{', '.join(names)}: {why}" for why, names in by_reason.items()))
+        return Unauthorized("; ".join(f"{', '.join(names)}: {reason}" for reason, names in by_reason.items()))
     tried = [f"{name} ({links.failures[name]})" if name in links.failures else name for name in links.addresses]
     return Unreachable(f"none of {', '.join(tried)} could be reached; start a node or give other addresses")

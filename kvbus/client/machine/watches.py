@@ -54,7 +54,7 @@ MAX_BUFFERED = 1000
 """The number of unread changes at which a watch pauses. Each feed may add one more batch."""
 MAX_REQUESTS = 4096
 """The maximum number of watch requests in flight: half the client's limit, and half a node's limit per connection."""
-_CROWDED_WAIT_MS = 250
+_CONTENDED_WAIT_MS = 250
 """The longest wait of a long poll while the feeds must take turns because of ``MAX_REQUESTS``."""
 _CHECK_SECONDS = 0.02
 _REPEAT_SECONDS = 0.02
@@ -116,7 +116,7 @@ class _Feed:
 
     def __init__(self, owner: _Running, source: Source, address: str, *, is_relayed: bool, now: float) -> None:
         self.owner, self.source, self.address, self.is_relayed = owner, source, address, is_relayed
-        self.begun_at = self.paused_at = now
+        self.started_at = self.paused_at = now
         self.request: tuple[str, RequestParams] | None = None
         self.has_replied = False
         # Whether the feed has caught up since the watch's last heartbeat.
@@ -133,7 +133,7 @@ class _Running:
         self.paused: list[_Feed] = []
         self.partitions = 0
         # The partitions whose initial state has been read.
-        self.begun: set[int] = set()
+        self.synced_partitions: set[int] = set()
         self.avoided: dict[str, float] = {}
         # When to assign the partitions that have no feed. It is None while every partition has one.
         self.plan_at: float | None = 0.0
@@ -166,8 +166,8 @@ class Watches:
         # The latest replies to "hello" and "topology", which all watches share. ``_arriving`` collects the next two.
         self._description: dict[str, Fields] = {}
         self._arriving: dict[str, Fields] = {}
-        self._asked_at = self._described_at = -inf
-        self._unanswered = 0
+        self._requested_at = self._described_at = -inf
+        self._outstanding = 0
         self._relay_after: float | None = None
         self._holding: list[Watch] = []
         self._held_since: float | None = None
@@ -236,10 +236,12 @@ class Watches:
         requests, self._requests = self._requests, []
         return requests
 
-    def _request(self, kind: str, params: RequestParams, address: str | None, then: Callable[[Outcome], None]) -> None:
+    def _request(
+        self, kind: str, params: RequestParams, address: str | None, callback: Callable[[Outcome], None]
+    ) -> None:
         def on_outcome(outcome: Outcome) -> None:
             self._in_flight -= 1
-            self._completed.append(partial(then, outcome))
+            self._completed.append(partial(callback, outcome))
             self.is_due = True
 
         request = WatchRequest(kind, params, address, on_outcome)
@@ -278,13 +280,13 @@ class Watches:
 
     def _describe_cluster(self) -> None:
         """Request the topology and the keyspaces, unless that is in progress or has just been done."""
-        if not self._unanswered and self._now >= self._asked_at + _REPEAT_SECONDS:
-            self._asked_at, self._unanswered, self._arriving = self._now, 2, {}
+        if not self._outstanding and self._now >= self._requested_at + _REPEAT_SECONDS:
+            self._requested_at, self._outstanding, self._arriving = self._now, 2, {}
             for kind, fields in (("topology", NO_OPTIONS), ("hello", (("v", 1),))):
                 self._request(kind, _CLUSTER_PARAMS.with_fields(fields), None, partial(self._on_description, kind))
 
     def _on_description(self, kind: str, outcome: Outcome) -> None:
-        self._unanswered -= 1
+        self._outstanding -= 1
         if isinstance(outcome, ClientError):
             for running in self.running:
                 if running.plan_at is not None:
@@ -294,7 +296,7 @@ class Watches:
             return
         self._arriving[kind] = cast("Fields", outcome)
         if len(self._arriving) == 2:
-            self._description, self._described_at, self._checked_at = self._arriving, self._asked_at, 0.0
+            self._description, self._described_at, self._checked_at = self._arriving, self._requested_at, 0.0
 
     def _plan(self, running: _Running) -> None:
         """Start feeds for the partitions that have none."""
@@ -329,8 +331,8 @@ class Watches:
             name = source.member.name
             address = connected.get(name) or connected[relays[0]]
             feed = _Feed(running, source, address, is_relayed=name not in connected, now=now)
-            delivers = watch.is_initial or not running.begun.isdisjoint(source.partitions)
-            node = NodeWatch(running.state, source, Operation, lambda: self._now, tells_first=delivers)
+            delivers = watch.is_initial or not running.synced_partitions.isdisjoint(source.partitions)
+            node = NodeWatch(running.state, source, Operation, lambda: self._now, delivers_initial=delivers)
             feed.steps = self._exchange(feed, node)
             feed.request = next(feed.steps)
             running.feeds.append(feed)
@@ -350,23 +352,23 @@ class Watches:
             if not operations:
                 yield None
             elif operations[0].kind == "watch":
-                results.append((yield "watch", operations[0].terms.with_fields(relay)))
+                results.append((yield "watch", operations[0].params.with_fields(relay)))
             while len(results) < len(operations):
                 keys = tuple(each.key for each in operations[len(results) :][: self._transport.batch_keys])
-                if ALL_REPLICAS in operations[0].terms.options:
+                if ALL_REPLICAS in operations[0].params.options:
                     # Any node can coordinate this read, so it is not relayed.
                     try:
-                        reply = yield "mget", operations[0].terms.with_fields((("keys", keys), *any_type))
+                        reply = yield "mget", operations[0].params.with_fields((("keys", keys), *any_type))
                     except ClientError as error:
                         results += [error] * (len(operations) - len(results))
                         break
                 else:
                     params = feed.owner.watch.params.with_fields((("keys", keys), *read_options))
                     reply = yield "watch" if relay else "mget", params
-                found = outcomes("get", len(keys), True, {**reply, "ok": True})
+                replies = outcomes("get", len(keys), True, {**reply, "ok": True})
                 # If the reply had no room for some values, the next request starts at the first omitted key.
-                full = (index for index, each in enumerate(found) if index and isinstance(each, TooLarge))
-                results += found[: next(full, None)]
+                full = (index for index, each in enumerate(replies) if index and isinstance(each, TooLarge))
+                results += replies[: next(full, None)]
             operations = steps.send(results)
 
     def _send(self, feed: _Feed) -> None:
@@ -382,7 +384,7 @@ class Watches:
         if self._in_flight + len(self._ready) >= MAX_REQUESTS:
             options = dict(params.options)
             if "wait_ms" in options:
-                options["wait_ms"] = min(cast("int", options["wait_ms"]), _CROWDED_WAIT_MS)
+                options["wait_ms"] = min(cast("int", options["wait_ms"]), _CONTENDED_WAIT_MS)
                 params = params._replace(options=tuple(options.items()))
         self._request(kind, params, feed.address, partial(self._on_reply, feed))
 
@@ -414,7 +416,7 @@ class Watches:
         if running.plan_at is None and all(each.has_replied for each in running.feeds):
             running.stalled_since, running.error, running.has_warned = None, None, False
         if feed.request is None:
-            running.begun.update(feed.source.partitions)
+            running.synced_partitions.update(feed.source.partitions)
             feed.has_caught_up = True
             if running.plan_at is None and all(each.has_caught_up for each in running.feeds):
                 for each in running.feeds:
@@ -423,7 +425,7 @@ class Watches:
             feed.request = next(feed.steps)
         # With ``initial=False``, the watch starts only when all initial values have been read and skipped. Until then,
         # a new write could be mistaken for an initial value and be skipped too.
-        watch.has_started = watch.is_initial or len(running.begun) == running.partitions
+        watch.has_started = watch.is_initial or len(running.synced_partitions) == running.partitions
         self._ready.append(feed)
 
     def _on_failure(self, feed: _Feed, error: ClientError) -> None:
@@ -444,7 +446,7 @@ class Watches:
         running.error, running.avoided[name] = error, now + _AVOID_SECONDS
         # Back off, because every new feed reads all of its keys again.
         # A watch that is starting retries quickly, because its caller is waiting.
-        is_repeated = running.watch.has_started and now - feed.begun_at < _AVOID_SECONDS
+        is_repeated = running.watch.has_started and now - feed.started_at < _AVOID_SECONDS
         running.pause = min(2 * running.pause, _AVOID_SECONDS) if is_repeated else _PAUSE_SECONDS
         running.plan_at = running.plan_at or now + running.pause
 

@@ -111,9 +111,9 @@ class Client(BlockingOperations):
         Raises:
             ConfigError: The URL is malformed, or the credentials file cannot be used.
         """
-        where, keyspace = parse_url(url)
+        addresses, keyspace = parse_url(url)
         return cls(
-            where,
+            addresses,
             keyspace=keyspace,
             deadline_ms=deadline_ms,
             routing=routing,
@@ -155,7 +155,7 @@ class Client(BlockingOperations):
                 if change.key is not None:
                     print(change.key, change.values)
         """
-        watch = Watch(self._terms, prefix, keyspace, initial=initial, beat_s=beat_s)
+        watch = Watch(self._defaults, prefix, keyspace, initial=initial, beat_s=beat_s)
         changes = Changes(watch, self._wait_until)
         self._wait_until(watch.is_start_decided, watch)
         watch.raise_error()
@@ -183,22 +183,22 @@ class Client(BlockingOperations):
         self._closed = True
         if os.getpid() != self._process:
             return
-        turns = self._pollers[self._process]
-        if turns.is_nested:
+        shared_poller = self._pollers[self._process]
+        if shared_poller.is_nested:
             # A signal handler has interrupted a call on this thread. That call will close the connections.
             return
         call = Call(())
         try:
-            turns.enter(call)
-            with turns.lock:
-                self._begin_change(turns)
-                self._wiring.close()
+            shared_poller.enter(call)
+            with shared_poller.lock:
+                self._begin_change(shared_poller)
+                self._sockets.close()
                 self._is_changing = False
-                turns.notify_completed()
+                shared_poller.notify_completed()
         finally:
             # The order matters, because a signal handler may raise between these statements.
             call.has_ended = True
-            turns.leave()
+            shared_poller.leave()
 
     @property
     def degraded_writes(self) -> int:
@@ -214,18 +214,18 @@ class Client(BlockingOperations):
             routing=self._routing,
             packing=self._packing,
             client_name=CLIENT_NAME,
-            first_home=getrandbits(16),
+            node_offset=getrandbits(16),
             expected=self._expected,
         )
         # Poll the raw descriptors, because ZeroMQ sockets may be used only while the lock is held.
         self._poller = poll()
         self._handlers: dict[int, tuple[Callable[[DealerConnection], None], DealerConnection]] = {}
         self._opened: list[DealerConnection] = []
-        self._wiring = SocketPool(self._machine, self._watch, self._unwatch, Credentials(self._key))
+        self._sockets = SocketPool(self._machine, self._register, self._unregister, Credentials(self._key))
         # Set these last, because a signal handler may raise during the statements above.
         self._process, self._is_changing = os.getpid(), False
 
-    def _begin_change(self, turns: SharedPoller) -> None:
+    def _begin_change(self, shared_poller: SharedPoller) -> None:
         """Mark the start of an update to the client's state. The caller resets ``_is_changing`` afterwards.
 
         If the flag is already set, a signal handler raised an exception during an earlier update, and requests or
@@ -233,12 +233,12 @@ class Client(BlockingOperations):
         unknown outcome.
         """
         if self._is_changing:
-            self._wiring.abandon()
+            self._sockets.abandon()
             abandoned = self._machine
             self._connect()
             self._machine.watches.take_over(abandoned.watches)
             self._machine.degraded_writes = abandoned.degraded_writes
-            for operation in turns.in_flight():
+            for operation in shared_poller.in_flight():
                 if operation.kind in WRITES:
                     operation.settle(unknown_outcome("a signal handler interrupted the client", "interrupted"))
                 else:
@@ -252,16 +252,16 @@ class Client(BlockingOperations):
     def _run(self, operations: Sequence[Operation], call: Call | None = None, new_watch: Watch | None = None) -> None:
         """Submit the operations and wait for their outcomes. Only one of the waiting threads polls the network."""
         process = os.getpid()
-        turns = self._pollers.get(process) or self._pollers.setdefault(process, SharedPoller())
-        if turns.is_nested:
+        shared_poller = self._pollers.get(process) or self._pollers.setdefault(process, SharedPoller())
+        if shared_poller.is_nested:
             if call is not None:
                 raise RuntimeError("a signal handler cannot wait for a watch of the client that it has interrupted")
             self._run_on_new_client(operations)
             return
         call = call or Call(operations)
         try:
-            turns.enter(call)
-            with turns.lock:
+            shared_poller.enter(call)
+            with shared_poller.lock:
                 if process != self._process:
                     # After a fork, the existing connections belong to the parent.
                     self._connect()
@@ -270,8 +270,8 @@ class Client(BlockingOperations):
                         self._machine.watches.close()
                         return
                     raise RuntimeError("the client is closed; open a new one")
-                self._begin_change(turns)
-                if turns.try_lead(call):
+                self._begin_change(shared_poller)
+                if shared_poller.try_lead(call):
                     # Process connection events since the last call first, because they affect routing.
                     self._process_ready(self._poller.poll(0))
                 for operation in operations:
@@ -281,20 +281,20 @@ class Client(BlockingOperations):
                 call.is_submitted = True
                 self._exchange()
                 self._is_changing = False
-                turns.notify_completed()
+                shared_poller.notify_completed()
             while not call.is_complete():
-                if turns.try_lead(call):
-                    self._poll_once(turns)
+                if shared_poller.try_lead(call):
+                    self._poll_once(shared_poller)
                 else:
                     call.wait()
         finally:
             # The order matters, because a signal handler may raise between these statements.
             call.has_ended = True
-            turns.leave()
+            shared_poller.leave()
 
     def _run_on_new_client(self, operations: Sequence[Operation]) -> None:
         """Run the operations on a temporary client with separate connections."""
-        keyspace, deadline_ms, _ = self._terms
+        keyspace, deadline_ms, _ = self._defaults
         with Client(
             self._addresses,
             keyspace=keyspace,
@@ -306,54 +306,54 @@ class Client(BlockingOperations):
         ) as other:
             other._run(operations)
 
-    def _poll_once(self, turns: SharedPoller) -> None:
+    def _poll_once(self, shared_poller: SharedPoller) -> None:
         """Wait for network events, process them and send any requests that became ready."""
         ready = self._poller.poll(self._poll_timeout_ms)
-        with turns.lock:
-            self._begin_change(turns)
+        with shared_poller.lock:
+            self._begin_change(shared_poller)
             if self._closed:
-                self._wiring.close()
+                self._sockets.close()
             else:
                 self._process_ready(ready)
                 self._exchange()
             self._is_changing = False
-            turns.notify_completed()
+            shared_poller.notify_completed()
 
     def _process_ready(self, ready: Sequence[tuple[int, int]]) -> None:
         """Process replies and events on the ready descriptors, and expire overdue operations."""
         for descriptor, _ in ready:
             if descriptor in self._handlers:
-                take, connection = self._handlers[descriptor]
-                take(connection)
+                handler, connection = self._handlers[descriptor]
+                handler(connection)
         self._machine.sweep(monotonic())
-        self._wiring.reconcile()
+        self._sockets.reconcile()
         # Read new connections once, because an edge-triggered descriptor signals nothing until a read has found it
         # empty.
         opened, self._opened = self._opened, []
         for connection in opened:
             if not connection.socket.closed:
-                self._wiring.read_events(connection)
+                self._sockets.read_events(connection)
 
     def _exchange(self) -> None:
         """Send all ready requests and read any replies.
 
         A send can clear the descriptor's read signal, so a later poll might not report these replies.
         """
-        while readable := [connection for connection in self._wiring.transmit() if connection.readable()]:
+        while readable := [connection for connection in self._sockets.transmit() if connection.readable()]:
             for connection in readable:
-                self._wiring.read_replies(connection)
-        self._poll_timeout_ms = int(self._wiring.poll_timeout() * 1000)
+                self._sockets.read_replies(connection)
+        self._poll_timeout_ms = int(self._sockets.poll_timeout() * 1000)
 
-    def _watch(self, connection: DealerConnection) -> None:
+    def _register(self, connection: DealerConnection) -> None:
         self._opened.append(connection)
-        for socket, take in (
-            (connection.socket, self._wiring.read_replies),
-            (connection.monitor, self._wiring.read_events),
+        for socket, handler in (
+            (connection.socket, self._sockets.read_replies),
+            (connection.monitor, self._sockets.read_events),
         ):
-            self._handlers[socket.fileno()] = (take, connection)
+            self._handlers[socket.fileno()] = (handler, connection)
             self._poller.register(socket, POLLIN)
 
-    def _unwatch(self, connection: DealerConnection) -> None:
+    def _unregister(self, connection: DealerConnection) -> None:
         for socket in (connection.socket, connection.monitor):
             del self._handlers[socket.fileno()]
             self._poller.unregister(socket)

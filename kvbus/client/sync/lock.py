@@ -76,11 +76,11 @@ class Lock(LockState):
             True if the lock was lost or released, or False if it is still held after the timeout.
         """
         lease, ended, clock = self._lease, self._ended, self._caller.clock
-        end = inf if timeout_ms is None else clock() + timeout_ms / 1000
-        while left := lease.seconds_left():
-            if clock() >= end:
+        deadline = inf if timeout_ms is None else clock() + timeout_ms / 1000
+        while remaining := lease.seconds_left():
+            if clock() >= deadline:
                 return False
-            if ended.wait(min(left, end - clock())):
+            if ended.wait(min(remaining, deadline - clock())):
                 break
         return True
 

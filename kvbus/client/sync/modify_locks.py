@@ -31,26 +31,26 @@ class ModifyLocks:
         if thread in self._threads:
             yield 0.0
             return
-        mine = Lock()
-        mine.acquire()
+        waiter = Lock()
+        waiter.acquire()
         try:
             # Register the thread first. A signal handler's call then counts as nested and does not wait for ``_guard``.
             self._threads.add(thread)
             with self._guard:
-                has_turn = self._queues.join(turn.place, mine)
+                has_turn = self._queues.join(turn.key_id, waiter)
             if has_turn:
                 yield 0.0
             else:
-                begun = clock()
-                yield clock() - begun if mine.acquire(timeout=turn.max_wait_seconds) else None
+                started_at = clock()
+                yield clock() - started_at if waiter.acquire(timeout=turn.max_wait_seconds) else None
         finally:
             # Skip this in a forked child, where ``_guard`` may be locked by a thread that exists only in the parent.
             if os.getpid() == self._process:
-                self._leave(turn, mine)
+                self._leave(turn, waiter)
             self._threads.discard(thread)
 
-    def _leave(self, turn: Turn, mine: Lock) -> None:
+    def _leave(self, turn: Turn, waiter: Lock) -> None:
         with self._guard:
-            following = self._queues.leave(turn.place, mine)
+            following = self._queues.leave(turn.key_id, waiter)
         if following is not None:
             following.release()

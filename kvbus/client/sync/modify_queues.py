@@ -14,23 +14,23 @@ class KeyQueues(Generic[Call]):
     def __init__(self) -> None:
         self._queues: dict[tuple[str, bytes], deque[Call]] = {}
 
-    def join(self, place: tuple[str, bytes], call: Call) -> bool:
+    def join(self, key_id: tuple[str, bytes], call: Call) -> bool:
         """Append a call and return whether it may run immediately."""
-        queue = self._queues.get(place)
+        queue = self._queues.get(key_id)
         if queue is None:
-            self._queues[place] = deque([call])
+            self._queues[key_id] = deque([call])
             return True
         queue.append(call)
         return False
 
-    def leave(self, place: tuple[str, bytes], call: Call) -> Call | None:
+    def leave(self, key_id: tuple[str, bytes], call: Call) -> Call | None:
         """Remove a call from any position in its queue, if present. Return the call that this unblocks, if any."""
-        queue = self._queues.get(place)
+        queue = self._queues.get(key_id)
         if queue is None or call not in queue:
             return None
         had_turn = queue[0] is call
         queue.remove(call)
         if not queue:
-            del self._queues[place]
+            del self._queues[key_id]
             return None
         return queue[0] if had_turn else None

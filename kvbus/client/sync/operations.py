@@ -46,16 +46,16 @@ class BlockingOperations(ABC):
 
     def __init__(
         self,
-        own: RequestParams,
+        defaults: RequestParams,
         clock: Callable[[], float],
         pause: Callable[[float], object],
         random: Callable[[], float],
     ) -> None:
-        self._terms = own
-        self._caller = Caller(Operation, own, UnreadErrors(), clock, random)
+        self._defaults = defaults
+        self._caller = Caller(Operation, defaults, UnreadErrors(), clock, random)
         self._pause = pause
         # Keyed by process id, because a forked child does not have its parent's threads.
-        self._modifying = {os.getpid(): ModifyLocks()}
+        self._modify_locks = {os.getpid(): ModifyLocks()}
 
     @abstractmethod
     def close(self) -> None:
@@ -92,7 +92,7 @@ class BlockingOperations(ABC):
             RequestTimeout: The outcome is unknown. The write may still be applied.
             ClientError: The operation failed for another reason.
         """
-        return cast("PutReply", self._one(requests.put(Operation, self._terms, key, value, ctx, options)))
+        return cast("PutReply", self._one(requests.put(Operation, self._defaults, key, value, ctx, options)))
 
     def get(self, key: Text, **options: Unpack[GetOptions]) -> GetReply:
         """Read the value of ``key``.
@@ -107,7 +107,7 @@ class BlockingOperations(ABC):
         Raises:
             ClientError: The operation failed.
         """
-        return cast("GetReply", self._one(requests.get(Operation, self._terms, key, options)))
+        return cast("GetReply", self._one(requests.get(Operation, self._defaults, key, options)))
 
     def delete(self, key: Text, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]) -> PutReply:
         """Delete ``key``.
@@ -125,7 +125,7 @@ class BlockingOperations(ABC):
             RequestTimeout: The outcome is unknown. The write may still be applied.
             ClientError: The operation failed for another reason.
         """
-        return cast("PutReply", self._one(requests.delete(Operation, self._terms, key, ctx, options)))
+        return cast("PutReply", self._one(requests.delete(Operation, self._defaults, key, ctx, options)))
 
     def cas(self, key: Text, value: Value | None, *, rev: int, **options: Unpack[CasOptions]) -> PutReply:
         """Write or delete ``key`` only if it is still at revision ``rev`` (compare-and-swap, CP keyspaces only).
@@ -144,7 +144,7 @@ class BlockingOperations(ABC):
             RequestTimeout: The outcome is unknown. The write may still be applied.
             ClientError: The operation failed for another reason.
         """
-        return cast("PutReply", self._one(requests.cas(Operation, self._terms, key, value, rev, options)))
+        return cast("PutReply", self._one(requests.cas(Operation, self._defaults, key, value, rev, options)))
 
     def incr(self, key: Text, by: int = 1, *, id: Text | None = None, **options: Unpack[IncrementOptions]) -> int:
         """Atomically add ``by`` to the number stored under ``key`` (CP keyspaces and typed keyspaces).
@@ -163,7 +163,7 @@ class BlockingOperations(ABC):
             RequestTimeout: The outcome is unknown. The write may still be applied.
             ClientError: The operation failed for another reason.
         """
-        return cast("int", self._one(requests.incr(Operation, self._terms, key, by, id, options)))
+        return cast("int", self._one(requests.incr(Operation, self._defaults, key, by, id, options)))
 
     def add(self, key: Text, *members: Text, **options: Unpack[WriteOptions]) -> UpdateReply:
         """Add members to the set under ``key`` (typed keyspaces only).
@@ -183,7 +183,7 @@ class BlockingOperations(ABC):
             ClientError: The operation failed for another reason.
         """
         return cast(
-            "UpdateReply", self._one(requests.edit_members(Operation, self._terms, "add", key, members, options))
+            "UpdateReply", self._one(requests.edit_members(Operation, self._defaults, "add", key, members, options))
         )
 
     def remove(self, key: Text, *members: Text, **options: Unpack[WriteOptions]) -> UpdateReply:
@@ -203,7 +203,7 @@ class BlockingOperations(ABC):
             ClientError: The operation failed for another reason.
         """
         return cast(
-            "UpdateReply", self._one(requests.edit_members(Operation, self._terms, "remove", key, members, options))
+            "UpdateReply", self._one(requests.edit_members(Operation, self._defaults, "remove", key, members, options))
         )
 
     def members(self, key: Text, **options: Unpack[ReadOptions]) -> set[bytes]:
@@ -221,7 +221,7 @@ class BlockingOperations(ABC):
             WrongType: The key holds another type.
             ClientError: The operation failed for another reason.
         """
-        return cast("set[bytes]", self._one(requests.read_part(Operation, self._terms, "members", key, options)))
+        return cast("set[bytes]", self._one(requests.read_part(Operation, self._defaults, "members", key, options)))
 
     def set_fields(self, key: Text, fields: FieldChanges, **options: Unpack[WriteOptions]) -> UpdateReply:
         """Set or remove fields of the map under ``key`` (typed keyspaces only).
@@ -241,7 +241,7 @@ class BlockingOperations(ABC):
             RequestTimeout: The outcome is unknown. The write may still be applied.
             ClientError: The operation failed for another reason.
         """
-        return cast("UpdateReply", self._one(requests.set_fields(Operation, self._terms, key, fields, options)))
+        return cast("UpdateReply", self._one(requests.set_fields(Operation, self._defaults, key, fields, options)))
 
     def fields(self, key: Text, **options: Unpack[ReadOptions]) -> dict[bytes, bytes]:
         """Read the map under ``key`` (typed keyspaces only).
@@ -258,7 +258,9 @@ class BlockingOperations(ABC):
             WrongType: The key holds another type.
             ClientError: The operation failed for another reason.
         """
-        return cast("dict[bytes, bytes]", self._one(requests.read_part(Operation, self._terms, "fields", key, options)))
+        return cast(
+            "dict[bytes, bytes]", self._one(requests.read_part(Operation, self._defaults, "fields", key, options))
+        )
 
     def txn(
         self,
@@ -289,7 +291,9 @@ class BlockingOperations(ABC):
             RequestTimeout: The outcome is unknown. The writes may still be applied, but only all together.
             ClientError: The operation failed for another reason.
         """
-        return cast("TxnReply", self._one(requests.txn(Operation, self._terms, expect, put, delete, get, id, options)))
+        return cast(
+            "TxnReply", self._one(requests.txn(Operation, self._defaults, expect, put, delete, get, id, options))
+        )
 
     @overload
     def transact(self, fn: Callable[[Transaction], T], *, id: None = None, **options: Unpack[TransactOptions]) -> T: ...
@@ -417,7 +421,7 @@ class BlockingOperations(ABC):
 
         Example::
 
-            client.modify(b"cart", lambda found: b",".join(sorted({*found, b"pear"})))
+            client.modify(b"cart", lambda values: b",".join(sorted({*values, b"pear"})))
         """
         return self._perform(procedures.modify(self._caller, key, merge, options))
 
@@ -483,7 +487,7 @@ class BlockingOperations(ABC):
                 ...
         """
         scan = Scan(
-            self._terms,
+            self._defaults,
             prefix,
             with_values,
             page_keys,
@@ -529,7 +533,7 @@ class BlockingOperations(ABC):
             ClientError: The operation failed.
         """
         scan = Scan(
-            self._terms, prefix, with_values, page_keys, options, with_ttl, start=start, end=end, reverse=reverse
+            self._defaults, prefix, with_values, page_keys, options, with_ttl, start=start, end=end, reverse=reverse
         )
         scan.cursor = cursor
         entries = scan.on_page(cast("Fields", self._one(scan.next_page(Operation))))
@@ -553,7 +557,7 @@ class BlockingOperations(ABC):
                 read = batch.get(b"b")
             written.result().ctx, read.result().values
         """
-        return Pipeline(self._terms, self._many, raise_on_error, self._caller.unread)
+        return Pipeline(self._defaults, self._many, raise_on_error, self._caller.unread)
 
     def ping(self, **options: Unpack[NodeOptions]) -> None:
         """Check that a node responds. The client chooses the node.
@@ -647,7 +651,7 @@ class BlockingOperations(ABC):
                 raise
             if isinstance(step, Turn):
                 process = os.getpid()
-                locks = self._modifying.get(process) or self._modifying.setdefault(process, ModifyLocks())
+                locks = self._modify_locks.get(process) or self._modify_locks.setdefault(process, ModifyLocks())
                 with locks.hold(step, self._caller.clock) as waited:
                     return self._perform(procedure, waited)
             result = self._pause(step.seconds) if isinstance(step, Pause) else self._many(step)

@@ -9,7 +9,7 @@ _QUICK_SECONDS = 0.1
 _LOOKUP_TIMEOUT_SECONDS = 1.0
 _FIRST_PAUSE_SECONDS = 0.05
 _LONGEST_PAUSE_SECONDS = 1.0
-_LONGEST_REST_SECONDS = 8.0
+_LONGEST_AUTH_PAUSE_SECONDS = 8.0
 
 
 class AddressRotation:
@@ -18,12 +18,12 @@ class AddressRotation:
     ``is_named`` is true if the address contains a host name. Otherwise there is only one endpoint to try.
     """
 
-    def __init__(self, names: Resolver, address: str, now: float, *, pause: float = 0.0) -> None:
+    def __init__(self, resolver: Resolver, address: str, now: float, *, pause: float = 0.0) -> None:
         self.address = address
         self.is_named = has_host_name(address)
-        self._names = names
+        self._resolver = resolver
         self._host, _, self._port = address.removeprefix("tcp://").rpartition(":")
-        self._begun = now
+        self._started_at = now
         self._endpoints: list[str] = []
         self._tried: dict[str, None] = {}
         self._due = now + pause
@@ -49,24 +49,24 @@ class AddressRotation:
                 return endpoint
         return None
 
-    def back_off(self, now: float, chance: float) -> None:
-        """Back off for longer after an authentication failure. ``chance``, from 0 to 1, adds jitter."""
-        self._pause = min(max(self._pause, _LONGEST_PAUSE_SECONDS) * 2, _LONGEST_REST_SECONDS)
-        self._due = now + self._pause * (0.5 + chance / 2)
+    def back_off(self, now: float, jitter: float) -> None:
+        """Back off for longer after an authentication failure. ``jitter``, from 0 to 1, adds jitter."""
+        self._pause = min(max(self._pause, _LONGEST_PAUSE_SECONDS) * 2, _LONGEST_AUTH_PAUSE_SECONDS)
+        self._due = now + self._pause * (0.5 + jitter / 2)
 
     def is_lookup_recent(self, now: float) -> bool:
         """Return whether the DNS lookup started so recently that it may complete at any moment."""
-        return not self._endpoints and now - self._begun < _QUICK_SECONDS
+        return not self._endpoints and now - self._started_at < _QUICK_SECONDS
 
     def failure_reason(self, now: float) -> str:
         """Return why there is no endpoint, or an empty string if there is one or the lookup may still succeed."""
         if self._endpoints:
             return ""
-        no_answer = "the DNS lookup has not completed" if now - self._begun >= _LOOKUP_TIMEOUT_SECONDS else ""
-        return self._names.failure(self._host) or no_answer
+        no_answer = "the DNS lookup has not completed" if now - self._started_at >= _LOOKUP_TIMEOUT_SECONDS else ""
+        return self._resolver.failure(self._host) or no_answer
 
     def _resolve(self, now: float) -> list[str]:
         if not self.is_named:
             return [self.address]
-        self._names.look_up(self._host, now)
-        return self._names.endpoints(self._host, self._port)
+        self._resolver.look_up(self._host, now)
+        return self._resolver.endpoints(self._host, self._port)

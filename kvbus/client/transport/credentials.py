@@ -67,15 +67,15 @@ class Credentials:
         self._mechanisms: dict[str, str] = {}
         self._probes: dict[str, Thread] = {}
 
-    def apply_to(self, connecting: zmq.Socket[bytes]) -> None:
+    def apply_to(self, dealer: zmq.Socket[bytes]) -> None:
         """Set a socket's CURVE keys. While the cluster key is being rotated, calls try each cluster key in turn."""
         if self._path is None:
             return
         key = client_key(self._path)
         self._servers = len(key.servers)
-        connecting.setsockopt(zmq.CURVE_PUBLICKEY, key.own.public)
-        connecting.setsockopt(zmq.CURVE_SECRETKEY, key.own.secret)
-        connecting.setsockopt(zmq.CURVE_SERVERKEY, key.servers[next(self._attempts) % self._servers])
+        dealer.setsockopt(zmq.CURVE_PUBLICKEY, key.own.public)
+        dealer.setsockopt(zmq.CURVE_SECRETKEY, key.own.secret)
+        dealer.setsockopt(zmq.CURVE_SERVERKEY, key.servers[next(self._attempts) % self._servers])
 
     def diagnose(self, endpoint: str, failure: Failure | None) -> str:
         """Return why authentication failed at ``endpoint``, or an empty string if no reason is known."""
@@ -85,16 +85,16 @@ class Credentials:
             self._hang_ups.pop(endpoint, None)
             return ""
         self._hang_ups[endpoint] += 1
-        asked = self._probes.get(endpoint)
-        if asked is None or not asked.is_alive():
-            asked = self._probes[endpoint] = Thread(target=self._probe, args=[endpoint], daemon=True)
-            asked.start()
-        spoken = self._mechanisms.get(endpoint)
+        probe = self._probes.get(endpoint)
+        if probe is None or not probe.is_alive():
+            probe = self._probes[endpoint] = Thread(target=self._probe, args=[endpoint], daemon=True)
+            probe.start()
+        mechanism = self._mechanisms.get(endpoint)
         if self._path is None:
-            return _NO_KEY if spoken == _ENCRYPTED else ""
-        if spoken == _ENCRYPTED:
+            return _NO_KEY if mechanism == _ENCRYPTED else ""
+        if mechanism == _ENCRYPTED:
             return _OTHER_CLUSTER if self._hang_ups[endpoint] >= _HANG_UPS * self._servers else ""
-        return _NOT_SECURED if spoken == _PLAIN else ""
+        return _NOT_SECURED if mechanism == _PLAIN else ""
 
     def _probe(self, endpoint: str) -> None:
         self._mechanisms[endpoint] = _mechanism(endpoint)

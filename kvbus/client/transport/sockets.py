@@ -74,10 +74,10 @@ class SocketPool:
         self._on_open = on_open
         self._on_close = on_close
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
-        self._end: finalize[..., Any] | None = None
-        self._names = Resolver(may_wait=True)
+        self._finalizer: finalize[..., Any] | None = None
+        self._resolver = Resolver(may_wait=True)
         # The connection attempts for nodes that are not currently reachable.
-        self._attempts: dict[str, AddressRotation] = {}
+        self._rotations: dict[str, AddressRotation] = {}
         self._next_attempt_at = 0.0
 
     def reconcile(self) -> None:
@@ -86,25 +86,25 @@ class SocketPool:
         if links.changed:
             links.changed = False
             wanted = links.addresses
-            for address in [known for known in (*self.connections, *self._attempts) if known not in wanted]:
-                self._attempts.pop(address, None)
+            for address in [known for known in (*self.connections, *self._rotations) if known not in wanted]:
+                self._rotations.pop(address, None)
                 if address in self.connections:
                     self._drop(self.connections.pop(address))
             for address in wanted:
-                if address not in self.connections and address not in self._attempts:
-                    self._attempts[address] = AddressRotation(self._names, address, monotonic())
+                if address not in self.connections and address not in self._rotations:
+                    self._rotations[address] = AddressRotation(self._resolver, address, monotonic())
             self._next_attempt_at = 0.0
         if links.outdated:
             for address in self.machine.outdated():
                 del links.outdated[address]
                 if address in self.connections:
                     self._reconnect(address)
-        if self._attempts and monotonic() >= self._next_attempt_at:
-            for address, attempts in list(self._attempts.items()):
+        if self._rotations and monotonic() >= self._next_attempt_at:
+            for address, rotation in list(self._rotations.items()):
                 if links.is_up(address):
-                    del self._attempts[address]
+                    del self._rotations[address]
                 else:
-                    self._attempt(attempts)
+                    self._attempt(rotation)
             self._next_attempt_at = monotonic() + self.poll_timeout()
 
     def poll_timeout(self) -> float:
@@ -112,12 +112,12 @@ class SocketPool:
 
         The timeout is short during a DNS lookup, because the end of a lookup does not wake the poll.
         """
-        if not self._attempts:
+        if not self._rotations:
             return SWEEP_SECONDS
         now = monotonic()
         return (
             _QUICK_SECONDS
-            if any(attempts.is_lookup_recent(now) for attempts in self._attempts.values())
+            if any(rotation.is_lookup_recent(now) for rotation in self._rotations.values())
             else SWEEP_SECONDS
         )
 
@@ -153,49 +153,49 @@ class SocketPool:
         for connection in self.connections.values():
             self._drop(connection)
         self.connections.clear()
-        self._attempts.clear()
-        if self._end is not None:
-            self._end()
+        self._rotations.clear()
+        if self._finalizer is not None:
+            self._finalizer()
 
     def abandon(self) -> None:
         """Close every socket in the background after an interrupted update, without completing any operation."""
-        if self._end is not None and self._end.detach() is not None:
+        if self._finalizer is not None and self._finalizer.detach() is not None:
             Thread(target=_close_abandoned, args=(self._context, self.connections), daemon=True).start()
 
     def _reconnect(self, address: str) -> None:
         """Discard a connection, and open a new one when the backoff allows it."""
         lost = self.connections.pop(address)
         self._drop(lost)
-        refusal = self._credentials.diagnose(lost.endpoint, lost.failure)
-        attempts = self._attempts.get(address)
-        if attempts is None or self.machine.links.is_up(address):
-            attempts = self._attempts[address] = AddressRotation(
-                self._names, address, monotonic(), pause=_RECONNECT_SECONDS
+        auth_failure = self._credentials.diagnose(lost.endpoint, lost.failure)
+        rotation = self._rotations.get(address)
+        if rotation is None or self.machine.links.is_up(address):
+            rotation = self._rotations[address] = AddressRotation(
+                self._resolver, address, monotonic(), pause=_RECONNECT_SECONDS
             )
-        self.machine.link_changed(address, LinkState.CONNECTING if attempts.has_more else LinkState.DOWN, monotonic())
+        self.machine.link_changed(address, LinkState.CONNECTING if rotation.has_more else LinkState.DOWN, monotonic())
         shortage = _descriptor_shortage(1)
         if shortage:
             self.machine.link_failed(address, shortage)
-        elif refusal and not attempts.has_more:
-            self.machine.link_failed(address, refusal, is_refused=True)
-            attempts.back_off(monotonic(), random())
-        self._attempt(attempts)
+        elif auth_failure and not rotation.has_more:
+            self.machine.link_failed(address, auth_failure, is_refused=True)
+            rotation.back_off(monotonic(), random())
+        self._attempt(rotation)
 
-    def _attempt(self, attempts: AddressRotation) -> None:
+    def _attempt(self, rotation: AddressRotation) -> None:
         """Connect to a node's next IP address if an attempt is due.
 
         If a host name led to a node whose handshake was rejected, that connection is replaced too.
         """
-        address, now = attempts.address, monotonic()
+        address, now = rotation.address, monotonic()
         is_connected = address in self.connections
-        if is_connected and not (attempts.is_named and self.machine.links.is_refused(address)):
+        if is_connected and not (rotation.is_named and self.machine.links.is_refused(address)):
             return
-        trouble = _descriptor_shortage(_FILES)
-        endpoint = None if trouble else attempts.next(now)
+        problem = _descriptor_shortage(_FILES)
+        endpoint = None if problem else rotation.next(now)
         if endpoint is None:
-            trouble = trouble or attempts.failure_reason(now)
-            if trouble and not is_connected:
-                self.machine.link_failed(address, trouble)
+            problem = problem or rotation.failure_reason(now)
+            if problem and not is_connected:
+                self.machine.link_failed(address, problem)
             return
         if is_connected:
             self._drop(self.connections.pop(address))
@@ -213,9 +213,9 @@ class SocketPool:
             self._context = zmq.Context()
             # Terminating a context blocks until its sockets are closed, so this finalizer closes the sockets first. The
             # finalizer is disabled at process exit, because another thread may still be using the sockets.
-            end = finalize(self, _close_all, os.getpid(), self._context, self.connections)
-            end.atexit = False
-            self._end = end
+            finalizer = finalize(self, _close_all, os.getpid(), self._context, self.connections)
+            finalizer.atexit = False
+            self._finalizer = finalizer
         return self._context
 
     def _drop(self, connection: DealerConnection) -> None:

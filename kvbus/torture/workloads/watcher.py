@@ -68,9 +68,9 @@ class Watcher:
 
     def _follow(self, state: WatchState, source: Source) -> Script:
         """Receive changes from one node until it fails."""
-        steps = NodeWatch(state, source, ScriptOperation, lambda: self._world.timeline.now, tells_first=True).steps(
-            _BEAT_SECONDS
-        )
+        steps = NodeWatch(
+            state, source, ScriptOperation, lambda: self._world.timeline.now, delivers_initial=True
+        ).steps(_BEAT_SECONDS)
         try:
             operations = next(steps)
             while True:

@@ -16,7 +16,7 @@ def test_an_async_function_runs_again_after_a_conflict(monkeypatch):
     sent = []
 
     async def answer(operations, has_turn):
-        sent.append(dict(operations[0].terms.options))
+        sent.append(dict(operations[0].params.options))
         return outcomes(operations[0].kind, 1, False, replies.pop(0))
 
     async def append(t):

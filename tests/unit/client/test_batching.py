@@ -30,14 +30,14 @@ from tests.machine_steps import (
 )
 
 
-def at_home(first_home: int) -> ClientMachine:
+def at_home(node_offset: int) -> ClientMachine:
     """Return a machine that knows the topology and starts with that replica."""
-    return introduced(first_home=first_home)
+    return introduced(node_offset=node_offset)
 
 
-def without_b(first_home: int) -> ClientMachine:
+def without_b(node_offset: int) -> ClientMachine:
     """Return the machine of ``at_home`` with its link to B down."""
-    machine = at_home(first_home)
+    machine = at_home(node_offset)
     machine.link_changed(B, LinkState.DOWN, 0.0)
     return machine
 

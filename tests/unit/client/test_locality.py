@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvbus.client.machine.locality import Locality
-from kvbus.client.machine.node_selection import LinkState, NodeConnections
+from kvbus.client.machine.node_selection import LinkState, NodeLinks
 
 DCS = {"a1": "east", "a2": "east", "b1": "west", "b2": "west"}
 
@@ -12,11 +12,11 @@ def test_data_centre_with_the_fastest_reply_is_local() -> None:
     nearness = Locality()
     nearness.record_round_trip("b1", 0.081)
     nearness.record_round_trip("a1", 0.002)
-    assert nearness.near == frozenset()
+    assert nearness.local == frozenset()
     nearness.set_data_centres(DCS)
-    assert nearness.near == {"a1", "a2"}
+    assert nearness.local == {"a1", "a2"}
     nearness.record_round_trip("b2", 0.001)
-    assert nearness.near == frozenset()
+    assert nearness.local == frozenset()
 
 
 def test_data_centres_with_similar_latency_are_treated_equally() -> None:
@@ -24,14 +24,14 @@ def test_data_centres_with_similar_latency_are_treated_equally() -> None:
     nearness.set_data_centres(DCS)
     nearness.record_round_trip("a1", 0.002)
     nearness.record_round_trip("b1", 0.003)
-    assert nearness.near == frozenset()
+    assert nearness.local == frozenset()
 
 
 def test_remote_replicas_are_used_if_no_local_one_is_available() -> None:
-    links = NodeConnections(list(DCS))
+    links = NodeLinks(list(DCS))
     for address in DCS:
         links.set(address, LinkState.UP)
-    links.near = frozenset({"a1", "a2"})
+    links.local = frozenset({"a1", "a2"})
     assert {links.choose(["a2", "b1", "b2"], place, 0.0) for place in range(6)} == {"a2"}
     assert {links.choose([], place, 0.0) for place in range(6)} == {"a1", "a2"}
     links.avoid_local("a2", 1.0)

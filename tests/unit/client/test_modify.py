@@ -52,17 +52,17 @@ def after_read(change: Modification, rev: int | None, now: float = 0.0, took: fl
 def test_both_modes_take_the_same_options(rev: int | None) -> None:
     change = modify(ttl_ms=500, receipt=True, w=2, keyspace="shop", deadline_ms=900, cl="all")
     first = change.request(Operation, 0.0)
-    assert (first.kind, first.terms) == ("get", RequestParams("shop", 900, (("cl", "all"),)))
+    assert (first.kind, first.params) == ("get", RequestParams("shop", 900, (("cl", "all"),)))
     change.on_outcome(read([b"a", b"b"], rev), 0.001)
     write = change.request(Operation, 0.001)
     asked = {"cl": "all", "receipt": True, "ttl_ms": 500, "w": 2}
-    assert (write.terms.keyspace, write.terms.deadline_ms, write.value) == ("shop", 900, b"a+b")
+    assert (write.params.keyspace, write.params.deadline_ms, write.value) == ("shop", 900, b"a+b")
     if rev is None:
-        assert (write.kind, write.ctx, dict(write.terms.options)) == ("put", b"ctx", asked)
+        assert (write.kind, write.ctx, dict(write.params.options)) == ("put", b"ctx", asked)
     else:
         # A CP keyspace rejects quorum options, because it always writes to a majority.
         del asked["w"]
-        assert (write.kind, write.ctx, dict(write.terms.options)) == ("cas", None, {**asked, "rev": 7})
+        assert (write.kind, write.ctx, dict(write.params.options)) == ("cas", None, {**asked, "rev": 7})
     change.on_outcome(written(rev), 0.002)
     assert change.reply == written(rev)
 
@@ -111,7 +111,7 @@ def test_all_attempts_share_one_deadline() -> None:
     def be_late_for_ever() -> None:
         nonlocal now
         while True:
-            left_ms.append(after_read(change, 7, now, took=0.05).terms.deadline_ms)
+            left_ms.append(after_read(change, 7, now, took=0.05).params.deadline_ms)
             now += 0.1
             change.on_outcome(Conflict("late", details={"rev": 8}), now)
             now += change.pause
@@ -129,7 +129,7 @@ def test_result_of_a_slow_merge_function_is_still_written() -> None:
     change = modify()
     change.request(Operation, 0.0)
     change.on_outcome(read([b"a"], 7), 0.001)
-    assert change.request(Operation, 60.0).terms.deadline_ms == 5000
+    assert change.request(Operation, 60.0).params.deadline_ms == 5000
     change.on_outcome(written(8), 60.001)
     assert change.reply
 
@@ -161,7 +161,7 @@ def test_nothing_is_written_once_the_deadline_has_passed() -> None:
 def test_queueing_time_counts_towards_the_deadline() -> None:
     change = modify(deadline_ms=1000)
     change.begin(True, 0.6)
-    assert change.request(Operation, 9.0).terms.deadline_ms == 400
+    assert change.request(Operation, 9.0).params.deadline_ms == 400
 
 
 def test_queue_timeout_is_a_definite_conflict_with_advice() -> None:
@@ -220,7 +220,7 @@ class Contest:
     def _answer(self, change: Modification, operation: Operation, changes: int) -> None:
         if operation.kind == "get":
             change.on_outcome(read([b"%d" % self.value], self.value), self.now)
-        elif dict(operation.terms.options)["rev"] == self.value:
+        elif dict(operation.params.options)["rev"] == self.value:
             self.value += 1
             self._begin(changes - 1)
             return

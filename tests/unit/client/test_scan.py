@@ -12,7 +12,7 @@ from kvbus.client.replies import ScanEntry
 
 def test_scan_exposes_the_requested_receipt() -> None:
     scan = Scan(RequestParams("default", 5000, NO_OPTIONS), "p", False, None, {"receipt": True})
-    assert dict(scan.next_page(Operation).terms.options)["receipt"] is True
+    assert dict(scan.next_page(Operation).params.options)["receipt"] is True
 
     def pages() -> Generator[ScanEntry]:
         yield from scan.on_page({"keys": [b"p"], "cursor": None, "receipt": {"acks": 2}})
