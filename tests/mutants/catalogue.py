@@ -7,6 +7,7 @@ checks.
 from __future__ import annotations
 
 from tests.mutants import (
+    backups,
     consensus,
     dead_owners,
     makers,
@@ -30,6 +31,7 @@ CATALOGUE = [
     *watching.MUTANTS,
     *slow_disks.MUTANTS,
     *swarm.MUTANTS,
+    *backups.MUTANTS,
     *transactions.MUTANTS,
     *typed.MUTANTS,
 ]

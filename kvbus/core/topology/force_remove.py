@@ -11,6 +11,7 @@ import json
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
+from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.links import Links
 from kvbus.core.quorum import majority, mask_of
 from kvbus.core.topology import Topology
@@ -225,7 +226,7 @@ def _refusal(document: Document, doubtful: int, reachable: int) -> ClientError:
     if (alive := (voters & reachable).bit_count()) < (required := majority(voters)):
         absent = names(voters & ~reachable)
         message = f"a membership change needs a majority, and {absent} cannot be reached; nothing was changed"
-        return NoQuorum(message, details={"required": required, "alive": alive})
+        return NoQuorum(f"{message}; {SALVAGE_ADVICE}", details={"required": required, "alive": alive})
     return BadRequest(
         f"the remaining members may lack acknowledged writes, because the replicas on {names(doubtful)} are not known "
         "to be complete; start every member that still has its data, upgrade those on an earlier version, and ask "

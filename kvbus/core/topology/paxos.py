@@ -31,6 +31,7 @@ from math import inf
 from random import Random
 from typing import NamedTuple, cast
 
+from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.topology.document import FIRST_EPOCH, Document, decode_document
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ClientError, NoQuorum, PeerProtocolError, RequestTimeout
@@ -279,10 +280,11 @@ class Paxos:
         if unable:
             causes.append(f"{', '.join(unable)} could not write topology.json (free disk space there)")
         message = f"a membership change needs {needed}, and {' and '.join(causes)}"
+        advice = f"; {SALVAGE_ADVICE}" if 2 * len(silent) >= len(document.voters()) else ""
         if change is self._proposed_for:
-            return RequestTimeout(f"{message}; it may still take place", details={"cause": "no majority"})
+            return RequestTimeout(f"{message}; it may still take place{advice}", details={"cause": "no majority"})
         details = {"required": len(document.voters()) // 2 + 1, "alive": len(self._answers)}
-        return NoQuorum(f"{message}; nothing was changed", details=details)
+        return NoQuorum(f"{message}; nothing was changed{advice}", details=details)
 
     def _broadcast(self, kind: int, fields: Mapping[str, object], send: Send) -> None:
         self._phase, self._answers, self._unable = PROMISE if kind == PREPARE else ACCEPTED, {}, []

@@ -3,24 +3,28 @@
 One client writes a *chain* of keys across all keyspaces. Each write begins after the previous one has ended. A backup
 must contain every write that was acknowledged before it began. If it contains a CP write, it must also contain every
 acknowledged CP write that is earlier in the chain.
+
+All backups go to one location with ``--keep``, and a disaster drill follows when the faults have ended.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
 from random import Random
 from typing import NamedTuple
 
-from kvbus.backup.manifest import KeyspaceBackup
-from kvbus.backup.procedure import Backup, BackupOptions
+from kvbus.backup.manifest import Manifest
+from kvbus.backup.procedure import BackupOptions
 from kvbus.backup.steps import Ask
-from kvbus.errors import ClientError
+from kvbus.errors import ClientError, NoQuorum
 from kvbus.sim.plain_client import Fields
 from kvbus.sim.world import World
 from kvbus.testing.verdict import Verdict
+from kvbus.torture.swarm.backup_drill import Drill
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
+from kvbus.torture.swarm.backup_location import Location
 from kvbus.torture.swarm.session import Session
 
 CHECKER = "backups"
@@ -80,6 +84,7 @@ class Backups:
         self.running = 0
         self.last_error: ClientError | None = None
         self._burst_until = self._written_at = -inf
+        self._location, self._started, self._drill_flaw = Location(), 0, ""
 
     def write_chain(self, end: float) -> None:
         """Extend the chain until the virtual time ``end``."""
@@ -106,28 +111,39 @@ class Backups:
         session.ask(session.choose_member(), put if session.mode == "cp" else {**put, "cl": "quorum"}, answered)
 
     def take(self) -> None:
-        """Start a backup of all keyspaces."""
+        """Start a backup of all keyspaces. Every third one has ``--cl one``."""
         self.running += 1
-        backup = Backup(BackupOptions(run_id=self._rng.randbytes(8)), lambda done, total: None)
-        self.driver.run(backup.run(), partial(self._finished, self._world.timeline.now))
+        self._started += 1
+        options = BackupOptions(run_id=self._rng.randbytes(8), allows_stale=not self._started % 3)
+        finished = partial(self._finished, self._world.timeline.now)
+        self._location.back_up(self.driver, options, finished, keep=1 + self._started % 2)
+
+    def run_drill(self) -> None:
+        """Run the disaster drill. The caller must restart all nodes afterwards."""
+        self._drill_flaw = Drill(self._world, self.driver, self._location, self._sessions(), self._rng).run()
 
     def verdict(self, ap_writes_after: float) -> Verdict:
         """Check every backup that succeeded. The latest backup, which ran without faults, must have succeeded."""
         flaws = [backup_flaw(self.chain, backup, ap_writes_after) for backup in self.taken]
+        flaws += [self._location.flaw, self._drill_flaw]
         if self.running or self.last_error is not None:
             flaws.append(f"the backup of the recovered cluster failed: {self.last_error or 'it did not finish'}")
         flaw = next(filter(None, flaws), "")
-        reason = flaw or "every backup had all earlier writes, and no CP write without its predecessors"
+        reason = flaw or "every backup had the writes that it promises, and was kept until another one replaced it"
         return Verdict(checker=CHECKER, ok=not flaw, reason=reason, judged=len(self.taken))
 
     def _speed_up(self, ask: Ask) -> None:
         if ask.operation == "pause":
             self._burst_until = self._world.timeline.now + _BURST_SECONDS
 
-    def _finished(self, begun_at: float, result: Mapping[str, KeyspaceBackup] | ClientError) -> None:
+    def _finished(self, begun_at: float, result: Manifest | ClientError) -> None:
         self.running -= 1
-        self.last_error = result if isinstance(result, ClientError) else None
-        if not isinstance(result, ClientError):
-            keys = [key for keyspace in result.values() for page in self.driver.pages(keyspace) for key in page.keys]
-            positions = frozenset(int(key.removeprefix(_PREFIX)) for key in keys if key.startswith(_PREFIX))
-            self.taken.append(TakenBackup(begun_at, positions))
+        if isinstance(result, ClientError):
+            self.last_error = result
+        elif result.degraded:
+            self.last_error = NoQuorum(f"it is degraded in {', '.join(result.degraded)}")
+        else:
+            self.last_error = None
+            pages = [page for keyspace in result.keyspaces.values() for page in self.driver.pages(keyspace)]
+            keys = [key for page in pages for key in page.keys if key.startswith(_PREFIX)]
+            self.taken.append(TakenBackup(begun_at, frozenset(int(key.removeprefix(_PREFIX)) for key in keys)))

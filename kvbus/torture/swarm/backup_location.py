@@ -1,0 +1,96 @@
+"""A simulated location for backups, to which ``--keep`` is applied, and the checker for its retention.
+
+The checker has one rule: a key that was in a complete backup stays restorable until a newer complete backup of the same
+cluster replaces it. It judges by what the simulation knows to be true, and not by the manifests.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from itertools import count
+from typing import NamedTuple
+
+from kvbus.backup.catalog import Catalog
+from kvbus.backup.manifest import KeyspaceBackup, Manifest
+from kvbus.backup.procedure import Backup, BackupOptions
+from kvbus.errors import ClientError
+from kvbus.torture.swarm.backup_driver import SimulatedDriver
+
+_CLUSTER_NAME = "sim"
+"""The name of every simulated cluster, so that the name does not tell a replacement from the original."""
+
+
+class BackupFacts(NamedTuple):
+    """The truth about a backup.
+
+    Attributes:
+        cluster: A label that differs between simulated clusters.
+        order: A number that is higher for a backup that began later.
+        is_complete: False if the backup is degraded, or if it was taken during an unfinished restore.
+    """
+
+    cluster: str
+    order: int
+    is_complete: bool
+    keyspaces: frozenset[str]
+
+
+def retention_flaw(deleted: Sequence[BackupFacts], remaining: Sequence[BackupFacts]) -> str:
+    """Describe a complete backup that was deleted without a replacement. Return an empty string if there is none."""
+    for old in deleted:
+        if old.is_complete and not any(
+            new.is_complete and new.cluster == old.cluster and new.order > old.order and new.keyspaces >= old.keyspaces
+            for new in remaining
+        ):
+            return f"--keep deleted backup {old.order} of the {old.cluster} cluster, which no later backup replaces"
+    return ""
+
+
+class Location:
+    """The backups of all simulated clusters of one run.
+
+    Attributes:
+        manifests: The backups that have not been deleted, by name.
+        flaw: The first violation of the rule, or an empty string.
+    """
+
+    def __init__(self) -> None:
+        self.manifests: dict[str, Manifest] = {}
+        self.flaw = ""
+        self._facts: dict[str, BackupFacts] = {}
+        self._orders = count()
+
+    def back_up(
+        self,
+        driver: SimulatedDriver,
+        options: BackupOptions,
+        then: Callable[[Manifest | ClientError], object],
+        *,
+        keep: int,
+        cluster: str = "original",
+        is_restoring: bool = False,
+    ) -> None:
+        """Start the equivalent of ``kvbus backup --keep``. ``then`` receives the manifest or the error."""
+        backup, earlier, order = Backup(options, lambda done, total: None), list(self.manifests), next(self._orders)
+
+        def finished(result: dict[str, KeyspaceBackup] | ClientError) -> None:
+            if isinstance(result, ClientError):
+                then(result)
+                return
+            manifest = backup.manifest(result, _CLUSTER_NAME, local_ms=0)
+            while manifest.name in self.manifests:
+                manifest = replace(manifest, taken_at_ms=manifest.taken_at_ms - 1)
+            self.manifests[manifest.name] = manifest
+            is_complete = not (manifest.degraded or is_restoring)
+            self._facts[manifest.name] = BackupFacts(cluster, order, is_complete, frozenset(result))
+            self._delete(Catalog(self.manifests.values()).retention(manifest, keep, earlier).deleted)
+            then(manifest)
+
+        driver.run(backup.run(), finished)
+
+    def _delete(self, names: Sequence[str]) -> None:
+        for name in names:
+            del self.manifests[name]
+        deleted = [self._facts.pop(name) for name in names]
+        self.flaw = self.flaw or retention_flaw(deleted, list(self._facts.values()))
