@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from kvbus.errors import ClientError, ConfigError, KvbusError
+from kvbus.core.backup.advice import SALVAGE_ADVICE
+from kvbus.errors import ClientError, ConfigError, KvbusError, NoQuorum
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -157,7 +158,13 @@ def _line(error: KvbusError) -> str:
     if not isinstance(error, ClientError):
         return f"kvbus: {message}"
     fate = "" if error.definite else "; the outcome is unknown"
-    return f"kvbus: {message} ({_code(error)}{fate})"
+    advice = f"; {SALVAGE_ADVICE}" if _lacks_replicas(error) and SALVAGE_ADVICE not in message else ""
+    return f"kvbus: {message} ({_code(error)}{fate}){advice}"
+
+
+def _lacks_replicas(error: ClientError) -> bool:
+    alive, required = error.details.get("alive"), error.details.get("required")
+    return isinstance(error, NoQuorum) and isinstance(alive, int) and isinstance(required, int) and alive < required
 
 
 def _code(error: ClientError) -> str:

@@ -14,9 +14,13 @@ from shutil import copytree, rmtree
 from threading import Event
 
 import pytest
+from typer.testing import CliRunner
 
 from kvbus import Client
-from kvbus.cli.backup.page_writer import MARKER_KEY, BulkClient, PageWriter
+from kvbus.backup.marker import MARKER_KEY, Marker
+from kvbus.cli.backup.page_writer import BulkClient, PageWriter
+from kvbus.cli.backup.repository import Repository
+from kvbus.cli.main import app
 from kvbus.client.machine.batching import Frame
 from kvbus.core.backup.page import Page
 from kvbus.errors import ClientError, Conflict
@@ -234,3 +238,53 @@ def test_interrupted_restore_runs_again_without_overwrite(single, tmp_path):
     kvbus(single, *arguments)
     assert contents(single, "resumed") == original
     assert "already has keys" in kvbus(single, *arguments, status=1)
+
+
+def test_keep_and_restore_tell_clusters_of_one_name_apart(single, tmp_path):
+    fill(single, "default", 3, b"g/")
+    made = json.loads(kvbus(single, "backup", tmp_path, "--ks", "default", "-o", "json"))
+    real, cluster = made["name"], made["cluster"]
+    with local_cluster(tmp_path / cluster, nodes=1, settings=partitions(4)) as new:
+        assert f"--keep left {real}: from another cluster" in kvbus(new, "backup", tmp_path, "--keep", 1)
+        question = kvbus(new, "restore", tmp_path, status=1)
+        assert (real in question, "choose a backup with --at" in question, contents(new, "default")) == (True, True, {})
+        # An interrupted restore has answered the question, so the same command continues it.
+        with Client(new.addresses) as client:
+            client.put(MARKER_KEY, Marker(real, {"default": "default"}, b"g/").encode())
+            client.put(b"g/0", b"half")
+        assert "restore into default was unfinished" in kvbus(new, "backup", tmp_path, "--keep", 1, status=1)
+        kvbus(new, "restore", tmp_path, "--at", real, "--prefix", "g/1", "--if-absent")
+        assert MARKER_KEY in contents(new, "default")
+        assert f"backup of cluster {cluster}, taken " in kvbus(new, "restore", tmp_path, "--prefix", "g/")
+        assert contents(new, "default") == contents(single, "default", b"g/")
+    listed = json.loads(run_kvbus("backups", str(tmp_path), "-o", "json").stdout)["backups"]
+    assert {each["cluster"] for each in listed} == {cluster}
+    assert [each["cluster_id"] == listed[0]["cluster_id"] for each in listed] == [True, False, False]
+
+
+def test_interrupted_overwrite_makes_the_next_backup_degraded(single, tmp_path):
+    fill(single, "default", 20_000, b"h/")
+    kvbus(single, "backup", tmp_path, "--ks", "default")
+    kvbus(single, "keyspace", "add", "merged")
+    arguments = ("restore", tmp_path, "--ks", "default", "--into", "merged", "--prefix", "h/", "--overwrite")
+    with Client(single.addresses, keyspace="merged") as client, started(single, *arguments) as restore:
+        wait_for(lambda: next(iter(client.scan(b"h/", page_keys=1)), None))
+        restore.kill()
+    assert "was unfinished" in kvbus(single, "backup", tmp_path, "--ks", "merged", "--keep", 1, status=1)
+    assert "unfinished restore" in kvbus(
+        single, *arguments[:-1], "--at", min(Repository(str(tmp_path)).names()), status=1
+    )
+    kvbus(single, *arguments)
+    kvbus(single, "backup", tmp_path, "--ks", "merged")
+
+
+def test_expiry_follows_the_cluster_if_the_clock_of_the_command_is_wrong(single, tmp_path, monkeypatch):
+    with Client(single.addresses) as client:
+        client.put(b"i/session", b"v", ttl_ms=600_000)
+        for module in ("create", "page_writer"):
+            monkeypatch.setattr(f"kvbus.cli.backup.{module}.time_ns", lambda: time.time_ns() + 7200 * 10**9)
+        into = ["--ks", "default", "--into", "timed", "--prefix", "i/"]
+        for arguments in (["backup", str(tmp_path), "--ks", "default"], ["restore", str(tmp_path), *into]):
+            done = CliRunner().invoke(app, [*arguments, "--dir", str(single.folder), "-o", "json"])
+            assert json.loads(done.stdout)["taken_at_ms"] == pytest.approx(time.time() * 1000, abs=60_000)
+        assert 500_000 < client.get(b"i/session", keyspace="timed", with_ttl=True).ttl_ms <= 600_000

@@ -6,7 +6,8 @@ import pytest
 
 from kvbus.backup.procedure import Backup, BackupOptions
 from kvbus.backup.survey import Survey
-from kvbus.errors import NoQuorum, Unsupported
+from kvbus.cli.output import print_error
+from kvbus.errors import NoQuorum, Unsupported, error_from_map
 from kvbus.sim.disk import MemoryDisk
 from tests.sim.test_backup import back_up, cluster, fill, pins, prepare
 from tests.sim.test_members import ask
@@ -166,6 +167,34 @@ def test_survivor_of_an_earlier_version_is_named_instead_of_being_counted_as_emp
     backup = Backup(BackupOptions(run_id=b"run", allows_stale=True), lambda done, total: None)
     with pytest.raises(Unsupported, match=r"n1 cannot export .* upgrade kvbus"):
         next(backup._salvage(["bank"], "cp", found))
+
+
+@pytest.mark.parametrize(
+    ("op", "fields"),
+    [
+        ("get", {"ks": "bank", "key": b"k"}),
+        ("put", {"key": b"k", "value": b"v", "cl": "quorum"}),
+        ("admin.leave", {"name": "n2,n3", "lost": True}),
+        ("admin.keyspace", {"name": "other"}),
+    ],
+)
+def test_command_without_a_quorum_points_to_the_salvage(op, fields, capsys):
+    world = cluster()
+    destroy(world, "n2", "n3")
+    world.timeline.run(5)
+    print_error(error_from_map(ask(world, "n1", op, **fields)["error"]))
+    assert capsys.readouterr().err.count("kvbus backup --cl one") == 1
+
+
+def test_two_emptied_replacements_are_rebuilt_from_the_survivor():
+    world = cluster()
+    rows = fill(world, "bank")
+    world.timeline.run(1)
+    destroy(world, "n2", "n3")
+    for name in ("n2", "n3"):
+        restart(world, name, MemoryDisk())
+    world.timeline.run(20)
+    assert back_up(world, keyspaces=["bank"])[1] == {"bank": rows}
 
 
 @pytest.mark.parametrize("keyspace", ["default", "bank"])

@@ -167,6 +167,8 @@ class SwarmScenario:
         operator.replace_corrupt_directories()
         if not self._recover("after corrupt directories were emptied"):
             return
+        if self._has_backups:
+            self._backups.run_drill()
         operator.restart_all()
         if not self._recover("after all nodes were restarted"):
             return
