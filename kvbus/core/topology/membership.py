@@ -126,7 +126,7 @@ class Membership:
                 self._announce(self._paxos.kept.document.living(), out)
         self._previews = [each for each in self._previews if not self._answer_preview(*each, out)]
         self.due = self._paxos.poll(tick.now, send)
-        removals = (*self._removals.values(), *self._self_removals.values())
+        removals: list[ForceRemoval | SelfRemoval] = [*self._removals.values(), *self._self_removals.values()]
         self.due = min([self.due, *(removal.poll_at for removal in removals)])
         self._adopt_newest(tick, out)
         if self.due < inf:
