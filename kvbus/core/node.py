@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 
+from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.backup.handler import BACKUP_OPERATIONS, Exports
 from kvbus.core.capabilities import BUILT_IN, Capabilities
 from kvbus.core.digests import replica_digests
@@ -368,7 +369,7 @@ class Node:
         elif self.is_catching_up():
             reasons["catching_up"] = (
                 "the node's CP replicas have not caught up with their Raft groups since it started; if this lasts, "
-                "start the members that are down, and check this node's links and free disk space"
+                f"start the members that are down, and check this node's links and free disk space; {SALVAGE_ADVICE}"
             )
         if peers := self._readiness.not_reached_by():
             reasons["not_reached"] = (

@@ -8,6 +8,7 @@ from typing import NamedTuple, cast
 
 from kvbus.cli.connection import NodeView, keyspace_capabilities, moving_replicas
 from kvbus.cli.status.survey import NodeReport, Survey, lost_links
+from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.membership.clock import TOLERANCE_MS
 from kvbus.core.quorum import ReplicaSet, Requirement, mask_of, target_clauses
 from kvbus.core.types import NodeIndex
@@ -113,6 +114,8 @@ def _refusals(found: Survey) -> Iterator[Finding]:
                     " that has their newest writes; start the members that are down, or, if they were force-removed, "
                 )
                 why += "restart the witness with an empty data directory"
+            elif 2 * len(accounts) <= len(found.members):
+                why += f"; {SALVAGE_ADVICE}"
         elif capabilities.uses_quorums:
             refused = {what: _refused(keyspace, what, owners, accounts) for what in ("reads", "writes")}
             why = "too few of their replicas are reachable"

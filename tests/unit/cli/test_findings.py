@@ -11,6 +11,7 @@ from kvbus.cli.connection import NodeView, node_views
 from kvbus.cli.status.findings import findings, replica_set
 from kvbus.cli.status.guarantees import read_guarantee
 from kvbus.cli.status.survey import NodeReport, Survey, lost_links, majority_view, skewed_clocks
+from kvbus.core.backup.advice import SALVAGE_ADVICE
 
 NAMES = ("n1", "n2", "n3")
 AP = {"mode": "ap", "n": 3, "r": 2, "w": 2, "availability": "always"}
@@ -94,7 +95,8 @@ def test_leaderless_partitions_are_reported_as_unavailable_keys() -> None:
     assert findings_for({"default": AP, "bank": {"mode": "cp", "n": 3}}, members, account("n1", leaders=(0, None))) == [
         "n2 is suspect: it does not answer, and n1 cannot reach it",
         "n3 does not answer",
-        "keyspace bank rejects reads and writes of some keys: no majority of their replicas has a leader",
+        "keyspace bank rejects reads and writes of some keys: no majority of their replicas has a leader; "
+        + SALVAGE_ADVICE,
     ]
 
 
