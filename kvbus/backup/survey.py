@@ -30,7 +30,7 @@ class Survey:
 
     def wall_ms(self, default: int) -> int:
         """Return the cluster's Unix time, or ``default`` if all members that replied run an earlier version."""
-        return median_low([reply["wall_ms"] for reply in self.replies.values() if "wall_ms" in reply] or [default])
+        return median_low([int(reply["wall_ms"]) for reply in self.replies.values() if "wall_ms" in reply] or [default])
 
     @property
     def keyspaces(self) -> Mapping[str, Reply]:
