@@ -6,7 +6,7 @@ import pytest
 
 from kvbus.sim.network import BadLine
 from kvbus.sim.world import World
-from kvbus_modes.ap.repair import background, merkle_trees, tombstone_gc, two_rounds
+from kvbus_modes.ap.repair import anti_entropy_frames, background, merkle_trees, tombstone_gc, two_rounds
 from kvbus_modes.ap.repair.tombstone_gc import TombstoneCollector
 
 GRACE_SECONDS = 4.0
@@ -237,10 +237,19 @@ def test_collection_keeps_up_with_continuous_writes(bottleneck: str, monkeypatch
     else:
         monkeypatch.setattr(background, "RELAXED_SECONDS", 0.2)
         monkeypatch.setattr(background, "_NEXT_STEP_SECONDS", 0.2)
+    refused, answered = [], background.BackgroundTasks.answered
+
+    def note_refusal(tasks, peer, head, *rest):
+        if head.flags & anti_entropy_frames.CANNOT_READ:
+            refused.append(peer)
+        answered(tasks, peer, head, *rest)
+
+    monkeypatch.setattr(background.BackgroundTasks, "answered", note_refusal)
     for batch in range(100):
         write_expired(world, 50, b"%d " % batch)
         world.timeline.run(1)
     assert max(stored(world).values()) < 2200
+    assert not refused
 
 
 def test_lag_grows_while_collection_is_blocked_and_returns_to_zero() -> None:

@@ -113,7 +113,9 @@ class TombstoneCollector(TwoRounds):
             if seconds >= 0 and me in (owners := self._owners(head)):
                 if earlier := owners[: owners.index(me)]:
                     proposed_at = max(self._asked_at.get(owner, self._started_at) for owner in earlier)
-                    seconds = min(seconds, tick.now - proposed_at) - grace_seconds * len(earlier)
+                    # An active owner is silent during its pause, and while it waits for the periodic job.
+                    idle_seconds = tick.now - proposed_at - 2 * self._pause_seconds
+                    seconds = min(seconds, idle_seconds) - grace_seconds * len(earlier)
                 if seconds >= 0:
                     yield head, seconds
 
@@ -142,7 +144,9 @@ class TombstoneCollector(TwoRounds):
                     size += sum(len(record) for _, record in dead)
                     self._scanned += len(pairs)
                     self._proposed += len(dead)
-                    if len(found) >= _PART_KEYS or size >= SLICE_BYTES:
+                    # A collection that skips pauses does not let a small part wait for another time slice.
+                    is_hurried = len(found) * _RECORDS_PER_TOMBSTONE >= _PART_KEYS and self._skips_pauses()
+                    if len(found) >= _PART_KEYS or size >= SLICE_BYTES or (is_time_up and is_hurried):
                         yield found
                         found, size = {}, 0
                     elif is_time_up:

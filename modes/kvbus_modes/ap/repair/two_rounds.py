@@ -56,10 +56,14 @@ Proposal: TypeAlias = Iterator[Fingerprints]
 
 @dataclass(slots=True)
 class _Agreed:
-    """The parts that all members agreed to in one first round, as COLLECT frames, and their total size."""
+    """The parts that all members agreed to in one first round, as COLLECT frames, and their total size.
+
+    ``reports`` holds the report of each member that has confirmed its deliveries for the second round.
+    """
 
     parts: deque[bytes] = field(default_factory=deque[bytes])
     size_bytes: int = 0
+    reports: dict[NodeIndex, bytes] = field(default_factory=dict[NodeIndex, bytes])
 
 
 class TwoRounds(ABC):
@@ -258,9 +262,12 @@ class TwoRounds(ABC):
         return b""
 
     def _second_round(self, found: _Agreed, epoch: int) -> Work:
-        reports = {self._context.me: self._report()}
+        reports = found.reports
+        reports.setdefault(self._context.me, self._report())
         for peer in self._others():
-            reports[peer] = yield self._request({}, peer)
+            # A member would refuse to confirm again after another task has sent it the keys of this round.
+            if peer not in reports:
+                reports[peer] = yield self._request({}, peer)
         while found.parts and epoch == self._context.topology.epoch:
             part = frames.read_fingerprints(found.parts.popleft())
             agreed = yield from self._ask(self._confirmed(part, reports))
