@@ -1,0 +1,173 @@
+"""``python -m benchmarks.endurance_plot RESULT.json``: summarize and plot the samples of the endurance benchmark.
+
+Like :mod:`benchmarks.plot`, this module needs only matplotlib.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from argparse import ArgumentParser
+from collections.abc import Mapping, Sequence
+from importlib import import_module
+from math import nan
+from pathlib import Path
+from statistics import fmean, median
+from typing import Literal, TypedDict
+
+Series = Literal["disk_mib", "memory_mib", "lag_seconds", "p99_ms"]
+
+_PANELS: Mapping[Series, str] = {
+    "disk_mib": "Disk per node (MiB)",
+    "memory_mib": "Memory per node, with its storage worker (MiB)",
+    "lag_seconds": "Backlog: how long the oldest collectable record has waited (s)",
+    "p99_ms": "p99 latency of all calls (ms)",
+}
+_COLOURS = {"n1": "#009e73", "n2": "#cc79a7", "n3": "#555555", "ap": "#0072b2", "cp": "#d55e00"}
+
+
+class Sample(TypedDict):
+    """The state of the cluster ``seconds`` after the start, and the results since the previous sample.
+
+    ``disk_mib`` and ``memory_mib`` are indexed by node, and the other mappings by mode. A node that is not running has
+    no entry in ``memory_mib``.
+    """
+
+    seconds: float
+    sessions: dict[str, int]
+    calls: int
+    failed: int
+    disk_mib: dict[str, float]
+    memory_mib: dict[str, float]
+    lag_seconds: dict[str, float]
+    p99_ms: dict[str, float]
+
+
+class Report(TypedDict):
+    """A whole run. ``rate`` is the target rate, and ``restarts`` holds the start and end of each restart in seconds."""
+
+    machine: dict[str, object]
+    rate: int
+    samples: list[Sample]
+    restarts: list[tuple[float, float]]
+    failures: dict[str, int]
+
+
+def thirds(samples: Sequence[Sample]) -> tuple[Sequence[Sample], Sequence[Sample]]:
+    """Return the samples of the middle third and of the last third of a run."""
+    return samples[len(samples) // 3 : 2 * len(samples) // 3], samples[2 * len(samples) // 3 :]
+
+
+def mean_of(samples: Sequence[Sample], series: Series) -> float:
+    """Return the mean of a series over all samples and nodes."""
+    return fmean(value for each in samples for value in each[series].values())
+
+
+def summary(report: Report) -> str:
+    """Return the achieved rates, the failures, and a comparison of the last third of the run with the middle third."""
+    samples = report["samples"]
+    seconds, parts = samples[-1]["seconds"], thirds(samples)
+    ap, cp = (sum(each["sessions"][mode] for each in samples) / seconds for mode in ("ap", "cp"))
+    lines = [
+        f"new sessions per second: {ap:,.0f} AP (target {report['rate']:,}) and {cp:,.0f} CP",
+        f"failed calls: {sum(report['failures'].values()):,} of {sum(each['calls'] for each in samples):,}",
+        *(f"  {count:,} {cause}" for cause, count in report["failures"].items()),
+    ]
+    if report["restarts"]:
+        lines.append(f"rolling restart: {report['restarts'][-1][1] - report['restarts'][0][0]:.0f} s")
+    resources: Mapping[str, Series] = {"disk": "disk_mib", "memory": "memory_mib"}
+    for name, series in resources.items():
+        middle, last = (mean_of(part, series) for part in parts)
+        lines.append(
+            f"mean {name} per node: {middle:.0f} MiB in the middle third, {last:.0f} MiB in the last third, "
+            f"ratio {last / middle:.2f}"
+        )
+    for mode in ("ap", "cp"):
+        lag = max(each["lag_seconds"][mode] for each in samples)
+        p99 = median([each["p99_ms"][mode] for each in samples if mode in each["p99_ms"]] or [nan])
+        lines.append(f"{mode.upper()}: highest collection lag {lag:.0f} s, median of the samples' p99 {p99:.0f} ms")
+    return "\n".join(lines)
+
+
+def draw(report: Report, path: Path) -> None:
+    """Draw one panel for each of disk, memory, backlog and latency, over a shared time axis."""
+    pyplot = import_module("matplotlib.pyplot")
+    # A fixed salt and no date make the file reproducible.
+    pyplot.rcParams.update({"svg.hashsalt": "kvbus", "svg.fonttype": "none", "font.size": 9})
+    samples, restarts = report["samples"], report["restarts"]
+    minutes = [each["seconds"] / 60 for each in samples]
+    picture, panels = pyplot.subplots(len(_PANELS), 1, figsize=(9, 8), sharex=True, layout="constrained")
+    for axes, (series, title) in zip(panels, _PANELS.items(), strict=True):
+        for name in dict.fromkeys(name for each in samples for name in each[series]):
+            values = [each[series].get(name, nan) for each in samples]
+            label = name.upper() if name in ("ap", "cp") else name
+            axes.plot(minutes, values, color=_COLOURS[name], linewidth=1, label=label)
+        if restarts:
+            axes.axvspan(restarts[0][0] / 60, restarts[-1][1] / 60, color="#f0e442", alpha=0.4, linewidth=0)
+        if series in ("disk_mib", "memory_mib"):
+            for name, part in zip(("middle", "last"), thirds(samples), strict=True):
+                mean, start, end = mean_of(part, series), part[0]["seconds"] / 60, part[-1]["seconds"] / 60
+                axes.hlines(mean, start, end, color="black", linestyle="dashed", linewidth=0.8)
+                text = f"mean of the {name} third: {mean:.0f}"
+                axes.text((start + end) / 2, 0.04, text, ha="center", transform=axes.get_xaxis_transform())
+        if series == "p99_ms":
+            axes.set_yscale("log")
+            axes.set_ylim(bottom=1)
+            axes.yaxis.set_major_formatter("{x:,.0f}")
+        else:
+            axes.set_ylim(0, 1.15 * axes.get_ylim()[1])
+        axes.set_title(title, loc="left", fontsize=9, fontweight="bold")
+        axes.legend(loc="center left", bbox_to_anchor=(1, 0.5), frameon=False)
+        axes.grid(axis="y", color="#eeeeee")
+        axes.spines[["top", "right"]].set_visible(False)
+    if restarts:
+        panels[0].annotate(
+            "rolling restart",
+            (restarts[-1][1] / 60, 0.92),
+            xycoords=panels[0].get_xaxis_transform(),
+            xytext=(4, 0),
+            textcoords="offset points",
+            color="#666666",
+        )
+    panels[-1].set(xlabel="Minutes", xlim=(0, minutes[-1]))
+    rate = sum(sum(each["sessions"].values()) for each in samples) / samples[-1]["seconds"]
+    picture.suptitle(
+        f"{rate:,.0f} new sessions per second and mixed workloads: three nodes and the clients on "
+        f"{report['machine']['cores']} cores",
+        fontsize=10,
+    )
+    picture.savefig(path, metadata={"Date": None})
+
+
+def draw_or_explain(report: Report, path: Path) -> str:
+    """Draw the plot if matplotlib is installed, and return a sentence that states the outcome."""
+    try:
+        draw(report, path)
+    except ModuleNotFoundError as error:
+        return (
+            f"the plot was not drawn ({error}); install matplotlib with pip install --group bench, "
+            "and run python -m benchmarks.endurance_plot on the samples"
+        )
+    return f"the plot is in {path}"
+
+
+def main() -> None:
+    """Print the summary and write the plot."""
+    parser = ArgumentParser(prog="python -m benchmarks.endurance_plot", description="Plot an endurance run.")
+    parser.add_argument("result", type=Path, help="the file that python -m benchmarks.endurance wrote")
+    default = Path(__file__).resolve().parents[1] / "docs" / "endurance.svg"
+    parser.add_argument("--output", type=Path, default=default, help="the picture (default: docs/endurance.svg)")
+    arguments = parser.parse_args()
+    try:
+        report: Report = json.loads(arguments.result.read_text(encoding="utf-8"))
+        print(summary(report))
+    except (OSError, ValueError, LookupError, TypeError) as error:
+        sys.exit(f"cannot read {arguments.result} ({error}); write it with python -m benchmarks.endurance")
+    try:
+        draw(report, arguments.output)
+    except ModuleNotFoundError as error:
+        sys.exit(f"the plot was not drawn ({error}); install matplotlib with pip install --group bench")
+
+
+if __name__ == "__main__":
+    main()
