@@ -18,7 +18,7 @@ import typer
 from kvbus.client.api.member_id import ANY_MEMBER, Expected, MemberId
 from kvbus.core.capabilities import Capabilities, default_capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
-from kvbus.core.membership.addresses import is_wildcard
+from kvbus.core.topology.addresses import is_wildcard
 from kvbus.errors import UnknownKeyspace
 from kvbus.local.folder import ClusterFolder
 from kvbus.system.shell_quoting import shell_word

@@ -13,9 +13,9 @@ from pathlib import Path
 from kvbus.config.node_config import Listen, NodeConfig, replication_factor
 from kvbus.config.schema import KeyspaceSection, Location, Origin, Settings, read_settings
 from kvbus.core.keyspace import Keyspace, space_of
-from kvbus.core.membership.addresses import is_wildcard
 from kvbus.core.placement.table import load_bounds
 from kvbus.core.topology import Member
+from kvbus.core.topology.addresses import is_wildcard
 from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.errors import ConfigError
 from kvbus.plugins import engine_plugin, mode_capabilities

@@ -8,9 +8,9 @@ from ipaddress import ip_address
 from kvbus.config.data_centres import critical_dcs
 from kvbus.config.loader import NodeConfig, replication_factor
 from kvbus.config.schema import ClusterSection
-from kvbus.core.membership.addresses import is_wildcard
 from kvbus.core.placement.shared_hosts import host_of, shared_host_warnings
 from kvbus.core.topology import Topology
+from kvbus.core.topology.addresses import is_wildcard
 from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.plugins import mode_capabilities
 

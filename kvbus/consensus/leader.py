@@ -14,7 +14,7 @@ from typing import NamedTuple
 from kvbus.consensus.log import GroupLog
 from kvbus.consensus.messages import AT_ONCE, AppendEntries, AppendResponse, Heartbeat, Message, Outgoing, Output
 from kvbus.consensus.quorum import quorum_value
-from kvbus.core.periods import next_period
+from kvbus.core.tick import next_period
 from kvbus.core.types import NodeIndex
 
 _MAX_APPEND_BYTES = 1 << 20

@@ -1,1 +1,1 @@
-"""The code that the AP and CP modes share. It uses no clock, socket, file, thread or global source of randomness."""
+"""The vocabulary and tables that all other packages share. They use no clock, socket, file or thread."""

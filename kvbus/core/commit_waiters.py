@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from typing import Protocol
 
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.types import Lsn
-from kvbus.ports.background_sync import BackgroundSync
-from kvbus.ports.engine import Engine
 
 Durable = Callable[[bool, float, Effects], None]
 """A callback with three arguments: whether the batch is durable, the current time and the step's effects.
@@ -17,18 +16,18 @@ The first argument is False if the batch could not be appended to the log.
 """
 
 
-def may_drop_range(engine: Engine) -> bool:
-    """Return whether a step may call ``engine.drop_range`` now. If not, the caller must try again in a later step.
+class LogPositions(Protocol):
+    """The part of a storage engine that reports how far its commit log has been applied and synced."""
 
-    ``drop_range`` commits all queued batches. If that commit failed, the rest of the step would not notice the
-    rollback. The call is therefore allowed only when all batches are already durable. A busy node never reaches that
-    state while it fsyncs in the background, so this function asks the engine to switch to blocking commits.
-    """
-    if engine.applied_lsn <= engine.durable_lsn:
-        return True
-    if isinstance(engine, BackgroundSync):
-        engine.request_blocking_commits()
-    return False
+    @property
+    def applied_lsn(self) -> Lsn:
+        """The log sequence number of the newest batch that reads can see."""
+        ...
+
+    @property
+    def durable_lsn(self) -> Lsn:
+        """The log sequence number of the newest batch that is durable."""
+        ...
 
 
 class CommitWaiters:
@@ -37,7 +36,7 @@ class CommitWaiters:
     Invariant: each registered callback runs exactly once, in log order.
     """
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: LogPositions) -> None:
         self._engine = engine
         self._waiting: deque[tuple[Lsn, Durable]] = deque()
 

@@ -7,7 +7,7 @@ keyspace's number and the partition. The user key follows the head.
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from struct import pack
+from struct import pack, unpack_from
 from typing import NamedTuple
 
 import mmh3
@@ -137,3 +137,30 @@ class Keyspace:
 def after_partition(head: bytes) -> bytes:
     """Return the next partition's head. Ranges that end there leave no gaps, so an engine can drop whole tables."""
     return (int.from_bytes(head, "big") + 1).to_bytes(len(head), "big")
+
+
+def engine_key_text(key: bytes, most: int | None = None) -> str:
+    """Format an engine key as the hexadecimal keyspace number, the partition and the escaped user key.
+
+    A key that is too short to hold a keyspace number and a partition, such as a separator key, is shown in hexadecimal.
+    Text that is longer than ``most`` characters is truncated to that length and ends in an ellipsis.
+    """
+    if len(key) < ENGINE_HEAD_BYTES:
+        text = f"0x{key.hex()}"
+    else:
+        space, partition = unpack_from(">IH", key)
+        text = f"{space:08x}/{partition}/{escaped(key[ENGINE_HEAD_BYTES:])}"
+    return text if most is None or len(text) <= most else f"{text[: most - 1]}…"
+
+
+def escaped(data: bytes) -> str:
+    r"""Decode bytes unambiguously, with ``\xNN`` for invalid UTF-8 and ``\\`` for a backslash."""
+    return "".join(map(_escape_character, data.decode("utf-8", "surrogateescape")))
+
+
+def _escape_character(character: str) -> str:
+    if "\udc80" <= character <= "\udcff":
+        return f"\\x{ord(character) - 0xDC00:02x}"
+    if character == "\\":
+        return "\\\\"
+    return character if character.isprintable() else character.encode("unicode_escape").decode()

@@ -8,6 +8,14 @@ from kvbus.core.request import Call, NodeRequest, RequestColumns, ScanRequest
 from kvbus.core.types import Lsn, NodeIndex
 from kvbus.errors import ClientError
 
+STOP_JOB = "stop"
+"""The job that the modes receive in the first tick after ``Node.stopping`` is set.
+
+From then on, modes include their unfinished handoffs in ``pending()``, so that the shutdown waits for them.
+"""
+REPAIR_NOW = "repair now"
+"""The job that ``admin.repair`` passes to the modes."""
+
 
 class Tick:
     """The input that has arrived since the previous step.
@@ -153,3 +161,11 @@ class Effects:
         """Request a step no later than ``at``, in monotonic seconds."""
         if self.wake_at is None or at < self.wake_at:
             self.wake_at = at
+
+
+def next_period(now: float, seconds: float) -> float:
+    """Return the multiple of ``seconds`` that is between 0.5 and 1.5 periods after ``now``.
+
+    Timers with the same period then fire together, so an idle node wakes up once for all of them.
+    """
+    return (round(now / seconds) + 1) * seconds

@@ -1,1 +1,1 @@
-"""Assembly of a node from its configuration and its data directory, shared by the runtime and the simulator."""
+"""One node: its state machine, and its assembly from a configuration and a data directory."""

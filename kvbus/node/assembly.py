@@ -8,38 +8,37 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from kvbus import __version__
+from kvbus.cluster.change_requests import ChangeRequests
+from kvbus.cluster.clock import CLOCK_KINDS, ClusterClock
+from kvbus.cluster.feature_gate import FeatureGate
+from kvbus.cluster.gossip import GOSSIP_JOB, Gossip
+from kvbus.cluster.membership import Membership
+from kvbus.cluster.paxos import Paxos, PaxosState
+from kvbus.cluster.readiness import Readiness
 from kvbus.config.loader import NodeConfig
-from kvbus.core.engine_ranges import iterate
-from kvbus.core.jobs import Job
+from kvbus.core.held_operations import HeldOperations
 from kvbus.core.keyspace import AFTER_ALL, Keyspace
 from kvbus.core.links import Links
-from kvbus.core.membership.clock import CLOCK_KINDS, ClusterClock
-from kvbus.core.membership.feature_gate import FeatureGate
-from kvbus.core.membership.features import FEATURES, mode_features
-from kvbus.core.membership.gossip import GOSSIP_JOB, Gossip
-from kvbus.core.membership.readiness import Readiness
 from kvbus.core.metrics import Metrics
-from kvbus.core.node import ClusterProtocols, Identity, ModeTable, Node
-from kvbus.core.ordering.held_operations import HeldOperations
 from kvbus.core.pacing import Pacer
 from kvbus.core.topology import Topology
-from kvbus.core.topology.change_requests import ChangeRequests
-from kvbus.core.topology.membership import Membership
-from kvbus.core.topology.paxos import Paxos, PaxosState
+from kvbus.core.topology.features import FEATURES, mode_features
 from kvbus.core.types import NodeIndex
-from kvbus.core.watch.handler import Watches
-from kvbus.core.watch.relay import RELAY_KINDS
 from kvbus.errors import CorruptionError
 from kvbus.node.identity import NodeIdentity
+from kvbus.node.jobs import Job
+from kvbus.node.machine import ClusterProtocols, Identity, ModeTable, Node
 from kvbus.node.served_modes import ServedModes
+from kvbus.node.watch.handler import Watches
+from kvbus.node.watch.relay import RELAY_KINDS, WatchRelay
 from kvbus.plugins import installed_modes, mode_plugin
 from kvbus.ports.engine import Engine
+from kvbus.ports.engine_ranges import iterate
 from kvbus.ports.mode import Mode, ModeContext, ModePlugin
 from kvbus.wire.client_requests import Intake
 from kvbus.wire.gossip_frames import DigestCodec
 from kvbus.wire.handshake import Handshake
 from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION, Hello
-from kvbus.wire.watch_relay import WatchRelay
 
 # The logger's name is a field of every log line, so it does not follow the module's path.
 logger = logging.getLogger("kvbus.assembly")

@@ -10,13 +10,13 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from uuid import uuid4
 
+from kvbus.cluster.paxos import PaxosState
 from kvbus.config.loader import NodeConfig
 from kvbus.config.overrides import ignored_settings
-from kvbus.core.membership.addresses import is_wildcard
 from kvbus.core.topology import Topology
+from kvbus.core.topology.addresses import is_wildcard
 from kvbus.core.topology.changes import with_cp_modes
 from kvbus.core.topology.document import Document
-from kvbus.core.topology.paxos import PaxosState
 from kvbus.errors import ReadOnly
 from kvbus.node.assembly import Assembly, layout
 from kvbus.node.identity import IdentityFile, do_not_wait

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 
+from kvbus.cluster.readiness import Readiness
 from kvbus.core.capabilities import Capabilities
 from kvbus.core.keyspace import DroppedKeyspace, Keyspace
-from kvbus.core.membership.readiness import Readiness
 from kvbus.plugins import capabilities_of
 from kvbus.ports.mode import Mode, ModeContext, ModePlugin
 from kvbus.wire.client_requests import ServedKeyspace

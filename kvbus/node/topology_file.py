@@ -18,8 +18,8 @@ from random import Random
 from typing import cast
 from uuid import uuid4
 
+from kvbus.cluster.paxos import NO_BALLOT, Ballot, PaxosState
 from kvbus.core.topology.document import Document, decode_document, json_with_documents
-from kvbus.core.topology.paxos import NO_BALLOT, Ballot, PaxosState
 from kvbus.errors import CorruptionError
 from kvbus.ports.disk import HeldDisk
 

@@ -14,10 +14,9 @@ import asyncio
 from collections.abc import Callable
 from time import monotonic, time
 
-from kvbus.core.group_commit import GroupCommit
-from kvbus.core.node import Node
-from kvbus.core.periods import next_period
-from kvbus.core.tick import Effects, Tick
+from kvbus.core.tick import Effects, Tick, next_period
+from kvbus.node.group_commit import GroupCommit
+from kvbus.node.machine import Node
 from kvbus.ports.engine import Engine
 from kvbus.runtime.disk.sync_thread import SyncThread
 from kvbus.runtime.memory import process_reclaimer

@@ -12,8 +12,8 @@ from uuid import uuid4
 import zmq
 
 from kvbus.config.loader import NodeConfig
-from kvbus.core.membership.features import FEATURES, mode_features
 from kvbus.core.topology.document import Document, decode_document
+from kvbus.core.topology.features import FEATURES, mode_features
 from kvbus.errors import ClientError, ConfigError, error_from_map
 from kvbus.plugins import installed_modes
 from kvbus.runtime.transport.authentication import Keys

@@ -14,10 +14,10 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from kvbus.core.metrics import Histogram
-from kvbus.core.node import Node
 from kvbus.core.topology.changes import pending_moves
 from kvbus.core.topology.tables import Topology
 from kvbus.core.types import NodeIndex
+from kvbus.node.machine import Node
 
 Gauges = Callable[[], Mapping[str, float]]
 Refused = Mapping[tuple[str, str], int]

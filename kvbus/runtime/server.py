@@ -17,13 +17,14 @@ import structlog
 
 from kvbus.config.loader import NodeConfig
 from kvbus.config.warnings import address_warnings, config_warnings
-from kvbus.core.jobs import Job
 from kvbus.core.metrics import Metrics
-from kvbus.core.node import STOP_JOB, Node
+from kvbus.core.tick import STOP_JOB
 from kvbus.core.topology.document import Document
 from kvbus.errors import ConfigError
 from kvbus.node.assembly import FLUSH_JOB, Assembly, assemble, has_keys
 from kvbus.node.data_directory import DataDirectory
+from kvbus.node.jobs import Job
+from kvbus.node.machine import Node
 from kvbus.plugins import engine_plugin
 from kvbus.ports.engine import Engine
 from kvbus.runtime.disk.os_disk import OsDisk

@@ -10,7 +10,7 @@ stopping    the last reply, or 5 s           Drains requests, then closes the en
 ==========  ===============================  ==================================================================
 
 A *tick* holds the time and the input for one step of the node. A *commit* writes and fsyncs the commit log. As in a
-real node, the fsync normally runs in the background (see :mod:`kvbus.core.group_commit`). The *epoch lease* is version
+real node, the fsync normally runs in the background (see :mod:`kvbus.node.group_commit`). The *epoch lease* is version
 numbering state that a clean shutdown saves for the next start (see :mod:`kvbus.node.identity`).
 """
 
@@ -22,17 +22,16 @@ from math import inf
 from random import Random
 
 from kvbus.config.loader import NodeConfig
-from kvbus.core.group_commit import GroupCommit
-from kvbus.core.jobs import Job
 from kvbus.core.metrics import Metrics
-from kvbus.core.node import STOP_JOB
 from kvbus.core.request import Call, ClientOrigin
-from kvbus.core.tick import Effects, Tick
+from kvbus.core.tick import STOP_JOB, Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ReadOnly, Unsupported
 from kvbus.node.assembly import Assembly, assemble, has_keys
 from kvbus.node.data_directory import DataDirectory, Join
+from kvbus.node.group_commit import GroupCommit
+from kvbus.node.jobs import Job
 from kvbus.plugins import engine_plugin, mode_plugin
 from kvbus.ports.engine import Engine
 from kvbus.ports.mode import ModePlugin

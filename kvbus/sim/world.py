@@ -12,17 +12,17 @@ from typing import cast
 from kvbus.client.machine.state_machine import Routing
 from kvbus.config.data_centres import Sites, least_populated_dc
 from kvbus.config.loader import Listen, NodeConfig
-from kvbus.core.digests import replica_digests
 from kvbus.core.faults.partition_spec import LinkDirection, parse_partition
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
-from kvbus.core.membership.features import FEATURES
 from kvbus.core.placement.tags import key_partition
 from kvbus.core.topology import Member, Topology
 from kvbus.core.topology.changes import pending_moves
 from kvbus.core.topology.document import decode_document
+from kvbus.core.topology.features import FEATURES
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.node.data_directory import Join, topology_of
+from kvbus.node.digests import replica_digests
 from kvbus.plugins import capabilities_of, mode_plugin
 from kvbus.ports.engine import EngineSettings
 from kvbus.ports.mode import PRUNABLE_ACTORS, Limits, ModePlugin

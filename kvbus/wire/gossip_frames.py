@@ -7,8 +7,8 @@ from struct import Struct
 from typing import cast
 from zlib import crc32
 
-from kvbus.core.membership.failure_detector import UNHEARD, Heartbeat
-from kvbus.core.membership.gossip import Digest
+from kvbus.cluster.failure_detector import UNHEARD, Heartbeat
+from kvbus.cluster.gossip import Digest
 from kvbus.core.types import NodeIndex
 from kvbus.errors import PeerProtocolError
 

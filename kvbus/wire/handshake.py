@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
-from kvbus.core.membership.features import CLUSTER_TIME, how_to_get
 from kvbus.core.topology import Topology
+from kvbus.core.topology.features import CLUSTER_TIME, how_to_get
 from kvbus.core.types import NodeIndex
 from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION, Hello
 

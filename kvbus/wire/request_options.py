@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from kvbus.core.membership.features import gated_settings
 from kvbus.core.operations import COMMON_FIELDS, KIND_OF, OPERATIONS, TYPED_HINT
 from kvbus.core.request import (
     DEFAULT_OPTIONS,
     MAX_DEADLINE_MS,
     Options,
 )
+from kvbus.core.topology.features import gated_settings
 from kvbus.errors import BadRequest, Unsupported
 from kvbus.wire import request_fields
 

@@ -15,8 +15,8 @@ import pytest
 from kvbus import Client
 from kvbus.config.loader import load_config
 from kvbus.core.columns import pack_column
-from kvbus.core.membership.features import FEATURES
 from kvbus.core.placement.ring import key_hash
+from kvbus.core.topology.features import FEATURES
 from kvbus.core.types import Epoch
 from kvbus.wire.peer_frames import MAX_FRAME_BYTES, MAX_FRAMES, PEER_PROTOCOL_VERSION, Hello, pack_head
 from kvbus_modes.ap.mode import EPOCH_BITS

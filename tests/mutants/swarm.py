@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from dataclasses import replace
 from unittest.mock import patch
 
+from kvbus.cluster.change_requests import ChangeFunction, ChangeRequests
+from kvbus.cluster.clock import ClusterClock
 from kvbus.consensus.messages import Output
 from kvbus.core import keyspace
-from kvbus.core.membership.clock import ClusterClock
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology, changes, replication_factor
-from kvbus.core.topology.change_requests import ChangeFunction, ChangeRequests
 from kvbus.core.topology.document import Document
 from kvbus.core.types import NodeIndex
 from kvbus.torture.plan import SWARM

@@ -8,11 +8,11 @@ import pytest
 from kvbus.backup.procedure import Backup, BackupOptions
 from kvbus.backup.survey import survey
 from kvbus.backup.targets import REVISION_GAP, Target, check_targets, next_rev_base, prepare_targets, raise_revisions
-from kvbus.core.backup.handler import PIN_SECONDS
 from kvbus.core.backup.page import Page
-from kvbus.core.backup.pins import PAGE_RECORDS
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import Conflict, Corrupt, NoQuorum, Unsupported
+from kvbus.node.backup.handler import PIN_SECONDS
+from kvbus.node.backup.pins import PAGE_RECORDS
 from kvbus.sim.world import World
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
 from kvbus.torture.swarm.backups import Backups, ChainWrite, TakenBackup, backup_flaw

@@ -1,6 +1,6 @@
 """A node exports in smaller slices while it serves clients."""
 
-from kvbus.core.backup.pins import PageReader
+from kvbus.node.backup.pins import PageReader
 from tests.sim.test_backup import back_up, cluster, fill
 
 

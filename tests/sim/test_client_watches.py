@@ -10,12 +10,12 @@ from kvbus.client.api.options import default_params
 from kvbus.client.api.watch import Watch
 from kvbus.client.failures import Unreachable
 from kvbus.client.machine import watches
+from kvbus.cluster.feature_gate import FeatureGate
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.membership.feature_gate import FeatureGate
 from kvbus.errors import BadRequest, ReadOnly, UnknownKeyspace, Unsupported
+from kvbus.node.watch.relay import WatchRelay
 from kvbus.sim.disk import MemoryDisk
 from kvbus.testing.harness.simulated import SimulatedCluster
-from kvbus.wire.watch_relay import WatchRelay
 
 KEYSPACES = {"default": Keyspace(name="default", mode="ap"), "bank": Keyspace(name="bank", mode="cp")}
 PARAMS = default_params("default", 1000)
@@ -116,7 +116,7 @@ def test_rejected_watch_is_retried_with_backoff(monkeypatch):
         attempts.append(cluster.now())
         raise ReadOnly("the disk is full")
 
-    monkeypatch.setattr("kvbus.core.watch.handler.Watches.handle", reject)
+    monkeypatch.setattr("kvbus.node.watch.handler.Watches.handle", reject)
     cluster.sleep(15)
     assert attempts[2] - attempts[1] < 1
     assert 2 <= attempts[-1] - attempts[-2] < 2.5

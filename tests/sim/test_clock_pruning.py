@@ -8,7 +8,7 @@ import pytest
 from kvbus.client.api.watch import covers
 from kvbus.client.failures import Siblings
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.membership.features import FEATURES, PRUNE_CLOCKS
+from kvbus.core.topology.features import FEATURES, PRUNE_CLOCKS
 from kvbus.errors import BadRequest
 from kvbus.plugins import token_dots
 from kvbus.sim.disk import MemoryDisk

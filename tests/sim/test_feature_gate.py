@@ -5,8 +5,8 @@ from zlib import crc32
 
 import pytest
 
-from kvbus.core.membership.features import FEATURES, Feature
 from kvbus.core.topology.document import decode_document
+from kvbus.core.topology.features import FEATURES, Feature
 from kvbus.sim.world import World
 from kvbus.wire.cbor import decode_map, dumps
 from kvbus.wire.peer_frames import HELLO, Hello, decode_hello

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from kvbus.core.membership.failure_detector import Verdict
-from kvbus.core.membership.gossip import Gossip
+from kvbus.cluster.gossip import Gossip
 from kvbus.core.topology import Member, Topology
+from kvbus.core.topology.member import Verdict
 from kvbus.core.types import NodeIndex
 from kvbus.sim.network import BadLine
 from kvbus.sim.timeline import Timeline

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.membership.features import FEATURES
+from kvbus.core.topology.features import FEATURES
 from kvbus.sim.world import World, address_of
 
 

@@ -2,10 +2,11 @@
 
 import pytest
 
-from kvbus.core import dropped_data, range_removal
 from kvbus.core.keyspace import Keyspace, key_range
-from kvbus.core.node import Node
+from kvbus.node import dropped_data
+from kvbus.node.machine import Node
 from kvbus.plugins import engine_plugin
+from kvbus.ports import range_removal
 from kvbus.ports.engine import EngineSettings
 from kvbus.sim import process
 from kvbus.sim.world import World

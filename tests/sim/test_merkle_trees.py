@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from kvbus.core.keyspace import AFTER_ALL
-from kvbus.core.merkle import Tree
 from kvbus.sim.process import Process
 from kvbus.sim.world import World as Processes
+from kvbus_modes.ap.merkle import Tree
 from kvbus_modes.ap.repair import merkle_trees
 from tests.sim.copies import store, version
 from tests.sim.test_anti_entropy import are_equal, fill, repair

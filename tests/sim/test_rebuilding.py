@@ -6,8 +6,8 @@ from copy import deepcopy
 
 import pytest
 
+from kvbus.cluster.paxos import DOCUMENT
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.topology.paxos import DOCUMENT
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.network import BadLine
 from kvbus.sim.world import World

@@ -2,10 +2,10 @@
 
 from contextlib import suppress
 
-from kvbus.core.merkle import Tree
 from kvbus.errors import ClientError
 from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
+from kvbus_modes.ap.merkle import Tree
 
 KEYS = [b"key-%d" % number for number in range(50)]
 

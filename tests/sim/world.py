@@ -18,7 +18,6 @@ from typing import Any
 from kvbus.config.loader import Listen, NodeConfig
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.metrics import Metrics
-from kvbus.core.node import Node
 from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus.core.request import Call, ClientOrigin
 from kvbus.core.tick import Effects, Tick
@@ -26,6 +25,7 @@ from kvbus.core.topology import Member, Topology
 from kvbus.errors import ReadOnly
 from kvbus.node.assembly import assemble
 from kvbus.node.identity import NodeIdentity
+from kvbus.node.machine import Node
 from kvbus.plugins import engine_plugin, mode_plugin
 from kvbus.ports.engine import Engine, EngineSettings
 from kvbus.ports.mode import Limits, ModePlugin

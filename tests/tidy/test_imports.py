@@ -20,7 +20,7 @@ MAY_IMPORT = {
     "kvbus/core": ("kvbus.core", "kvbus.ports", "kvbus.errors"),
     "kvbus/ports": ("kvbus.core", "kvbus.ports", "kvbus.errors"),
     "kvbus/consensus": ("kvbus.consensus", "kvbus.core", "kvbus.ports", "kvbus.errors"),
-    "kvbus/wire": ("kvbus.consensus", "kvbus.core", "kvbus.ports", "kvbus.errors", "kvbus.wire"),
+    "kvbus/wire": ("kvbus.consensus", "kvbus.core", "kvbus.cluster", "kvbus.ports", "kvbus.errors", "kvbus.wire"),
     "kvbus/security": (
         "kvbus.core",
         "kvbus.errors",
@@ -49,7 +49,7 @@ MAY_IMPORT = {
     ),
 }
 TOO_HEAVY_FOR_A_CLIENT = (
-    "apscheduler", "kvbus.core.node", "kvbus.runtime", "kvbus_modes", "kvbus_storage", "prometheus_client", "pydantic",
+    "apscheduler", "kvbus.node.machine", "kvbus.runtime", "kvbus_modes", "kvbus_storage", "prometheus_client", "pydantic",
     "pydantic_settings", "rich", "starlette", "structlog", "typer", "uvicorn",
 )  # fmt: skip
 # Public names are imported lazily, on first use.

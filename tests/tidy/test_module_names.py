@@ -28,6 +28,6 @@ def test_vague_name_is_detected(path: str) -> None:
     assert lumber(path)
 
 
-@pytest.mark.parametrize("path", ["kvbus/core/node.py", "storage/kvbus_storage/crc32c.py", "kvbus/__init__.py"])
+@pytest.mark.parametrize("path", ["kvbus/node/machine.py", "storage/kvbus_storage/crc32c.py", "kvbus/__init__.py"])
 def test_descriptive_name_is_allowed(path: str) -> None:
     assert not lumber(path)

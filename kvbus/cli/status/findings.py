@@ -8,8 +8,8 @@ from typing import NamedTuple, cast
 
 from kvbus.cli.connection import NodeView, keyspace_capabilities, moving_replicas
 from kvbus.cli.status.survey import NodeReport, Survey, lost_links
+from kvbus.cluster.clock import TOLERANCE_MS
 from kvbus.core.backup.advice import SALVAGE_ADVICE
-from kvbus.core.membership.clock import TOLERANCE_MS
 from kvbus.core.quorum import ReplicaSet, Requirement, mask_of, target_clauses
 from kvbus.core.types import NodeIndex
 

@@ -1,1 +1,1 @@
-"""The node's part of a backup: it keeps storage engine snapshots open, and serves their records in pages."""
+"""The vocabulary of backups that nodes, modes and commands share."""

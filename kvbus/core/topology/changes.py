@@ -28,9 +28,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from kvbus.core.keyspace import DroppedKeyspace, Keyspace
-from kvbus.core.membership.features import DROP_KEYSPACE, needed_by
 from kvbus.core.placement.strategy import place_replicas
 from kvbus.core.topology.document import Document, Entry, Move, Rows
+from kvbus.core.topology.features import DROP_KEYSPACE, needed_by
 from kvbus.core.topology.member import Member
 from kvbus.core.types import Epoch, NodeIndex
 from kvbus.errors import BadRequest

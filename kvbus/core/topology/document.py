@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, cast
 from zlib import crc32
 
 from kvbus.core.keyspace import DroppedKeyspace, Keyspace
-from kvbus.core.membership.features import COPYSETS, FEATURES, MODE_PREFIX, gated_values, is_allowed
+from kvbus.core.topology.features import COPYSETS, FEATURES, MODE_PREFIX, gated_values, is_allowed
 from kvbus.core.topology.member import Member
 from kvbus.core.types import Epoch, NodeIndex
 

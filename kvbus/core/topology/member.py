@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from kvbus.core.placement.table import PlacedNode
+from kvbus.core.types import NodeIndex
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -18,3 +20,10 @@ class Member(PlacedNode):
     peer: str
     gossip: str
     witness: bool = False
+
+
+class Verdict(NamedTuple):
+    """A member's status (``up``, ``suspect`` or ``down``) and the nodes that suspect it."""
+
+    status: str
+    witnesses: tuple[NodeIndex, ...]

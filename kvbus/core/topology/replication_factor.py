@@ -11,10 +11,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.membership.features import RAISE_REPLICAS
 from kvbus.core.quorum import ReplicaSet, mask_of, target_clauses
 from kvbus.core.topology.changes import with_new_goal
 from kvbus.core.topology.document import Document
+from kvbus.core.topology.features import RAISE_REPLICAS
 from kvbus.core.types import NodeIndex
 from kvbus.errors import BadRequest
 

@@ -6,17 +6,16 @@ from collections.abc import Mapping, Sequence
 
 from kvbus.core.capabilities import ALL_OWNERS, Capabilities, default_capabilities
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.membership.addresses import in_domain, is_wildcard
-from kvbus.core.membership.failure_detector import Verdict
-from kvbus.core.membership.features import COPYSETS
 from kvbus.core.placement.preference import balance_first_replicas
 from kvbus.core.placement.ring import partition_shift
 from kvbus.core.placement.strategy import place_replicas
 from kvbus.core.placement.table import Table
 from kvbus.core.quorum import ReplicaSet, mask_of
+from kvbus.core.topology.addresses import in_domain, is_wildcard
 from kvbus.core.topology.changes import pending_moves
 from kvbus.core.topology.document import Document, Entry
-from kvbus.core.topology.member import Member
+from kvbus.core.topology.features import COPYSETS
+from kvbus.core.topology.member import Member, Verdict
 from kvbus.core.types import Epoch, NodeIndex
 
 

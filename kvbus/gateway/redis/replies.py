@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 
-from kvbus.core.key_format import escaped
+from kvbus.core.keyspace import escaped
 from kvbus.errors import KvbusError
 
 MAX_REPLY_BYTES = 64 << 20

@@ -15,8 +15,8 @@ from collections.abc import Callable, Sequence
 
 import zmq
 
+from kvbus.cluster.paxos import DOCUMENT
 from kvbus.core.tick import Tick
-from kvbus.core.topology.paxos import DOCUMENT
 from kvbus.core.types import NodeIndex
 from kvbus.errors import PeerProtocolError
 from kvbus.runtime.transport.dialing import Dialer

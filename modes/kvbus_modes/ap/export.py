@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from itertools import count
 
 from kvbus.core.backup.page import Page
-from kvbus.core.engine_ranges import iterate
 from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES, Keyspace
 from kvbus.core.quorum import Requirement, target_clauses
 from kvbus.core.tick import Effects
@@ -21,6 +20,7 @@ from kvbus.core.topology.document import FIRST_EPOCH
 from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.core.types import Epoch, NodeIndex
 from kvbus.errors import CorruptionError, Unsupported
+from kvbus.ports.engine_ranges import iterate
 from kvbus.ports.export import PinRequest, Prepared
 from kvbus.ports.mode import ModeContext
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy

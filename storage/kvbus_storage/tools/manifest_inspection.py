@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvbus.core.key_format import engine_key_text
+from kvbus.core.keyspace import engine_key_text
 from kvbus.ports.disk import ReadFile
 from kvbus.ports.engine_tools import Cell, Inspection, Listing
 from kvbus_storage.lsm.manifest_format import VERSION, AddedTable, VersionEdit

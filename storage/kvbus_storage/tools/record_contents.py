@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvbus.core.key_format import engine_key_text
+from kvbus.core.keyspace import engine_key_text
 from kvbus.ports.engine_tools import Cell
 from kvbus_storage.format_error import FormatError
 from kvbus_storage.log.format import Kind, LogRecord

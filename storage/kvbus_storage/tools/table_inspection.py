@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvbus.core.key_format import engine_key_text
+from kvbus.core.keyspace import engine_key_text
 from kvbus.ports.disk import ReadFile
 from kvbus.ports.engine_tools import Cell, Inspection, Listing
 from kvbus_storage.table.format import VERSION

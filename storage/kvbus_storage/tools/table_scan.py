@@ -11,7 +11,7 @@ from math import exp
 from struct import error as struct_error
 from typing import NamedTuple, TypeVar
 
-from kvbus.core.key_format import engine_key_text
+from kvbus.core.keyspace import engine_key_text
 from kvbus.errors import CorruptionError
 from kvbus.ports.disk import ReadFile
 from kvbus.ports.engine_tools import Damage

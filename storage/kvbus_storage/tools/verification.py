@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import pairwise
 
-from kvbus.core.key_format import engine_key_text
+from kvbus.core.keyspace import engine_key_text
 from kvbus.ports.disk import Folder, ReadFile
 from kvbus.ports.engine_tools import Damage, FileReport
 from kvbus_storage.format_error import FormatError

@@ -10,7 +10,6 @@ from typing import Any, cast
 import pytest
 
 from kvbus.core.keyspace import AFTER_ALL
-from kvbus.core.merkle import Tree
 from kvbus.core.metrics import Metrics
 from kvbus.core.tick import Effects
 from kvbus.core.types import NodeIndex
@@ -19,6 +18,7 @@ from kvbus.plugins import engine_plugin
 from kvbus.ports.engine import Engine, EngineSettings
 from kvbus.sim.disk import MemoryDisk
 from kvbus_modes.ap.frames import write_payload
+from kvbus_modes.ap.merkle import Tree
 from kvbus_modes.ap.repair import merkle_trees as trees
 from kvbus_modes.ap.repair.merkle_trees import MerkleTrees
 from kvbus_modes.ap.replica import tree_changes

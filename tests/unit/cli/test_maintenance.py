@@ -8,14 +8,14 @@ from typing import Any, cast
 import pytest
 
 from kvbus.cli.storage.maintenance import is_compacted, is_flushed
+from kvbus.cluster.gossip import Gossip
 from kvbus.core.links import Links
-from kvbus.core.membership.gossip import Gossip
 from kvbus.core.metrics import Metrics
-from kvbus.core.node import ClusterProtocols, Identity, ModeTable, Node
 from kvbus.core.request import Call, ClientOrigin, NodeRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex
+from kvbus.node.machine import ClusterProtocols, Identity, ModeTable, Node
 from kvbus.plugins import engine_plugin
 from kvbus.ports.engine import Engine, EngineSettings
 from kvbus.ports.mode import Limits, ModeContext

@@ -10,7 +10,7 @@ import pytest
 
 _TOO_HEAVY = (
     "apscheduler",
-    "kvbus.core.node",
+    "kvbus.node.machine",
     "kvbus_modes",
     "kvbus_storage",
     "pydantic",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvbus.core.ordering.held_operations import HeldOperations
+from kvbus.core.held_operations import HeldOperations
 from kvbus.core.request import Call, ClientOrigin, RequestColumns
 from kvbus.core.tick import Effects, Tick
 from kvbus.plugins import mode_plugin

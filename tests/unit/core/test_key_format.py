@@ -6,8 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvbus.core.key_format import engine_key_text, escaped
-from kvbus.core.keyspace import Keyspace
+from kvbus.core.keyspace import Keyspace, engine_key_text, escaped
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import kvbus.wire
-from kvbus.core.membership.features import FEATURES
 from kvbus.core.operations import BATCH_FOR, KEY_KINDS, OPERATIONS
+from kvbus.core.topology.features import FEATURES
 
 
 def test_writes_and_admin_operations_need_their_roles() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from kvbus.core.periods import next_period
+from kvbus.core.tick import next_period
 
 
 def test_all_callers_within_a_period_get_the_same_wake_time() -> None:

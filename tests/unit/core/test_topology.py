@@ -10,11 +10,11 @@ import pytest
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.locator import Locator
-from kvbus.core.membership.failure_detector import Verdict
 from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus.core.request import DEFAULT_OPTIONS, Call, ClientOrigin, RequestColumns
 from kvbus.core.topology import Member, Topology, changes
 from kvbus.core.topology.changes import add_member, advance_moves, partitions_to_copy
+from kvbus.core.topology.member import Verdict
 from kvbus.core.types import NodeIndex
 
 

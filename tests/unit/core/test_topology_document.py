@@ -8,10 +8,10 @@ from functools import partial
 
 import pytest
 
+from kvbus.cluster.paxos import PaxosState
 from kvbus.core.topology import Member, Topology
 from kvbus.core.topology.changes import add_member, force_remove_members, partitions_to_copy, transfer_ownership
 from kvbus.core.topology.document import FIRST_EPOCH, Document, decode_document
-from kvbus.core.topology.paxos import PaxosState
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError
 from kvbus.node.topology_file import TopologyFile

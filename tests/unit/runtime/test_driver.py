@@ -10,8 +10,8 @@ from time import sleep
 from types import SimpleNamespace
 from typing import cast
 
-from kvbus.core.node import Node
 from kvbus.core.tick import Tick
+from kvbus.node.machine import Node
 from kvbus.ports.engine import Engine
 from kvbus.runtime.driver import Driver
 from kvbus.runtime.transport.zmq_transport import ZmqTransport

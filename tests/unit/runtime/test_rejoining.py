@@ -11,8 +11,8 @@ from time import time
 import pytest
 
 from kvbus.config.loader import load_config
-from kvbus.core.membership.failure_detector import Verdict
 from kvbus.core.topology import Member, Topology, changes
+from kvbus.core.topology.member import Verdict
 from kvbus.errors import ClientError, ConfigError
 from kvbus.node.data_directory import DataDirectory
 from kvbus.node.identity import IdentityFile

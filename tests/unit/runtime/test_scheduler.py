@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from datetime import UTC, datetime, timedelta
 
-from kvbus.core.jobs import Job
+from kvbus.node.jobs import Job
 from kvbus.runtime.scheduler import Every, MonotonicTimeZone, Scheduler
 
 

@@ -4,10 +4,10 @@ from random import Random
 
 import pytest
 
-from kvbus.core.commit_waiters import may_drop_range
-from kvbus.core.group_commit import GroupCommit
 from kvbus.core.tick import Tick
+from kvbus.node.group_commit import GroupCommit
 from kvbus.ports.raft_log import HardState
+from kvbus.ports.range_removal import may_drop_range
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.syncer import VirtualSyncer
 from kvbus_storage import EngineOptions

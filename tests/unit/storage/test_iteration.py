@@ -9,7 +9,7 @@ import pytest
 
 pytest.importorskip("rocksdict")
 
-from kvbus.core.engine_ranges import iterate
+from kvbus.ports.engine_ranges import iterate
 from kvbus.runtime.disk.os_disk import OsFolder
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import open_engine, open_lsm

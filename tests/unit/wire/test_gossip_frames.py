@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvbus.core.membership.gossip import Digest
+from kvbus.cluster.gossip import Digest
 from kvbus.core.types import NodeIndex
 from kvbus.errors import PeerProtocolError
 from kvbus.wire.gossip_frames import DigestCodec

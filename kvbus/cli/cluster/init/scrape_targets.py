@@ -7,7 +7,7 @@ from typing import Any
 
 from kvbus.cli.cluster.init.machines import HTTP_PORT
 from kvbus.cli.cluster.init.node_files import read_node_files
-from kvbus.core.membership.addresses import is_wildcard
+from kvbus.core.topology.addresses import is_wildcard
 from kvbus.local.folder import ClusterFolder
 
 

@@ -28,15 +28,14 @@ from typing import TypeAlias
 
 from kvbus.core.columns import pack_full_column
 from kvbus.core.keyspace import Keyspace, partition_of_key
-from kvbus.core.merkle import BUCKETS, bucket_of, fingerprint
-from kvbus.core.node import REPAIR_NOW
-from kvbus.core.tick import Effects, Tick
+from kvbus.core.tick import REPAIR_NOW, Effects, Tick
 from kvbus.core.topology.changes import pending_moves
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, PeerProtocolError
 from kvbus.ports.mode import ModeContext
 from kvbus.wire.peer_frames import HEAD_BYTES, Head
 from kvbus_modes.ap.frames import NO_DIGEST, WRITE, fitting_prefix, write_payload
+from kvbus_modes.ap.merkle import BUCKETS, bucket_of, fingerprint
 from kvbus_modes.ap.repair import anti_entropy_frames as frames
 from kvbus_modes.ap.repair.background import BackgroundTasks, PeerCannotServe, PeerRequest, Work
 from kvbus_modes.ap.repair.cross_dc_pairs import CrossDcPairs

@@ -9,9 +9,9 @@ from struct import pack, unpack_from
 
 from kvbus.core.columns import ColumnError, pack_full_column, unpack_full_column
 from kvbus.core.keyspace import ENGINE_HEAD_BYTES
-from kvbus.core.merkle import BUCKETS as BUCKET_COUNT
 from kvbus.errors import PeerProtocolError
 from kvbus.wire.peer_frames import HEAD_BYTES
+from kvbus_modes.ap.merkle import BUCKETS as BUCKET_COUNT
 
 ROOTS = 0x18
 BUCKETS = 0x19

@@ -12,12 +12,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from kvbus.core.keyspace import space_of_key
-from kvbus.core.membership.features import PRUNE_CLOCKS
-from kvbus.core.merkle import fingerprint
 from kvbus.core.tick import Effects
+from kvbus.core.topology.features import PRUNE_CLOCKS
 from kvbus.core.types import BatchId, NodeIndex
 from kvbus.ports.mode import ModeContext
 from kvbus_modes.ap.frames import write_payload
+from kvbus_modes.ap.merkle import fingerprint
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
 from kvbus_modes.ap.repair.anti_entropy_frames import PRUNE
 from kvbus_modes.ap.repair.background import BackgroundTasks

@@ -13,9 +13,9 @@ from itertools import islice
 from math import inf
 
 from kvbus.core.keyspace import ENGINE_HEAD_BYTES
-from kvbus.core.merkle import Tree
 from kvbus.errors import CorruptionError
 from kvbus.ports.mode import PRUNABLE_ACTORS
+from kvbus_modes.ap.merkle import Tree
 from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.replica.tree_changes import TrackedTree
 from kvbus_modes.ap.versions.expiry import earliest_dead_since

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Generator
 
 from kvbus.core.keyspace import AFTER_ALL, Keyspace
-from kvbus.core.merkle import Tree
 from kvbus.core.metrics import Metrics
 from kvbus.errors import CorruptionError
 from kvbus_modes.ap.frames import NO_DIGEST, WRITE, fitting_prefix, write_payload
+from kvbus_modes.ap.merkle import Tree
 from kvbus_modes.ap.repair import anti_entropy_frames as frames
 from kvbus_modes.ap.repair.background import PeerCannotServe, PeerRequest
 from kvbus_modes.ap.repair.salvage import send_readable

@@ -20,9 +20,9 @@ from collections.abc import Generator, Iterator, Sequence
 from contextlib import suppress
 from math import inf
 
-from kvbus.core.merkle import fingerprint
 from kvbus.core.tick import Effects, Tick
 from kvbus.errors import CorruptionError
+from kvbus_modes.ap.merkle import fingerprint
 from kvbus_modes.ap.repair.background import Work
 from kvbus_modes.ap.repair.two_rounds import COLLECTION_JOB, Fingerprints, Proposal, TwoRounds
 from kvbus_modes.ap.replica.store import SLICE_BYTES

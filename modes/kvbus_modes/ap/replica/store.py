@@ -7,14 +7,15 @@ from functools import partial
 from typing import TypeAlias
 
 from kvbus.core.change_log import ChangeLog
-from kvbus.core.commit_waiters import CommitWaiters, may_drop_range
-from kvbus.core.engine_ranges import iterate
+from kvbus.core.commit_waiters import CommitWaiters
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES, after_partition
 from kvbus.core.metrics import Metrics
 from kvbus.core.tick import Effects
 from kvbus.core.types import Lsn
 from kvbus.errors import CorruptionError
 from kvbus.ports.engine import Engine
+from kvbus.ports.engine_ranges import iterate
+from kvbus.ports.range_removal import may_drop_range
 from kvbus_modes.ap.batch import REBUILDING
 from kvbus_modes.ap.frames import NO_DIGEST, UNREADABLE, write_digest, write_payload
 from kvbus_modes.ap.replica.tree_changes import ChangeTracker

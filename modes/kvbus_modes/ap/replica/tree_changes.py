@@ -16,7 +16,7 @@ from itertools import repeat
 from operator import itemgetter
 
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES
-from kvbus.core.merkle import Tree, fingerprint
+from kvbus_modes.ap.merkle import Tree, fingerprint
 
 _NOTE_BYTES = 200
 """The memory overhead of a noted record."""

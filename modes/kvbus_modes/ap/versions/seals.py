@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypeVar, cast
 
-from kvbus.core.merkle import fingerprint
 from kvbus.errors import BadRequest
+from kvbus_modes.ap.merkle import fingerprint
 from kvbus_modes.ap.versions.context import ENTRY, ENTRY_BYTES, MAX_COUNTER, VECTOR_OF_ONE, Actor, Context
 
 _Token = TypeVar("_Token", bytes, "bytes | None")

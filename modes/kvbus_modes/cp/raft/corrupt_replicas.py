@@ -21,13 +21,13 @@ from math import inf
 
 from kvbus.consensus.group import Group
 from kvbus.consensus.messages import Output
-from kvbus.core.commit_waiters import may_drop_range
-from kvbus.core.engine_ranges import read_slice
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES, after_partition
 from kvbus.core.tick import Effects
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, ReadOnly
+from kvbus.ports.engine_ranges import read_slice
 from kvbus.ports.mode import ModeContext
+from kvbus.ports.range_removal import may_drop_range
 from kvbus.wire.peer_frames import Head, pack_head
 from kvbus_modes.cp import frames
 

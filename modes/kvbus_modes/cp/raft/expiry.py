@@ -13,10 +13,10 @@ from collections.abc import Callable, Sequence
 from math import inf
 from operator import add
 
-from kvbus.core.engine_ranges import read_slice
 from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES
 from kvbus.errors import CorruptionError
 from kvbus.ports.engine import Engine
+from kvbus.ports.engine_ranges import read_slice
 from kvbus_modes.cp.raft.entries import expiry_of
 
 _RECORDS = 200

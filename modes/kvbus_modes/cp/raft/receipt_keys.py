@@ -17,7 +17,7 @@ from hashlib import blake2b
 from struct import pack
 
 from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES
-from kvbus.core.membership.features import SHORT_RECEIPTS
+from kvbus.core.topology.features import SHORT_RECEIPTS
 from kvbus.core.types import NodeIndex
 
 HOUR_MS = 3_600_000

@@ -17,8 +17,7 @@ from kvbus.consensus.group import Group
 from kvbus.consensus.leader import Timing
 from kvbus.consensus.log import GroupLog
 from kvbus.consensus.messages import AppendEntries, AppendResponse, Output, TimeoutNow
-from kvbus.core.periods import next_period
-from kvbus.core.tick import Effects, Tick
+from kvbus.core.tick import Effects, Tick, next_period
 from kvbus.core.types import Lsn, NodeIndex
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.mode import ModeContext

@@ -24,16 +24,16 @@ from kvbus.consensus.group import Group
 from kvbus.consensus.messages import AppendResponse, Outgoing, Output
 from kvbus.core.change_log import ChangeLog
 from kvbus.core.columns import ColumnError, pack_full_column, unpack_full_column
-from kvbus.core.commit_waiters import CommitWaiters, may_drop_range
-from kvbus.core.engine_ranges import iterate
+from kvbus.core.commit_waiters import CommitWaiters
 from kvbus.core.keyspace import AFTER_ALL, Keyspace, after_partition, space_of_key
 from kvbus.core.pacing import Pacer
-from kvbus.core.range_removal import RangeRemoval
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly
 from kvbus.ports.engine import Engine, Snapshot
+from kvbus.ports.engine_ranges import iterate
+from kvbus.ports.range_removal import RangeRemoval, may_drop_range
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.raft.receipt_keys import ReceiptKeys

@@ -18,13 +18,13 @@ from math import inf
 
 from kvbus.consensus.group import Group
 from kvbus.consensus.log import GroupLog
-from kvbus.core.range_removal import RangeRemoval
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.topology.changes import may_be_source
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.engine import Engine
+from kvbus.ports.range_removal import RangeRemoval
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.raft.snapshots import OutgoingSnapshot, Snapshots

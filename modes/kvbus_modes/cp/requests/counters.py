@@ -19,10 +19,10 @@ from collections.abc import Callable, Sequence
 from itertools import chain, islice
 from struct import pack
 
-from kvbus.core.engine_ranges import iterate
 from kvbus.core.typed.writes import incremented
 from kvbus.errors import BadRequest, ClientError, CorruptionError
 from kvbus.ports.engine import Engine
+from kvbus.ports.engine_ranges import iterate
 from kvbus_modes.cp.frames import Answer, Found, GroupRequest
 from kvbus_modes.cp.raft.entries import Change, apply, expiry_of, read_record
 from kvbus_modes.cp.raft.receipt_keys import HOUR_MS, ReceiptKeys

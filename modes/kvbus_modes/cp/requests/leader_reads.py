@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from kvbus.core.engine_ranges import iterate
 from kvbus.core.keyspace import AFTER_ALL, AFTER_KEYS, ENGINE_HEAD_BYTES, after_partition
 from kvbus.errors import Corrupt, CorruptionError
 from kvbus.ports.engine import Engine
+from kvbus.ports.engine_ranges import iterate
 from kvbus_modes.cp.frames import MAX_SCAN_PARTITIONS, WITH_TTL, Answer, GroupRequest
 from kvbus_modes.cp.raft.entries import expiry_of, read_record
 from kvbus_modes.cp.requests.ranges import DIRECTIONS, read_range

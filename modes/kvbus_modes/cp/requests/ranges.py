@@ -11,12 +11,12 @@ from collections.abc import Sequence
 from functools import partial
 from typing import cast
 
-from kvbus.core.engine_ranges import iterate
 from kvbus.core.keyspace import ENGINE_HEAD_BYTES, partition_of_key, space_of_key
 from kvbus.core.request import DEADLINE_SHARE, KeyRange, ScanRequest
 from kvbus.core.tick import Effects
 from kvbus.errors import ClientError
 from kvbus.ports.engine import Engine
+from kvbus.ports.engine_ranges import iterate
 from kvbus_modes.cp.frames import Answer, Found, GroupRequest, NotLeader
 from kvbus_modes.cp.raft.entries import read_record
 from kvbus_modes.cp.requests.scans import (

@@ -15,8 +15,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from struct import Struct, pack
 
-from kvbus.core.key_format import escaped
-from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace
+from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace, escaped
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.transaction import MAX_BYTES, Transaction, TransactionCall
 from kvbus.errors import BadRequest, ClientError, Conflict, TooLarge

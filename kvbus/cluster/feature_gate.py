@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from kvbus.core.links import Links
-from kvbus.core.membership.features import FEATURES, MODE_PREFIX
 from kvbus.core.topology import Topology
 from kvbus.core.topology.document import Document
+from kvbus.core.topology.features import FEATURES, MODE_PREFIX
 from kvbus.errors import BadRequest, Unsupported
 
 

@@ -11,13 +11,13 @@ from collections.abc import Mapping
 from functools import partial
 from typing import cast
 
-from kvbus.core.backup.pins import PageReader, Pin
 from kvbus.core.capabilities import Capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace, keyspace_dropped
 from kvbus.core.operations import in_scope
 from kvbus.core.request import Call, NodeRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.errors import BadRequest, Corrupt, CorruptionError, Overloaded, StaleEpoch, UnknownKeyspace, Unsupported
+from kvbus.node.backup.pins import PageReader, Pin
 from kvbus.ports.export import Exporter, PinRequest, Prepared, Salvager
 from kvbus.ports.mode import Mode, ModeContext
 

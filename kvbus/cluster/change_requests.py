@@ -11,11 +11,15 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
+from kvbus.cluster.feature_gate import FeatureGate
 from kvbus.core.capabilities import BUILT_IN, Capabilities, match_mode
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
-from kvbus.core.membership.feature_gate import FeatureGate
-from kvbus.core.membership.features import (
+from kvbus.core.operations import in_scope
+from kvbus.core.quorum import LEVELS, majority, mask_of
+from kvbus.core.topology import changes
+from kvbus.core.topology.document import Document
+from kvbus.core.topology.features import (
     CANCEL_LEAVE,
     DROP_KEYSPACE,
     MODE_PREFIX,
@@ -25,10 +29,6 @@ from kvbus.core.membership.features import (
     how_to_get,
     is_allowed,
 )
-from kvbus.core.operations import in_scope
-from kvbus.core.quorum import LEVELS, majority, mask_of
-from kvbus.core.topology import changes
-from kvbus.core.topology.document import Document
 from kvbus.core.topology.member import Member
 from kvbus.core.topology.replication_factor import ReplicationFactor, raise_replicas
 from kvbus.errors import BadRequest, NoQuorum, Unsupported

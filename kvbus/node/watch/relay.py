@@ -11,17 +11,21 @@ from itertools import count
 from struct import pack
 from typing import NamedTuple, cast
 
-from kvbus.core.membership.feature_gate import FeatureGate
-from kvbus.core.membership.features import WATCH_RELAY
+from kvbus.cluster.feature_gate import FeatureGate
 from kvbus.core.request import DEFAULT_DEADLINE_MS, Call, ClientOrigin, NodeRequest
 from kvbus.core.tick import Effects, Tick
+from kvbus.core.topology.features import WATCH_RELAY
 from kvbus.core.types import NodeIndex
-from kvbus.core.watch.relay import RELAY_KINDS, RELAYED_REPLY, RELAYED_REQUEST
 from kvbus.errors import BadRequest, NoQuorum, Overloaded, RequestTimeout, StaleEpoch, Unsupported
 from kvbus.ports.mode import ModeContext
 from kvbus.wire.cbor import CborError, decode_map, dumps
 from kvbus.wire.client_replies import encode_reply
 from kvbus.wire.client_requests import Intake
+
+RELAYED_REQUEST = b"\x3e"
+RELAYED_REPLY = b"\x3f"
+RELAY_KINDS = frozenset((RELAYED_REQUEST, RELAYED_REPLY))
+"""The first bytes of the relay's peer frames."""
 
 _MAX_FORWARDED = 32_768
 _MAX_DEADLINE_MS = 10_000
@@ -36,7 +40,7 @@ class _Forwarded(NamedTuple):
 
 
 class WatchRelay:
-    """Both ends of the relay. It implements :class:`kvbus.core.watch.relay.Relay`.
+    """Both ends of the relay.
 
     Args:
         intake: A request parser that only this relay uses.
@@ -55,6 +59,11 @@ class WatchRelay:
         self._serving = 0
 
     def forward(self, request: NodeRequest, now: float, out: Effects) -> None:
+        """Send a client's request to the member that its field ``member`` names.
+
+        Raises:
+            ClientError: The member is unknown, is not connected or runs an older version, or the relay is full.
+        """
         fields, context = dict(request.fields), self._context
         name = cast("str", fields.pop("member"))
         peer = context.topology.index.get(name)
@@ -83,6 +92,7 @@ class WatchRelay:
         self.is_active = True
 
     def receive(self, tick: Tick, out: Effects) -> None:
+        """Remove the relay's frames from ``tick``. Add their requests to ``tick`` and their replies to ``out``."""
         relayed = [(peer, frame) for peer, frame in tick.frames if frame[:1] in RELAY_KINDS]
         if not relayed:
             return
@@ -108,6 +118,7 @@ class WatchRelay:
         tick.node_requests += parsed.node_requests
 
     def finish_step(self, tick: Tick, out: Effects) -> None:
+        """Turn the replies to relayed requests into peer frames, and fail the requests whose reply cannot arrive."""
         if self._serving and out.replies:
             replies, out.replies = out.replies, []
             for call in replies:

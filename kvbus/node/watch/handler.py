@@ -21,7 +21,6 @@ from kvbus.core.request import DEADLINE_SHARE, DEFAULT_DEADLINE_MS, NodeRequest,
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
-from kvbus.core.watch.waiting import EngineHeads, WaitingWatches, Watch, partition_mask
 from kvbus.errors import (
     BadRequest,
     ClientError,
@@ -32,6 +31,7 @@ from kvbus.errors import (
     UnknownKeyspace,
     Unsupported,
 )
+from kvbus.node.watch.waiting import EngineHeads, WaitingWatches, Watch, partition_mask
 from kvbus.ports.engine import Engine
 
 WATCH = "watch"

@@ -5,14 +5,13 @@ from __future__ import annotations
 from contextlib import suppress
 from math import inf
 
-from kvbus.core.commit_waiters import may_drop_range
-from kvbus.core.engine_ranges import iterate
 from kvbus.core.keyspace import key_range
-from kvbus.core.range_removal import RangeRemoval, has_slow_range_deletions
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.engine import Engine
+from kvbus.ports.engine_ranges import iterate
+from kvbus.ports.range_removal import RangeRemoval, has_slow_range_deletions, may_drop_range
 
 _CHECK_SECONDS = 10.0
 _RETRY_SECONDS = 0.02

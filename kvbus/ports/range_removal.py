@@ -5,9 +5,23 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 
-from kvbus.core.commit_waiters import may_drop_range
-from kvbus.core.engine_ranges import read_slice
+from kvbus.ports.background_sync import BackgroundSync
 from kvbus.ports.engine import Engine
+from kvbus.ports.engine_ranges import read_slice
+
+
+def may_drop_range(engine: Engine) -> bool:
+    """Return whether a step may call ``engine.drop_range`` now. If not, the caller must try again in a later step.
+
+    ``drop_range`` commits all queued batches. If that commit failed, the rest of the step would not notice the
+    rollback. The call is therefore allowed only when all batches are already durable. A busy node never reaches that
+    state while it fsyncs in the background, so this function asks the engine to switch to blocking commits.
+    """
+    if engine.applied_lsn <= engine.durable_lsn:
+        return True
+    if isinstance(engine, BackgroundSync):
+        engine.request_blocking_commits()
+    return False
 
 
 def has_slow_range_deletions(engine: Engine) -> bool:

@@ -13,8 +13,8 @@ from kvbus.core.change_log import ChangeLog
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.request import Call, ClientOrigin, NodeRequest
 from kvbus.core.tick import Effects, Tick
-from kvbus.core.watch.handler import Watches
 from kvbus.errors import Overloaded
+from kvbus.node.watch.handler import Watches
 
 KEYSPACES = {name: Keyspace(name=name, mode="ap") for name in ("default", "other")}
 

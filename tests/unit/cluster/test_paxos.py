@@ -9,10 +9,10 @@ from random import Random
 
 import pytest
 
+from kvbus.cluster.paxos import DOCUMENT, Change, Paxos, PaxosState
 from kvbus.core.topology import Member, Topology
 from kvbus.core.topology.changes import add_member, force_remove_members, set_weight
 from kvbus.core.topology.document import Document, decode_document
-from kvbus.core.topology.paxos import DOCUMENT, Change, Paxos, PaxosState
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ClientError, NoQuorum
 

@@ -14,29 +14,23 @@ from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 
+from kvbus.cluster.change_requests import MEMBER_OPERATIONS
+from kvbus.cluster.clock import CLOCK_KINDS, ClusterClock
+from kvbus.cluster.feature_gate import FeatureGate
+from kvbus.cluster.gossip import GOSSIP_JOB, Gossip
+from kvbus.cluster.membership import KINDS, Membership
+from kvbus.cluster.readiness import Readiness
 from kvbus.core.backup.advice import SALVAGE_ADVICE
-from kvbus.core.backup.handler import BACKUP_OPERATIONS, Exports
 from kvbus.core.capabilities import BUILT_IN, Capabilities
-from kvbus.core.digests import replica_digests
-from kvbus.core.dropped_data import DroppedData
 from kvbus.core.faults import link_rules
+from kvbus.core.held_operations import HeldOperations
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, DroppedKeyspace, Keyspace, keyspace_dropped
-from kvbus.core.membership.clock import CLOCK_KINDS, ClusterClock
-from kvbus.core.membership.feature_gate import FeatureGate
-from kvbus.core.membership.features import gated_values
-from kvbus.core.membership.gossip import GOSSIP_JOB, Gossip
-from kvbus.core.membership.readiness import Readiness
-from kvbus.core.ordered_scans import narrow
-from kvbus.core.ordering.held_operations import HeldOperations
 from kvbus.core.quorum import mask_of
 from kvbus.core.request import NodeRequest, RequestColumns, ScanRequest
-from kvbus.core.tick import Effects, Tick
-from kvbus.core.topology.change_requests import MEMBER_OPERATIONS
+from kvbus.core.tick import REPAIR_NOW, Effects, Tick
 from kvbus.core.topology.changes import pending_moves
-from kvbus.core.topology.membership import KINDS, Membership
+from kvbus.core.topology.features import gated_values
 from kvbus.core.types import Lsn, NodeIndex
-from kvbus.core.watch.handler import WATCH, Watches
-from kvbus.core.watch.relay import RELAY_KINDS, Relay
 from kvbus.errors import (
     BadRequest,
     ClientError,
@@ -48,16 +42,15 @@ from kvbus.errors import (
     UnknownKeyspace,
     Unsupported,
 )
+from kvbus.node.backup.handler import BACKUP_OPERATIONS, Exports
+from kvbus.node.digests import replica_digests
+from kvbus.node.dropped_data import DroppedData
+from kvbus.node.ordered_scans import narrow
+from kvbus.node.watch.handler import WATCH, Watches
+from kvbus.node.watch.relay import RELAY_KINDS, WatchRelay
 from kvbus.ports.mode import DataState, Mode, ModeContext
 
 PROTOCOL_VERSION = 1
-STOP_JOB = "stop"
-"""The job that the modes receive in the first tick after ``Node.stopping`` is set.
-
-From then on, modes include their unfinished handoffs in ``pending()``, so that the shutdown waits for them.
-"""
-REPAIR_NOW = "repair now"
-"""The job that ``admin.repair`` passes to the modes."""
 _STARTUP_WAIT_SECONDS = 2.0
 """How long a starting node waits for links to all other members before it serves clients without them."""
 _NODE_KINDS = KINDS | RELAY_KINDS | CLOCK_KINDS
@@ -132,7 +125,7 @@ class Node:
         protocols: ClusterProtocols,
         held: HeldOperations | None = None,
         watches: Watches | None = None,
-        relay: Relay | None = None,
+        relay: WatchRelay | None = None,
         serves_digests: bool = False,
     ) -> None:
         self.identity = identity

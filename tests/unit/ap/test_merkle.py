@@ -7,7 +7,7 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvbus.core.merkle import Tree, bucket_of
+from kvbus_modes.ap.merkle import Tree, bucket_of
 
 copies = st.dictionaries(st.binary(min_size=1, max_size=6), st.binary(max_size=6), max_size=30)
 

@@ -7,16 +7,16 @@ from typing import Any
 
 import pytest
 
+from kvbus.cluster.gossip import Gossip
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
-from kvbus.core.membership.gossip import Gossip
 from kvbus.core.metrics import Metrics
-from kvbus.core.node import ClusterProtocols, Identity, ModeTable, Node
 from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus.core.request import DEFAULT_OPTIONS, Call, ClientOrigin, NodeRequest, RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex
+from kvbus.node.machine import ClusterProtocols, Identity, ModeTable, Node
 from kvbus.plugins import capabilities_of, engine_plugin
 from kvbus.ports.engine import EngineSettings
 from kvbus.ports.mode import Limits, Mode, ModeContext

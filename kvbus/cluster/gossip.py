@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from random import Random
 
-from kvbus.core.membership.failure_detector import FailureDetector, Heartbeat, Verdict
+from kvbus.cluster.failure_detector import FailureDetector, Heartbeat
 from kvbus.core.topology import Topology
+from kvbus.core.topology.member import Verdict
 from kvbus.core.types import NodeIndex
 from kvbus.errors import PeerProtocolError
 

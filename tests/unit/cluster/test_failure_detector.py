@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from kvbus.core.membership.failure_detector import FailureDetector, Heartbeat, Verdict
+from kvbus.cluster.failure_detector import FailureDetector, Heartbeat
+from kvbus.core.topology.member import Verdict
 from kvbus.core.types import NodeIndex
 
 ME, ACCUSED, FIRST, SECOND = map(NodeIndex, range(4))

@@ -19,14 +19,10 @@ from functools import partial
 from math import inf
 from random import Random
 
-from kvbus.core.membership.gossip import GOSSIP_JOB
-from kvbus.core.request import Call
-from kvbus.core.tick import Effects, Tick
-from kvbus.core.topology import changes
-from kvbus.core.topology.change_requests import KEYSPACE_OPERATIONS, ChangeRequests
-from kvbus.core.topology.document import Document, decode_document
-from kvbus.core.topology.force_remove import QUERY, REPORT, ForceRemoval, decode_report, own_report
-from kvbus.core.topology.paxos import (
+from kvbus.cluster.change_requests import KEYSPACE_OPERATIONS, ChangeRequests
+from kvbus.cluster.force_remove import QUERY, REPORT, ForceRemoval, decode_report, own_report
+from kvbus.cluster.gossip import GOSSIP_JOB
+from kvbus.cluster.paxos import (
     ACCEPT,
     ACCEPTED,
     DOCUMENT,
@@ -36,8 +32,12 @@ from kvbus.core.topology.paxos import (
     Paxos,
     announcement_frame,
 )
-from kvbus.core.topology.rebalance_estimate import RebalanceEstimate
-from kvbus.core.topology.self_removal import SelfRemoval
+from kvbus.cluster.rebalance_estimate import RebalanceEstimate
+from kvbus.cluster.self_removal import SelfRemoval
+from kvbus.core.request import Call
+from kvbus.core.tick import Effects, Tick
+from kvbus.core.topology import changes
+from kvbus.core.topology.document import Document, decode_document
 from kvbus.core.types import NodeIndex
 from kvbus.errors import BadRequest, ClientError, NoQuorum, Overloaded, PeerProtocolError, Unsupported
 from kvbus.ports.mode import Mode, ModeContext

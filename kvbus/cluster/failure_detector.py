@@ -18,8 +18,8 @@ The status never affects routing and never removes a member. Routing uses :mod:`
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
 
+from kvbus.core.topology.member import Verdict
 from kvbus.core.types import NodeIndex
 
 SUSPECT_ROUNDS = 6
@@ -28,13 +28,6 @@ DOWN_WITNESSES = 2
 Heartbeat = tuple[int, int]
 """A member's incarnation, which increases at every start, and a counter that increases in every gossip round."""
 UNHEARD: Heartbeat = (0, 0)
-
-
-class Verdict(NamedTuple):
-    """A member's status (``up``, ``suspect`` or ``down``) and the nodes that suspect it."""
-
-    status: str
-    witnesses: tuple[NodeIndex, ...]
 
 
 class FailureDetector:

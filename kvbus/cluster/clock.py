@@ -17,10 +17,10 @@ from struct import Struct
 from typing import NamedTuple
 
 from kvbus.core.links import Links
-from kvbus.core.membership.features import CLUSTER_TIME
 from kvbus.core.quorum import majority
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
+from kvbus.core.topology.features import CLUSTER_TIME
 from kvbus.core.types import NodeIndex
 
 CLOCK_QUERY, CLOCK_REPLY = b"\x3c", b"\x3d"

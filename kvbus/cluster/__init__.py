@@ -1,0 +1,1 @@
+"""The protocols between members: membership changes, gossip, readiness, supported features and the cluster time."""
