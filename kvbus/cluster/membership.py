@@ -103,7 +103,7 @@ class Membership:
         self.is_closed = False
 
     def step(self, tick: Tick, out: Effects) -> None:
-        """Consume the tick's topology frames, and set ``tick.is_renewed`` if a newer topology was adopted."""
+        """Consume the tick's topology frames, and set ``tick.topology_changed`` if a newer topology was adopted."""
         send = partial(self._send, out)
         for peer, frame in tick.frames:
             if frame[:1] in KINDS:
@@ -354,7 +354,7 @@ class Membership:
         self._topology.renew(self._change_requests.with_served_modes(document))
         self._links.grow(len(document.entries))
         self.is_closed = self.is_closed and document.entries[self._me].is_leaving
-        tick.is_renewed = out.is_renewed = True
+        tick.topology_changed = out.topology_changed = True
         out.trace("topology", epoch=document.epoch, moves=len(document.moves))
         if document.entries[self._me].is_gone:
             self._links.left(is_confirmed=False)

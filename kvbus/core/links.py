@@ -39,7 +39,7 @@ class PeerLink:
         "hedge_after",
         "is_up",
         "marks",
-        "owed",
+        "outstanding",
         "sent_bytes",
         "silent_at",
         "stalled_at",
@@ -48,7 +48,7 @@ class PeerLink:
 
     def __init__(self, hedge_first_seconds: float) -> None:
         self.is_up = False
-        self.owed = 0
+        self.outstanding = 0
         # ``sent_bytes`` and ``taken_bytes`` count the bytes of writes that were sent and acknowledged since the link
         # came up. About once per MiB, ``marks`` records a batch id and the bytes sent up to that batch.
         self.sent_bytes = self.taken_bytes = 0
@@ -142,7 +142,7 @@ class Links:
         if is_up and not self._has_left:
             self._was_accepted, self.rejected_reason = True, ""
         link.is_up = is_up
-        link.owed = 0
+        link.outstanding = 0
         link.silent_at = link.stalled_at = inf
         link.sent_bytes = link.taken_bytes = 0
         link.marks.clear()
@@ -198,7 +198,7 @@ class Links:
                 mask &= ~(1 << peer)
         return mask
 
-    def look_ahead(self, now: float) -> bool:
+    def poll(self, now: float) -> bool:
         """Return whether a peer may have become silent since the last call. Call again at ``next_silence``."""
         if now < self.next_silence:
             return False
@@ -217,14 +217,14 @@ class Links:
         For a write, pass its ``batch`` id and byte ``size``.
         """
         link = self._links[peer]
-        link.owed += 1
+        link.outstanding += 1
         if size:
             self.wrote(peer, size, batch)
         if link.silent_at == inf:
             self._expect(link, now)
 
     def expect_durable(self, peer: NodeIndex, now: float) -> None:
-        """Record that ``peer`` was sent a write. The peer becomes silent unless :meth:`took` is called in time."""
+        """Record that ``peer`` was sent a write. It becomes silent unless it acknowledges one in time."""
         link = self._links[peer]
         if link.stalled_at == inf:
             link.stalled_at = now + self.silent_after
@@ -242,12 +242,12 @@ class Links:
     def heard(self, peer: NodeIndex, now: float) -> None:
         """Record that a frame has arrived from ``peer``."""
         link = self._links[peer]
-        if link.owed:
+        if link.outstanding:
             self._expect(link, now)
         else:
             link.silent_at = inf
 
-    def took(self, peer: NodeIndex, batch: int) -> None:
+    def record_write_ack(self, peer: NodeIndex, batch: int) -> None:
         """Record that ``peer`` has finished storing all writes up to ``batch``. Batch ids increase."""
         link = self._links[peer]
         link.stalled_at = inf
@@ -260,15 +260,15 @@ class Links:
     def settled(self, peer: NodeIndex) -> None:
         """Record that one response has arrived from ``peer``."""
         link = self._links[peer]
-        self.forgiven(peer)
-        if not link.owed:
+        self.cancel_request(peer)
+        if not link.outstanding:
             link.silent_at = inf
 
-    def forgiven(self, peer: NodeIndex) -> None:
+    def cancel_request(self, peer: NodeIndex) -> None:
         """Stop waiting for one response from ``peer``. A silent peer remains silent."""
         link = self._links[peer]
-        if link.owed:
-            link.owed -= 1
+        if link.outstanding:
+            link.outstanding -= 1
 
     def _expect(self, link: PeerLink, now: float) -> None:
         link.silent_at = now + self.silent_after
@@ -312,3 +312,6 @@ class Links:
             bit = 1 << peer
             names[NodeIndex(peer)] = "up" if responsive & bit else "silent" if self._up & bit else "down"
         return names
+
+    # Plug-ins may use these earlier names.
+    forgiven, took, look_ahead = cancel_request, record_write_ack, poll

@@ -14,6 +14,8 @@ Role = Literal["any", "read", "write", "admin"]
 ReplyShape = Literal["values", "version", "number", "transaction", "counts", "set", "map", "fields"]
 Overlap = Literal["never", "equal_options", "equal_action", "always"]
 
+WATCH = "watch"
+
 
 class OperationSpec(NamedTuple):
     """The description of one operation.

@@ -4,7 +4,7 @@ Sets of nodes are bit masks. A requirement is a list of clauses ``(mask, count)`
 least ``count`` nodes in ``mask``. ``w = 2`` is one clause over all replicas, and ``each_quorum`` has one clause per
 data centre.
 
-A quorum that the request specifies is *strict* (``demanded`` in the code), so the request is rejected if the quorum
+A quorum that the request specifies is *strict* (``is_strict`` in the code), so the request is rejected if the quorum
 cannot be met. By default, the keyspace's own quorums are *best-effort* (``target`` in the code), so a node that cannot
 meet them still replies and marks the reply as degraded.
 Source: Dynamo (SOSP 2007), section 4.5; PROTOCOL.md, "Strict and best-effort quorums".
@@ -67,10 +67,10 @@ class ReplicaSet(NamedTuple):
 
 
 class Requirement(NamedTuple):
-    """The responses that an operation waits for. The quorum is strict if ``demanded``, and best-effort otherwise."""
+    """The responses that an operation waits for. The quorum is strict if ``is_strict``, and best-effort otherwise."""
 
     clauses: tuple[Clause, ...]
-    demanded: bool
+    is_strict: bool
 
     def met_by(self, answered: int) -> bool:
         """Return whether the nodes in the bit mask ``answered`` satisfy every clause."""
@@ -90,12 +90,12 @@ class Requirement(NamedTuple):
         The operation is rejected if the bit mask ``alive`` is empty, or if its nodes cannot meet a strict quorum.
         """
         if not alive:
-            required = self.needed if self.demanded else 1
+            required = self.needed if self.is_strict else 1
             return NoQuorum(
                 "no owner of this data can be reached; retry when one is available",
                 details={"required": required, "alive": 0},
             )
-        if not self.demanded or self.met_by(alive):
+        if not self.is_strict or self.met_by(alive):
             return None
         for mask, count in self.clauses:
             reachable = (alive & mask).bit_count()
@@ -163,7 +163,7 @@ def requirement(
     primaries: int | None,
     level: str | None,
     default: int | str,
-    defaults_demanded: bool,
+    is_default_strict: bool,
     replicas: ReplicaSet,
     local_dc: str,
 ) -> Requirement:
@@ -177,7 +177,7 @@ def requirement(
         primaries: The request's ``pr`` or ``pw``.
         level: The request's ``cl``.
         default: The keyspace's R or W, which applies if the request specifies no quorum.
-        defaults_demanded: Whether ``default`` is a strict quorum and not a best-effort one.
+        is_default_strict: Whether ``default`` is a strict quorum and not a best-effort one.
         replicas: The key's replicas.
         local_dc: The coordinator's data centre.
 
@@ -189,5 +189,5 @@ def requirement(
             raise BadRequest("cl cannot be combined with r, w, pr or pw; send one or the other")
         return Requirement(level_clauses(level, replicas, local_dc), True)
     if asked is None and primaries is None:
-        return Requirement(target_clauses(default, replicas, local_dc), defaults_demanded)
+        return Requirement(target_clauses(default, replicas, local_dc), is_default_strict)
     return Requirement(((replicas.mask, max(asked or 1, primaries or 1)),), True)

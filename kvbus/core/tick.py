@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 
 from kvbus.core.request import Call, NodeRequest, RequestColumns, ScanRequest
 from kvbus.core.types import Lsn, NodeIndex
@@ -15,6 +16,11 @@ From then on, modes include their unfinished handoffs in ``pending()``, so that 
 """
 REPAIR_NOW = "repair now"
 """The job that ``admin.repair`` passes to the modes."""
+
+
+def _alias(name: str) -> property:
+    """Return a property that keeps the earlier name of the attribute ``name`` working for plug-ins."""
+    return property(attrgetter(name), lambda self, value: setattr(self, name, value))
 
 
 class Tick:
@@ -37,10 +43,10 @@ class Tick:
         persisted: The engine's durable LSN, or None if no commit has finished.
         append_failed: True if a commit failed. No batch after ``persisted`` will become durable.
         fell_silent: True if a peer may have stopped responding since the previous tick. The node sets this field.
-        is_filling: True if a peer has reported that this node's data directory was replaced. The node must then
+        is_rebuilding: True if a peer has reported that this node's data directory was replaced. The node must then
             rebuild its data from the other replicas.
         is_stopping: True if the node will stop as soon as no work is pending.
-        is_renewed: True if the node has adopted a newer topology in this tick.
+        topology_changed: True if the node has adopted a newer topology in this tick.
         has_left: True if this node is no longer a member.
     """
 
@@ -52,8 +58,7 @@ class Tick:
         "frames",
         "gossip",
         "has_left",
-        "is_filling",
-        "is_renewed",
+        "is_rebuilding",
         "is_stopping",
         "jobs",
         "links",
@@ -66,8 +71,11 @@ class Tick:
         "repairs",
         "requests",
         "scans",
+        "topology_changed",
         "wall_ms",
     )
+
+    is_filling, is_renewed = _alias("is_rebuilding"), _alias("topology_changed")
 
     def __init__(self, now: float, wall_ms: int) -> None:
         self.now = now
@@ -86,9 +94,9 @@ class Tick:
         self.repairs: list[int] = []
         self.disconnected: Sequence[bytes] = ()
         self.persisted: Lsn | None = None
-        self.append_failed = self.fell_silent = self.is_filling = self.is_stopping = self.is_renewed = self.has_left = (
-            False
-        )
+        self.append_failed = self.fell_silent = self.is_rebuilding = self.is_stopping = self.topology_changed = (
+            self.has_left
+        ) = False
 
     def __bool__(self) -> bool:
         return bool(
@@ -115,16 +123,26 @@ class Effects:
         peer_frames: The frames for each peer, which are sent as one multipart message.
         published: The gossip to publish, as pairs of a receiver's name and a frame.
         commit: True to request a group commit. ``Tick.persisted`` reports its completion.
-        filled: True if all modes have finished rebuilding the data directory.
-        is_renewed: True if the topology has changed, so the set of peers may be different.
+        rebuild_finished: True if all modes have finished rebuilding the data directory.
+        topology_changed: True if the topology has changed, so the set of peers may be different.
         new_jobs: The periodic jobs to start, as a mapping from name to interval in seconds.
         wake_at: The time at which the node needs a step even if no input arrives.
     """
 
     __slots__ = (
-        "commit", "fault_requests", "filled", "is_renewed", "new_jobs", "peer_frames", "published", "replies", "traces",
+        "commit",
+        "fault_requests",
+        "new_jobs",
+        "peer_frames",
+        "published",
+        "rebuild_finished",
+        "replies",
+        "topology_changed",
+        "traces",
         "wake_at",
     )  # fmt: skip
+
+    filled, is_renewed = _alias("rebuild_finished"), _alias("topology_changed")
 
     def __init__(self) -> None:
         self.replies: list[Call] = []
@@ -132,7 +150,7 @@ class Effects:
         self.peer_frames: dict[NodeIndex, list[bytes]] = {}
         self.published: list[tuple[bytes, bytes]] = []
         self.traces: list[tuple[str, dict[str, object]]] = []
-        self.commit = self.filled = self.is_renewed = False
+        self.commit = self.rebuild_finished = self.topology_changed = False
         self.new_jobs: dict[str, float] = {}
         self.wake_at: float | None = None
 

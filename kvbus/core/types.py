@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from typing import NewType
+from typing import NewType, TypeAlias
 
 NodeIndex = NewType("NodeIndex", int)
 """A node's short id, which is its index in the topology's list of members. An id is never reused.
 
 The initial members are numbered in the order of their sorted names.
 """
+
+NodeMask: TypeAlias = int
+"""A set of nodes, in which the bit ``1 << node`` stands for the node with that short id."""
 
 Partition = NewType("Partition", int)
 """A partition's number, 0 … Q-1, in ring order."""

@@ -267,7 +267,7 @@ def assemble(
     keyspaces = dict(config.keyspaces)
     context = _context(config, keyspaces, topology, identity, engine, metrics)
     me, links = context.me, context.links
-    readiness = Readiness(topology, links, is_rebuilding=context.is_filling, is_copy=context.is_copy)
+    readiness = Readiness(topology, links, is_rebuilding=context.is_rebuilding, is_copy=context.is_copy)
 
     def all_support(feature: str) -> bool:
         # The gate and the clock are created after the modes, which call these functions only in their steps.

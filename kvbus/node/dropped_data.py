@@ -34,9 +34,9 @@ class DroppedData:
         self.check_at = -inf
 
     def step(self, tick: Tick, out: Effects) -> None:
-        """Remove the records. Call this before the modes write anything, if a check is due or ``tick.is_renewed``."""
+        """Remove the records. Call this before the modes write, if a check is due or the topology changed."""
         engine = self._engine
-        if tick.is_renewed:
+        if tick.topology_changed:
             self.check_at = tick.now
         if engine.read_only:
             return

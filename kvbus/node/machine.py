@@ -25,6 +25,7 @@ from kvbus.core.capabilities import BUILT_IN, Capabilities
 from kvbus.core.faults import link_rules
 from kvbus.core.held_operations import HeldOperations
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, DroppedKeyspace, Keyspace, keyspace_dropped
+from kvbus.core.operations import WATCH
 from kvbus.core.quorum import mask_of
 from kvbus.core.request import NodeRequest, RequestColumns, ScanRequest
 from kvbus.core.tick import REPAIR_NOW, Effects, Tick
@@ -46,7 +47,7 @@ from kvbus.node.backup.handler import BACKUP_OPERATIONS, Exports
 from kvbus.node.digests import replica_digests
 from kvbus.node.dropped_data import DroppedData
 from kvbus.node.ordered_scans import narrow
-from kvbus.node.watch.handler import WATCH, Watches
+from kvbus.node.watch.handler import Watches
 from kvbus.node.watch.relay import RELAY_KINDS, WatchRelay
 from kvbus.ports.mode import DataState, Mode, ModeContext
 
@@ -180,7 +181,7 @@ class Node:
             self.links.left()
         for reason in tick.fences:
             self.links.fenced(reason)
-        if tick.links or tick.reached_by or tick.is_filling:
+        if tick.links or tick.reached_by or tick.is_rebuilding:
             self._readiness.record_handshakes(tick)
             self._update_gate()
         is_about_members = bool(tick.links or tick.jobs or tick.offer)
@@ -208,15 +209,15 @@ class Node:
             count = len(self.topology.members)
             self._membership.step(tick, out)
             self._is_closed = self._membership.is_closed
-            if tick.is_renewed:
+            if tick.topology_changed:
                 self._update_keyspaces(tick, out)
                 self._update_gate()
             for member in range(count, len(self.topology.members)):
                 # Treat a new member as alive now, so that it is not suspected before it could send a heartbeat.
                 self.gossip.record_link_up(NodeIndex(member))
-        if self.topology.dropped_spaces and (tick.is_renewed or tick.now >= self._dropped_data.check_at):
+        if self.topology.dropped_spaces and (tick.topology_changed or tick.now >= self._dropped_data.check_at):
             self._dropped_data.step(tick, out)
-        tick.fell_silent = self.links.look_ahead(tick.now)
+        tick.fell_silent = self.links.poll(tick.now)
         if tick.jobs or tick.gossip:
             self._step_gossip(tick, out)
         tick.is_stopping = self.stopping
@@ -233,8 +234,8 @@ class Node:
             self._exports.step(tick, out)
         if not (self._readiness.is_address_confirmed or self.starting):
             self._readiness.confirm_address(tick.now)
-        out.filled = self._readiness.is_rebuilding and self._is_rebuilt_durably(tick)
-        if out.filled:
+        out.rebuild_finished = self._readiness.is_rebuilding and self._is_rebuilt_durably(tick)
+        if out.rebuild_finished:
             self._readiness.is_rebuilding, self._rebuilt_lsn = False, None
 
     def _update_gate(self) -> None:
@@ -411,8 +412,8 @@ class Node:
         for name in self.modes:
             part = parts[name] = Tick(tick.now, tick.wall_ms)
             part.links, part.persisted, part.append_failed = tick.links, tick.persisted, tick.append_failed
-            part.fell_silent, part.is_filling, part.jobs = tick.fell_silent, tick.is_filling, tick.jobs
-            part.is_stopping, part.is_renewed = tick.is_stopping, tick.is_renewed
+            part.fell_silent, part.is_rebuilding, part.jobs = tick.fell_silent, tick.is_rebuilding, tick.jobs
+            part.is_stopping, part.topology_changed = tick.is_stopping, tick.topology_changed
             part.repairs = tick.repairs
         for columns in tick.requests:
             parts[self._mode_of[columns.keyspace]].requests.append(columns)
@@ -516,7 +517,7 @@ class Node:
             raise Unsupported(reason)
         if self.stopping or self._is_closed or self.links.rejected_reason:
             raise ShuttingDown("the node is stopping, or is not an accepted member; try another node")
-        if self.starting or tick.is_renewed or tick.is_filling:
+        if self.starting or tick.topology_changed or tick.is_rebuilding:
             # The modes have not processed this tick yet, so their view of the replicas is out of date.
             raise StaleEpoch("the node is starting, or its topology is changing; try again")
         self._exports.handle(request, tick, out)

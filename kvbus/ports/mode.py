@@ -80,7 +80,7 @@ class ModeContext:
     tombstone_grace_seconds: float = 600.0
     """The minimum time for which deleted and expired keys are kept before all nodes garbage-collect them."""
     is_filling: bool = False
-    """Whether the data directory replaces an earlier one and must be rebuilt. See ``Tick.is_filling``."""
+    """Whether the data directory replaces an earlier one and must be rebuilt. See ``Tick.is_rebuilding``."""
     is_copy: bool = False
     """Whether the data directory was copied or moved, in which case it may lack later writes."""
     changes: ChangeLog = field(default_factory=ChangeLog)
@@ -106,6 +106,11 @@ class ModeContext:
     """A function that returns whether one member announced a feature when it last connected."""
     prunable_actors: int = PRUNABLE_ACTORS
     """The number of removable entries at which a key's vector clock is pruned."""
+
+    @property
+    def is_rebuilding(self) -> bool:
+        """The same as ``is_filling``, under the name that ``Tick`` uses."""
+        return self.is_filling
 
 
 class ReplicaState(NamedTuple):

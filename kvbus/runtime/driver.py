@@ -193,11 +193,11 @@ class Driver:
 
     def _perform(self, out: Effects) -> None:
         transport = self._transport
-        if not self._had_work and (out.replies or out.commit or out.is_renewed or out.fault_requests):
+        if not self._had_work and (out.replies or out.commit or out.topology_changed or out.fault_requests):
             self._note_work()
         for name, every in out.new_jobs.items():
             self.on_new_job(name, every)
-        if out.is_renewed:
+        if out.topology_changed:
             transport.sync_links(self._loop.remove_reader)
             for descriptor in transport.control_descriptors():
                 self._loop.add_reader(descriptor, self._poll_links)
@@ -209,7 +209,7 @@ class Driver:
             transport.handle_fault_request(request)
         for topic, frame in out.published:
             transport.publish(topic, frame)
-        if out.filled:
+        if out.rebuild_finished:
             transport.rebuild_finished()
         for event, fields in out.traces:
             self._trace(event, fields)

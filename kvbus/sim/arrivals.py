@@ -14,14 +14,14 @@ from kvbus.wire.client_requests import Intake
 class Arrivals:
     """The input for the node's next tick.
 
-    Buffered ``gossip`` does not trigger a tick by itself. ``is_filling`` is True if a peer has reported that this
+    Buffered ``gossip`` does not trigger a tick by itself. ``is_rebuilding`` is True if a peer has reported that this
     node's data must be rebuilt. ``has_left`` is True once a peer has reported that this node has left the cluster, and
     is never reset.
     """
 
     def __init__(self, intake: Intake) -> None:
         self._intake = intake
-        self._has_requests = self.is_filling = self.has_left = False
+        self._has_requests = self.is_rebuilding = self.has_left = False
         self._reset()
 
     def _reset(self) -> None:
@@ -49,7 +49,7 @@ class Arrivals:
         """Move all buffered input into ``tick``, and return the requests that are rejected immediately."""
         tick.links, tick.frames, tick.fences, tick.offer = self.links, self.frames, self.fences, self.offer
         tick.jobs, tick.gossip, tick.peer_epochs = self.jobs, self.gossip, self.peer_epochs
-        tick.is_filling, tick.has_left, tick.reached_by = self.is_filling, self.has_left, self.reached_by
-        has_requests, self._has_requests, self.is_filling = self._has_requests, False, False
+        tick.is_rebuilding, tick.has_left, tick.reached_by = self.is_rebuilding, self.has_left, self.reached_by
+        has_requests, self._has_requests, self.is_rebuilding = self._has_requests, False, False
         self._reset()
         return self._intake.drain_into(tick) if has_requests else []

@@ -268,7 +268,7 @@ class Process:
         """Report that a peer has accepted this process. ``fills`` is True if this node's data must be rebuilt."""
         if self.assembly.handshake.handle_welcome(fills):
             self.remember_peers()
-        self.arrivals.is_filling = self.assembly.handshake.filling
+        self.arrivals.is_rebuilding = self.assembly.handshake.filling
 
     def take_frames(self, peer: NodeIndex, frames: list[bytes]) -> None:
         """Deliver a message from a peer."""
@@ -369,9 +369,9 @@ class Process:
             self._answer(request.call)
         for name, every in out.new_jobs.items():
             self._schedule_job(Job(name=name, every_seconds=every, run=partial(self._queue_job, name)), self._life)
-        if out.is_renewed:
+        if out.topology_changed:
             self._on_renewed()
-        if out.filled:
+        if out.rebuild_finished:
             self.assembly.handshake.mark_rebuilt()
             self.remember_peers()
         for event, fields in out.traces:

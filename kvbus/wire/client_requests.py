@@ -14,7 +14,7 @@ from typing import cast
 
 from kvbus.core.held_operations import HeldOperations
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
-from kvbus.core.operations import KIND_OF, OPERATIONS, READS, TYPED_HINT, in_scope
+from kvbus.core.operations import KIND_OF, OPERATIONS, READS, TYPED_HINT, WATCH, in_scope
 from kvbus.core.request import (
     DEADLINE_SHARE,
     DEFAULT_OPTIONS,
@@ -32,7 +32,6 @@ from kvbus.core.tick import Tick
 from kvbus.core.transaction import TXN, TransactionCall
 from kvbus.core.typed.writes import INCREMENT, max_put_bytes
 from kvbus.errors import BadRequest, ClientError, Overloaded, TooLarge, UnknownKeyspace, UnknownOp, Unsupported
-from kvbus.node.watch.handler import WATCH
 from kvbus.ports.mode import Limits
 from kvbus.wire import request_fields
 from kvbus.wire.cbor import CborError, decode_map

@@ -42,7 +42,7 @@ def demand_as_target() -> None:
     original = quorum.requirement
 
     def requirement(**given: Any) -> Requirement:
-        return original(**given)._replace(demanded=False)
+        return original(**given)._replace(is_strict=False)
 
     replace_function(original, requirement)
 

@@ -186,7 +186,7 @@ def test_hints_are_replayed_when_a_congested_link_drains() -> None:
     links.sent(NodeIndex(2), world.time.now, 65 << 20)
     fill(world, 10)
     assert world.nodes[0].stats()["ap_pending_hints"] == 10
-    links.took(NodeIndex(2), 0)
+    links.record_write_ack(NodeIndex(2), 0)
     repair(world)
     world.time.run(1)
     assert world.nodes[0].stats()["ap_pending_hints"] == 0

@@ -201,7 +201,7 @@ def test_node_that_may_have_lost_votes_is_a_learner_until_its_disk_has_space() -
     world.settle()
     process = world.processes["n1"]
     process.disk.capacity_bytes = sum(len(file.data) for file in process.disk.files.values())
-    process.arrivals.is_filling = True
+    process.arrivals.is_rebuilding = True
     world.timeline.run(1)
     assert process.node.modes["cp"].status()["learners"] == 8
     process.disk.capacity_bytes = None
@@ -233,7 +233,7 @@ def test_rebuilding_node_serves_no_stale_read_from_its_own_data() -> None:
     world.crash(2)
     world.disks[2] = MemoryDisk()
     world.start(2)
-    world.deliver(2, lambda tick: setattr(tick, "is_filling", True))
+    world.deliver(2, lambda tick: setattr(tick, "is_rebuilding", True))
     world.time.run(1)
     assert world.ask(2, "get", key=b"k", stale=True)["values"] == [b"v"]
 

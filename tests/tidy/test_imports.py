@@ -49,7 +49,7 @@ MAY_IMPORT = {
     ),
 }
 TOO_HEAVY_FOR_A_CLIENT = (
-    "apscheduler", "kvbus.node.machine", "kvbus.runtime", "kvbus_modes", "kvbus_storage", "prometheus_client", "pydantic",
+    "apscheduler", "kvbus.node", "kvbus.runtime", "kvbus_modes", "kvbus_storage", "prometheus_client", "pydantic",
     "pydantic_settings", "rich", "starlette", "structlog", "typer", "uvicorn",
 )  # fmt: skip
 # Public names are imported lazily, on first use.

@@ -161,7 +161,7 @@ def _is_met(target: int | str, row: Sequence[int], account: NodeReport) -> bool:
     nodes = cast("Sequence[Mapping[str, object]]", account.topology["nodes"])
     linked = mask_of([NodeIndex(number) for number, node in enumerate(nodes) if node["status"] == "up"])
     (dc,) = (str(node["dc"]) for node in nodes if node["name"] == account.hello["node"] and node["status"] != "gone")
-    return Requirement(target_clauses(target, replica_set(row, nodes), dc), demanded=True).met_by(linked)
+    return Requirement(target_clauses(target, replica_set(row, nodes), dc), is_strict=True).met_by(linked)
 
 
 def replica_set(row: Sequence[int], nodes: Sequence[Mapping[str, object]]) -> ReplicaSet:

@@ -17,6 +17,7 @@ from typing import cast
 from kvbus.core.capabilities import BUILT_IN, Capabilities
 from kvbus.core.change_log import ChangeLog
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, ENGINE_HEAD_BYTES, Keyspace, keyspace_dropped
+from kvbus.core.operations import WATCH
 from kvbus.core.request import DEADLINE_SHARE, DEFAULT_DEADLINE_MS, NodeRequest, Options, ScanRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
@@ -34,7 +35,6 @@ from kvbus.errors import (
 from kvbus.node.watch.waiting import EngineHeads, WaitingWatches, Watch, partition_mask
 from kvbus.ports.engine import Engine
 
-WATCH = "watch"
 _MOVED = "this node has no replica of some of these partitions; refresh the topology and try an owner"
 _NO_LEADER = "this node knows no leader for some partitions and may miss changes; try another node"
 _PAGE_KEYS = 1000
@@ -136,7 +136,7 @@ class Watches:
         waiting = self._waiting
         for client in tick.disconnected:
             waiting.remove_client(client)
-        if tick.is_renewed:
+        if tick.topology_changed:
             self._fail_moved(out)
         if waiting and tick.now >= self._leader_check_at:
             self._leader_check_at = tick.now + _LEADER_CHECK_SECONDS

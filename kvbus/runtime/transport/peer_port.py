@@ -109,7 +109,7 @@ class PeerPort:
         self._asked: set[bytes] = set()
         self._offer = b""
         # True if this node must be rebuilt because it has lost data, according to a handshake since the last tick.
-        self.is_filling = False
+        self.is_rebuilding = False
         # True if a peer has reported that this node is no longer a member. The next tick resets the flag.
         self.has_left = False
         self.dropped_messages_total = 0
@@ -134,7 +134,7 @@ class PeerPort:
         if self._changes:
             tick.links, self._changes = self._changes, []
             tick.peer_epochs, self._peer_epochs = self._peer_epochs, []
-        tick.is_filling, self.is_filling = self.is_filling, False
+        tick.is_rebuilding, self.is_rebuilding = self.is_rebuilding, False
         tick.has_left, self.has_left = self.has_left, False
         if self._fences:
             tick.fences, self._fences = self._fences, []
@@ -305,11 +305,11 @@ class PeerPort:
         self._logged_refusals.pop((name, _THIS_NODE), None)
         if self._handshake.handle_welcome(fills):
             self._on_known()
-        self.is_filling = self._handshake.filling
+        self.is_rebuilding = self._handshake.filling
 
     def rebuild_finished(self) -> None:
         """Record that this node's rebuild is complete."""
-        self.is_filling = False
+        self.is_rebuilding = False
         self._handshake.mark_rebuilt()
         self._on_known()
 

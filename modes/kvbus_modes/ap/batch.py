@@ -95,7 +95,7 @@ class Batch:
         """Evaluate the quorum. ``responsive`` is the mask of the nodes that are expected to respond soon."""
         if self.requirement.met_by(self.answered):
             return QuorumState.MET
-        if self.requirement.demanded:
+        if self.requirement.is_strict:
             return QuorumState.WAIT if self.requirement.met_by(self.answered | self.awaited) else QuorumState.SHORT
         return QuorumState.WAIT if self.awaited & responsive else QuorumState.SHORT
 
@@ -135,5 +135,5 @@ class Batch:
             node = (awaited & -awaited).bit_length() - 1
             awaited &= awaited - 1
             if node != links.me:
-                links.forgiven(NodeIndex(node))
+                links.cancel_request(NodeIndex(node))
         self.awaited = 0

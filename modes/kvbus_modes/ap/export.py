@@ -71,7 +71,7 @@ class ApExporter:
 
     def exportable(self) -> list[int]:
         """Return the partitions that this node owns, unless it is rebuilding them or taking them over."""
-        if self._replica.is_filling:
+        if self._replica.is_rebuilding:
             return []
         owned = [partition for partition, owners in enumerate(self._topology.owners) if self._me in owners]
         return [partition for partition in owned if partition not in self._ownership.pending_takeovers]
@@ -94,7 +94,7 @@ class ApExporter:
     def proceed(self) -> None:
         """Finish the preparations whose tasks have all ended. A task also ends when its peer is lost."""
         for name, preparation in list(self.preparations.items()):
-            if preparation.epoch != self._topology.epoch or self._replica.is_filling:
+            if preparation.epoch != self._topology.epoch or self._replica.is_rebuilding:
                 self._drop_moved(preparation)
             if not self._background.peers(name):
                 del self.preparations[name]
@@ -128,7 +128,7 @@ class ApExporter:
         complete, ranks = frozenset(self.exportable()), dict[int, tuple[int, int]]()
         for partition, owners in enumerate(self._topology.owners):
             move = self._topology.state.moves.get(partition)
-            is_source = move is not None and move.source == self._me and not self._replica.is_filling
+            is_source = move is not None and move.source == self._me and not self._replica.is_rebuilding
             is_replica = partition in complete or is_source
             if is_replica or self._has_records(partition):
                 ranks[partition] = int(is_replica), int(self._me in owners)

@@ -100,13 +100,13 @@ class CpMode(Mode):
             self._replicas.begin(now, output)
             self._catching_up = list(self.groups.values())
             self._sweep_at = now
-        elif tick.is_renewed:
+        elif tick.topology_changed:
             for number in self._replicas.moves.apply_topology(now, output):
                 self._requests.replica_moved(number, now, output, out)
         self._replicas.process_tick(tick, output, out)
         if tick.links:
             self._handle_link_changes(tick, out)
-        if tick.links or tick.is_renewed or tick.append_failed:
+        if tick.links or tick.topology_changed or tick.append_failed:
             self._reads.sweep(now, out, everything=True)
         for peer, frame in tick.frames:
             try:

@@ -18,22 +18,22 @@ NODES = tuple(NodeIndex(i) for i in range(3))
 REPLICAS = ReplicaSet(NODES, 0b111, {"dc1": 0b111})
 
 
-def batch(count: int, *, demanded: bool, awaited: int = 0b111) -> Batch:
+def batch(count: int, *, is_strict: bool, awaited: int = 0b111) -> Batch:
     columns = RequestColumns("put", "default", DEFAULT_OPTIONS)
-    made = Batch(BatchId(1), columns, REPLICAS, Requirement(((0b111, count),), demanded), 10.0)
+    made = Batch(BatchId(1), columns, REPLICAS, Requirement(((0b111, count),), is_strict), 10.0)
     made.awaited = awaited
     return made
 
 
 def test_the_deadline_leaves_time_for_the_answer() -> None:
-    assert batch(2, demanded=True).deadline == 10.0 + 4.5
+    assert batch(2, is_strict=True).deadline == 10.0 + 4.5
 
 
 @given(st.integers(1, 4), st.booleans(), st.integers(0, 7), st.lists(st.tuples(st.integers(0, 2), st.booleans())))
 def test_quorum_state_follows_from_received_and_pending_responses(
-    count: int, demanded: bool, responsive: int, happenings: list[tuple[int, bool]]
+    count: int, is_strict: bool, responsive: int, happenings: list[tuple[int, bool]]
 ) -> None:
-    tally = batch(count, demanded=demanded)
+    tally = batch(count, is_strict=is_strict)
     first: dict[int, bool] = {}
     for node, answered in happenings:
         took = tally.mark_answered(NodeIndex(node)) if answered else tally.mark_lost(NodeIndex(node))
@@ -44,7 +44,7 @@ def test_quorum_state_follows_from_received_and_pending_responses(
     answers = sum(first.values())
     if answers >= count:
         expected = QuorumState.MET
-    elif demanded:
+    elif is_strict:
         expected = QuorumState.WAIT if answers + 3 - len(first) >= count else QuorumState.SHORT
     else:
         waiting = [node for node in range(3) if node not in first and responsive >> node & 1]
@@ -58,7 +58,7 @@ def test_releasing_a_batch_cancels_one_expected_response_per_peer() -> None:
         links.set(node, True)
         links.sent(node, 10.0)
     links.sent(NODES[2], 10.0)
-    tally = batch(2, demanded=False, awaited=0b011)
+    tally = batch(2, is_strict=False, awaited=0b011)
     tally.release(links)
     assert tally.awaited == 0
     links.heard(NODES[1], 10.1)
@@ -67,7 +67,7 @@ def test_releasing_a_batch_cancels_one_expected_response_per_peer() -> None:
 
 
 def test_a_retired_batch_waits_a_second_for_late_answers_and_never_longer_than_its_deadline() -> None:
-    early, late = batch(2, demanded=True), batch(2, demanded=True)
+    early, late = batch(2, is_strict=True), batch(2, is_strict=True)
     early.retire(11.0)
     first = early.deadline
     assert 11.0 + 0.9 * LINGER_SECONDS < first <= 11.0 + LINGER_SECONDS

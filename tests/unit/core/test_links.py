@@ -59,7 +59,7 @@ def test_peer_without_pending_requests_is_never_silent(links: Links) -> None:
 
 def test_peer_stays_silent_after_its_requests_are_abandoned(links: Links) -> None:
     links.sent(A, 1.0)
-    links.forgiven(A)
+    links.cancel_request(A)
     assert links.responsive(9.0) == 0b101
     links.heard(A, 9.0)
     assert links.responsive(99.0) == 0b111
@@ -103,9 +103,9 @@ def test_lagging_peer_gets_no_writes_until_half_its_backlog_is_acknowledged() ->
     links.sent(A, 0.0, MIB, 5)
     assert (links.writable(), links.reachable()) == (0b001, 0b011)
     links.heard(A, 1.0)
-    links.took(A, 2)
+    links.record_write_ack(A, 2)
     assert links.writable() == 0b001
-    links.took(A, 3)
+    links.record_write_ack(A, 3)
     assert links.writable() == 0b011
 
 
@@ -124,7 +124,7 @@ def test_small_writes_are_forgotten_as_they_are_acknowledged() -> None:
     links.set(A, True)
     for batch in range(1, 1000):
         links.sent(A, 0.0, 60, batch)
-        links.took(A, batch)
+        links.record_write_ack(A, batch)
         assert links.writable() == 0b011
 
 
@@ -136,7 +136,7 @@ def test_a_node_waits_for_its_own_disk_no_longer_than_for_the_quickest_peer(link
 def test_each_silence_is_reported_once_and_on_time(links: Links) -> None:
     links.sent(A, 1.0)
     links.sent(B, 1.2)
-    assert [links.look_ahead(now) for now in (1.4, 1.5, 1.6, 1.7, 9.0)] == [False, True, False, True, False]
+    assert [links.poll(now) for now in (1.4, 1.5, 1.6, 1.7, 9.0)] == [False, True, False, True, False]
     links.heard(A, 9.0)
     assert links.next_silence == 9.5
 
@@ -147,10 +147,10 @@ def test_a_peer_stays_silent_after_its_silence_was_reported(links: Links) -> Non
     masks = []
     for now in (1.4, 1.5, 1.6, 1.7, 9.0):
         before = links.responsive(now), links.readable(now)
-        links.look_ahead(now)
+        links.poll(now)
         assert (links.responsive(now), links.readable(now)) == before
         masks.append(before)
     assert masks == [(0b111, 0b111), (0b101, 0b101), (0b101, 0b101), (0b001, 0b101), (0b001, 0b101)]
     links.settled(A)
-    links.took(B, 1)
+    links.record_write_ack(B, 1)
     assert links.responsive(9.0) == 0b111

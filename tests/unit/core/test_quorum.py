@@ -26,7 +26,7 @@ SIX = ReplicaSet(tuple(NodeIndex(i) for i in range(6)), 0b111111, {"dc1": DC1, "
 
 def resolved(**asked: Any) -> Requirement:
     defaults: dict[str, Any] = {
-        "asked": None, "primaries": None, "level": None, "default": 2, "defaults_demanded": False,
+        "asked": None, "primaries": None, "level": None, "default": 2, "is_default_strict": False,
     }  # fmt: skip
     return requirement(replicas=SIX, local_dc="dc1", **{**defaults, **asked})
 
@@ -67,7 +67,7 @@ def test_an_unknown_level_and_a_level_beside_numbers_are_bad_requests() -> None:
 
 def test_explicit_quorum_is_strict_and_the_default_is_best_effort() -> None:
     assert resolved() == Requirement(((63, 2),), False)
-    assert resolved(defaults_demanded=True) == Requirement(((63, 2),), True)
+    assert resolved(is_default_strict=True) == Requirement(((63, 2),), True)
     assert resolved(asked=1) == Requirement(((63, 1),), True)
     assert resolved(primaries=3) == Requirement(((63, 3),), True)
     assert resolved(asked=4, primaries=3) == Requirement(((63, 4),), True)

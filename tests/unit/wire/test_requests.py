@@ -70,11 +70,11 @@ def test_single_operations_with_equal_options_share_columns() -> None:
         *puts, {"id": 9, "op": "put", "key": b"z", "value": b"", "w": 1}, {"id": 5, "op": "get", "key": b"k"}
     )
     assert refused == []
-    plain, demanded, gets = tick.requests
+    plain, is_strict, gets = tick.requests
     assert (plain.kind, plain.keyspace, plain.options) == ("put", "default", DEFAULT_OPTIONS)
     assert (plain.keys, plain.values, plain.contexts) == ([b"k0", b"k1", b"k2"], [b"v"] * 3, [b"", b"c", b"cc"])
     assert ([call.id for call in plain.calls], plain.slots) == ([0, 1, 2], [0, 0, 0])
-    assert (demanded.options.w, gets.kind, gets.values) == (1, "get", [])
+    assert (is_strict.options.w, gets.kind, gets.values) == (1, "get", [])
 
 
 def test_a_batch_is_one_call_with_a_slot_for_each_key() -> None:

@@ -131,7 +131,7 @@ class Coordinator:
             primaries=options.pr if reading else options.pw,
             level=options.cl,
             default=keyspace.r if reading else keyspace.w,
-            defaults_demanded=keyspace.availability == "quorum",
+            is_default_strict=keyspace.availability == "quorum",
             replicas=replicas,
             local_dc=self._links.dc,
         )
@@ -174,7 +174,7 @@ class Coordinator:
             except ClientError as error:
                 self.answers.fail(located.columns, error, 0.0, out)
                 continue
-            if not required.demanded and not required.met_by(responsive):
+            if not required.is_strict and not required.met_by(responsive):
                 located = self._fallbacks.add_fallbacks(located, required, is_read, now)
             refusal = required.refusal(located.replicas.mask & alive)
             if refusal is None:

@@ -65,7 +65,7 @@ class Explainer:
             "ring_position": partition / topology.partitions,
             "coordinator": topology.members[self._me].name,
             "required": batch.requirement.needed,
-            "demanded": batch.requirement.demanded,
+            "demanded": batch.requirement.is_strict,
             "replicas": replicas,
             "merge": "one answer" if len(answers) == 1 else "equal" if _equal(answers) else "merged",
             "siblings": 0 if record is None else live_count(record, wall_ms),

@@ -115,7 +115,7 @@ class Forwarder:
         """Fail the batches whose deadline has passed."""
         for batch_id, batch in list(self.open.items()):
             if now >= batch.deadline:
-                self._links.forgiven(batch.peer)
+                self._links.cancel_request(batch.peer)
                 self._time_out(batch_id, batch, "the deadline passed", now, out)
             else:
                 self._alarm.wake_by(batch.deadline)

@@ -350,7 +350,7 @@ class ReadCoordinator:
     def _quorum_missed(self, batch: ReadBatch, cause: str, now: float, wall_ms: int, out: Effects) -> None:
         if batch.lacks_local_versions():
             cause = "this node's disk has not synced the newest version"
-        elif batch.answered and not batch.requirement.demanded:
+        elif batch.answered and not batch.requirement.is_strict:
             self._complete(batch, now, wall_ms, out)
             return
         batch.replied = True

@@ -145,7 +145,7 @@ class Replies:
         """
         acks, replicas = batch.answered.bit_count(), batch.replicas
         degraded = not batch.requirement.met_by(batch.answered)
-        if batch.requirement.demanded:
+        if batch.requirement.is_strict:
             target = keyspace.r if batch.columns.kind in ("get", "scan") else keyspace.w
             alive = (self._links.responsive(now) & replicas.mask).bit_count()
             degraded = max(acks, alive) < needed_for(target, replicas, self._links.dc)

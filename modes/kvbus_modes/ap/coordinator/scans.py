@@ -314,7 +314,7 @@ class ScanCoordinator:
                 self._enqueue(batch)
                 out.wake(now)
                 return
-            elif verdict is QuorumState.SHORT and (not batch.answers or batch.requirement.demanded):
+            elif verdict is QuorumState.SHORT and (not batch.answers or batch.requirement.is_strict):
                 timeout = RequestTimeout("too few replicas answered", details={"cause": "replicas"})
                 self._fail(batch, batch.too_few_replicas_error() if batch.damage else timeout, now, out)
             else:

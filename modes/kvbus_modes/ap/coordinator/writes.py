@@ -231,11 +231,11 @@ class WriteCoordinator:
             # This node does not count as a replica for these keys. Any records that it has stored will be handed off to
             # the owners.
             batch.awaited &= ~(1 << self._me)
-        elif keyspace.typed and self._replica.is_filling and None in columns.contexts and not versions.again:
+        elif keyspace.typed and self._replica.is_rebuilding and None in columns.contexts and not versions.again:
             # A removal relies on its quorum to know the earlier writes, which this node may have lost. If no other
             # replica is available, a best-effort write still succeeds.
             others = batch.awaited & ~(1 << self._me)
-            if others or requirement.demanded:
+            if others or requirement.is_strict:
                 batch.awaited = others
         batch.lost = located.replicas.mask & ~batch.awaited
         self.open[batch.id] = batch
@@ -245,7 +245,7 @@ class WriteCoordinator:
         if None in columns.contexts and not versions.again:
             flags |= REPLACES | WITH_VALUES if keyspace.typed else REPLACES
         self._send(batch, flags, digest + payload, now, out)
-        if self._replica.is_filling and flags & REPLACES and requirement.demanded and not keyspace.typed:
+        if self._replica.is_rebuilding and flags & REPLACES and requirement.is_strict and not keyspace.typed:
             self._discount_deletes(batch)
         if lsn is None:
             self._check_quorums(batch, now, out)
@@ -407,7 +407,7 @@ class WriteCoordinator:
         The reply is a ``degraded`` success if the quorum was best-effort and at least one replica has the write on
         disk. Otherwise it is a ``timeout`` error.
         """
-        if batch.answered and not batch.requirement.demanded:
+        if batch.answered and not batch.requirement.is_strict:
             self._complete(batch, now, out)
             return
         batch.replied = True

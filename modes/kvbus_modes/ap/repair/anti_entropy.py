@@ -97,7 +97,7 @@ class AntiEntropy:
         self._shared.clear()
         self._shared.update(self._shared_partitions())
         self._filling.renew()
-        self._to_repeat = list(self._shared) if self._replica.is_filling else []
+        self._to_repeat = list(self._shared) if self._replica.is_rebuilding else []
         changes, moving = (
             self._replica.changes,
             {partition for partition, _, _ in pending_moves(self._topology.state)},
@@ -120,7 +120,7 @@ class AntiEntropy:
         """
         if REPAIR_JOB in tick.jobs:
             self.trees.expire_old(tick.now)
-        if tick.is_filling and not self._replica.is_filling:
+        if tick.is_rebuilding and not self._replica.is_rebuilding:
             self._filling.begin()
             self._to_repeat = list(self._shared)
         is_ordered = REPAIR_NOW in tick.jobs
@@ -139,14 +139,14 @@ class AntiEntropy:
             if self._links.writable() >> peer & 1 and (missed := self._hints.take(peer)):
                 self._metrics.hint_replays_total += len(missed)
                 self._background.begin(HAND_OFF, peer, self._replay_hints(missed), out, urgent=True)
-        is_filling = self._replica.is_filling
+        is_rebuilding = self._replica.is_rebuilding
         for peer in self._shared:
             if peer in back:
                 self._far.reconnected(peer)
             elif REPAIR_JOB in tick.jobs:
                 self._far.begin_round(peer)
-            if (peer > self._me or is_filling) and (is_due or tick.is_filling or peer in back):
-                is_urgent = is_filling or is_ordered or (peer in back and not self._far.is_remote(peer))
+            if (peer > self._me or is_rebuilding) and (is_due or tick.is_rebuilding or peer in back):
+                is_urgent = is_rebuilding or is_ordered or (peer in back and not self._far.is_remote(peer))
                 self.exchange(peer, out, urgent=is_urgent)
             for partition in tick.repairs:
                 if peer > self._me and partition in self._shared[peer] and self._links.reachable() >> peer & 1:
@@ -169,7 +169,7 @@ class AntiEntropy:
                 self.exchange(peer, out, urgent=True)
             self._to_repeat = [peer for peer in self._to_repeat if peer in busy]
         if self._filling.is_complete() and all(move.source != self._me for move in self._topology.state.moves.values()):
-            self._replica.is_filling = False
+            self._replica.is_rebuilding = False
 
     def exchange(self, peer: NodeIndex, out: Effects, *, urgent: bool) -> None:
         """Start an exchange with ``peer``, unless it is unreachable or an exchange is already running.
@@ -257,7 +257,7 @@ class AntiEntropy:
     def _exchange(self, peer: NodeIndex, is_all: bool) -> Work:
         is_whole, compared, rollbacks = True, list[bytes](), self._replica.rollbacks
         for keyspace in list(self._keyspaces.values()):
-            if self._replica.is_filling:
+            if self._replica.is_rebuilding:
                 yield from self._filling.stream_from(peer, keyspace)
                 compared += self._filling.comparable_heads(peer, keyspace)
             for partition in (yield from self.differing(keyspace, peer)):
@@ -376,7 +376,7 @@ class AntiEntropy:
 
     def _serve_changed(self, head: bytes) -> Work:
         name, keys = self._replica.changes.listed.setdefault(head, (next(self._list_names), set()))
-        lacks = frames.LACKS if self._replica.is_filling else b""
+        lacks = frames.LACKS if self._replica.is_rebuilding else b""
         try:
             for key in sorted(keys):
                 self._replica.multi_get([key])

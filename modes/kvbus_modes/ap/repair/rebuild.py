@@ -58,7 +58,7 @@ class Rebuild:
 
     def begin(self) -> None:
         """Start a rebuild and discard any earlier progress."""
-        self._replica.is_filling = True
+        self._replica.is_rebuilding = True
         self._source.clear()
         self._compared.clear()
         self._rebuilt.clear()

@@ -228,7 +228,7 @@ class TwoRounds(ABC):
     def _unavailable(self) -> int:
         """Return the mask of the members that cannot be asked, including this node if it is rebuilding."""
         away = sum(1 << peer for peer in self._others()) & ~self._context.links.reachable()
-        return away | self._replica.is_filling << self._context.me
+        return away | self._replica.is_rebuilding << self._context.me
 
     def _others(self) -> list[NodeIndex]:
         return [node for node in self._context.topology.state.living() if node != self._context.me]

@@ -273,7 +273,7 @@ class Repairs:
         self.open.pop(repair.id, None)
         for node in repair.others.nodes:
             if repair.awaited >> node & 1:
-                self._links.forgiven(node)
+                self._links.cancel_request(node)
         repair.awaited = 0
         if repair is self._background:
             self._background = None

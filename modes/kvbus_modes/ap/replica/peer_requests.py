@@ -59,10 +59,10 @@ class PeerRequestHandler:
         else:
             if head.flags & frames.COUNTS and (not_owned := self._ownership.refused(keys, head.epoch)):
                 damaged = sorted({*damaged, *not_owned})
-            if self._replica.is_filling and head.flags & frames.WITH_VALUES:
+            if self._replica.is_rebuilding and head.flags & frames.WITH_VALUES:
                 # A typed removal relies on its quorum to report the earlier writes, which this node may have lost.
                 damaged = list(range(len(keys)))
-            elif self._replica.is_filling and head.flags & frames.REPLACES:
+            elif self._replica.is_rebuilding and head.flags & frames.REPLACES:
                 # So does a delete without a context. A put that misses a version only leaves a sibling.
                 damaged = sorted({*damaged, *deletes_among(records)})
             reported = kept if head.flags & frames.REPLACES else {}
@@ -93,7 +93,7 @@ class PeerRequestHandler:
             self._repairs.after_read(keys, records)
         if refused := self._ownership.refused(keys, head.epoch):
             records, flags = mark_unreadable(records, refused), flags | frames.MOVES
-        if self._replica.is_filling:
+        if self._replica.is_rebuilding:
             flags |= frames.MOVES
         answer = self._head(frames.READ_ANSWER, head.batch, flags) + pack_column(frames.fitting_prefix(records)) + path
         # A READ without keys is a probe. It waits for all writes, so that its response shows that the disk works.
@@ -108,7 +108,7 @@ class PeerRequestHandler:
             PeerProtocolError: The frame violates the protocol.
         """
         start, end, prefix, limit = frames.read_scan(frame)
-        is_moving = self._replica.is_filling or self._ownership.refuses_any(partitions_of(start, end), head.epoch)
+        is_moving = self._replica.is_rebuilding or self._ownership.refuses_any(partitions_of(start, end), head.epoch)
         reverse = bool(head.flags & frames.REVERSE)
         try:
             found = UNREADABLE_RANGE if is_moving else collect(self._replica, start, end, prefix, limit, reverse)

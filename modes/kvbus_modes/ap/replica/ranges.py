@@ -64,7 +64,7 @@ def collect(replica: Replica, start: bytes, end: bytes, prefix: bytes, limit: in
 
     With ``reverse``, the records are taken from the end of the range. The result is in ascending order in either case.
     """
-    if replica.is_filling:
+    if replica.is_rebuilding:
         return UNREADABLE_RANGE
     keys: list[bytes] = []
     records: list[bytes] = []

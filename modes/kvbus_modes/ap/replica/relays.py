@@ -138,6 +138,6 @@ def _is_met_locally(requirement: Requirement, local_mask: int, responsive: int) 
     The result is always False for a strict quorum that remote nodes count towards. If a local node fails during the
     write, that quorum needs acknowledgements from the remote nodes.
     """
-    if requirement.demanded and any(mask & ~local_mask for mask, _ in requirement.clauses):
+    if requirement.is_strict and any(mask & ~local_mask for mask, _ in requirement.clauses):
         return False
     return requirement.met_by(local_mask & responsive)

@@ -48,7 +48,7 @@ class Replica:
         metrics: Metrics,
         lease: EpochLease,
         *,
-        is_filling: bool = False,
+        is_rebuilding: bool = False,
         change_log: ChangeLog | None = None,
         confirmed_ms: Callable[[int], int] = lambda time_ms: time_ms,
     ) -> None:
@@ -65,7 +65,7 @@ class Replica:
         # The mask of the nodes that this replica has not been compared with since their links recovered.
         self.uncompared = 0
         # Whether the replica is rebuilding. It then serves no reads, because a missing key may exist elsewhere.
-        self.is_filling = is_filling
+        self.is_rebuilding = is_rebuilding
         self.multi_get = engine.multi_get
         self.scan = engine.scan
         self.iterate = partial(iterate, engine)
@@ -158,7 +158,7 @@ class Replica:
 
         An unreadable record is returned as ``UNREADABLE``. The reason is empty if all records are readable.
         """
-        if self.is_filling:
+        if self.is_rebuilding:
             return [UNREADABLE] * len(keys), REBUILDING
         try:
             return self._engine.multi_get(keys), ""

@@ -112,7 +112,7 @@ class Replicas:
 
     def begin(self, now: float, output: Output) -> None:
         """Start all replicas and their election timers."""
-        may_have_lost_votes = self._log.lost_votes or self._context.is_filling or self._context.is_copy
+        may_have_lost_votes = self._log.lost_votes or self._context.is_rebuilding or self._context.is_copy
         self.moves.apply_topology(now, output, may_have_lost_votes=may_have_lost_votes)
         if may_have_lost_votes:
             self._unrecorded_lost_votes = dict.fromkeys(self.moves.replicas_with_votes())
@@ -169,7 +169,7 @@ class Replicas:
                 group.persisted(tick.persisted, tick.now, output)
                 if not group.log.is_unsynced(tick.persisted):
                     del self._unsynced[number]
-        if tick.is_filling:
+        if tick.is_rebuilding:
             self._unrecorded_lost_votes, self.moves.target.may_have_lost_votes = (
                 dict.fromkeys(self.moves.replicas_with_votes()),
                 True,
