@@ -85,9 +85,9 @@ class Controller:
             self._continue_changes(view, now)
             self._record_sample(view, now)
             # A cluster cannot have fewer nodes than its replication factor.
-            least = max(self._rules.min, view.copies)
-            stride, nodes = view.copies if view.copysets else 1, len(view.staying)
-            rules = replace(self._rules, min=least, max=max(self._rules.max, least), stride=stride)
+            min_nodes = max(self._rules.min, view.replicas)
+            stride, nodes = view.replicas if view.copysets else 1, len(view.staying)
+            rules = replace(self._rules, min=min_nodes, max=max(self._rules.max, min_nodes), stride=stride)
             if self._goal is not None and not 0 < abs(self._goal - nodes) <= stride:
                 self._goal = None
             decision = decide(rules, self._history, now, self._goal)
@@ -101,14 +101,19 @@ class Controller:
         return decision
 
     def _record_sample(self, view: View, now: float) -> None:
-        away = ", ".join(f"{member.name} is {member.status}" for member in view.living if member.status != "up")
+        unavailable = ", ".join(f"{member.name} is {member.status}" for member in view.current if member.status != "up")
         changes = [f"{name} has not joined yet" for name in self._provider.starting(view)]
-        changes += [f"{member.name} is leaving" for member in view.living if member.is_leaving]
+        changes += [f"{member.name} is leaving" for member in view.current if member.is_leaving]
         changes += [f"{name} has left and is about to be stopped" for name in self._left_at]
         changes += [f"{view.moving} replicas are being rebalanced"] if view.moving else []
         self._history.append(
             Sample(
-                at=now, nodes=len(view.staying), load=view.load, disk=view.disk, away=away, change=", ".join(changes)
+                at=now,
+                nodes=len(view.staying),
+                load=view.load,
+                disk=view.disk,
+                unavailable=unavailable,
+                change=", ".join(changes),
             )
         )
         while len(self._history) > 1 and self._history[1].at <= now - self._rules.window_seconds:
@@ -138,7 +143,7 @@ class Controller:
         self._cluster.leave(name)
         self._report(f"{name} is leaving: {decision.reason}")
 
-    def _add(self, name: str, view: View, now: float, why: str = " again: it has not joined yet") -> None:
+    def _add(self, name: str, view: View, now: float, reason: str = " again: it has not joined yet") -> None:
         self._requested_at[name] = now
         self._provider.add(name, view)
-        self._report(f"{name} was started{why}")
+        self._report(f"{name} was started{reason}")

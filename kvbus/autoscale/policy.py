@@ -60,7 +60,7 @@ class Sample:
     """The mean utilisation of the nodes' event loops since the previous sample, or None if it is unknown."""
     disk: float = 0.0
     """The highest disk utilisation of any node, as a fraction of the space that is available to its data."""
-    away: str = ""
+    unavailable: str = ""
     """A description of the members that are suspect or down."""
     change: str = ""
     """A description of the changes in progress: nodes that are joining or leaving, and rebalancing."""
@@ -92,15 +92,15 @@ def decide(rules: Rules, history: Sequence[Sample], now: float, goal: int | None
     ``goal`` is the size at which a resize in progress ends.
     """
     last = history[-1]
-    if last.away:
-        return Decision(0, "member away", f"{last.away}: scaling is suspended until all members are up")
+    if last.unavailable:
+        return Decision(0, "member away", f"{last.unavailable}: scaling is suspended until all members are up")
     if last.change:
         return Decision(0, "change under way", last.change)
     if goal is not None and goal != last.nodes:
         return Decision(1 if goal > last.nodes else -1, "resizing", f"the cluster is being resized to {goal} nodes")
-    quiet = now - _changed_at(history)
-    if quiet < rules.pause:
-        return Decision(0, "pause", f"membership has been stable for {quiet:.0f} s of {rules.pause:.0f} s")
+    stable_seconds = now - _changed_at(history)
+    if stable_seconds < rules.pause:
+        return Decision(0, "pause", f"membership has been stable for {stable_seconds:.0f} s of {rules.pause:.0f} s")
     if last.nodes < rules.min:
         return Decision(1, "below min", f"the cluster has {last.nodes} nodes, fewer than min ({rules.min})")
     if last.nodes > rules.max:
@@ -139,11 +139,11 @@ def _describe_load(rules: Rules, sample: Sample) -> str:
     return f"{sample.nodes} nodes are {load:.0%} busy; {count} needed for {rules.target:.0%}"
 
 
-def _true_since(history: Sequence[Sample], holds: Callable[[Sample], bool]) -> float:
-    """Return the time since which the condition ``holds`` has been true without interruption."""
+def _true_since(history: Sequence[Sample], condition: Callable[[Sample], bool]) -> float:
+    """Return the time since which the condition ``condition`` has been true without interruption."""
     begin = history[-1].at
     for sample in reversed(history):
-        if not holds(sample):
+        if not condition(sample):
             break
         begin = sample.at
     return begin

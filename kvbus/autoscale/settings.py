@@ -23,10 +23,10 @@ _UNITS = {"": 1, "s": 1, "m": 60, "h": 3600}
 
 def _seconds(given: object) -> object:
     """Parse a duration such as ``90s``, ``2m`` or ``1h``. A bare number is in seconds."""
-    found = _DURATION.fullmatch(given) if isinstance(given, str) else None
-    if isinstance(given, str) and found is None:
+    match = _DURATION.fullmatch(given) if isinstance(given, str) else None
+    if isinstance(given, str) and match is None:
         raise ValueError("should be a duration such as 90s, 2m or 1h")
-    return float(found[1]) * _UNITS[found[2]] if found else given
+    return float(match[1]) * _UNITS[match[2]] if match else given
 
 
 _PROVIDERS_BY_SETTING = {

@@ -41,7 +41,7 @@ class View:
     """All current and former members, oldest first."""
     moving: int = 0
     """The number of replicas that are being moved between nodes."""
-    copies: int = 1
+    replicas: int = 1
     """The replication factor."""
     dcs: Mapping[str, int] = field(default_factory=dict[str, int])
     """The number of replicas in each data centre."""
@@ -52,19 +52,19 @@ class View:
     disk: float = 0.0
 
     @property
-    def living(self) -> list[Member]:
+    def current(self) -> list[Member]:
         """The members that have not left."""
         return [member for member in self.members if not member.is_gone]
 
     @property
     def staying(self) -> list[Member]:
         """The members that hold data and are not leaving. This excludes witnesses, which the autoscaler ignores."""
-        return [member for member in self.living if not (member.is_leaving or member.is_witness)]
+        return [member for member in self.current if not (member.is_leaving or member.is_witness)]
 
     def has_left(self, name: str) -> bool:
         """Return True if a former member had this name and no current member has it."""
-        found = [member.is_gone for member in self.members if member.name == name]
-        return bool(found) and all(found)
+        gone_flags = [member.is_gone for member in self.members if member.name == name]
+        return bool(gone_flags) and all(gone_flags)
 
 
 def read_members(topology: Mapping[str, object]) -> tuple[Member, ...]:
@@ -86,8 +86,10 @@ def read_members(topology: Mapping[str, object]) -> tuple[Member, ...]:
 
 def disk_utilisation(stats: Mapping[str, int]) -> float:
     """Return the disk usage as data size / (data size + free space), which ignores other programs' files."""
-    held = stats.get("engine_table_bytes", 0) + stats.get("engine_log_bytes", 0)
-    return held / (held + (stats["disk_free_mib"] << 20)) if held and "disk_free_mib" in stats else 0.0
+    data_bytes = stats.get("engine_table_bytes", 0) + stats.get("engine_log_bytes", 0)
+    return (
+        data_bytes / (data_bytes + (stats["disk_free_mib"] << 20)) if data_bytes and "disk_free_mib" in stats else 0.0
+    )
 
 
 class UtilisationTracker:
@@ -132,7 +134,7 @@ class ClusterMonitor:
         self._expected = expected
         self._cluster = ""
         self._known: Expected = ANY_MEMBER
-        self._busy = UtilisationTracker()
+        self._utilisation = UtilisationTracker()
 
     def observe(self) -> View:
         """Fetch the topology and the statistics of each member.
@@ -143,25 +145,25 @@ class ClusterMonitor:
         with self._client() as client:
             self._cluster, topology = str(client.hello()["cluster"]), client.topology()
         members = read_members(topology)
-        living = [member for member in members if not member.is_gone]
+        current = [member for member in members if not member.is_gone]
         self._known = {
             member.client: MemberId(self._cluster, member.name, member.node_id)
-            for member in living
+            for member in current
             if member.client is not None
         }
-        holders = [member for member in living if not member.is_witness]
-        answers = [self._ask(member.client, member) for member in holders if member.client is not None]
-        loads = [load for load, _ in filter(None, answers) if load is not None]
+        holders = [member for member in current if not member.is_witness]
+        usages = [self._query_usage(member.client, member) for member in holders if member.client is not None]
+        loads = [load for load, _ in filter(None, usages) if load is not None]
         owners = cast("Sequence[Sequence[int]]", topology["owners"])
         return View(
             cluster=self._cluster,
             members=members,
             moving=len(cast("Sequence[object]", topology.get("moving", ()))),
-            copies=max(map(len, owners)),
+            replicas=max(map(len, owners)),
             dcs=Counter(members[node].dc for node in max(owners, key=len)),
             copysets=topology.get("copysets") is True,
-            load=sum(loads) / len(loads) if loads and None not in answers else None,
-            disk=max((disk for _, disk in filter(None, answers)), default=0.0),
+            load=sum(loads) / len(loads) if loads and None not in usages else None,
+            disk=max((disk for _, disk in filter(None, usages)), default=0.0),
         )
 
     def leave(self, name: str) -> None:
@@ -180,7 +182,7 @@ class ClusterMonitor:
         expected = {**self._known, **given, **self._expected()}
         return Client(list(expected), deadline_ms=_DEADLINE_MS, expected=expected, key=self._key)
 
-    def _ask(self, address: str, member: Member) -> tuple[float | None, float] | None:
+    def _query_usage(self, address: str, member: Member) -> tuple[float | None, float] | None:
         """Return a member's utilisation since the last poll and its disk usage, or None if it does not respond."""
         expected = {address: MemberId(name=member.name, node_id=member.node_id)}
         try:
@@ -190,4 +192,4 @@ class ClusterMonitor:
                 stats = cast("Mapping[str, int]", client.stats())
         except ClientError:
             return None
-        return self._busy.update(f"{member.name} {member.node_id}", monotonic(), stats), disk_utilisation(stats)
+        return self._utilisation.update(f"{member.name} {member.node_id}", monotonic(), stats), disk_utilisation(stats)

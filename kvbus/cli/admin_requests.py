@@ -47,8 +47,8 @@ def members(folder: Path | None, connect: str | None) -> dict[str, Target]:
     Raises:
         Unreachable: No node responds.
     """
-    with connected(folder, connect, DEFAULT_KEYSPACE) as link:
-        return {node.name: link.target(node) for node in link.members}
+    with connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+        return {node.name: connection.target(node) for node in connection.members}
 
 
 def current_and_former_members(folder: Path | None, connect: str | None) -> dict[str, Target]:
@@ -59,13 +59,13 @@ def current_and_former_members(folder: Path | None, connect: str | None) -> dict
     Raises:
         Unreachable: No node responds.
     """
-    found = members(folder, connect)
+    targets = members(folder, connect)
     if folder is None or connect is not None:
-        return found
-    cluster = next(iter(found.values())).member.cluster
+        return targets
+    cluster = next(iter(targets.values())).member.cluster
     key = key_for(folder, connect)
-    gone = [node for node in ClusterFolder(folder).nodes() if node.name not in found and node.is_running()]
-    return found | {node.name: Target(node.client, MemberId(cluster, node.name, ""), key) for node in gone}
+    former = [node for node in ClusterFolder(folder).nodes() if node.name not in targets and node.is_running()]
+    return targets | {node.name: Target(node.client, MemberId(cluster, node.name, ""), key) for node in former}
 
 
 def broadcast(nodes: Mapping[str, Target], operation: str, fields: Mapping[str, object]) -> list[NodeResult]:
@@ -83,42 +83,42 @@ def _send_request(operation: str, fields: Mapping[str, object], name: str, targe
 
     address, member, key = target
     if not listens(address):
-        is_gone = is_refused(address)
-        why = "is not running" if is_gone else f"cannot be reached at {address}"
-        return NodeResult(name, error=Unreachable(f"{name} {why}"), is_stopped=is_gone)
+        is_stopped = is_refused(address)
+        reason = "is not running" if is_stopped else f"cannot be reached at {address}"
+        return NodeResult(name, error=Unreachable(f"{name} {reason}"), is_stopped=is_stopped)
     try:
         expected = {address: member}
         with Client(address, routing="direct", deadline_ms=_DEADLINE_MS, expected=expected, key=key) as client:
             reply = client.admin(operation, fields)
     except ClientError as error:
         if error.code in _NO_RESPONSE_CODES:
-            why = "it may be paused, or another process may be using its address"
-            message = f"{name} did not respond within {_DEADLINE_MS // 1000} s ({why})"
+            reason = "it may be paused, or another process may be using its address"
+            message = f"{name} did not respond within {_DEADLINE_MS // 1000} s ({reason})"
             error = type(error)(message, definite=error.definite)
         return NodeResult(name, error=error)
     return NodeResult(name, reply)
 
 
-def require_accepted(answers: Sequence[NodeResult]) -> list[str]:
+def require_accepted(results: Sequence[NodeResult]) -> list[str]:
     """Return the names of the nodes that accepted the request.
 
     Raises:
         ClientError: The request failed on all nodes. The error is the first rejection, or the first error if no node
             responded.
     """
-    took = [answer.node for answer in answers if answer.error is None]
-    errors = [answer.error for answer in answers if answer.error is not None]
-    if errors and not took:
+    accepted = [result.node for result in results if result.error is None]
+    errors = [result.error for result in results if result.error is not None]
+    if errors and not accepted:
         raise next((error for error in errors if error.code not in _NO_RESPONSE_CODES), errors[0])
-    return took
+    return accepted
 
 
-def failures(answers: Sequence[NodeResult]) -> list[dict[str, str]]:
+def failures(results: Sequence[NodeResult]) -> list[dict[str, str]]:
     """Return the name and the error of each node on which the request failed, for JSON output."""
     return [
-        {"node": answer.node, "code": answer.error.code, "message": answer.error.message}
-        for answer in answers
-        if answer.error is not None
+        {"node": result.node, "code": result.error.code, "message": result.error.message}
+        for result in results
+        if result.error is not None
     ]
 
 

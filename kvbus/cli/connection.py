@@ -170,22 +170,22 @@ def _connects(address: str) -> bool | None:
     Return None if the host does not respond or cannot be resolved.
     """
     host, _, port = address.removeprefix("tcp://").rpartition(":")
-    found: list[bool] = []
+    results: list[bool] = []
 
     def connect() -> None:
         try:
             socket.create_connection((host.strip("[]"), int(port)), _CONNECT_SECONDS).close()
         except ConnectionRefusedError:
-            found.append(False)
+            results.append(False)
         except (OSError, OverflowError, UnicodeError):
             return
         else:
-            found.append(True)
+            results.append(True)
 
     thread = Thread(target=connect, daemon=True)
     thread.start()
     thread.join(_LOOK_UP_SECONDS)
-    return found[0] if found else None
+    return results[0] if results else None
 
 
 def moving_replicas(topology: Mapping[str, object]) -> Sequence[tuple[int, int | None, int]]:
@@ -210,17 +210,17 @@ class Progress(NamedTuple):
         ``leaving`` names the nodes that are being decommissioned, and ``stats`` holds each node's statistics.
         """
         verb = "is" if len(leaving) == 1 else "are"
-        whose = f"{', '.join(leaving)} {verb} leaving; " if leaving else ""
+        prefix = f"{', '.join(leaving)} {verb} leaving; " if leaving else ""
         if leaving and not self.moving:
-            return f"{whose}all replicas have moved, and their old copies are being removed"
+            return f"{prefix}all replicas have moved, and their old copies are being removed"
         if not self.moving:
             return ""
-        said = f"{whose}{self.moving} of {self.replicas} replicas are still to move"
+        description = f"{prefix}{self.moving} of {self.replicas} replicas are still to move"
         if copied := sum(each.get("copied_replicas", 0) for each in stats):
-            said += f", {copied} of them copied already"
+            description += f", {copied} of them copied already"
         if seconds := max((each.get("copying_seconds_left", 0) for each in stats), default=0):
-            said += f"; about {seconds} s left" if seconds < 120 else f"; about {round(seconds / 60)} min left"
-        return said
+            description += f"; about {seconds} s left" if seconds < 120 else f"; about {round(seconds / 60)} min left"
+        return description
 
 
 NO_REBALANCING = Progress(0, 0)
@@ -337,32 +337,34 @@ def connected(
     """
     from kvbus.client import Unreachable
 
-    tried = addresses(folder, connect)
+    candidates = addresses(folder, connect)
     folder, connect = cluster_location(folder, connect)
     expected = expected_members(folder, connect)
-    for number, address in enumerate(tried):
+    for number, address in enumerate(candidates):
         if listens(address):
-            with _opened(tried[number:], expected, keyspace, routing, key_for(folder, connect)) as link:
-                yield link
+            with _opened(candidates[number:], expected, keyspace, routing, key_for(folder, connect)) as connection:
+                yield connection
             return
     start = f"start them: kvbus cluster up --dir {shell_word(folder)}" if connect is None else "start one"
-    raise Unreachable(f"no node listens at {', '.join(tried)}; {start}, or give other addresses")
+    raise Unreachable(f"no node listens at {', '.join(candidates)}; {start}, or give other addresses")
 
 
 @contextmanager
 def connected_to(target: Target) -> Generator[ClusterConnection]:
     """Connect to one specific node, and reject any other process that responds at its address."""
-    with _opened([target.address], {target.address: target.member}, DEFAULT_KEYSPACE, "direct", target.key) as link:
-        yield link
+    with _opened(
+        [target.address], {target.address: target.member}, DEFAULT_KEYSPACE, "direct", target.key
+    ) as connection:
+        yield connection
 
 
 @contextmanager
 def _opened(
-    tried: Sequence[str], expected: Expected, keyspace: str, routing: Routing, key: str | Path | None
+    candidates: Sequence[str], expected: Expected, keyspace: str, routing: Routing, key: str | Path | None
 ) -> Generator[ClusterConnection]:
     from kvbus.client import Client
 
-    hosts = ",".join(each.removeprefix("tcp://") for each in tried)
+    hosts = ",".join(each.removeprefix("tcp://") for each in candidates)
     url = f"kvbus://{hosts}/{quote(keyspace, safe='', errors='replace')}"
     with Client.from_url(url, routing=routing, expected=expected, key=key) as client:
-        yield ClusterConnection(client, keyspace, tried[0], key)
+        yield ClusterConnection(client, keyspace, candidates[0], key)

@@ -67,9 +67,9 @@ def one_line_for_each_error() -> Generator[None]:
     except Exception as error:
         if sys.flags.dev_mode:
             raise
-        place = extract_tb(error.__traceback__)[-1]
-        said = " ".join(f"{type(error).__name__}: {error}".split())
-        print_stderr(f"kvbus: this is a bug, please report it: {said} ({place.filename}:{place.lineno})")
+        frame = extract_tb(error.__traceback__)[-1]
+        message = " ".join(f"{type(error).__name__}: {error}".split())
+        print_stderr(f"kvbus: this is a bug, please report it: {message} ({frame.filename}:{frame.lineno})")
     else:
         return
     sys.exit(EXIT_ERROR)

@@ -53,9 +53,9 @@ def _placeholders_for(param: object) -> dict[str, str]:
     return dict.fromkeys(_PLACEHOLDERS, "") if isinstance(param, TyperArgument) else _PLACEHOLDERS
 
 
-def _plain_type(display: Any, said: dict[str, str], ctx: Any) -> Any:
+def _plain_type(display: Any, placeholders: dict[str, str], ctx: Any) -> Any:
     shown = display(ctx)
-    return said.get(shown, shown)
+    return placeholders.get(shown, shown)
 
 
 def use_plain_help(app: Typer) -> None:

@@ -48,11 +48,11 @@ class LazyGroup(SuggestingGroup):
     def load(self, name: str) -> Any:
         """Import and return the command or group called ``name``."""
         module, _, attribute = self._sources[name].partition(":")
-        found = getattr(import_module(f"kvbus.cli.{module}"), attribute)
+        command = getattr(import_module(f"kvbus.cli.{module}"), attribute)
         parent = typer.Typer()
-        if isinstance(found, typer.Typer):
-            parent.add_typer(found, name=name)
+        if isinstance(command, typer.Typer):
+            parent.add_typer(command, name=name)
         else:
-            parent.command(name)(found)
+            parent.command(name)(command)
         use_plain_help(parent)
         return get_group(parent).commands[name]

@@ -31,7 +31,7 @@ EXIT_INTERRUPTED = 130
 DEGRADED_WRITE = "degraded: too few of the key's owners responded to meet the keyspace's quorum"
 _PIPED_WIDTH = 120
 _GAP = 3
-_LEAST_WIDTH = 8
+_MIN_WIDTH = 8
 _PROGRESS_AFTER_SECONDS = 1.0
 _PRINTERS = ("rich.", "typer.", "kvbus.cli.error_handling")
 
@@ -65,11 +65,11 @@ def size_text(size_bytes: int) -> str:
     return decimal(size_bytes)
 
 
-def no_match_message(prefix: bytes, keyspace: str, ways: str) -> str:
-    """Return the message for a prefix that matches no key. ``ways`` suggests what the user may have meant."""
+def no_match_message(prefix: bytes, keyspace: str, advice: str) -> str:
+    """Return the message for a prefix that matches no key. ``advice`` suggests what the user may have meant."""
     if b"*" in prefix:
-        ways = "wildcards are not supported, so give only the prefix"
-    return f"no key in {keyspace} begins with '{readable(prefix)}'; {ways}"
+        advice = "wildcards are not supported, so give only the prefix"
+    return f"no key in {keyspace} begins with '{readable(prefix)}'; {advice}"
 
 
 def exit_code(error: KvbusError) -> int:
@@ -192,11 +192,11 @@ def table(
     columns = [[heading, *(str(row[n]) for row in rows)] for n, heading in enumerate(headings)]
     natural = [max(map(cell_len, column)) for column in columns]
     is_elastic = [heading in cut or heading in wrapped for heading in headings]
-    least = [
-        width if not elastic else min(width, _LEAST_WIDTH if not does_fold else _longest_word(column))
+    min_widths = [
+        width if not elastic else min(width, _MIN_WIDTH if not does_fold else _longest_word(column))
         for width, elastic, does_fold, column in zip(natural, is_elastic, folds, columns, strict=True)
     ]
-    widths = _fitted(natural, least, screen.width - _GAP * (len(headings) - 1))
+    widths = _fitted(natural, min_widths, screen.width - _GAP * (len(headings) - 1))
     drawn = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False, header_style="bold")
     for number, heading in enumerate(headings):
         given = [str(row[number]) for row in rows if row[number]]
@@ -222,17 +222,19 @@ def _longest_word(column: Sequence[str]) -> int:
     return max(len(word) for cell in column for word in cell.split() or [""])
 
 
-def _fitted(natural: Sequence[int], least: Sequence[int], room: int) -> list[int]:
+def _fitted(natural: Sequence[int], min_widths: Sequence[int], room: int) -> list[int]:
     """Return column widths that fit in ``room``.
 
-    Each column first gets its minimum width from ``least``. The remaining space is then shared out, starting with the
-    columns that need the least extra space.
+    Each column first gets its minimum width from ``min_widths``. The remaining space is then shared out, starting with
+    the columns that need the least extra space.
     """
-    widths = list(least)
-    left = max(0, room - sum(least))
-    wishes = sorted((width - widths[number], number) for number, width in enumerate(natural) if width > widths[number])
-    for place, (wish, number) in enumerate(wishes):
-        more = min(wish, left // (len(wishes) - place))
+    widths = list(min_widths)
+    left = max(0, room - sum(min_widths))
+    shortfalls = sorted(
+        (width - widths[number], number) for number, width in enumerate(natural) if width > widths[number]
+    )
+    for index, (shortfall, number) in enumerate(shortfalls):
+        more = min(shortfall, left // (len(shortfalls) - index))
         widths[number] += more
         left -= more
     return widths
@@ -244,12 +246,12 @@ def waiting(doing: str, what: str = "nodes") -> Generator[Callable[[int, int], N
 
     Progress appears only on a terminal, and only after the first second.
     """
-    begun = monotonic()
+    started_at = monotonic()
     is_drawn = False
 
     def progress(done: int, total: int) -> None:
         nonlocal is_drawn
-        if sys.stderr.isatty() and monotonic() - begun > _PROGRESS_AFTER_SECONDS:
+        if sys.stderr.isatty() and monotonic() - started_at > _PROGRESS_AFTER_SECONDS:
             is_drawn = True
             sys.stderr.write(f"\r\x1b[K{doing}: {done} of {total} {what} …")
             sys.stderr.flush()

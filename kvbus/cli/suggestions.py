@@ -6,7 +6,7 @@ from typing import Any
 
 from kvbus.cli.help_format import PlainGroup
 
-_MEANT = {
+_SUGGESTIONS = {
     **dict.fromkeys(("set", "write"), "put"),
     **dict.fromkeys(("read", "cat", "exists", "ttl", "pttl"), "get"),
     **dict.fromkeys(("expire", "pexpire", "renew"), "touch"),
@@ -39,7 +39,7 @@ class SuggestingGroup(PlainGroup):
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Find the command that ``args`` begins with, or fail with a suggestion."""
         typed = args[0].lower()
-        meant = typed if typed in self.commands else _MEANT.get(typed, "")
-        if args[0] not in self.commands and (meant == "--help" or meant.partition(" ")[0] in self.commands):
-            ctx.fail(f"No such command {args[0]!r}. Did you mean {meant!r}?")
+        suggestion = typed if typed in self.commands else _SUGGESTIONS.get(typed, "")
+        if args[0] not in self.commands and (suggestion == "--help" or suggestion.partition(" ")[0] in self.commands):
+            ctx.fail(f"No such command {args[0]!r}. Did you mean {suggestion!r}?")
         return super().resolve_command(ctx, args)

@@ -168,15 +168,15 @@ class KvbusCache(BaseCache):
         """
         number = 0
 
-        def update(found: bytes | None) -> bytes:
+        def update(stored: bytes | None) -> bytes:
             nonlocal number
-            if found is None:
+            if stored is None:
                 raise Missing
-            number = (self._load(found) or 0) + delta
+            number = (self._load(stored) or 0) + delta
             return bytes(self.serializer.dumps(number))
 
-        def create(found: bytes | None) -> bytes:
-            if found is not None:
+        def create(stored: bytes | None) -> bytes:
+            if stored is not None:
                 raise Present
             return bytes(self.serializer.dumps(delta))
 

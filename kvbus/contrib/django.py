@@ -39,8 +39,10 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
 
     def __init__(self, location: str | Sequence[str], params: dict[str, Any]) -> None:
         super().__init__(params)
-        place = location if isinstance(location, str) else tuple(location)
-        self._values = ExpiringValues(_client(place, tuple(params.get("OPTIONS", {}).items())), lambda: _PREFIX)
+        hashable_location = location if isinstance(location, str) else tuple(location)
+        self._values = ExpiringValues(
+            _client(hashable_location, tuple(params.get("OPTIONS", {}).items())), lambda: _PREFIX
+        )
 
     def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
         """Read a value.
@@ -66,9 +68,9 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
         Returns:
             The cached values by key. Keys that are not cached are omitted.
         """
-        wanted = {self._key(key, version): key for key in keys}
-        found = zip(wanted.values(), self._values.get_many(wanted), strict=True)
-        return {key: _load(data) for key, data in found if data is not None}
+        by_full_key = {self._key(key, version): key for key in keys}
+        pairs = zip(by_full_key.values(), self._values.get_many(by_full_key), strict=True)
+        return {key: _load(data) for key, data in pairs if data is not None}
 
     def set(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
         """Store a value, replacing any existing one.
@@ -96,9 +98,9 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
         Returns:
             The keys that could not be stored.
         """
-        wanted = {self._key(key, version): key for key in data}
-        values = {full_key: _dump(data[key]) for full_key, key in wanted.items()}
-        return [wanted[full_key] for full_key in self._values.set_many(values, self._ttl_ms(timeout))]
+        by_full_key = {self._key(key, version): key for key in data}
+        values = {full_key: _dump(data[key]) for full_key, key in by_full_key.items()}
+        return [by_full_key[full_key] for full_key in self._values.set_many(values, self._ttl_ms(timeout))]
 
     def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Store a value only if the key is not cached. In an AP keyspace, two concurrent calls may both succeed.
@@ -155,11 +157,11 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
         """
         number: Any = None
 
-        def add(found: bytes | None) -> bytes:
+        def add(stored: bytes | None) -> bytes:
             nonlocal number
-            if found is None:
+            if stored is None:
                 raise ValueError(f"Key {key!r} not found")
-            number = _load(found) + delta
+            number = _load(stored) + delta
             return _dump(number)
 
         self._values.modify(self._key(key, version), add)

@@ -153,10 +153,10 @@ class ExpiringValues:
         current: list[bytes] = []
         is_sent = False
 
-        def first(found: list[bytes]) -> bytes:
+        def first(values: list[bytes]) -> bytes:
             nonlocal current, is_sent
-            current = found
-            if found:
+            current = values
+            if values:
                 raise Present
             is_sent = True
             return value
@@ -192,7 +192,7 @@ class ExpiringValues:
             change: A function that receives the current value, or None if there is none, and returns the new value.
             ttl_ms: The new TTL in milliseconds, or None to keep the remaining TTL.
         """
-        self._client.modify(self._stored_key(key), lambda found: change(found[0] if found else None), ttl_ms=ttl_ms)
+        self._client.modify(self._stored_key(key), lambda values: change(values[0] if values else None), ttl_ms=ttl_ms)
 
     def touch(self, key: str, ttl_ms: int | None) -> bool:
         """Set a value's TTL, counted from now.
@@ -208,10 +208,10 @@ class ExpiringValues:
             return self.delete(key)
         new_ttl_ms = ttl_ms or FOR_EVER_MS
 
-        def same(found: bytes | None) -> bytes:
-            if found is None:
+        def same(stored: bytes | None) -> bytes:
+            if stored is None:
                 raise Missing
-            return found
+            return stored
 
         try:
             return _retry_on_timeout(lambda: self._client.touch(self._stored_key(key), new_ttl_ms))
@@ -234,22 +234,22 @@ class ExpiringValues:
             Whether the key was cached. In a CP keyspace, only one of several concurrent calls returns True.
         """
         stored_key = self._stored_key(key)
-        found = self._client.get(stored_key)
+        reply = self._client.get(stored_key)
         for _ in range(_DELETE_ATTEMPTS):
-            if found.rev is None:
+            if reply.rev is None:
                 break
-            if not found.values:
+            if not reply.values:
                 return False
             try:
-                self._client.cas(stored_key, None, rev=found.rev)
+                self._client.cas(stored_key, None, rev=reply.rev)
             except Conflict:
-                found = self._client.get(stored_key)
+                reply = self._client.get(stored_key)
             except RequestTimeout:
                 break
             else:
                 return True
         self.delete_many([key])
-        return bool(found.values)
+        return bool(reply.values)
 
     def delete_many(self, keys: Iterable[str]) -> None:
         """Delete several values.

@@ -48,7 +48,7 @@ class User:
         self.name = name
         self.client = client
         self._description: Description | None = None
-        self._asked_at = 0.0
+        self._requested_at = 0.0
         self._refresh: asyncio.Task[Description | ClientError] | None = None
 
     async def describe(self, *, fresh: bool = False) -> Description:
@@ -58,11 +58,11 @@ class User:
             ClientError: No node has responded.
         """
         known = None if fresh else self._description
-        if known is not None and monotonic() - self._asked_at < _FRESH_SECONDS:
+        if known is not None and monotonic() - self._requested_at < _FRESH_SECONDS:
             return known
         if self._refresh is None or self._refresh.done():
-            self._asked_at = monotonic()
-            self._refresh = asyncio.create_task(self._ask())
+            self._requested_at = monotonic()
+            self._refresh = asyncio.create_task(self._fetch_description())
         if known is not None:
             return known
         outcome = await asyncio.shield(self._refresh)
@@ -107,7 +107,7 @@ class User:
             self._refresh.cancel()
         await self.client.close()
 
-    async def _ask(self) -> Description | ClientError:
+    async def _fetch_description(self) -> Description | ClientError:
         try:
             hello = await self.client.hello(deadline_ms=_HELLO_DEADLINE_MS)
         except ClientError as error:
@@ -128,14 +128,14 @@ class Users:
         self.all = [*by_password.values(), *([anonymous] if anonymous else [])]
 
     @classmethod
-    def load(cls, path: Path | None, own_key: str | Path | None, connect: Connect) -> Users:
-        """Read a users file. Without one, every request uses the credentials file ``own_key``.
+    def load(cls, path: Path | None, default_key: str | Path | None, connect: Connect) -> Users:
+        """Read a users file. Without one, every request uses the credentials file ``default_key``.
 
         Raises:
             ConfigError: The users file or a credentials file cannot be used.
         """
         if path is None:
-            return cls({}, User(DEFAULT_USER, connect(own_key)))
+            return cls({}, User(DEFAULT_USER, connect(default_key)))
         return cls({password: User(name, connect(key)) for password, (name, key) in _read_users(path).items()})
 
     def authenticate(self, password: bytes, name: bytes | None = None) -> User | None:

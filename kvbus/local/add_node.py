@@ -28,7 +28,7 @@ The node rejects requests during this time, so that clients learn that it has le
 """
 
 
-def add_node_and_wait(place: ClusterFolder, name: str | None) -> LocalNode:
+def add_node_and_wait(cluster_folder: ClusterFolder, name: str | None) -> LocalNode:
     """Start a new node that joins the cluster, and wait until it is a member.
 
     The cluster directory is not locked during the wait, because the members may be waiting for other nodes that have
@@ -37,89 +37,93 @@ def add_node_and_wait(place: ClusterFolder, name: str | None) -> LocalNode:
     Raises:
         ConfigError: No node of the cluster is running, the name is in use, or the cluster rejects the node.
     """
-    place.nodes()  # Check that the cluster exists first, because locking creates the directory.
-    with place.locked():
-        nodes = place.nodes()
-        started = _launch_new_node(place, nodes, name)
+    cluster_folder.nodes()  # Check that the cluster exists first, because locking creates the directory.
+    with cluster_folder.locked():
+        nodes = cluster_folder.nodes()
+        started = _launch_new_node(cluster_folder, nodes, name)
     try:
         wait_until_ready([started], [], lambda done, total: None)
     except BaseException:
         # A node that has become a member keeps running, because the other members rely on it.
         if newest_document([started.node]) is None:
-            _discard_failed_node(place, started)
+            _discard_failed_node(cluster_folder, started)
         raise
-    return place.node(started.node.name)
+    return cluster_folder.node(started.node.name)
 
 
-def add_node_nowait(place: ClusterFolder, name: str) -> None:
+def add_node_nowait(cluster_folder: ClusterFolder, name: str) -> None:
     """Start a new node that joins the cluster, without waiting. The errors are as for :func:`add_node_and_wait`."""
-    place.nodes()
-    with place.locked():
-        _launch_new_node(place, place.nodes(), name)
+    cluster_folder.nodes()
+    with cluster_folder.locked():
+        _launch_new_node(cluster_folder, cluster_folder.nodes(), name)
 
 
-def next_name(place: ClusterFolder, had: Collection[str] = ()) -> str:
-    """Return a name for the next node that is neither used in the cluster directory nor listed in ``had``."""
-    return _plan_new_node(place, place.nodes(), None, had).name
+def next_name(cluster_folder: ClusterFolder, used_names: Collection[str] = ()) -> str:
+    """Return a name for the next node that is neither used in the cluster directory nor listed in ``used_names``."""
+    return _plan_new_node(cluster_folder, cluster_folder.nodes(), None, used_names).name
 
 
-def remove_node(place: ClusterFolder, name: str) -> LocalNode:
+def remove_node(cluster_folder: ClusterFolder, name: str) -> LocalNode:
     """Stop a former member and remove it from ``cluster.json``. Its directory is kept.
 
     Raises:
         ConfigError: There is no such node.
     """
-    node = place.node(name)
+    node = cluster_folder.node(name)
     if node.is_running():
         sleep(_LINGER_SECONDS)
     node.stop()
-    with place.locked():
+    with cluster_folder.locked():
         # If this is the last node, keep it in the list as stopped, because the list must not be empty.
-        place.write([each for each in place.nodes() if each.name != name] or [replace(node, pid=None)])
+        cluster_folder.write(
+            [each for each in cluster_folder.nodes() if each.name != name] or [replace(node, pid=None)]
+        )
     return node
 
 
-def _launch_new_node(place: ClusterFolder, nodes: list[LocalNode], name: str | None) -> StartedNode:
-    gone = departed(nodes, newest_document(nodes))
-    running = [node for node in nodes if node.is_running() and not node.is_paused() and node not in gone]
+def _launch_new_node(cluster_folder: ClusterFolder, nodes: list[LocalNode], name: str | None) -> StartedNode:
+    former = departed(nodes, newest_document(nodes))
+    running = [node for node in nodes if node.is_running() and not node.is_paused() and node not in former]
     if not running:
-        raise ConfigError(f"no node is running; start the cluster: kvbus cluster up --dir {shell_word(place.folder)}")
-    node = _plan_new_node(place, nodes, name)
+        raise ConfigError(
+            f"no node is running; start the cluster: kvbus cluster up --dir {shell_word(cluster_folder.folder)}"
+        )
+    node = _plan_new_node(cluster_folder, nodes, name)
     check_ports([node])
     try:
-        write_joining_config(node, running, [each for each in nodes if each not in gone])
+        write_joining_config(node, running, [each for each in nodes if each not in former])
         started = start(node)
     except BaseException:
         rmtree(node.folder, ignore_errors=True)
         raise
-    place.write([*nodes, replace(node, pid=started.process.pid)])
+    cluster_folder.write([*nodes, replace(node, pid=started.process.pid)])
     return started
 
 
-def _discard_failed_node(place: ClusterFolder, started: StartedNode) -> None:
+def _discard_failed_node(cluster_folder: ClusterFolder, started: StartedNode) -> None:
     """Kill a node that failed to join, remove it from ``cluster.json`` and delete its directory."""
     started.process.kill()
     started.process.wait()
-    with place.locked():
-        place.write([each for each in place.nodes() if each.name != started.node.name])
+    with cluster_folder.locked():
+        cluster_folder.write([each for each in cluster_folder.nodes() if each.name != started.node.name])
     rmtree(started.node.folder, ignore_errors=True)
 
 
 def _plan_new_node(
-    place: ClusterFolder, nodes: list[LocalNode], name: str | None, had: Collection[str] = ()
+    cluster_folder: ClusterFolder, nodes: list[LocalNode], name: str | None, used_names: Collection[str] = ()
 ) -> LocalNode:
     """Plan a new node with a higher number than all others, so that it reuses no former member's name or ports."""
-    taken = {each.name for each in place.folder.iterdir()} if place.folder.is_dir() else set[str]()
+    taken = {each.name for each in cluster_folder.folder.iterdir()} if cluster_folder.folder.is_dir() else set[str]()
     first_port = min(_port(node) for node in nodes)
     number = 1 + max((_port(node) - first_port) // PORTS_PER_NODE for node in nodes)
-    while f"n{number + 1}" in taken or f"n{number + 1}" in had:
+    while f"n{number + 1}" in taken or f"n{number + 1}" in used_names:
         number += 1
-    node = planned_node(place.folder, number, first_port)
+    node = planned_node(cluster_folder.folder, number, first_port)
     if name is None:
         return node
     if name in taken:
-        raise ConfigError(f"{place.folder / name} already exists; choose another name, or delete it")
-    folder = place.folder.absolute() / name
+        raise ConfigError(f"{cluster_folder.folder / name} already exists; choose another name, or delete it")
+    folder = cluster_folder.folder.absolute() / name
     return replace(node, name=name, config=str(folder / "config.toml"), data_dir=str(folder / "data"))
 
 
@@ -133,12 +137,12 @@ def write_joining_config(node: LocalNode, running: list[LocalNode], nodes: Itera
     The configuration is copied from a running node and gets its own name, ports and join addresses. ``nodes`` lists all
     nodes of the cluster, including those that are down.
     """
-    beside = read_toml(Path(running[0].config))
+    template = read_toml(Path(running[0].config))
     dc = _next_dc(list(nodes))
-    cluster = cast("Mapping[str, object]", beside.get("cluster", {}))
+    cluster = cast("Mapping[str, object]", template.get("cluster", {}))
     shared = {key: value for key, value in cluster.items() if key not in ("initial_members", "join")}
     settings = {
-        **beside,
+        **template,
         "node": {"name": node.name, "data_dir": "data", **({} if dc is None else {"dc": dc})},
         "listen": {"client": node.client, "peer": node.peer, "gossip": node.gossip, "http": node.http},
         "cluster": {**shared, "join": [each.client for each in running]},

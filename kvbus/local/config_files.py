@@ -68,24 +68,26 @@ def write_configs(
         keys = nodes[0].folder.parent / KEYS
         if not keys.exists():
             make_cluster(keys)
-    fresh = {node: Path(node.config).with_suffix(".toml.new") for node in nodes}
-    places = [place for node in nodes for place in (Path(node.data_dir), node.folder)]
-    made = [place for place in places if not place.exists()]
+    staged = {node: Path(node.config).with_suffix(".toml.new") for node in nodes}
+    directories = [directory for node in nodes for directory in (Path(node.data_dir), node.folder)]
+    new_directories = [directory for directory in directories if not directory.exists()]
     try:
-        for node, path in fresh.items():
+        for node, path in staged.items():
             Path(node.data_dir).mkdir(parents=True, exist_ok=True)
-            had = read_toml(Path(node.config)) if Path(node.config).exists() else {}
-            settings = _merged(_merged(_defaults(node, placement, insecure), had), _addresses(node, nodes, had, sites))
+            existing = read_toml(Path(node.config)) if Path(node.config).exists() else {}
+            settings = _merged(
+                _merged(_defaults(node, placement, insecure), existing), _addresses(node, nodes, existing, sites)
+            )
             _write(path, toml_text(_merged(settings, added)))
             _check(path, environ, str(extra or node.config))
-        for node, path in fresh.items():
+        for node, path in staged.items():
             path.replace(node.config)
     except BaseException:
-        for path in fresh.values():
+        for path in staged.values():
             path.unlink(missing_ok=True)
-        for place in made:
+        for directory in new_directories:
             with suppress(OSError):
-                place.rmdir()
+                directory.rmdir()
         raise
 
 
@@ -101,30 +103,30 @@ def _read_extra_settings(extra: Path) -> dict[str, object]:
     return added
 
 
-def _write(fresh: Path, text: str) -> None:
+def _write(staged: Path, text: str) -> None:
     try:
-        fresh.write_text(text, encoding="utf-8")
+        staged.write_text(text, encoding="utf-8")
     except OSError as error:
         # The error for a full disk contains no file name.
-        raise OSError(error.errno, error.strerror, str(fresh)) from error
+        raise OSError(error.errno, error.strerror, str(staged)) from error
 
 
-def _check(fresh: Path, environ: Mapping[str, str], source: str) -> None:
+def _check(staged: Path, environ: Mapping[str, str], source: str) -> None:
     try:
-        load_config(fresh, environ)
+        load_config(staged, environ)
     except ConfigError as error:
         # Name the user's file, which is the source of an invalid setting, rather than the generated file.
-        raise ConfigError(str(error).replace(str(fresh), source, 1)) from None
+        raise ConfigError(str(error).replace(str(staged), source, 1)) from None
 
 
-def relocated_nodes(place: ClusterFolder) -> list[LocalNode]:
+def relocated_nodes(cluster_folder: ClusterFolder) -> list[LocalNode]:
     """Return a cluster's nodes. If the cluster was moved or copied, first update each node's ``data_dir`` setting.
 
     Raises:
         ConfigError: There is no cluster, or a node of a copied cluster would use the original cluster's data.
     """
-    nodes = place.nodes()
-    for node, earlier in zip(nodes, place.listed(), strict=True):
+    nodes = cluster_folder.nodes()
+    for node, earlier in zip(nodes, cluster_folder.listed(), strict=True):
         if node.config != earlier.config:
             _use_own_data(node, earlier)
     return nodes
@@ -135,10 +137,10 @@ def _use_own_data(node: LocalNode, earlier: LocalNode) -> None:
     if not config.exists():
         return
     # Replace only the text of this setting, so that the rest of the file stays exactly as it is.
-    named, own = (toml_text({"data_dir": path}).strip() for path in (earlier.data_dir, _DATA_DIR))
+    absolute, relative = (toml_text({"data_dir": path}).strip() for path in (earlier.data_dir, _DATA_DIR))
     text = decoded(config.read_bytes())
-    if named in text:
-        config.write_text(text.replace(named, own, 1), encoding="utf-8")
+    if absolute in text:
+        config.write_text(text.replace(absolute, relative, 1), encoding="utf-8")
     data_dir = Path(str(_table(read_toml(config), "node").get("data_dir", _DATA_DIR)))
     if data_dir.is_absolute() and Path(earlier.config).exists():
         raise ConfigError(
@@ -153,9 +155,9 @@ def _placement(nodes: Sequence[LocalNode]) -> dict[str, object]:
     An existing cluster keeps its values, and a setting stays unset if it was unset. Both settings determine where the
     stored data is.
     """
-    made = next((Path(node.config) for node in nodes if Path(node.config).exists()), None)
-    had = _NEW_PLACEMENT if made is None else _table(read_toml(made), "cluster")
-    return {name: value for name, value in had.items() if name in _NEW_PLACEMENT}
+    existing_config = next((Path(node.config) for node in nodes if Path(node.config).exists()), None)
+    existing = _NEW_PLACEMENT if existing_config is None else _table(read_toml(existing_config), "cluster")
+    return {name: value for name, value in existing.items() if name in _NEW_PLACEMENT}
 
 
 def _defaults(node: LocalNode, placement: Mapping[str, object], insecure: bool) -> dict[str, object]:
@@ -170,7 +172,7 @@ def _defaults(node: LocalNode, placement: Mapping[str, object], insecure: bool) 
 
 
 def _addresses(
-    node: LocalNode, nodes: Sequence[LocalNode], had: Mapping[str, object], sites: Sites | None
+    node: LocalNode, nodes: Sequence[LocalNode], existing: Mapping[str, object], sites: Sites | None
 ) -> dict[str, object]:
     """Return the settings that depend on the nodes' ports. Members keep their data centres and racks.
 
@@ -178,19 +180,19 @@ def _addresses(
     have joined since it was written.
     """
     listen = {"client": node.client, "peer": node.peer, "gossip": node.gossip, "http": node.http}
-    if _table(had, "listen") == listen:
+    if _table(existing, "listen") == listen:
         return {"listen": listen}
-    entries = cast("Sequence[Mapping[str, object]]", _table(had, "cluster").get("initial_members", ()))
-    places = {str(entry.get("name")): entry for entry in entries}
+    entries = cast("Sequence[Mapping[str, object]]", _table(existing, "cluster").get("initial_members", ()))
+    locations = {str(entry.get("name")): entry for entry in entries}
     if sites is not None:
-        votes_alone = {name: {"witness": True} for name in sites.witnesses}
-        places = {name: {"dc": dc, **votes_alone.get(name, {})} for name, dc in sites.dcs.items()}
+        witnesses = {name: {"witness": True} for name in sites.witnesses}
+        locations = {name: {"dc": dc, **witnesses.get(name, {})} for name, dc in sites.dcs.items()}
     return {
-        "node": _table(had, "node"),
+        "node": _table(existing, "node"),
         "listen": listen,
         "cluster": {
             "initial_members": [
-                {**places.get(n.name, {}), "name": n.name, "client": n.client, "peer": n.peer, "gossip": n.gossip}
+                {**locations.get(n.name, {}), "name": n.name, "client": n.client, "peer": n.peer, "gossip": n.gossip}
                 for n in nodes
             ]
         },
@@ -199,8 +201,8 @@ def _addresses(
 
 def _table(settings: Mapping[str, object], name: str) -> Mapping[str, object]:
     """Return a table of settings, or an empty one if it is missing."""
-    found = settings.get(name)
-    return cast("Mapping[str, object]", found) if isinstance(found, Mapping) else {}
+    table = settings.get(name)
+    return cast("Mapping[str, object]", table) if isinstance(table, Mapping) else {}
 
 
 def cluster_name(folder: Path) -> str:
@@ -212,13 +214,13 @@ def _merged(base: Mapping[str, object], added: Mapping[str, object]) -> dict[str
     """Merge two configurations section by section. A setting in ``added`` takes precedence."""
     merged = dict(base)
     for name, section in added.items():
-        mine = _table(base, name)
+        current = _table(base, name)
         if not isinstance(section, Mapping):
             merged[name] = section
         elif name == "keyspaces":
-            merged[name] = {**mine, **_merged_keyspaces(mine, cast("Mapping[str, object]", section))}
+            merged[name] = {**current, **_merged_keyspaces(current, cast("Mapping[str, object]", section))}
         else:
-            merged[name] = {**mine, **section}
+            merged[name] = {**current, **section}
     return merged
 
 
@@ -226,8 +228,8 @@ def _merged_keyspaces(base: Mapping[str, object], added: Mapping[str, object]) -
     """Merge the keyspace settings in ``added`` with the old ones. A change of mode discards the old settings."""
     merged = dict(added)
     for name, settings in added.items():
-        mine = _table(base, name)
-        mode = str(mine.get("mode", _MODE)).lower()
+        current = _table(base, name)
+        mode = str(current.get("mode", _MODE)).lower()
         if isinstance(settings, Mapping) and str(_table(added, name).get("mode", mode)).lower() == mode:
-            merged[name] = {**mine, **settings}
+            merged[name] = {**current, **settings}
     return merged

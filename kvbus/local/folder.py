@@ -74,8 +74,8 @@ class LocalNode:
     def pause(self) -> None:
         """Suspend the node with SIGSTOP, and wait until the signal has taken effect."""
         self._signal(signal.SIGSTOP)
-        give_up = monotonic() + STOP_SECONDS
-        while self.is_running() and not self.is_paused() and monotonic() < give_up:
+        deadline = monotonic() + STOP_SECONDS
+        while self.is_running() and not self.is_paused() and monotonic() < deadline:
             sleep(_POLL_SECONDS)
 
     def resume(self) -> None:
@@ -102,9 +102,9 @@ class LocalNode:
 
     def wait_for_exit(self) -> bool:
         """Wait up to ten seconds for the node to exit and release its ports. Return whether it did."""
-        give_up = monotonic() + STOP_SECONDS
+        deadline = monotonic() + STOP_SECONDS
         while self.is_running() or (self.pid is not None and is_exiting(self.pid)):
-            if monotonic() >= give_up:
+            if monotonic() >= deadline:
                 return False
             sleep(_POLL_SECONDS)
         return True
@@ -142,8 +142,8 @@ def planned_node(folder: Path, number: int, base_port: int, host: str = HOST) ->
 
 def _files(folder: Path, name: str) -> tuple[str, str]:
     """Return the paths of a node's configuration and data directory."""
-    place = folder.absolute() / name
-    return str(place / "config.toml"), str(place / "data")
+    node_folder = folder.absolute() / name
+    return str(node_folder / "config.toml"), str(node_folder / "data")
 
 
 def _is_non_directory(folder: Path) -> bool:
@@ -189,8 +189,10 @@ class ClusterFolder:
         for node in self.nodes():
             if Path(node.config).exists():
                 security = read_table(Path(node.config)).get("security")
-                had = cast("Mapping[str, object]", security).get("keys") if isinstance(security, Mapping) else None
-                keys = environ.get("KVBUS_SECURITY__KEYS", had)
+                configured = (
+                    cast("Mapping[str, object]", security).get("keys") if isinstance(security, Mapping) else None
+                )
+                keys = environ.get("KVBUS_SECURITY__KEYS", configured)
                 path = node.folder / str(keys) / f"{FIRST_CLIENT}.key"
                 return "" if not keys else str(path) if path.exists() else None
         return ""
@@ -215,10 +217,10 @@ class ClusterFolder:
 
     def listed(self) -> list[LocalNode]:
         """Read the nodes exactly as the file lists them, without adjusting paths after a move or copy."""
-        found = cast("Mapping[str, list[dict[str, object]]]", json.loads(self.path.read_bytes()))["nodes"]
-        if not found:
+        entries = cast("Mapping[str, list[dict[str, object]]]", json.loads(self.path.read_bytes()))["nodes"]
+        if not entries:
             raise ValueError("it lists no nodes")
-        return [_node(entry) for entry in found]
+        return [_node(entry) for entry in entries]
 
     def _relocate(self, node: LocalNode) -> LocalNode:
         """Adjust a listed node's paths to this directory, which may have been moved or copied."""
@@ -239,10 +241,10 @@ class ClusterFolder:
             ConfigError: There is no cluster, or it has no node of this name.
         """
         nodes = self.nodes()
-        found = next((node for node in nodes if node.name == name), None)
-        if found is None:
+        match = next((node for node in nodes if node.name == name), None)
+        if match is None:
             raise ConfigError(f"{self.folder} has no node {name!r}; it has {', '.join(node.name for node in nodes)}")
-        return found
+        return match
 
     @contextmanager
     def locked(self) -> Generator[None]:
@@ -251,14 +253,14 @@ class ClusterFolder:
         A directory that was created for the lock is removed afterwards if it is empty. On a file system that does not
         support locks, the block runs without one.
         """
-        held, is_new = self._acquire_lock()
+        descriptor, is_new = self._acquire_lock()
         try:
             yield
         finally:
             if is_new:
                 with suppress(OSError):
                     self.folder.rmdir()
-            os.close(held)
+            os.close(descriptor)
 
     def _acquire_lock(self) -> tuple[int, bool]:
         """Lock the directory, and return its descriptor and whether this call created it.
@@ -273,17 +275,17 @@ class ClusterFolder:
             except FileExistsError:
                 is_new = False
             try:
-                held = os.open(self.folder, os.O_RDONLY | os.O_DIRECTORY)
+                descriptor = os.open(self.folder, os.O_RDONLY | os.O_DIRECTORY)
             except FileNotFoundError:
                 continue
             with suppress(OSError):
-                flock(held, LOCK_EX)
+                flock(descriptor, LOCK_EX)
             with suppress(FileNotFoundError):
-                if os.path.samestat(os.fstat(held), self.folder.stat()):
-                    return held, is_new
+                if os.path.samestat(os.fstat(descriptor), self.folder.stat()):
+                    return descriptor, is_new
             # The directory was removed. Release its lock before retrying, because other commands may be waiting for
             # that lock.
-            os.close(held)
+            os.close(descriptor)
 
     def write(self, nodes: Sequence[LocalNode]) -> None:
         """Replace ``cluster.json`` atomically.
@@ -292,10 +294,10 @@ class ClusterFolder:
             OSError: The disk is full or the file is not writable. The file is unchanged.
         """
         text = json.dumps({"nodes": [asdict(node) for node in nodes]}, indent=2) + "\n"
-        fresh = self.path.with_suffix(".json.new")
+        staged = self.path.with_suffix(".json.new")
         try:
-            fresh.write_text(text, encoding="utf-8")
-            os.replace(fresh, self.path)
+            staged.write_text(text, encoding="utf-8")
+            os.replace(staged, self.path)
         except OSError as error:
             raise OSError(error.errno, error.strerror, str(self.path)) from error
 

@@ -22,7 +22,7 @@ READY_SECONDS = 60.0
 _REFUSED_SECONDS = 5.0
 _AGREED_SECONDS = 5.0
 _POLL_SECONDS = 0.05
-_ANSWER_SECONDS = 2.0
+_RESPONSE_SECONDS = 2.0
 
 
 class StartError(KvbusError):
@@ -53,17 +53,17 @@ def start(node: LocalNode, within: Sequence[str] = ()) -> StartedNode:
     return StartedNode(node, spawn(Path(node.config), node.log, within), log_start)
 
 
-def start_stopped(place: ClusterFolder, name: str) -> StartedNode | None:
+def start_stopped(cluster_folder: ClusterFolder, name: str) -> StartedNode | None:
     """Start a node of a cluster and record its PID. Return None if it is already running.
 
     Raises:
         ConfigError: There is no such node, its configuration file is missing, or one of its ports is in use.
         OSError: The PID cannot be recorded. The process has been killed.
     """
-    place.node(name)  # Check that the cluster exists first, because locking creates the directory.
-    with place.locked():
-        nodes = relocated_nodes(place)
-        node = place.node(name)
+    cluster_folder.node(name)  # Check that the cluster exists first, because locking creates the directory.
+    with cluster_folder.locked():
+        nodes = relocated_nodes(cluster_folder)
+        node = cluster_folder.node(name)
         if node.is_running():
             return None
         node.wait_for_exit()
@@ -71,7 +71,7 @@ def start_stopped(place: ClusterFolder, name: str) -> StartedNode | None:
         refresh_join_addresses(node, nodes)
         started = start(node)
         try:
-            place.set_pid(name, started.process.pid)
+            cluster_folder.set_pid(name, started.process.pid)
         except BaseException:
             started.process.kill()
             started.process.wait()
@@ -92,22 +92,22 @@ def wait_until_ready(
     nodes = [each.node for each in started] + list(others)
     waiting = nodes
     now = monotonic()
-    give_up, refused_until = now + READY_SECONDS, now + _REFUSED_SECONDS
+    deadline, refused_until = now + READY_SECONDS, now + _REFUSED_SECONDS
     while True:
         for each in started:
             if each.process.poll() is not None:
-                said = last_line(each.node.log, each.log_start)
-                raise StartError(f"{each.node.name} exited during start-up: {said or f'see {each.node.log}'}")
+                log_line = last_line(each.node.log, each.log_start)
+                raise StartError(f"{each.node.name} exited during start-up: {log_line or f'see {each.node.log}'}")
         names = [node.name for node in nodes]
-        answers = {node: readiness(node.http) for node in waiting}
-        waiting = [node for node, answer in answers.items() if not _is_ready(answer, names)]
+        responses = {node: readiness(node.http) for node in waiting}
+        waiting = [node for node, response in responses.items() if not _is_ready(response, names)]
         progress(len(nodes) - len(waiting), len(nodes))
         if not waiting:
             _wait_for_voters(nodes)
             return
         now = monotonic()
-        refusal = next(filter(None, (_refusal(answers.get(each.node, {})) for each in started)), None)
-        if refusal is None and len(nodes) == 1 and _is_refused(answers[nodes[0]]):
+        refusal = next(filter(None, (_refusal(responses.get(each.node, {})) for each in started)), None)
+        if refusal is None and len(nodes) == 1 and _is_refused(responses[nodes[0]]):
             refusal = (
                 f"{nodes[0].name} has a new data directory, and no other node to accept it; start another one first"
             )
@@ -115,10 +115,10 @@ def wait_until_ready(
             refused_until = now + _REFUSED_SECONDS
         elif now > refused_until:
             raise StartError(f"the nodes reject each other: {refusal}")
-        if now > give_up:
+        if now > deadline:
             late = waiting[0]
-            said = last_line(late.log, 0)
-            raise StartError(f"{late.name} is not ready after {READY_SECONDS:.0f} s; its log ends with: {said}")
+            log_line = last_line(late.log, 0)
+            raise StartError(f"{late.name} is not ready after {READY_SECONDS:.0f} s; its log ends with: {log_line}")
         sleep(_POLL_SECONDS)
 
 
@@ -128,52 +128,52 @@ def _wait_for_voters(nodes: Sequence[LocalNode]) -> None:
     Until then, the cluster cannot tolerate the loss of a node. The wait is bounded, because a replica that is being
     rebuilt may need much longer.
     """
-    give_up = monotonic() + _AGREED_SECONDS
-    while monotonic() < give_up and any(_is_about_to_vote(readiness(node.http)) for node in nodes):
+    deadline = monotonic() + _AGREED_SECONDS
+    while monotonic() < deadline and any(_is_about_to_vote(readiness(node.http)) for node in nodes):
         sleep(_POLL_SECONDS)
 
 
-def _is_about_to_vote(answer: Mapping[str, object]) -> bool:
-    links = list(cast("Mapping[str, object]", answer.get("members", {})).values())
+def _is_about_to_vote(response: Mapping[str, object]) -> bool:
+    links = list(cast("Mapping[str, object]", response.get("members", {})).values())
     can_catch_up = 2 * links.count("up") > len(links)
-    return bool(answer.get("learner_of")) or (can_catch_up and is_catching_up(answer))
+    return bool(response.get("learner_of")) or (can_catch_up and is_catching_up(response))
 
 
-def is_catching_up(answer: Mapping[str, object]) -> bool:
+def is_catching_up(response: Mapping[str, object]) -> bool:
     """Return whether a ``/readyz`` response says that the node's CP replicas have not caught up yet."""
-    return "catching_up" in _reasons(answer)
+    return "catching_up" in _reasons(response)
 
 
-def _is_ready(answer: Mapping[str, object], names: Sequence[str]) -> bool:
-    members = answer.get("members")
-    if not (answer.get("ready") or _serves_while_waiting(answer)) or not isinstance(members, dict):
+def _is_ready(response: Mapping[str, object], names: Sequence[str]) -> bool:
+    members = response.get("members")
+    if not (response.get("ready") or _serves_while_waiting(response)) or not isinstance(members, dict):
         return False
     states = cast("Mapping[str, object]", members)
     return all(states.get(name) == "up" for name in names)
 
 
-def _is_refused(answer: Mapping[str, object]) -> bool:
-    return "not_accepted" in _reasons(answer) and not answer.get("lacks_data")
+def _is_refused(response: Mapping[str, object]) -> bool:
+    return "not_accepted" in _reasons(response) and not response.get("lacks_data")
 
 
-def _serves_while_waiting(answer: Mapping[str, object]) -> bool:
+def _serves_while_waiting(response: Mapping[str, object]) -> bool:
     """Return whether a node has started and is waiting for other members, which may take a long time."""
-    reasons = _reasons(answer).keys()
-    return bool(answer.get("lacks_data")) or (bool(reasons) and reasons <= {"outdated_topology", "catching_up"})
+    reasons = _reasons(response).keys()
+    return bool(response.get("lacks_data")) or (bool(reasons) and reasons <= {"outdated_topology", "catching_up"})
 
 
-def _reasons(answer: Mapping[str, object]) -> Mapping[str, str]:
-    return cast("Mapping[str, str]", answer.get("reasons", {}))
+def _reasons(response: Mapping[str, object]) -> Mapping[str, str]:
+    return cast("Mapping[str, str]", response.get("reasons", {}))
 
 
-def _refusal(answer: Mapping[str, object]) -> str | None:
-    refusals = answer.get("refusals")
+def _refusal(response: Mapping[str, object]) -> str | None:
+    refusals = response.get("refusals")
     return next(iter(cast("Mapping[str, str]", refusals).values()), None) if isinstance(refusals, dict) else None
 
 
 def readiness(http: str) -> Mapping[str, object]:
     """Return the ``/readyz`` response of the node at ``http`` (host:port), or an empty mapping if there is none."""
-    connection = HTTPConnection(http, timeout=_ANSWER_SECONDS)
+    connection = HTTPConnection(http, timeout=_RESPONSE_SECONDS)
     try:
         connection.request("GET", "/readyz")
         return cast("Mapping[str, object]", json.loads(connection.getresponse().read()))

@@ -15,8 +15,10 @@ from kvbus.node.topology_file import document_in
 
 def newest_document(nodes: Sequence[LocalNode]) -> Document | None:
     """Return the newest topology document among the nodes, or None if no node has ever joined or left."""
-    found = [document for node in nodes if (document := _document(node)) is not None and document.epoch > FIRST_EPOCH]
-    return max(found, key=lambda document: document.epoch, default=None)
+    documents = [
+        document for node in nodes if (document := _document(node)) is not None and document.epoch > FIRST_EPOCH
+    ]
+    return max(documents, key=lambda document: document.epoch, default=None)
 
 
 def departed(nodes: Sequence[LocalNode], document: Document | None) -> list[LocalNode]:

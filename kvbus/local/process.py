@@ -77,8 +77,8 @@ def is_stopped(pid: int) -> bool:
     """Return whether a process is suspended until it receives SIGCONT."""
     stat = _stat(pid)
     if not stat and not Path("/proc/self/stat").exists():
-        asked = ["ps", "-o", "state=", "-p", str(pid)]
-        stat = subprocess.run(asked, capture_output=True, text=True, check=False).stdout.split()
+        command = ["ps", "-o", "state=", "-p", str(pid)]
+        stat = subprocess.run(command, capture_output=True, text=True, check=False).stdout.split()
     return bool(stat) and stat[0][0] in "Tt"
 
 
@@ -118,9 +118,9 @@ def _command_line(pid: int) -> list[str]:
 
     Linux also shows an empty command line briefly during execve(2), so this function retries in that case.
     """
-    file, give_up = Path(f"/proc/{pid}/cmdline"), monotonic() + _EXEC_SECONDS
+    file, deadline = Path(f"/proc/{pid}/cmdline"), monotonic() + _EXEC_SECONDS
     try:
-        while not (line := file.read_bytes()) and _runs_program(pid) and monotonic() < give_up:
+        while not (line := file.read_bytes()) and _runs_program(pid) and monotonic() < deadline:
             sleep(0.001)
         return line.decode(errors="surrogateescape").split("\0")
     except FileNotFoundError:

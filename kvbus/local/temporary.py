@@ -18,11 +18,11 @@ from kvbus.errors import ConfigError
 from kvbus.local.add_node import write_joining_config
 from kvbus.local.config_files import KEYS, write_configs
 from kvbus.local.folder import PORTS_PER_NODE, LocalNode, planned_node
-from kvbus.local.keeper import Watchdog
 from kvbus.local.launch import StartedNode, start, wait_until_ready
 from kvbus.local.ports import PortBlock
 from kvbus.local.process import last_line
 from kvbus.local.toml_writer import toml_text
+from kvbus.local.watchdog import Watchdog
 from kvbus.security.key_files import FIRST_CLIENT
 
 _FAULT_DEADLINE_MS = 2000
@@ -62,13 +62,13 @@ class TemporaryCluster:
         self._secure = secure
         self.key = ""
         """The path of the admin's credentials file. It is empty if the cluster is not secured."""
-        self._made = count
+        self._created_nodes = count
         self._started: dict[str, StartedNode] = {}
-        self._keeper: Watchdog | None = None
+        self._watchdog: Watchdog | None = None
 
     def __enter__(self) -> Self:
         try:
-            self._keeper = Watchdog(self.folder)
+            self._watchdog = Watchdog(self.folder)
             self._write_configs()
             started = [self._launch(name) for name in self.nodes]
             wait_until_ready(started, [], _ignore)
@@ -113,8 +113,8 @@ class TemporaryCluster:
     def adopt(self, node: LocalNode) -> None:
         """Adopt a node that other code has started in this directory, so that it is stopped with the cluster."""
         self.nodes[node.name] = node
-        if self._keeper is not None and node.pid is not None:
-            self._keeper.watch(node.pid, node.config)
+        if self._watchdog is not None and node.pid is not None:
+            self._watchdog.watch(node.pid, node.config)
 
     def add(self) -> str:
         """Start a new node, wait until it is a member, and return its name.
@@ -125,8 +125,8 @@ class TemporaryCluster:
         running = [node for node in self.nodes.values() if node.is_running()]
         ports = PortBlock(1)
         self._ports.append(ports)
-        node = planned_node(self.folder, self._made, ports.base - PORTS_PER_NODE * self._made)
-        self._made += 1
+        node = planned_node(self.folder, self._created_nodes, ports.base - PORTS_PER_NODE * self._created_nodes)
+        self._created_nodes += 1
         (member,) = write_joining_config(node, running, self.nodes.values()).members
         self.nodes[node.name] = node
         wait_until_ready([self._launch(node.name)], running, _ignore)
@@ -160,8 +160,8 @@ class TemporaryCluster:
         ways = cross_dc_links(self.dcs) if self._delay_ms else []
         delay = {"kind": "delay", "ms": self._delay_ms // 2}
         for name in names or self.nodes:
-            if own := [way for way in ways if way[0] == name]:
-                self._send_fault_operation([name], "fault", own, delay)
+            if outgoing := [way for way in ways if way[0] == name]:
+                self._send_fault_operation([name], "fault", outgoing, delay)
 
     def heal(self) -> None:
         """Heal all network partitions. The delay between data centres remains."""
@@ -182,9 +182,9 @@ class TemporaryCluster:
         for started in self._started.values():
             started.process.wait()
         shutil.rmtree(self.folder, ignore_errors=True)
-        if self._keeper is not None:
-            self._keeper.close()
-            self._keeper = None
+        if self._watchdog is not None:
+            self._watchdog.close()
+            self._watchdog = None
         for ports in self._ports:
             ports.close()
 
@@ -222,8 +222,8 @@ class TemporaryCluster:
             earlier.process.wait()
         started = self._started[name] = start(self.nodes[name])
         self.nodes[name] = replace(started.node, pid=started.process.pid)
-        if self._keeper is not None:
-            self._keeper.watch(started.process.pid, started.node.config)
+        if self._watchdog is not None:
+            self._watchdog.watch(started.process.pid, started.node.config)
         return started
 
 

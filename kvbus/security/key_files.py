@@ -45,7 +45,7 @@ class ClientKey(NamedTuple):
     """A client's key pair, and the cluster's public keys that the client accepts."""
 
     servers: tuple[bytes, ...]
-    own: KeyPair
+    pair: KeyPair
 
 
 def cluster_keys(folder: Path) -> tuple[KeyPair, ...]:
@@ -65,21 +65,21 @@ def client_grants(folder: Path, name: str = CLIENTS_FILE) -> dict[bytes, Grant]:
         ConfigError: The file cannot be used. The message says how to fix it.
     """
     path = folder / name
-    found: dict[bytes, Grant] = {}
+    grants: dict[bytes, Grant] = {}
     for client, table in read_table(path).items():
         if not isinstance(table, Mapping):
             raise ConfigError(f"{path}: {client} is outside a table; start with a client's name, such as [shop]")
         grant = _grant(path, client, cast("Mapping[str, object]", table))
         for key in _keys(path, cast("Mapping[str, object]", table), "key", f"[{client}] "):
-            other = found.setdefault(key, grant)
+            other = grants.setdefault(key, grant)
             if other is not grant:
                 raise ConfigError(
                     f"{path}: [{other.name}] and [{client}] have the same key; generate a new key for one"
                 )
-    if not found:
+    if not grants:
         # Reject an empty file, because it may be only partly written.
         raise ConfigError(f"{path} names no client; kvbus keygen NAME adds one")
-    return found
+    return grants
 
 
 def client_key(path: Path) -> ClientKey:
@@ -140,8 +140,8 @@ def read_secret(path: Path) -> Mapping[str, object]:
         ConfigError: The file cannot be read or parsed, or other users can read it.
     """
     table = read_table(path)
-    found = path.stat()
-    if found.st_mode & (_FORBIDDEN_BITS if found.st_uid or not os.geteuid() else _FORBIDDEN_BITS_IF_ROOT_OWNED):
+    status = path.stat()
+    if status.st_mode & (_FORBIDDEN_BITS if status.st_uid or not os.geteuid() else _FORBIDDEN_BITS_IF_ROOT_OWNED):
         raise ConfigError(f"{path} can be read by others; restrict it with: chmod 600 {shell_word(path)}")
     return table
 
@@ -149,10 +149,10 @@ def read_secret(path: Path) -> Mapping[str, object]:
 def _keys(path: Path, table: Mapping[str, object], name: str, of: str = "") -> Sequence[bytes]:
     given = table.get(name)
     listed = cast("list[object]", given) if isinstance(given, list) else [given]
-    found = [each.strip().encode() for each in listed if isinstance(each, str)]
-    if not found or len(found) < len(listed) or any(len(key) != KEY_LENGTH for key in found):
+    keys = [each.strip().encode() for each in listed if isinstance(each, str)]
+    if not keys or len(keys) < len(listed) or any(len(key) != KEY_LENGTH for key in keys):
         raise ConfigError(f"{path}: {of}{name} must be a key of {KEY_LENGTH} characters, as kvbus keygen generates")
-    return found
+    return keys
 
 
 def _pair(path: Path, secret: bytes) -> KeyPair:

@@ -71,10 +71,10 @@ def add_client(folder: Path, name: str, role: str, keyspaces: Sequence[str]) -> 
         raise ConfigError(f"{clients} already has a client {name}; --replace generates a new key for it")
     if (folder / f"{name}.key").exists():
         raise ConfigError(f"{folder / name}.key already exists, but {clients} has no client {name}; move it away first")
-    own = _new_pair()
+    pair = _new_pair()
     only = f"keyspaces = [{', '.join(map(_quoted, keyspaces))}]\n" if keyspaces else ""
-    entry = f'\n[{name}]\nkey = "{own.public.decode()}"\nrole = "{role}"\n{only}'
-    return _install_client_key(folder, name, own, _text(clients).rstrip("\n") + "\n" + entry)
+    entry = f'\n[{name}]\nkey = "{pair.public.decode()}"\nrole = "{role}"\n{only}'
+    return _install_client_key(folder, name, pair, _text(clients).rstrip("\n") + "\n" + entry)
 
 
 def replace_client_key(folder: Path, name: str) -> Path:
@@ -85,9 +85,9 @@ def replace_client_key(folder: Path, name: str) -> Path:
         OSError: A file cannot be written.
     """
     clients, keys = folder / CLIENTS_FILE, _keys_of(folder, name)
-    own, text = _new_pair(), _text(clients)
-    before, after = f'"{keys[0]}"', f'"{own.public.decode()}", "{keys[0]}"'
-    return _install_client_key(folder, name, own, text.replace(before, after if len(keys) > 1 else f"[{after}]", 1))
+    pair, text = _new_pair(), _text(clients)
+    before, after = f'"{keys[0]}"', f'"{pair.public.decode()}", "{keys[0]}"'
+    return _install_client_key(folder, name, pair, text.replace(before, after if len(keys) > 1 else f"[{after}]", 1))
 
 
 def drop_old_client_keys(folder: Path, name: str) -> int:
@@ -135,28 +135,28 @@ def _write_cluster(folder: Path, pairs: Sequence[KeyPair]) -> None:
     for path, key in clients.items():
         # Update only this cluster's clients, because the directory may also contain credentials for other clusters.
         if before.intersection(key.servers):
-            _write_client(path, ClientKey(servers, key.own))
+            _write_client(path, ClientKey(servers, key.pair))
 
 
 def _write_cluster_file(folder: Path, pairs: Sequence[KeyPair]) -> None:
     _write(folder / CLUSTER_FILE, f"{_CLUSTER_HEADER}secret = {_listed([pair.secret for pair in pairs])}\n")
 
 
-def _install_client_key(folder: Path, name: str, own: KeyPair, clients: str) -> Path:
+def _install_client_key(folder: Path, name: str, key_pair: KeyPair, clients: str) -> Path:
     """Write a client's new credentials file first and ``clients.toml`` second.
 
     With this order, a failure cannot leave ``clients.toml`` listing a key whose secret was never saved.
     """
     path = folder / f"{name}.key"
     servers = tuple(pair.public for pair in cluster_keys(folder))
-    fresh = path.with_suffix(".key.new")
-    _write_client(fresh, ClientKey(servers, own), name)
+    staged = path.with_suffix(".key.new")
+    _write_client(staged, ClientKey(servers, key_pair), name)
     try:
         _write_clients(folder, clients)
     except BaseException:
-        fresh.unlink(missing_ok=True)
+        staged.unlink(missing_ok=True)
         raise
-    fresh.replace(path)
+    staged.replace(path)
     return path
 
 
@@ -166,7 +166,7 @@ def _write_client(path: Path, key: ClientKey, name: str = "") -> None:
         path,
         f"# The secret credentials of the client {name}. ZeroMQ's options: curve_serverkey, curve_publickey,\n"
         f"# curve_secretkey.\nserver = {_listed(key.servers)}\n"
-        f'public = "{key.own.public.decode()}"\nsecret = "{key.own.secret.decode()}"\n',
+        f'public = "{key.pair.public.decode()}"\nsecret = "{key.pair.secret.decode()}"\n',
     )
 
 
@@ -174,26 +174,26 @@ def _write_clients(folder: Path, text: str) -> None:
     """Replace ``clients.toml``, after checking that nodes can parse the new text."""
     # Resolve the path, because the file may be a symbolic link into a version-controlled directory.
     path = (folder / CLIENTS_FILE).resolve()
-    fresh = path.with_name(f"{path.name}.new")
-    _write(fresh, text, _PUBLIC_MODE)
+    staged = path.with_name(f"{path.name}.new")
+    _write(staged, text, _PUBLIC_MODE)
     try:
-        client_grants(fresh.parent, fresh.name)
+        client_grants(staged.parent, staged.name)
     except ConfigError as error:
-        fresh.unlink()
-        raise ConfigError(str(error).replace(str(fresh), str(path))) from None
-    fresh.replace(path)
+        staged.unlink()
+        raise ConfigError(str(error).replace(str(staged), str(path))) from None
+    staged.replace(path)
 
 
 def _write(path: Path, text: str, mode: int = _SECRET_MODE) -> None:
     """Write a file atomically, so that it is never visible with partial contents or the wrong permissions."""
-    fresh = path.with_name(f"{path.name}.tmp")
-    fresh.unlink(missing_ok=True)
+    staged = path.with_name(f"{path.name}.tmp")
+    staged.unlink(missing_ok=True)
     try:
-        with os.fdopen(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "w", encoding="utf-8") as file:
+        with os.fdopen(os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "w", encoding="utf-8") as file:
             file.write(text)
-        fresh.replace(path)
+        staged.replace(path)
     except BaseException:
-        fresh.unlink(missing_ok=True)
+        staged.unlink(missing_ok=True)
         raise
 
 

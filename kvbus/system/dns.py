@@ -22,7 +22,7 @@ Resolve = Callable[[str], Sequence[str]]
 
 def resolve(host: str) -> list[str]:
     """Return the numeric addresses of a host, the preferred one first."""
-    return list(dict.fromkeys(str(found[4][0]) for found in getaddrinfo(host, None, type=SOCK_STREAM)))
+    return list(dict.fromkeys(str(info[4][0]) for info in getaddrinfo(host, None, type=SOCK_STREAM)))
 
 
 class Resolver:
@@ -35,7 +35,7 @@ class Resolver:
     def __init__(self, resolve: Resolve = resolve, *, may_wait: bool = False) -> None:
         self._resolve = resolve
         self._may_wait = may_wait
-        self._asked_at: dict[str, float] = {}
+        self._started_at: dict[str, float] = {}
         self._open: dict[str, int] = {}
         self._done: SimpleQueue[tuple[str, float, Sequence[str], str]] = SimpleQueue()
         self._answers: dict[str, tuple[float, Sequence[str]]] = {}
@@ -43,9 +43,9 @@ class Resolver:
 
     def look_up(self, host: str, now: float) -> None:
         """Start resolving ``host``, unless a lookup started recently or too many are in progress."""
-        if now - self._asked_at.get(host, -inf) < _LOOK_UP_SECONDS or self._open.get(host, 0) >= _MAX_OPEN_LOOKUPS:
+        if now - self._started_at.get(host, -inf) < _LOOK_UP_SECONDS or self._open.get(host, 0) >= _MAX_OPEN_LOOKUPS:
             return
-        self._asked_at[host] = now
+        self._started_at[host] = now
         self._open[host] = self._open.get(host, 0) + 1
         try:
             Thread(target=self._run, args=(host, now), name=f"lookup of {host}", daemon=True).start()
@@ -58,17 +58,17 @@ class Resolver:
 
     def may_have_changed(self, host: str) -> None:
         """Allow the next ``look_up`` to start immediately."""
-        self._asked_at.pop(host, None)
+        self._started_at.pop(host, None)
 
     def addresses(self, host: str) -> Sequence[str]:
         """Return the addresses from the most recent successful lookup."""
         try:
             while True:
-                name, asked_at, found, failure = self._done.get_nowait()
+                name, started_at, resolved, failure = self._done.get_nowait()
                 self._open[name] -= 1
                 self._failures[name] = failure
-                if found and asked_at >= self._answers.get(name, (-inf, ()))[0]:
-                    self._answers[name] = asked_at, found
+                if resolved and started_at >= self._answers.get(name, (-inf, ()))[0]:
+                    self._answers[name] = started_at, resolved
         except Empty:
             return self._answers.get(host, (-inf, ()))[1]
 
@@ -81,12 +81,12 @@ class Resolver:
         return self._failures.get(host, "")
 
     def _run(self, host: str, now: float) -> None:
-        found: Sequence[str] = ()
+        resolved: Sequence[str] = ()
         failure = ""
         try:
-            found = self._resolve(host)
+            resolved = self._resolve(host)
         except (OSError, UnicodeError) as error:
             # Record the failure, but keep the addresses from the last successful lookup.
             failure = getattr(error, "strerror", None) or str(error)
         finally:
-            self._done.put((host, now, found, failure))
+            self._done.put((host, now, resolved, failure))

@@ -36,8 +36,8 @@ def opened_text(source: BufferedReader, encoding: str | None = None) -> TextIOWr
         raise ConfigError("it is a spreadsheet or a ZIP archive; save it as CSV, or unpack it")
     if source.peek(_HEAD_BYTES).startswith(_GZIP):
         source = BufferedReader(GzipFile(fileobj=source))
-    found = _encoding(source.peek(_HEAD_BYTES)[:_HEAD_BYTES])
-    encoding = encoding if encoding and found == "utf-8" else found
+    detected = _encoding(source.peek(_HEAD_BYTES)[:_HEAD_BYTES])
+    encoding = encoding if encoding and detected == "utf-8" else detected
     return TextIOWrapper(cast("IO[bytes]", source), encoding, errors="surrogateescape", newline="")
 
 

@@ -46,9 +46,9 @@ class Tally:
 
 
 class _Put(NamedTuple):
-    """One write for the record at index ``place`` of its chunk."""
+    """One write for the record at ``record_index`` in its chunk."""
 
-    place: int
+    record_index: int
     key: bytes
     value: bytes | TypedValue
     ttl_ms: int | None
@@ -60,7 +60,7 @@ class BulkWriter:
     """A writer that stores records and counts the outcomes in ``tally``.
 
     Args:
-        begin: A function that creates a pipeline.
+        new_pipeline: A function that creates a pipeline.
         keyspaces: Maps each keyspace of the cluster to whether it keeps concurrent values (siblings).
         only: The only keyspace that may be written, or None to let each record choose its keyspace.
         options: The options of every put.
@@ -77,7 +77,7 @@ class BulkWriter:
 
     def __init__(
         self,
-        begin: Callable[[], Pipeline],
+        new_pipeline: Callable[[], Pipeline],
         keyspaces: Mapping[str, bool],
         only: str | None,
         options: WriteOptions,
@@ -92,7 +92,7 @@ class BulkWriter:
         self._clock = clock
         self._prepare = prepare
         self._prepared: set[str] = set()
-        self._begin = begin
+        self._new_pipeline = new_pipeline
         self._keyspaces = keyspaces
         self._only = only
         self._options = options
@@ -127,7 +127,7 @@ class BulkWriter:
         for _, entry in chunk:
             if not isinstance(entry, ValueError) and entry.info is not None:
                 self.dumps.add(entry.info, entry.keyspace is not None)
-        for place, (line, given) in enumerate(chunk):
+        for index, (line, given) in enumerate(chunk):
             entry = given if isinstance(given, ValueError) or given.dumped_at_ms is None else self._aged(given)
             if isinstance(entry, ValueError):
                 problem = str(entry)
@@ -140,10 +140,10 @@ class BulkWriter:
                 self._tally.expired += 1
                 continue
             else:
-                records.append((place, entry))
+                records.append((index, entry))
                 continue
             self._tally.bad_lines.append(line)
-            problems[place] = problem
+            problems[index] = problem
         for named in {record.keyspace for _, record in records}:
             keyspace, source = named or self._only or DEFAULT_KEYSPACE, self.dumps.source(named)
             if source is not None and keyspace not in self._prepared:
@@ -161,9 +161,9 @@ class BulkWriter:
         if records and len(failed) == len(records) and all(map(_is_unanswered, failed.values())):
             self._tally.stopped = f"no node answers ({_cause(failed[min(failed)])})"
         else:
-            for place, error in failed.items():
-                problems[place] = f"{readable(cast('Record', chunk[place][1]).key)}: {_error_text(error)}"
-        self._tally.problems += [f"line {chunk[place][0]}: {problems[place]}" for place in sorted(problems)]
+            for index, error in failed.items():
+                problems[index] = f"{readable(cast('Record', chunk[index][1]).key)}: {_error_text(error)}"
+        self._tally.problems += [f"line {chunk[index][0]}: {problems[index]}" for index in sorted(problems)]
 
     def _aged(self, record: Record) -> Record:
         """Subtract the time since the dump from the record's TTLs, and drop the versions that have expired."""
@@ -199,26 +199,26 @@ class BulkWriter:
         Writes to the same key run one after another. A record's first version replaces the existing value, and its
         other versions are added as siblings.
         """
-        turns: list[list[_Put]] = [[]]
-        turn_of: dict[tuple[str | None, bytes], int] = {}
-        for place, (key, versions, keyspace, _, _) in records:
+        rounds: list[list[_Put]] = [[]]
+        round_of: dict[tuple[str | None, bytes], int] = {}
+        for index, (key, versions, keyspace, _, _) in records:
             for number, (value, ttl_ms) in enumerate(versions):
-                turn = turn_of[keyspace, key] = turn_of.get((keyspace, key), -1) + 1
-                if turn == len(turns):
-                    turns.append([])
-                turns[turn].append(_Put(place, key, value, ttl_ms, b"" if number else None, keyspace))
+                round_number = round_of[keyspace, key] = round_of.get((keyspace, key), -1) + 1
+                if round_number == len(rounds):
+                    rounds.append([])
+                rounds[round_number].append(_Put(index, key, value, ttl_ms, b"" if number else None, keyspace))
         failed: dict[int, ClientError] = {}
-        is_cut_off = False
-        for puts in turns:
-            left = [put for put in puts if put.place not in failed]
-            if is_cut_off:
+        is_unreachable = False
+        for puts in rounds:
+            remaining = [put for put in puts if put.record_index not in failed]
+            if is_unreachable:
                 # The cluster is not responding. Fail the remaining writes now, or each round would wait for its full
                 # deadline.
-                failed |= dict.fromkeys([put.place for put in left], next(reversed(failed.values())))
+                failed |= dict.fromkeys([put.record_index for put in remaining], next(reversed(failed.values())))
                 continue
-            errors = self._put_with_retries(left)
+            errors = self._put_with_retries(remaining)
             failed |= errors
-            is_cut_off = _found_no_node(left, errors)
+            is_unreachable = _found_no_node(remaining, errors)
         return failed
 
     def _put_with_retries(self, puts: Sequence[_Put]) -> dict[int, ClientError]:
@@ -229,7 +229,9 @@ class BulkWriter:
         failed = self._put_once(puts)
         for seconds in _PAUSES_SECONDS:
             unknown = [
-                put for put in puts if put.place in failed and not failed[put.place].definite and put.ctx is None
+                put
+                for put in puts
+                if put.record_index in failed and not failed[put.record_index].definite and put.ctx is None
             ]
             if not unknown:
                 break
@@ -237,28 +239,28 @@ class BulkWriter:
             errors = self._put_once(unknown)
             # The first error is kept, because a later rejection does not prove that the first attempt had no effect.
             for put in unknown:
-                if put.place not in errors:
-                    del failed[put.place]
+                if put.record_index not in errors:
+                    del failed[put.record_index]
             if _found_no_node(unknown, errors):
                 break
         return failed
 
     def _put_once(self, puts: Sequence[_Put]) -> dict[int, ClientError]:
         tickets: list[tuple[int, Ticket[PutReply]]] = []
-        with self._begin() as batch:
-            for place, key, value, ttl_ms, ctx, keyspace in puts:
+        with self._new_pipeline() as batch:
+            for index, key, value, ttl_ms, ctx, keyspace in puts:
                 options = self._options.copy()
                 if keyspace is not None:
                     options["keyspace"] = keyspace
                 if ttl_ms is not None:
                     options["ttl_ms"] = ttl_ms
-                tickets.append((place, batch.put(key, value, ctx=ctx, **options)))
+                tickets.append((index, batch.put(key, value, ctx=ctx, **options)))
         failed: dict[int, ClientError] = {}
-        for place, ticket in tickets:
+        for index, ticket in tickets:
             try:
                 self._tally.degraded += ticket.result().degraded
             except ClientError as error:
-                failed[place] = error
+                failed[index] = error
         return failed
 
 

@@ -27,7 +27,7 @@ Entry = tuple[int, Record | BadRecord]
 """A line number, with either the record that begins on that line or its parse error."""
 
 _SEPARATORS = ",;\t|"
-_MOST_CELL_CHARACTERS = 16 << 20
+_MAX_CELL_CHARACTERS = 16 << 20
 _SKIPPED = "…"
 """The placeholder field name for a column that is skipped."""
 _IN_PLACE_OF = {"key": ("key", "key_b64"), "value": ("value", "value_b64", "siblings", *COLLECTION_FIELDS)}
@@ -55,7 +55,7 @@ class Header(NamedTuple):
 
 def header_in(number: int, line: str, columns: Columns) -> Header | None:
     """Parse a line as a header row. Return None if it is something else, such as a title above the header."""
-    csv.field_size_limit(_MOST_CELL_CHARACTERS)
+    csv.field_size_limit(_MAX_CELL_CHARACTERS)
     for separator in _SEPARATORS:
         try:
             titles = next(csv.reader([line], delimiter=separator), list[str]())
@@ -73,15 +73,15 @@ def _fields(titles: Sequence[str], columns: Columns) -> list[str]:
     for field, wanted in (("key", columns.key), ("value", columns.value)):
         if wanted is None:
             continue
-        places = [place for place, title in enumerate(titles) if title.strip() == wanted.strip()]
-        places = places or [
-            place for place, title in enumerate(titles) if normalise_name(title) == normalise_name(wanted)
+        indexes = [index for index, title in enumerate(titles) if title.strip() == wanted.strip()]
+        indexes = indexes or [
+            index for index, title in enumerate(titles) if normalise_name(title) == normalise_name(wanted)
         ]
         # The user has chosen the column for this field. Append a space to any column that has the field's usual name,
         # so that it counts as an unknown column.
         fields = [f"{name} " if name in _IN_PLACE_OF[field] else name for name in fields]
-        for place in places:
-            fields[place] = field
+        for index in indexes:
+            fields[index] = field
     return fields
 
 
@@ -140,28 +140,28 @@ def _known_fields(header: Header, columns: Columns) -> list[str]:
 
 
 def _row(fields: Sequence[str], cells: Sequence[str]) -> Record:
-    found: dict[str, object] = {}
+    row: dict[str, object] = {}
     for field, cell in zip_longest(fields, cells):
         if field == _SKIPPED:
             continue
         if cell and not field:
             raise BadRecord(f"{cell[:40]!r} has no column header; quote any cell that contains the separator")
         if cell or (cell is not None and field in ("key", "value")):
-            found[field] = cell
+            row[field] = cell
     for field, others in _IN_PLACE_OF.items():
-        if found.get(field) == "" and any(found.get(other) for other in others):
-            del found[field]
+        if row.get(field) == "" and any(row.get(other) for other in others):
+            del row[field]
     for field in _JSON_FIELDS:
-        if field in found:
+        if field in row:
             try:
-                found[field] = decoder.decode(str(found[field]))
+                row[field] = decoder.decode(str(row[field]))
             except (ValueError, RecursionError) as error:
                 raise BadRecord(f"{field} must be valid JSON") from error
-    if found.keys().isdisjoint(_IN_PLACE_OF["value"]):
+    if row.keys().isdisjoint(_IN_PLACE_OF["value"]):
         raise BadRecord("the row has no value; for an empty value, end the row with the separator")
-    if _SCIENTIFIC_NOTATION.fullmatch(key := str(found.get("key"))):
+    if _SCIENTIFIC_NOTATION.fullmatch(key := str(row.get("key"))):
         raise BadRecord(f"key {key} is a number that a spreadsheet has shortened; format that column as text")
-    return record_of(found)
+    return record_of(row)
 
 
 def table_rows(fields: Sequence[str], records: Iterable[Record]) -> str:

@@ -23,17 +23,17 @@ def with_dump_info(pages: Iterable[list[Record]], keyspaces: Keyspaces) -> Itera
     Each page is yielded only after the next page has been fetched, so that the last page can be recognised.
     """
     settings = {name: _settings(each) for name, each in keyspaces.items()}
-    held: list[Record] = []
+    previous: list[Record] = []
     count = 0
     for page in pages:
-        if held:
-            yield held
+        if previous:
+            yield previous
         else:
             page[0] = page[0]._replace(info=DumpInfo(settings))
-        held, count = page, count + len(page)
-    if held:
-        held[-1] = held[-1]._replace(info=(held[-1].info or DumpInfo())._replace(records=count))
-        yield held
+        previous, count = page, count + len(page)
+    if previous:
+        previous[-1] = previous[-1]._replace(info=(previous[-1].info or DumpInfo())._replace(records=count))
+        yield previous
 
 
 def _settings(reported: Mapping[str, object]) -> Settings:
@@ -81,8 +81,8 @@ class Dumps:
         settings = self.keyspaces[keyspace]
         # Suggest only settings that differ from the old cluster's defaults. The default quorums depend on the
         # replication factor, which may be different in the new cluster.
-        copies = settings.get("n")
-        usual = Keyspace(name=DEFAULT_KEYSPACE).with_copies(copies if isinstance(copies, int) else 3)
+        replicas = settings.get("n")
+        usual = Keyspace(name=DEFAULT_KEYSPACE).with_copies(replicas if isinstance(replicas, int) else 3)
         changed = [name for name in CONSISTENCY_SETTINGS if settings.get(name) not in (None, getattr(usual, name))]
         options = [
             f"--{name} {shell_word(str(settings[name]))}"

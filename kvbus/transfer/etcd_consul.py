@@ -38,12 +38,12 @@ class EmptyValues(BadRecord):
         self.records = records
 
 
-def exported(found: Mapping[str, object], note: Note) -> Iterator[Record | BadRecord] | None:
+def exported(decoded: Mapping[str, object], note: Note) -> Iterator[Record | BadRecord] | None:
     """Return the records in an etcd or Consul object, or None if the object has neither format.
 
     ``note`` receives notices for the user, for example about lease TTLs that cannot be imported.
     """
-    fields = _by_plain_names(found)
+    fields = _by_plain_names(decoded)
     if "header" in fields and fields.keys() <= _ETCD_REPLY and "revision" in _by_plain_names(fields["header"]):
         return _etcd_reply(fields, note)
     if "modrevision" in fields and fields.keys() <= _ETCD_ENTRY:
@@ -54,11 +54,11 @@ def exported(found: Mapping[str, object], note: Note) -> Iterator[Record | BadRe
     return None
 
 
-def _by_plain_names(found: object) -> _Fields:
+def _by_plain_names(decoded: object) -> _Fields:
     """Normalise an object's field names, because APIs use both ``ModRevision`` and ``mod_revision``."""
-    if not isinstance(found, dict):
+    if not isinstance(decoded, dict):
         return {}
-    return {name.replace("_", "").lower(): value for name, value in cast("_Fields", found).items()}
+    return {name.replace("_", "").lower(): value for name, value in cast("_Fields", decoded).items()}
 
 
 def _etcd_reply(reply: _Fields, note: Note) -> Iterator[Record | BadRecord]:

@@ -36,7 +36,7 @@ def record_pages(
         return time_ns() // 1_000_000, list(islice(entries, _PAGE_KEYS))
 
     for keyspace, entries in scans.items():
-        place = keyspace if names_keyspaces else None
+        record_keyspace = keyspace if names_keyspaces else None
         fetched_at_ms, page = fetch(entries)
         while page:
             following = thread.submit(fetch, entries)
@@ -46,7 +46,7 @@ def record_pages(
                 ttls_ms = [entry.ttl_ms] if collection else entry.ttls_ms
                 is_timed = not is_plain and ttls_ms.count(None) < len(ttls_ms)
                 versions = tuple(map(Version, [collection] if collection else entry.values, ttls_ms))
-                records.append(Record(entry.key, versions, place, fetched_at_ms if is_timed else None))
+                records.append(Record(entry.key, versions, record_keyspace, fetched_at_ms if is_timed else None))
             yield records
             reached(keyspace, page[-1].key)
             fetched_at_ms, page = following.result()

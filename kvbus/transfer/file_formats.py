@@ -113,12 +113,12 @@ def _document(text: str, note: Note) -> Iterator[Entry]:
     while (at := cast("re.Match[str]", _BETWEEN.match(text, at)).end()) < len(text):
         number, counted = number + text.count("\n", counted, at), at
         try:
-            found, at = decoder.raw_decode(text, at)
+            decoded, at = decoder.raw_decode(text, at)
         except (ValueError, RecursionError) as error:
             yield number, BadRecord(f"{_problem(error)}; nothing after it was read")
             return
         is_alone = is_first and cast("re.Match[str]", _BETWEEN.match(text, at)).end() == len(text)
-        if not is_array and is_first and (pairs := _pairs(found)):
+        if not is_array and is_first and (pairs := _pairs(decoded)):
             if not is_alone:
                 raise ConfigError(
                     f"line {number} begins an object that is not a record, and more data follows it; "
@@ -128,10 +128,10 @@ def _document(text: str, note: Note) -> Iterator[Entry]:
             return
         is_first = False
         try:
-            for record in _records(found, note):
+            for record in _records(decoded, note):
                 yield number, record
         except BadRecord as error:
-            yield number, (_ambiguity(found) if is_alone and not is_array else None) or error
+            yield number, (_ambiguity(decoded) if is_alone and not is_array else None) or error
     if is_array and not text.rstrip().endswith("]"):
         yield number, BadRecord("the array is not closed; the file may be truncated")
 
@@ -159,27 +159,27 @@ def _table(lines: Iterator[Line], columns: Columns, note: Note) -> Iterator[Entr
     )
 
 
-def _records(found: object, note: Note) -> Iterable[Record | BadRecord]:
+def _records(decoded: object, note: Note) -> Iterable[Record | BadRecord]:
     """Return the single record that an object describes, or all records in an etcd or Consul object."""
-    if not isinstance(found, dict):
+    if not isinstance(decoded, dict):
         raise BadRecord(f"write {_EXAMPLE}")
-    fields = cast("dict[str, object]", found)
+    fields = cast("dict[str, object]", decoded)
     theirs = None if fields.keys() <= KNOWN else exported(fields, note)
     return [record_of(fields)] if theirs is None else theirs
 
 
-def _pairs(found: object) -> Iterable[tuple[str, object]]:
+def _pairs(decoded: object) -> Iterable[tuple[str, object]]:
     """Return the items of an object that maps keys to values, or nothing if the object is a record."""
-    if not isinstance(found, dict):
+    if not isinstance(decoded, dict):
         return ()
-    members = cast("Mapping[str, object]", found)
+    members = cast("Mapping[str, object]", decoded)
     is_record = any(normalise_name(name) in FIELDS for name in members) or exported(members, lambda _: None) is not None
     return () if is_record else members.items()
 
 
-def _ambiguity(found: object) -> BadRecord | None:
+def _ambiguity(decoded: object) -> BadRecord | None:
     """Return an error if an object mixes record fields with other names, and so could be a record or a map."""
-    names = list(cast("Mapping[str, object]", found)) if isinstance(found, dict) else []
+    names = list(cast("Mapping[str, object]", decoded)) if isinstance(decoded, dict) else []
     fields = [name for name in names if normalise_name(name) in FIELDS]
     others = [name for name in names if normalise_name(name) not in (*FIELDS, *COLLECTION_FIELDS)]
     if not fields or not others:

@@ -96,21 +96,21 @@ def record_of(given: Mapping[str, object]) -> Record:
     return Record(key, tuple(map(_sibling, cast("list[object]", siblings))), keyspace, dumped_at_ms, info)
 
 
-def fields_of(record: Record, is_kept: Callable[[str], bool] | None = None) -> dict[str, object]:
+def fields_of(record: Record, is_safe: Callable[[str], bool] | None = None) -> dict[str, object]:
     """Return a record's fields. This is the inverse of :func:`record_of`.
 
-    Text for which ``is_kept`` returns False is encoded as Base64.
+    Text for which ``is_safe`` returns False is encoded as Base64.
     """
     fields: dict[str, object] = {} if record.keyspace is None else {KEYSPACE: record.keyspace}
-    _add(fields, "key", record.key, is_kept)
+    _add(fields, "key", record.key, is_safe)
     several: list[dict[str, object]] = [{} for _ in record.versions] if len(record.versions) > 1 else []
-    for place, (value, ttl_ms) in zip(several or [fields], record.versions, strict=True):
+    for target, (value, ttl_ms) in zip(several or [fields], record.versions, strict=True):
         if isinstance(value, bytes):
-            _add(place, "value", value, is_kept)
+            _add(target, "value", value, is_safe)
         else:
-            _add_collection(place, value, is_kept)
+            _add_collection(target, value, is_safe)
         if ttl_ms is not None:
-            place["ttl_ms"] = ttl_ms
+            target["ttl_ms"] = ttl_ms
     if several:
         fields["siblings"] = several
     if record.dumped_at_ms is not None:
@@ -171,21 +171,21 @@ def bytes_of(encoded: object, name: str) -> bytes:
         raise BadRecord(f"{name} is not Base64") from error
 
 
-def _add(fields: dict[str, object], name: str, data: bytes, is_kept: Callable[[str], bool] | None) -> None:
+def _add(fields: dict[str, object], name: str, data: bytes, is_safe: Callable[[str], bool] | None) -> None:
     try:
         text = data.decode()
     except UnicodeDecodeError:
         pass
     else:
-        if is_kept is None or is_kept(text):
+        if is_safe is None or is_safe(text):
             fields[name] = text
             return
     fields[f"{name}_b64"] = b64encode(data).decode()
 
 
-def _add_collection(fields: dict[str, object], typed: TypedValue, is_kept: Callable[[str], bool] | None) -> None:
+def _add_collection(fields: dict[str, object], typed: TypedValue, is_safe: Callable[[str], bool] | None) -> None:
     if typed.value is not None:
-        _add(fields, "value", typed.value, is_kept)
+        _add(fields, "value", typed.value, is_safe)
     if typed.members:
         fields["members"] = [bytes_for_json(member) for member in sorted(typed.members)]
     if typed.fields:
@@ -293,9 +293,9 @@ def _parse_ttl(ttl_ms: object) -> int:
     try:
         # A JSON number has one syntax, but a string may use a locale-specific number format.
         text = ttl_ms if isinstance(ttl_ms, Number) else plain_number(ttl_ms) if isinstance(ttl_ms, str) else ""
-        life = Decimal(text)
-        if 1 <= life <= MAX_TTL_MS and life == int(life):
-            return int(life)
+        number = Decimal(text)
+        if 1 <= number <= MAX_TTL_MS and number == int(number):
+            return int(number)
     except InvalidOperation:
         pass
     except ValueError as error:

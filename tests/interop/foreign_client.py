@@ -57,7 +57,7 @@ class ForeignClient:
         keys = (
             {}
             if key is None
-            else {"SERVER_KEY": key.servers[0], "PUBLIC_KEY": key.own.public, "SECRET_KEY": key.own.secret}
+            else {"SERVER_KEY": key.servers[0], "PUBLIC_KEY": key.pair.public, "SECRET_KEY": key.pair.secret}
         )
         self._process = subprocess.Popen(
             [*command, address, socket],

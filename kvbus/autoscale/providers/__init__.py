@@ -52,7 +52,7 @@ def oldest_removable_member(view: View, keep: int) -> str:
     With several data centres, the member is chosen from the data centre that has the most nodes relative to its
     replication factor.
     """
-    newcomers = view.staying[keep:]
+    candidates = view.staying[keep:]
     nodes = Counter(member.dc for member in view.staying)
-    fullest = max(newcomers, key=lambda member: nodes[member.dc] / view.dcs.get(member.dc, 1))
-    return fullest.name
+    chosen = max(candidates, key=lambda member: nodes[member.dc] / view.dcs.get(member.dc, 1))
+    return chosen.name

@@ -32,7 +32,7 @@ class CommandProvider:
 
     def __init__(self, add: str, remove: str) -> None:
         self._add, self._remove = _parse_command(add), _parse_command(remove)
-        self._asked = ""
+        self._requested = ""
         self._removed = set[str]()
 
     def new_name(self, view: View) -> str:
@@ -42,7 +42,7 @@ class CommandProvider:
 
     def add(self, name: str, view: View) -> None:
         """Run the command that starts a node."""
-        self._asked = name
+        self._requested = name
         _run(self._add, name, view)
 
     def starting(self, view: View) -> Sequence[str]:
@@ -50,8 +50,8 @@ class CommandProvider:
 
         A restarted controller has forgotten this node. Its next scale-out step requests the same name again.
         """
-        is_member = any(member.name == self._asked for member in view.members)
-        return [self._asked] if self._asked and not is_member else []
+        is_member = any(member.name == self._requested for member in view.members)
+        return [self._requested] if self._requested and not is_member else []
 
     def choose_node_to_remove(self, view: View, keep: int) -> str:
         """Choose the oldest member after the first ``keep``."""
@@ -63,9 +63,9 @@ class CommandProvider:
         Nodes that left earlier need not be listed, because they were removed before this node left.
         """
         prefix, numbers = _numbers(view)
-        gone = [number for number in numbers if view.has_left(f"{prefix}{number}")]
-        name = f"{prefix}{max(gone, default=0)}"
-        return [name] if gone and name not in self._removed else []
+        former = [number for number in numbers if view.has_left(f"{prefix}{number}")]
+        name = f"{prefix}{max(former, default=0)}"
+        return [name] if former and name not in self._removed else []
 
     def remove(self, name: str, view: View) -> None:
         """Run the command that stops a node."""
@@ -115,7 +115,7 @@ def _run(command: Sequence[str], name: str, view: View) -> None:
     # command has exited.
     with TemporaryFile() as output:
         try:
-            done = subprocess.run(
+            process = subprocess.run(
                 command,
                 env={**os.environ, **variables},
                 stdin=subprocess.DEVNULL,
@@ -130,7 +130,7 @@ def _run(command: Sequence[str], name: str, view: View) -> None:
             raise CommandFailed(
                 f"{command[0]} cannot be run: {error.strerror}; a script has to begin with a line such as #!/bin/sh"
             ) from error
-        if done.returncode:
+        if process.returncode:
             output.seek(0)
-            said = output.read().decode(errors="replace").strip().rpartition("\n")[2]
-            raise CommandFailed(f"{command[0]} for {name} exited with status {done.returncode}: {said}")
+            last_line = output.read().decode(errors="replace").strip().rpartition("\n")[2]
+            raise CommandFailed(f"{command[0]} for {name} exited with status {process.returncode}: {last_line}")

@@ -21,7 +21,7 @@ from typing import NamedTuple, Protocol, cast
 from kvbus.autoscale.view import View
 from kvbus.errors import ConfigError, KvbusError
 
-_ASKED = "kvbus-autoscale-asked-for"
+_REQUEST_RECORD = "kvbus-autoscale-asked-for"
 _TIMEOUT_SECONDS = 10
 
 _Patch = Sequence[Mapping[str, object]]
@@ -141,19 +141,19 @@ class KubernetesProvider:
 
     def add(self, name: str, view: View) -> None:
         """Add the pod, unless it exists. If a manual scale-down has stopped members, restore their pods instead."""
-        found = self._read()
-        if stopped := self._stopped_members(found, view):
-            self._set(found, max(stopped) + 1, {})
-        elif name == self._pod(found.replicas):
-            self._set(found, found.replicas + 1, {_ASKED: _request_record(name, view)})
+        state = self._read()
+        if stopped := self._stopped_members(state, view):
+            self._set(state, max(stopped) + 1, {})
+        elif name == self._pod(state.replicas):
+            self._set(state, state.replicas + 1, {_REQUEST_RECORD: _request_record(name, view)})
 
     def starting(self, view: View) -> Sequence[str]:
         """Return the pods whose nodes have yet to join, and the members whose pods a manual scale-down has stopped."""
-        found = self._read()
-        pods = [self._pod(number) for number in range(found.replicas)]
+        state = self._read()
+        pods = [self._pod(number) for number in range(state.replicas)]
         members = {member.name for member in view.members}
-        joining = [name for name in pods if name not in members or _is_awaited(found, name, view)]
-        return [*joining, *map(self._pod, self._stopped_members(found, view))]
+        joining = [name for name in pods if name not in members or _is_awaited(state, name, view)]
+        return [*joining, *map(self._pod, self._stopped_members(state, view))]
 
     def choose_node_to_remove(self, view: View, keep: int) -> str:
         """Return the last pod, which is the only pod that Kubernetes removes when it scales down."""
@@ -161,26 +161,26 @@ class KubernetesProvider:
 
     def left(self, view: View) -> Sequence[str]:
         """Return the last pod if its node has left."""
-        found = self._read()
-        name = self._pod(found.replicas - 1)
-        return [name] if view.has_left(name) and not _is_awaited(found, name, view) else []
+        state = self._read()
+        name = self._pod(state.replicas - 1)
+        return [name] if view.has_left(name) and not _is_awaited(state, name, view) else []
 
     def remove(self, name: str, view: View) -> None:
         """Remove the pod, unless it is gone."""
-        found = self._read()
-        if name == self._pod(found.replicas - 1):
-            self._set(found, found.replicas - 1, {})
+        state = self._read()
+        if name == self._pod(state.replicas - 1):
+            self._set(state, state.replicas - 1, {})
 
     def _pod(self, number: int) -> str:
         return f"{self._name}-{number}"
 
-    def _stopped_members(self, found: _State, view: View) -> list[int]:
+    def _stopped_members(self, state: _State, view: View) -> list[int]:
         """Return the ordinals of the members whose pods were removed because the StatefulSet was scaled down.
 
         Scaling to 0 does not count, because that is a deliberate stop of the cluster.
         """
-        matches = [re.fullmatch(rf"{re.escape(self._name)}-([1-9][0-9]*)", member.name) for member in view.living]
-        return [int(match[1]) for match in matches if match and 0 < found.replicas <= int(match[1])]
+        matches = [re.fullmatch(rf"{re.escape(self._name)}-([1-9][0-9]*)", member.name) for member in view.current]
+        return [int(match[1]) for match in matches if match and 0 < state.replicas <= int(match[1])]
 
     def _read(self) -> _State:
         with self._api_errors():
@@ -198,30 +198,41 @@ class KubernetesProvider:
             scale = self._apps.read_namespaced_stateful_set_scale(
                 self._name, namespace, _request_timeout=_TIMEOUT_SECONDS
             )
-            kept = self._core.read_namespaced_config_map(self._config_map, namespace, _request_timeout=_TIMEOUT_SECONDS)
+            config_map = self._core.read_namespaced_config_map(
+                self._config_map, namespace, _request_timeout=_TIMEOUT_SECONDS
+            )
         except Exception as error:
             status = getattr(error, "status", None)
             if status == HTTPStatus.FORBIDDEN or (status == HTTPStatus.NOT_FOUND and scale is not None):
                 return None
             raise
         # The subresource omits a value of 0.
-        return _State(scale.spec.replicas or 0, scale.metadata.resource_version, kept.data or {}, has_config_map=True)
+        return _State(
+            scale.spec.replicas or 0, scale.metadata.resource_version, config_map.data or {}, has_config_map=True
+        )
 
     def _read_stateful_set(self) -> _State:
-        found = self._apps.read_namespaced_stateful_set(self._name, self._namespace, _request_timeout=_TIMEOUT_SECONDS)
-        replicas = 1 if found.spec.replicas is None else found.spec.replicas
-        return _State(replicas, found.metadata.resource_version, found.metadata.annotations or {}, has_config_map=False)
+        stateful_set = self._apps.read_namespaced_stateful_set(
+            self._name, self._namespace, _request_timeout=_TIMEOUT_SECONDS
+        )
+        replicas = 1 if stateful_set.spec.replicas is None else stateful_set.spec.replicas
+        return _State(
+            replicas,
+            stateful_set.metadata.resource_version,
+            stateful_set.metadata.annotations or {},
+            has_config_map=False,
+        )
 
-    def _set(self, found: _State, replicas: int, records: Mapping[str, str]) -> None:
+    def _set(self, state: _State, replicas: int, records: Mapping[str, str]) -> None:
         """Set the number of pods and add ``records``.
 
-        Fail if the number of pods has changed since ``found`` was read.
+        Fail if the number of pods has changed since ``state`` was read.
         """
-        name, namespace, merged = self._name, self._namespace, {**found.records, **records}
+        name, namespace, merged = self._name, self._namespace, {**state.records, **records}
         scale = _put("/spec/replicas", replicas)
         with self._api_errors():
-            if self._core is None or not found.has_config_map:
-                unchanged = _test("/metadata/resourceVersion", found.version)
+            if self._core is None or not state.has_config_map:
+                unchanged = _test("/metadata/resourceVersion", state.version)
                 patch = [unchanged, _put("/metadata/annotations", merged), scale]
                 self._apps.patch_namespaced_stateful_set(name, namespace, patch, _request_timeout=_TIMEOUT_SECONDS)
                 return
@@ -232,7 +243,7 @@ class KubernetesProvider:
                     self._config_map, namespace, [_put("/data", merged)], _request_timeout=_TIMEOUT_SECONDS
                 )
             # The resource version also changes with each pod's status, so compare only the number of pods.
-            patch = [_test("/spec/replicas", found.replicas or None), scale]
+            patch = [_test("/spec/replicas", state.replicas or None), scale]
             self._apps.patch_namespaced_stateful_set_scale(name, namespace, patch, _request_timeout=_TIMEOUT_SECONDS)
 
     @contextmanager
@@ -259,6 +270,6 @@ def _request_record(name: str, view: View) -> str:
     return f"{name} {sum(member.name == name for member in view.members)}"
 
 
-def _is_awaited(found: _State, name: str, view: View) -> bool:
+def _is_awaited(state: _State, name: str, view: View) -> bool:
     """Return True if the pod was requested and its node has not joined the cluster since that request."""
-    return found.records.get(_ASKED) == _request_record(name, view)
+    return state.records.get(_REQUEST_RECORD) == _request_record(name, view)

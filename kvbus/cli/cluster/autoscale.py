@@ -41,8 +41,8 @@ def autoscale(
     ] = None,
     folder: FolderOption = None,
     connect: ConnectOption = None,
-    least: Annotated[int | None, _policy_option("--min", "Minimum number of nodes. \\[default: 3]")] = None,
-    most: Annotated[int | None, _policy_option("--max", "Maximum number of nodes.")] = None,
+    min_nodes: Annotated[int | None, _policy_option("--min", "Minimum number of nodes. \\[default: 3]")] = None,
+    max_nodes: Annotated[int | None, _policy_option("--max", "Maximum number of nodes.")] = None,
     target: Annotated[
         float | None,
         _policy_option("--target", "Target load per node, as a fraction of one CPU. \\[default: 0.6]"),
@@ -94,20 +94,20 @@ def autoscale(
     from kvbus.autoscale.settings import autoscale_settings
 
     options = {
-        "provider": provider, "dir": folder and str(folder), "connect": connect, "min": least, "max": most,
+        "provider": provider, "dir": folder and str(folder), "connect": connect, "min": min_nodes, "max": max_nodes,
         "target": target, "disk_target": disk_target, "out_after": out_after, "in_after": in_after, "pause": pause,
         "every": every, "add_command": add_command, "remove_command": remove_command, "statefulset": statefulset,
         "namespace": namespace, "http": http, "dry_run": dry_run or None,
     }  # fmt: skip
     with report_errors(Output.TABLE):
         settings = autoscale_settings(read_toml(config) if config else {}, options)
-        place, connect = _cluster_location(settings)
-        addresses(place, connect)
-        provided = _provider(settings, place)
+        local_folder, connect = _cluster_location(settings)
+        addresses(local_folder, connect)
+        node_provider = _provider(settings, local_folder)
         controller = Controller(
             settings.rules,
-            cluster_watch(place, connect),
-            provided,
+            cluster_monitor(local_folder, connect),
+            node_provider,
             clock=monotonic,
             report=write_line,
             is_dry=settings.dry_run,
@@ -125,23 +125,23 @@ def _cluster_location(settings: AutoscaleSettings) -> tuple[Path | None, str | N
     return (folder, None) if settings.provider == "local" or connect is None else (None, connect)
 
 
-def cluster_watch(place: Path | None, connect: str | None) -> ClusterMonitor:
+def cluster_monitor(folder: Path | None, connect: str | None) -> ClusterMonitor:
     """Return a poller for a local cluster or for the nodes at the given addresses.
 
     For a local cluster, the poller verifies each node's identity, because another process may have taken its port.
     """
     from kvbus.autoscale.view import ClusterMonitor
 
-    where = partial(addresses, place, connect)
-    key = key_for(place, connect)
+    seeds = partial(addresses, folder, connect)
+    key = key_for(folder, connect)
     return (
-        ClusterMonitor(where, key=key)
-        if place is None
-        else ClusterMonitor(where, ClusterFolder(place).member_ids, key=key)
+        ClusterMonitor(seeds, key=key)
+        if folder is None
+        else ClusterMonitor(seeds, ClusterFolder(folder).member_ids, key=key)
     )
 
 
-def _provider(settings: AutoscaleSettings, place: Path | None) -> Provider:
+def _provider(settings: AutoscaleSettings, folder: Path | None) -> Provider:
     if settings.provider == "command":
         from kvbus.autoscale.providers.command import CommandProvider
 
@@ -152,23 +152,23 @@ def _provider(settings: AutoscaleSettings, place: Path | None) -> Provider:
         return KubernetesProvider(settings.statefulset, settings.namespace, connect(), core_api())
     from kvbus.autoscale.providers.local import LocalProvider, lock_cluster
 
-    if place is None:
+    if folder is None:
         raise ConfigError("provider local needs the cluster's directory; give --dir")
-    ClusterFolder(place).nodes()
+    ClusterFolder(folder).nodes()
     if not settings.dry_run:
-        lock_cluster(ClusterFolder(place))
-    return LocalProvider(ClusterFolder(place))
+        lock_cluster(ClusterFolder(folder))
+    return LocalProvider(ClusterFolder(folder))
 
 
 def _run(controller: Controller, metrics: AutoscaleMetrics, every: float, *, is_dry: bool) -> None:
     """Run the controller forever. A decision to change nothing is logged only when its cause changes."""
     last_reported: tuple[int, str] | None = None
-    words = {1: "would add a node", 0: "no change", -1: "would remove a node"}
+    labels = {1: "would add a node", 0: "no change", -1: "would remove a node"}
     while True:
         decision = controller.reconcile()
         metrics.record(controller.cluster_name, decision, controller.last)
         if (decision.step, decision.cause) != last_reported and (is_dry or not decision.step):
-            write_line(f"{words[decision.step]} ({decision.cause}): {decision.reason}")
+            write_line(f"{labels[decision.step]} ({decision.cause}): {decision.reason}")
         last_reported = (decision.step, decision.cause)
         sleep(every)
 

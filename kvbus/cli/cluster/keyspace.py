@@ -68,7 +68,7 @@ def add(
     """
     # Older nodes accept only lower case.
     mode = match_mode(mode, BUILT_IN)
-    given: dict[str, object] = {
+    settings: dict[str, object] = {
         "mode": mode,
         "r": _quorum(r),
         "w": _quorum(w),
@@ -76,10 +76,10 @@ def add(
         "conflicts": conflicts,
     }
     if placement != "keys":  # Older nodes reject the field.
-        given["placement"] = placement
+        settings["placement"] = placement
     if typed:
-        given["typed"] = True
-    _request_change(name, given, folder, connect, output, is_new=True)
+        settings["typed"] = True
+    _request_change(name, settings, folder, connect, output, is_new=True)
 
 
 @app.command("set")
@@ -97,8 +97,8 @@ def change(
 
     Settings that you omit keep their current values.
     """
-    given = {"r": _quorum(r), "w": _quorum(w), "availability": availability, "conflicts": conflicts}
-    _request_change(name, given, folder, connect, output, is_new=False)
+    settings = {"r": _quorum(r), "w": _quorum(w), "availability": availability, "conflicts": conflicts}
+    _request_change(name, settings, folder, connect, output, is_new=False)
 
 
 @app.command()
@@ -113,13 +113,13 @@ def drop(
 
     Afterwards, you can add a new keyspace of the same name, in either mode.
     """
-    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
-        if name not in link.keyspaces:
-            raise BadRequest(f"there is no keyspace {name}; there are: {', '.join(link.keyspaces)}")
+    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+        if name not in connection.keyspaces:
+            raise BadRequest(f"there is no keyspace {name}; there are: {', '.join(connection.keyspaces)}")
         if not yes:
-            _confirm_drop(name, str(link.hello["cluster"]))
-        fields = {"name": name, "generation": link.keyspaces[name].get("generation", 0)}
-        link.client.admin("drop_keyspace", fields, deadline_ms=_DEADLINE_MS)
+            _confirm_drop(name, str(connection.hello["cluster"]))
+        fields = {"name": name, "generation": connection.keyspaces[name].get("generation", 0)}
+        connection.client.admin("drop_keyspace", fields, deadline_ms=_DEADLINE_MS)
     if output is Output.JSON:
         print_json({"keyspace": name})
     else:
@@ -134,22 +134,22 @@ def _confirm_drop(name: str, cluster: str) -> None:
         raise ConfigError(f"nothing was dropped; to confirm, type {name}")
 
 
-def _quorum(given: str | None) -> int | str | None:
-    return int(given) if given is not None and given.isdecimal() else given
+def _quorum(text: str | None) -> int | str | None:
+    return int(text) if text is not None and text.isdecimal() else text
 
 
 def _request_change(
-    name: str, given: Mapping[str, object], folder: Path | None, connect: str | None, output: Output, *, is_new: bool
+    name: str, settings: Mapping[str, object], folder: Path | None, connect: str | None, output: Output, *, is_new: bool
 ) -> None:
-    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
-        keyspaces = link.hello["keyspaces"]
-        is_there = isinstance(keyspaces, dict) and name in keyspaces
-        if is_new and is_there:
+    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+        keyspaces = connection.hello["keyspaces"]
+        exists = isinstance(keyspaces, dict) and name in keyspaces
+        if is_new and exists:
             raise BadRequest(f"keyspace {name} already exists; change it with kvbus keyspace set")
-        if not is_new and not is_there:
+        if not is_new and not exists:
             raise BadRequest(f"there is no keyspace {name}; add it with kvbus keyspace add")
-        fields = {"name": name, **{key: value for key, value in given.items() if value is not None}}
-        link.client.admin("keyspace", fields, deadline_ms=_DEADLINE_MS)
+        fields = {"name": name, **{key: value for key, value in settings.items() if value is not None}}
+        connection.client.admin("keyspace", fields, deadline_ms=_DEADLINE_MS)
     if output is Output.JSON:
         print_json({"keyspace": name})
     else:

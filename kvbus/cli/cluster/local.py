@@ -71,17 +71,17 @@ def up(
 
     with report_errors(output):
         mode = None if mode is None else _installed_mode(mode)
-        place = ClusterFolder(folder)
-        with place.locked():
-            before = relocated_nodes(place) if place.exists() else []
-            sites = None if dcs is None else _sites(place, dcs, nodes)
+        cluster_folder = ClusterFolder(folder)
+        with cluster_folder.locked():
+            before = relocated_nodes(cluster_folder) if cluster_folder.exists() else []
+            sites = None if dcs is None else _sites(cluster_folder, dcs, nodes)
             count = nodes if sites is None else len(sites.dcs)
-            kept = {path: path.read_bytes() for node in before if (path := Path(node.config)).is_file()}
-            chosen = _prepare_nodes(place, count, mode, base_port, config, secure=secure, sites=sites)
-            with _rollback_on_failure(place, before, kept):
-                _launch(place, chosen)
+            saved_configs = {path: path.read_bytes() for node in before if (path := Path(node.config)).is_file()}
+            chosen = _prepare_nodes(cluster_folder, count, mode, base_port, config, secure=secure, sites=sites)
+            with _rollback_on_failure(cluster_folder, before, saved_configs):
+                _launch(cluster_folder, chosen)
         if output is Output.JSON:
-            _print_nodes(place.nodes(), output)
+            _print_nodes(cluster_folder.nodes(), output)
             return
         names = f"{len(chosen)} nodes are" if len(chosen) > 1 else "1 node is"
         say(f"{names} ready in {folder}; the first serves clients at {chosen[0].client}")
@@ -103,7 +103,7 @@ def _installed_mode(given: str) -> str:
 
 @contextmanager
 def _rollback_on_failure(
-    place: ClusterFolder, before: Sequence[LocalNode], kept: Mapping[Path, bytes]
+    cluster_folder: ClusterFolder, before: Sequence[LocalNode], saved_configs: Mapping[Path, bytes]
 ) -> Generator[None]:
     """Restore the previous ports and settings if the nodes fail to start with the new ones."""
     from kvbus.local.launch import StartError
@@ -114,20 +114,20 @@ def _rollback_on_failure(
         if before:
             # Ignore a full disk. In that case, cluster.json keeps the PIDs of processes that have exited.
             with suppress(OSError):
-                place.write([replace(node, pid=None) for node in before])
+                cluster_folder.write([replace(node, pid=None) for node in before])
         else:
-            place.path.unlink(missing_ok=True)
-        for path, content in kept.items():
+            cluster_folder.path.unlink(missing_ok=True)
+        for path, content in saved_configs.items():
             # Unchanged files are not rewritten, because the write could fail on a full disk.
             if path.read_bytes() != content:
                 path.write_bytes(content)
         if isinstance(error, StartError) and before:
-            fix = f"start them individually with: kvbus cluster start NAME --dir {shell_word(place.folder)}"
+            fix = f"start them individually with: kvbus cluster start NAME --dir {shell_word(cluster_folder.folder)}"
             raise StartError(f"{error}. All nodes were stopped again; {fix}") from error
         raise
 
 
-def _launch(place: ClusterFolder, nodes: list[LocalNode]) -> None:
+def _launch(cluster_folder: ClusterFolder, nodes: list[LocalNode]) -> None:
     """Start stopped nodes and wait until all are ready. On failure, kill all of them.
 
     Each PID is recorded as soon as its process exists.
@@ -139,7 +139,7 @@ def _launch(place: ClusterFolder, nodes: list[LocalNode]) -> None:
         for node in nodes:
             launched.append(start(node))
             known = [replace(each.node, pid=each.process.pid) for each in launched]
-            place.write(known + nodes[len(known) :])
+            cluster_folder.write(known + nodes[len(known) :])
         with waiting("starting") as progress:
             wait_until_ready(launched, [], progress)
     except BaseException:
@@ -151,7 +151,7 @@ def _launch(place: ClusterFolder, nodes: list[LocalNode]) -> None:
 
 
 def _prepare_nodes(
-    place: ClusterFolder,
+    cluster_folder: ClusterFolder,
     nodes: int | None,
     mode: str | None,
     base_port: int | None,
@@ -163,24 +163,25 @@ def _prepare_nodes(
     """Return the nodes to start, after checking their ports and writing their configuration files."""
     from kvbus.local.config_files import write_configs
 
-    before = place.nodes() if place.exists() else []
+    before = cluster_folder.nodes() if cluster_folder.exists() else []
     alive = [node.name for node in before if node.is_running()]
     if alive:
-        where = f"--dir {shell_word(place.folder)}"
+        where = f"--dir {shell_word(cluster_folder.folder)}"
         raise ConfigError(
-            f"the cluster in {place.folder} is already running ({', '.join(alive)}); stop it with: "
+            f"the cluster in {cluster_folder.folder} is already running ({', '.join(alive)}); stop it with: "
             f"kvbus cluster down {where}, or start one of its nodes with: kvbus cluster start NAME {where}"
         )
     document = newest_document(before)
     before = _members(before, document)
     if before and nodes not in (None, len(before)):
         raise ConfigError(
-            f"{place.folder} holds the data of {len(before)} nodes, not {nodes}; omit --nodes, and once it is running "
-            f"add nodes with: kvbus cluster add --dir {shell_word(place.folder)}"
+            f"{cluster_folder.folder} holds the data of {len(before)} nodes, not {nodes}; omit --nodes, "
+            f"and once it is running add nodes with: kvbus cluster add --dir {shell_word(cluster_folder.folder)}"
         )
     if document is not None and base_port not in (None, _base_port(before[0])):
         raise ConfigError(
-            f"nodes have joined or left the cluster in {place.folder}, so its addresses are fixed; omit --base-port"
+            f"nodes have joined or left the cluster in {cluster_folder.folder}, so its addresses are fixed; "
+            "omit --base-port"
         )
     for node in before:
         node.wait_for_exit()
@@ -191,7 +192,9 @@ def _prepare_nodes(
     planned = stopped
     if not stopped or (base_port is not None and document is None):
         count = len(before) or nodes or DEFAULT_NODES
-        planned = [planned_node(place.folder, number, base_port or DEFAULT_BASE_PORT) for number in range(count)]
+        planned = [
+            planned_node(cluster_folder.folder, number, base_port or DEFAULT_BASE_PORT) for number in range(count)
+        ]
     check_ports(planned)
     if base_port is not None:
         _warn_of_ephemeral_ports(range(base_port, base_port + PORTS_PER_NODE * len(planned)))
@@ -199,32 +202,32 @@ def _prepare_nodes(
     return planned
 
 
-def _sites(place: ClusterFolder, dcs: str, nodes: int | None) -> Sites:
+def _sites(cluster_folder: ClusterFolder, dcs: str, nodes: int | None) -> Sites:
     if nodes is not None:
         raise typer.BadParameter("--dcs already sets the number of nodes; omit --nodes", param_hint="--nodes")
-    if place.exists():
+    if cluster_folder.exists():
         raise ConfigError(
-            f"{place.folder} already contains a cluster, and its data centres cannot be changed; omit --dcs"
+            f"{cluster_folder.folder} already contains a cluster, and its data centres cannot be changed; omit --dcs"
         )
     return Sites.read(dcs)
 
 
 def _members(nodes: list[LocalNode], document: Document | None) -> list[LocalNode]:
     """Return the nodes that are still members, and print a notice for each node that has left."""
-    gone = departed(nodes, document)
-    for node in gone:
+    former = departed(nodes, document)
+    for node in former:
         print_stderr(
             f"{node.name} has left the cluster and is not started; you can delete its directory: {node.folder}"
         )
-    return [node for node in nodes if node not in gone]
+    return [node for node in nodes if node not in former]
 
 
 def _warn_of_ephemeral_ports(ports: range) -> None:
-    taken = ephemeral_overlap(ports)
-    if taken is not None:
+    ephemeral = ephemeral_overlap(ports)
+    if ephemeral is not None:
         free = free_base_port(len(ports) // PORTS_PER_NODE)
         print_stderr(
-            f"ports {taken[0]} to {taken[-1]} are this system's ephemeral ports, so a node may find its port "
+            f"ports {ephemeral[0]} to {ephemeral[-1]} are this system's ephemeral ports, so a node may find its port "
             f"in use when it restarts; --base-port {free} is free"
         )
 
@@ -237,8 +240,8 @@ def _base_port(first: LocalNode) -> int:
 def down(folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
     """Stop all nodes gracefully and keep their data."""
     with report_errors(output):
-        place = ClusterFolder(folder)
-        running = [node for node in place.nodes() if node.is_running()]
+        cluster_folder = ClusterFolder(folder)
+        running = [node for node in cluster_folder.nodes() if node.is_running()]
         for node in running:
             node.request_stop()
         with waiting("stopping") as progress:
@@ -247,9 +250,9 @@ def down(folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
                 if not node.wait_for_exit():
                     node.kill()
                     print_stderr(f"{node.name} did not stop within {STOP_SECONDS:.0f} s and was killed")
-        place.mark_stopped(*(node.name for node in place.nodes()))
+        cluster_folder.mark_stopped(*(node.name for node in cluster_folder.nodes()))
         if output is Output.JSON:
-            _print_nodes(place.nodes(), output)
+            _print_nodes(cluster_folder.nodes(), output)
         else:
             say(f"stopped {', '.join(node.name for node in running)}" if running else "no node was running")
 
@@ -268,16 +271,16 @@ def start(name: NameArgument, folder: FolderOption, output: OutputOption = Outpu
     from kvbus.local.membership import departed, newest_document
 
     with report_errors(output):
-        place = ClusterFolder(folder)
-        started = start_stopped(place, name)
-        node = place.node(name)
+        cluster_folder = ClusterFolder(folder)
+        started = start_stopped(cluster_folder, name)
+        node = cluster_folder.node(name)
         if started is None:
             resume = f"kvbus resume {name} --dir {shell_word(folder)}"
             fix = f", but paused; resume it with: {resume}" if node.is_paused() else ""
-            print_node_result(place, name, f"{name} is already running{fix}", output)
+            print_node_result(cluster_folder, name, f"{name} is already running{fix}", output)
             return
         try:
-            nodes = place.nodes()
+            nodes = cluster_folder.nodes()
             absent = {name, *(each.name for each in departed(nodes, newest_document(nodes)))}
             others = [each for each in nodes if each.name not in absent and each.is_running() and not each.is_paused()]
             faults = _faults_at(folder, others)
@@ -287,41 +290,41 @@ def start(name: NameArgument, folder: FolderOption, output: OutputOption = Outpu
         except BaseException:
             started.process.kill()
             started.process.wait()
-            place.mark_stopped(name)
+            cluster_folder.mark_stopped(name)
             raise
         more = f"; did not wait for its links because of injected faults ({'; '.join(faults)})" if faults else ""
-        answer = readiness(node.http)
-        state = "is catching up and serving clients" if is_catching_up(answer) else "is ready"
-        if answer.get("lacks_data"):
+        response = readiness(node.http)
+        state = "is catching up and serving clients" if is_catching_up(response) else "is ready"
+        if response.get("lacks_data"):
             state = "is rebuilding its data and serving clients"
-        print_node_result(place, name, f"{name} {state} at {node.client}{more}", output)
+        print_node_result(cluster_folder, name, f"{name} {state} at {node.client}{more}", output)
 
 
 @app.command()
 def stop(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
     """Stop one node gracefully (SIGTERM)."""
     with report_errors(output):
-        place = ClusterFolder(folder)
-        node = place.node(name)
+        cluster_folder = ClusterFolder(folder)
+        node = cluster_folder.node(name)
         message = f"{name} was not running"
         if node.is_running():
             message = f"stopped {name}" if node.stop() else f"{name} did not stop in time and was killed"
-        place.mark_stopped(name)
-        print_node_result(place, name, message, output)
+        cluster_folder.mark_stopped(name)
+        print_node_result(cluster_folder, name, message, output)
 
 
 @app.command()
 def kill(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
     """Kill one node to simulate a crash (SIGKILL)."""
     with report_errors(output):
-        place = ClusterFolder(folder)
-        node = place.node(name)
+        cluster_folder = ClusterFolder(folder)
+        node = cluster_folder.node(name)
         message = f"{name} was not running"
         if node.is_running():
             node.kill()
             message = f"killed {name}"
-        place.mark_stopped(name)
-        print_node_result(place, name, message, output)
+        cluster_folder.mark_stopped(name)
+        print_node_result(cluster_folder, name, message, output)
 
 
 def _faults_at(folder: Path, nodes: Sequence[LocalNode]) -> list[str]:
@@ -329,14 +332,14 @@ def _faults_at(folder: Path, nodes: Sequence[LocalNode]) -> list[str]:
     from kvbus.cli.connection import Target, key_for
 
     key = key_for(folder, None)
-    answers = broadcast({node.name: Target(node.client, node.member_id(), key) for node in nodes}, "faults", {})
-    return describe_faults([rule for answer in answers for rule in answer.rules])
+    results = broadcast({node.name: Target(node.client, node.member_id(), key) for node in nodes}, "faults", {})
+    return describe_faults([rule for response in results for rule in response.rules])
 
 
-def print_node_result(place: ClusterFolder, name: str, message: str, output: Output) -> None:
+def print_node_result(cluster_folder: ClusterFolder, name: str, message: str, output: Output) -> None:
     """Print the result of a command on one node, either as ``message`` or as the node's JSON entry."""
     if output is Output.JSON:
-        _print_nodes([place.node(name)], output)
+        _print_nodes([cluster_folder.node(name)], output)
     else:
         say(message)
 

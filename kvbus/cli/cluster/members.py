@@ -56,14 +56,14 @@ def add(
     from kvbus.local.add_node import add_node_and_wait
 
     with report_errors(output):
-        place = ClusterFolder(folder)
-        node = add_node_and_wait(place, name)
+        cluster_folder = ClusterFolder(folder)
+        node = add_node_and_wait(cluster_folder, name)
         with _report_on_interrupt(f"{node.name} has joined, and rebalancing continues"):
             moved = _wait_for_rebalancing(folder, None, timeout)
         message = f"{node.name} has joined and holds its share of the data; it serves clients at {node.client}"
         if not moved:
             message = f"{node.name} has joined and serves clients at {node.client}; rebalancing continues; {_SEE}"
-        print_node_result(place, node.name, message, output)
+        print_node_result(cluster_folder, node.name, message, output)
 
 
 def leave(
@@ -108,11 +108,11 @@ def leave(
                 raise ConfigError(f"{name} has already left")
         elif not (epoch := _request_change(folder, connect, "leave", fields, preview, output)):
             return
-        elif away := ",".join(
+        elif unavailable := ",".join(
             each for each in _unavailable_members(folder, connect) if not lost or each not in name.split(",")
         ):
             print_stderr(
-                f"rebalancing may wait for nodes that are down; if they are lost, run: kvbus leave {away} --lost"
+                f"rebalancing may wait for nodes that are down; if they are lost, run: kvbus leave {unavailable} --lost"
             )
         with _report_on_interrupt(f"decommissioning of {name} continues"):
             moved = _wait_for_rebalancing(folder, connect, timeout, name, inf if lost or not epoch else epoch)
@@ -184,17 +184,17 @@ def replicas(
     The replication factor cannot be lowered again, and a data centre cannot be removed.
     """
     with report_errors(output):
-        wanted = _parse_replicas(count)
-        is_requested = _request_change(folder, connect, "replicas", {"replicas": wanted}, preview, output)
-        with connected(folder, connect, DEFAULT_KEYSPACE) as link:
-            for warning in _replicas_warnings(link, wanted):
+        replication = _parse_replicas(count)
+        is_requested = _request_change(folder, connect, "replicas", {"replicas": replication}, preview, output)
+        with connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+            for warning in _replicas_warnings(connection, replication):
                 print_stderr(warning)
         if not is_requested:
             return
         with _report_on_interrupt(f"the replication factor is {count}, and rebalancing continues"):
             moved = _wait_for_rebalancing(folder, connect, timeout)
         if output is Output.JSON:
-            print_json({"replicas": wanted, "done": moved})
+            print_json({"replicas": replication, "done": moved})
         else:
             say(f"the replication factor is {count}" + ("" if moved else f"; rebalancing continues; {_SEE}"))
 
@@ -209,22 +209,22 @@ def _parse_replicas(text: str) -> int | dict[str, int]:
     return counts
 
 
-def _replicas_warnings(link: ClusterConnection, wanted: int | Mapping[str, int]) -> list[str]:
-    """Return warnings if ``wanted`` needs more nodes, or if losing one data centre would stop CP keyspaces."""
-    holders = Counter(node.dc for node in link.members if not (node.is_witness or node.is_leaving))
-    places = (
-        [("the cluster", wanted, holders.total())]
-        if isinstance(wanted, int)
-        else [(dc, count, holders[dc]) for dc, count in wanted.items()]
+def _replicas_warnings(connection: ClusterConnection, replication: int | Mapping[str, int]) -> list[str]:
+    """Return warnings if ``replication`` needs more nodes, or if losing one data centre would stop CP keyspaces."""
+    holders = Counter(node.dc for node in connection.members if not (node.is_witness or node.is_leaving))
+    locations = (
+        [("the cluster", replication, holders.total())]
+        if isinstance(replication, int)
+        else [(dc, count, holders[dc]) for dc, count in replication.items()]
     )
     warnings = [
-        f"{place} has nodes for only {nodes} of {count} replicas; the others are created when more nodes join"
-        for place, count, nodes in places
+        f"{location} has nodes for only {nodes} of {count} replicas; the others are created when more nodes join"
+        for location, count, nodes in locations
         if nodes < count
     ]
-    has_cp = any(keyspace_capabilities(link.hello, name).uses_raft_groups for name in link.keyspaces)
-    if has_cp and not isinstance(wanted, int) and len(wanted) > 1:
-        votes = Counter(wanted) + Counter(node.dc for node in link.members if node.is_witness)
+    has_cp = any(keyspace_capabilities(connection.hello, name).uses_raft_groups for name in connection.keyspaces)
+    if has_cp and not isinstance(replication, int) and len(replication) > 1:
+        votes = Counter(replication) + Counter(node.dc for node in connection.members if node.is_witness)
         if critical := critical_dcs(votes):
             warnings.append(
                 f"CP keyspaces will be unavailable while {' or '.join(critical)} is down; a witness cannot join a "
@@ -234,13 +234,15 @@ def _replicas_warnings(link: ClusterConnection, wanted: int | Mapping[str, int])
 
 
 def _has_left(folder: Path | None, connect: str | None, name: str) -> bool:
-    with connected(folder, connect, DEFAULT_KEYSPACE) as link:
-        return set(name.split(",")) <= {node.name for node in link.nodes} - {node.name for node in link.members}
+    with connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+        return set(name.split(",")) <= {node.name for node in connection.nodes} - {
+            node.name for node in connection.members
+        }
 
 
 def _unavailable_members(folder: Path | None, connect: str | None) -> list[str]:
-    with connected(folder, connect, DEFAULT_KEYSPACE) as link:
-        return [node.name for node in link.members if node.status != "up" and not node.is_witness]
+    with connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+        return [node.name for node in connection.members if node.status != "up" and not node.is_witness]
 
 
 @contextmanager
@@ -265,20 +267,20 @@ def _request_change(
 
     With ``preview``, only print the change's effects and return None.
     """
-    with connected(folder, connect, DEFAULT_KEYSPACE) as link:
+    with connected(folder, connect, DEFAULT_KEYSPACE) as connection:
         fields = {**fields, "preview": preview}
-        reply = link.client.admin(operation, fields, deadline_ms=_DEADLINE_MS)
+        reply = connection.client.admin(operation, fields, deadline_ms=_DEADLINE_MS)
         if preview:
-            _print_preview(link, reply, output)
+            _print_preview(connection, reply, output)
     return None if preview else cast("int", reply["epoch"])
 
 
-def _print_preview(link: ClusterConnection, reply: Mapping[str, object], output: Output) -> None:
-    counts = moves(link.nodes, moving_replicas(reply))
+def _print_preview(connection: ClusterConnection, reply: Mapping[str, object], output: Output) -> None:
+    counts = moves(connection.nodes, moving_replicas(reply))
     if output is Output.JSON:
         print_json({"moves": [{"from": source, "to": target, "replicas": n} for (source, target), n in counts.items()]})
         return
-    owners = cast("Sequence[Sequence[int]]", link.topology["owners"])
+    owners = cast("Sequence[Sequence[int]]", connection.topology["owners"])
     total = sum(map(len, owners))
     say(f"{sum(counts.values())} of {total} replicas would move:" if counts else "nothing would move")
     for line in move_lines(counts):
@@ -293,24 +295,24 @@ def _wait_for_rebalancing(
     ``leaving_at`` is the epoch of a topology in which that node was being decommissioned. If a later topology shows the
     node as an ordinary member, the decommission was cancelled, and this function raises ``ConfigError``.
     """
-    give_up = monotonic() + timeout
-    most = 0
+    deadline = monotonic() + timeout
+    total = 0
     with waiting("moving", "replicas") as progress:
         while True:
             try:
-                with connected(folder, connect, DEFAULT_KEYSPACE) as link:
-                    left = len(moving_replicas(link.topology))
-                    members: dict[str | None, bool] = {node.name: node.is_leaving for node in link.members}
-                    epoch = cast("int", link.topology["epoch"])
+                with connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+                    remaining = len(moving_replicas(connection.topology))
+                    members: dict[str | None, bool] = {node.name: node.is_leaving for node in connection.members}
+                    epoch = cast("int", connection.topology["epoch"])
             except ClientError as error:
                 # Retry until the timeout, because the contacted node may have just been decommissioned.
-                if monotonic() > give_up:
+                if monotonic() > deadline:
                     print_stderr(str(error))
                     return False
             else:
-                most = max(most, left)
-                progress(most - left, most)
-                if not left and leaving not in members:
+                total = max(total, remaining)
+                progress(total - remaining, total)
+                if not remaining and leaving not in members:
                     return True
                 if members.get(leaving):
                     leaving_at = epoch
@@ -319,7 +321,7 @@ def _wait_for_rebalancing(
                         f"{leaving} remains a member because its decommission was cancelled, with --cancel or because "
                         "another member was lost; in the second case, add a node and try again"
                     )
-            if monotonic() > give_up:
+            if monotonic() > deadline:
                 return False
             sleep(_POLL_SECONDS)
 
@@ -331,7 +333,7 @@ def _remove_local_node(folder: Path | None, connect: str | None, name: str) -> L
     folder, connect = cluster_location(folder, connect)
     if folder is None or connect is not None:
         return None
-    place = ClusterFolder(folder)
-    if name not in [node.name for node in place.nodes()]:
+    cluster_folder = ClusterFolder(folder)
+    if name not in [node.name for node in cluster_folder.nodes()]:
         return None
-    return remove_node(place, name)
+    return remove_node(cluster_folder, name)

@@ -42,7 +42,10 @@ def explain_lines(explain: Mapping[str, object]) -> list[str]:
         ),
         ("coordinator", [str(explain["coordinator"])]),
         ("replicas", [_quorum_text(explain), *(f"{replica['node']}  {replica['state']}" for replica in replicas)]),
-        ("memtable", [f"{replica['node']}  {_found(replica)}" for replica in answered] or ["no replica answered"]),
+        (
+            "memtable",
+            [f"{replica['node']}  {_memtable_result(replica)}" for replica in answered] or ["no replica answered"],
+        ),
         ("bloom", _lines(answered, _blooms)),
         ("sstables", _lines(answered, _tables)),
         (
@@ -68,8 +71,8 @@ def _folded(explain: Mapping[str, object]) -> list[str]:
 
 
 def _ring_bar(position: float) -> str:
-    place = min(int(position * _BAR), _BAR - 1)
-    return f"├{'─' * place}●{'─' * (_BAR - 1 - place)}┤"
+    offset = min(int(position * _BAR), _BAR - 1)
+    return f"├{'─' * offset}●{'─' * (_BAR - 1 - offset)}┤"
 
 
 def _quorum_text(explain: Mapping[str, object]) -> str:
@@ -81,7 +84,7 @@ def _is_reported(replica: Mapping[str, object]) -> bool:
     return replica.get("memtable") != "unknown"
 
 
-def _found(replica: Mapping[str, object]) -> str:
+def _memtable_result(replica: Mapping[str, object]) -> str:
     if not _is_reported(replica):
         return _NOT_REPORTED
     return f"hit, {_siblings(replica['siblings'])}" if replica.get("memtable") == "hit" else "miss"
@@ -91,12 +94,12 @@ def _lines(
     replicas: Sequence[Mapping[str, object]], draw_one: Callable[[Mapping[str, object]], list[str]]
 ) -> list[str]:
     """Return the lines for each replica, with the replica's name before its first line."""
-    found: list[str] = []
+    lines: list[str] = []
     for replica in replicas:
         name = str(replica["node"])
         for number, line in enumerate(draw_one(replica)):
-            found.append(f"{name if not number else ' ' * len(name)}  {line}")
-    return found or ["no replica answered"]
+            lines.append(f"{name if not number else ' ' * len(name)}  {line}")
+    return lines or ["no replica answered"]
 
 
 def _blooms(replica: Mapping[str, object]) -> list[str]:

@@ -82,11 +82,11 @@ def put(
     """
     context = _context(ctx)
     data = sys.stdin.buffer.read() if value == "-" else value.encode(errors="surrogateescape")
-    with report_errors(output), connected(folder, connect, ks) as link:
-        reply = link.client.put(
+    with report_errors(output), connected(folder, connect, ks) as connection:
+        reply = connection.client.put(
             _bytes(key), data, ctx=context, w=w, pw=pw, cl=cl, ttl_ms=ttl_ms, receipt=receipt, deadline_ms=deadline_ms
         )
-        _print_write(link, "stored", key, reply, debug, output)
+        _print_write(connection, "stored", key, reply, debug, output)
 
 
 def delete(
@@ -122,18 +122,18 @@ def delete(
         else:
             _delete_all(key, folder, connect, ks, {"w": w, "pw": pw, "cl": cl, "deadline_ms": deadline_ms}, output)
         return
-    with report_errors(output), connected(folder, connect, ks) as link:
-        reply = link.client.delete(
+    with report_errors(output), connected(folder, connect, ks) as connection:
+        reply = connection.client.delete(
             _bytes(key), ctx=context, w=w, pw=pw, cl=cl, receipt=receipt, deadline_ms=deadline_ms
         )
-        is_kept = context == b"" and not link.is_last_write_wins()
-        done = "deleted nothing (the ctx is empty) from" if is_kept else "deleted"
-        _print_write(link, done, key, reply, debug, output)
+        deletes_nothing = context == b"" and not connection.is_last_write_wins()
+        done = "deleted nothing (the ctx is empty) from" if deletes_nothing else "deleted"
+        _print_write(connection, done, key, reply, debug, output)
 
 
 def _list_deletions(prefix: str, folder: Path | None, connect: str | None, ks: str, output: Output) -> None:
-    with report_errors(output), connected(folder, connect, ks, "topology") as link:
-        entries = link.client.scan(_bytes(prefix))
+    with report_errors(output), connected(folder, connect, ks, "topology") as connection:
+        entries = connection.client.scan(_bytes(prefix))
         keys = sorted(entry.key for entry in entries)
     if output is Output.JSON:
         print_json({"deleted": 0, "keys": [bytes_for_json(key) for key in keys], "degraded": entries.degraded})
@@ -149,20 +149,20 @@ def _delete_all(
     prefix: str, folder: Path | None, connect: str | None, ks: str, options: WriteOptions, output: Output
 ) -> None:
     count = 0
-    with report_errors(output), connected(folder, connect, ks, "topology") as link:
-        entries = link.client.scan(_bytes(prefix))
+    with report_errors(output), connected(folder, connect, ks, "topology") as connection:
+        entries = connection.client.scan(_bytes(prefix))
         keys = [entry.key for entry in entries]
         for start in range(0, len(keys), _DELETE_BATCH_KEYS):
             count += len(
-                link.client.delete_many(keys[start : start + _DELETE_BATCH_KEYS], raise_on_error=True, **options)
+                connection.client.delete_many(keys[start : start + _DELETE_BATCH_KEYS], raise_on_error=True, **options)
             )
         if output is Output.JSON:
-            print_json({"deleted": count, "degraded": entries.degraded or link.client.degraded_writes > 0})
+            print_json({"deleted": count, "degraded": entries.degraded or connection.client.degraded_writes > 0})
             return
         say(f"deleted {count} key{'' if count == 1 else 's'}" if count else f"no key in {ks} begins with {prefix}")
         if entries.degraded:
             print_stderr("degraded: too few replicas answered, so keys may remain; repeat the command later")
-        elif link.client.degraded_writes:
+        elif connection.client.degraded_writes:
             print_stderr(DEGRADED_WRITE)
 
 
@@ -193,9 +193,9 @@ def get(
     if raw and (shows_more or output is Output.JSON):
         raise typer.BadParameter("cannot be combined with --receipt, --explain, --debug or -o json", param_hint="--raw")
     is_plain = output is None and not shows_more and not sys.stdout.isatty()
-    with report_errors(output or Output.TABLE), connected(folder, connect, ks) as link:
+    with report_errors(output or Output.TABLE), connected(folder, connect, ks) as connection:
         read = partial(
-            link.client.get,
+            connection.client.get,
             _bytes(key),
             r=r,
             pr=pr,
@@ -214,11 +214,11 @@ def get(
             reply = read(any_type=True)
         resolving_put = _resolving_put(key, reply, folder, connect, ks)
         if raw or (is_plain and len(reply.values) < 2):
-            _write_value(link, key, reply, resolving_put)
+            _write_value(connection, key, reply, resolving_put)
         elif output is Output.JSON:
-            print_json(_get_map(link, key, reply, debug))
+            print_json(_get_map(connection, key, reply, debug))
         else:
-            _print_values(link, key, reply, debug, resolving_put)
+            _print_values(connection, key, reply, debug, resolving_put)
         if not reply.values and collection_of(reply) is None:
             raise typer.Exit(EXIT_NOT_FOUND)
 
@@ -240,14 +240,16 @@ def cas(
     This command requires a CP keyspace. The put and get commands show a key's revision.
     """
     data = sys.stdin.buffer.read() if value == "-" else value.encode(errors="surrogateescape")
-    with report_errors(output), connected(folder, connect, ks) as link:
-        if link.mode() == "ap":
+    with report_errors(output), connected(folder, connect, ks) as connection:
+        if connection.mode() == "ap":
             raise Unsupported(
                 f"cas requires a keyspace of mode cp, but {ks} has mode ap; "
-                + ("use kvbus incr, add or set-fields" if link.is_typed() else _PUT_WITH_CONTEXT)
+                + ("use kvbus incr, add or set-fields" if connection.is_typed() else _PUT_WITH_CONTEXT)
             )
-        reply = link.client.cas(_bytes(key), data, rev=rev, ttl_ms=ttl_ms, receipt=receipt, deadline_ms=deadline_ms)
-        _print_write(link, "stored", key, reply, False, output)
+        reply = connection.client.cas(
+            _bytes(key), data, rev=rev, ttl_ms=ttl_ms, receipt=receipt, deadline_ms=deadline_ms
+        )
+        _print_write(connection, "stored", key, reply, False, output)
 
 
 def incr(
@@ -270,9 +272,11 @@ def incr(
 
     This command requires a CP keyspace or a typed keyspace. In mode ap, the result may lack concurrent increments.
     """
-    with report_errors(output), connected(folder, connect, ks) as link:
-        number = link.client.incr(_bytes(key), by, id=once, ttl_ms=ttl_ms, w=w, pw=pw, cl=cl, deadline_ms=deadline_ms)
-        is_degraded = link.client.degraded_writes > 0
+    with report_errors(output), connected(folder, connect, ks) as connection:
+        number = connection.client.incr(
+            _bytes(key), by, id=once, ttl_ms=ttl_ms, w=w, pw=pw, cl=cl, deadline_ms=deadline_ms
+        )
+        is_degraded = connection.client.degraded_writes > 0
     if output is Output.JSON:
         print_json({"key": bytes_for_json(_bytes(key)), "number": number, "degraded": is_degraded})
         return
@@ -300,20 +304,22 @@ def touch(
 
     The get command shows the remaining TTL.
     """
-    with report_errors(output), connected(folder, connect, ks) as link:
-        is_there = link.client.touch(_bytes(key), ttl_ms, rev=rev, w=w, pw=pw, cl=cl, deadline_ms=deadline_ms)
-        is_degraded = link.client.degraded_writes > 0
+    with report_errors(output), connected(folder, connect, ks) as connection:
+        exists = connection.client.touch(_bytes(key), ttl_ms, rev=rev, w=w, pw=pw, cl=cl, deadline_ms=deadline_ms)
+        is_degraded = connection.client.degraded_writes > 0
         if output is Output.JSON:
-            print_json({"key": bytes_for_json(_bytes(key)), "touched": is_there, "degraded": is_degraded})
-        elif is_there:
+            print_json({"key": bytes_for_json(_bytes(key)), "touched": exists, "degraded": is_degraded})
+        elif exists:
             say(f"{readable(_bytes(key))} expires in {ttl_ms / 1000:,.1f} s")
         elif rev is not None:
-            print_stderr(f"kvbus: {readable(_bytes(key))} has no value at revision {rev} in keyspace {link.keyspace}")
+            print_stderr(
+                f"kvbus: {readable(_bytes(key))} has no value at revision {rev} in keyspace {connection.keyspace}"
+            )
         else:
-            _print_not_found(link, key)
+            _print_not_found(connection, key)
         if is_degraded and output is not Output.JSON:
             print_stderr(DEGRADED_WRITE)
-        if not is_there:
+        if not exists:
             raise typer.Exit(EXIT_NOT_FOUND)
 
 
@@ -331,17 +337,17 @@ def _context(given: str | None) -> bytes | None:
         raise typer.BadParameter("must be the hexadecimal ctx of an earlier reply", param_hint="--ctx") from None
 
 
-def _version(link: ClusterConnection, reply: PutReply | GetReply, debug: bool) -> dict[str, object]:
+def _version(connection: ClusterConnection, reply: PutReply | GetReply, debug: bool) -> dict[str, object]:
     version: dict[str, object] = {
         "ctx": reply.ctx.hex() if reply.ctx is not None else None,
-        "clock": link.clock(reply.ctx),
+        "clock": connection.clock(reply.ctx),
         "rev": reply.rev,
         "degraded": reply.degraded,
     }
     if debug:
         version["dots"] = [
             (server, epoch, counter)
-            for server, epoch, first, last in link.dots(reply.ctx)
+            for server, epoch, first, last in connection.dots(reply.ctx)
             for counter in range(first, last + 1)
         ]
     if reply.acks is not None:
@@ -351,29 +357,31 @@ def _version(link: ClusterConnection, reply: PutReply | GetReply, debug: bool) -
     return version
 
 
-def _get_map(link: ClusterConnection, key: str, reply: GetReply, debug: bool) -> dict[str, object]:
-    found: dict[str, object] = {
+def _get_map(connection: ClusterConnection, key: str, reply: GetReply, debug: bool) -> dict[str, object]:
+    result: dict[str, object] = {
         "key": bytes_for_json(_bytes(key)),
         "values": [bytes_for_json(value) for value in reply.values],
         **collection_json(collection_of(reply)),
-        **_version(link, reply, debug),
+        **_version(connection, reply, debug),
     }
-    if any(life is not None for life in reply.ttls_ms):
-        found["ttls_ms"] = reply.ttls_ms
+    if any(ttl_ms is not None for ttl_ms in reply.ttls_ms):
+        result["ttls_ms"] = reply.ttls_ms
     if reply.explain is not None:
-        found["explain"] = dict(reply.explain)
-    return found
+        result["explain"] = dict(reply.explain)
+    return result
 
 
-def _print_write(link: ClusterConnection, done: str, key: str, reply: PutReply, debug: bool, output: Output) -> None:
+def _print_write(
+    connection: ClusterConnection, done: str, key: str, reply: PutReply, debug: bool, output: Output
+) -> None:
     if output is Output.JSON:
-        print_json({"key": bytes_for_json(_bytes(key)), **_version(link, reply, debug)})
+        print_json({"key": bytes_for_json(_bytes(key)), **_version(connection, reply, debug)})
         return
-    version = f"clock {clock_text(link.clock(reply.ctx))}" if reply.rev is None else f"rev {reply.rev}"
+    version = f"clock {clock_text(connection.clock(reply.ctx))}" if reply.rev is None else f"rev {reply.rev}"
     # A write in a typed AP keyspace has neither a context nor a revision.
-    is_versioned = reply.rev is not None or not link.is_typed()
+    is_versioned = reply.rev is not None or not connection.is_typed()
     say(f"{done} {readable(_bytes(key))}" + f"   {version}" * is_versioned)
-    _print_reply_details(link, reply, debug, "stored it")
+    _print_reply_details(connection, reply, debug, "stored it")
 
 
 def _resolving_put(key: str, reply: GetReply, folder: Path | None, connect: str | None, ks: str) -> str:
@@ -386,7 +394,7 @@ def _resolving_put(key: str, reply: GetReply, folder: Path | None, connect: str 
     return f"{' '.join(map(shell_word, words))} VALUE"
 
 
-def _write_value(link: ClusterConnection, key: str, reply: GetReply, resolving_put: str) -> None:
+def _write_value(connection: ClusterConnection, key: str, reply: GetReply, resolving_put: str) -> None:
     """Write only the value's bytes to standard output. All messages go to standard error."""
     if len(reply.values) > 1:
         siblings = f"{len(reply.values)} siblings, which -o json shows"
@@ -397,24 +405,26 @@ def _write_value(link: ClusterConnection, key: str, reply: GetReply, resolving_p
     elif reply.values:
         typer.echo(reply.values[0], nl=False)
     else:
-        _print_not_found(link, key)
-    _print_reply_details(link, reply, False, "answered")
+        _print_not_found(connection, key)
+    _print_reply_details(connection, reply, False, "answered")
 
 
-def _print_not_found(link: ClusterConnection, key: str) -> None:
-    print_stderr(f"kvbus: {readable(_bytes(key))} has no value in keyspace {link.keyspace}")
+def _print_not_found(connection: ClusterConnection, key: str) -> None:
+    print_stderr(f"kvbus: {readable(_bytes(key))} has no value in keyspace {connection.keyspace}")
 
 
-def _print_values(link: ClusterConnection, key: str, reply: GetReply, debug: bool, resolving_put: str) -> None:
+def _print_values(connection: ClusterConnection, key: str, reply: GetReply, debug: bool, resolving_put: str) -> None:
     name = readable(_bytes(key))
     collection = collection_of(reply)
     shown = [collection_text(collection)] if collection else [readable(value) for value in reply.values]
     if not shown:
-        _print_not_found(link, key)
-    heading, version = ("clock", clock_text(link.clock(reply.ctx))) if reply.rev is None else ("rev", f"{reply.rev}")
+        _print_not_found(connection, key)
+    heading, version = (
+        ("clock", clock_text(connection.clock(reply.ctx))) if reply.rev is None else ("rev", f"{reply.rev}")
+    )
     if len(shown) == 1:
-        life = [] if reply.ttl_ms is None else [("expires in", f"{reply.ttl_ms / 1000:,.1f} s")]
-        headings, row = zip(("key", name), ("value", shown[0]), (heading, version), *life, strict=True)
+        ttl_column = [] if reply.ttl_ms is None else [("expires in", f"{reply.ttl_ms / 1000:,.1f} s")]
+        headings, row = zip(("key", name), ("value", shown[0]), (heading, version), *ttl_column, strict=True)
         table([*headings], [[*row]], cut=["key", "value"])
     elif reply.values:
         rows = [[name, f"{number}", readable(value)] for number, value in enumerate(reply.values, 1)]
@@ -422,14 +432,14 @@ def _print_values(link: ClusterConnection, key: str, reply: GetReply, debug: boo
     if len(reply.values) > 1 and reply.ctx is not None:
         say(f"\n{len(reply.values)} siblings from concurrent writes. To resolve them, write a new value:")
         say(f"  {resolving_put}")
-    _print_reply_details(link, reply, debug, "answered")
+    _print_reply_details(connection, reply, debug, "answered")
     if reply.explain is not None:
         from kvbus.cli.data.explain import draw
 
         draw(reply.explain)
 
 
-def _print_reply_details(link: ClusterConnection, reply: PutReply | GetReply, debug: bool, did: str) -> None:
+def _print_reply_details(connection: ClusterConnection, reply: PutReply | GetReply, debug: bool, action: str) -> None:
     """Print a warning if the reply is degraded. With ``--receipt``, print which replicas responded.
 
     With ``--debug``, also print the causal context and the writes that it records.
@@ -437,25 +447,25 @@ def _print_reply_details(link: ClusterConnection, reply: PutReply | GetReply, de
     if reply.degraded:
         replicas = f"{reply.acks} replica{'s' if reply.acks != 1 else ''}"
         print_stderr(
-            f"degraded: {replicas} {did}, but too few of the key's owners responded to meet the keyspace's quorum"
+            f"degraded: {replicas} {action}, but too few of the key's owners responded to meet the keyspace's quorum"
         )
     if reply.receipt is not None:
         receipt = reply.receipt
         names = ", ".join(cast("Sequence[str]", receipt.get("replicas", ())))
         if receipt.get("term"):
             names = f"a majority of {names}"
-            did = f"{did}; term {receipt['term']}, entry {receipt.get('log_index')}"
+            action = f"{action}; term {receipt['term']}, entry {receipt.get('log_index')}"
         elif hinted := receipt.get("hinted"):
-            did += f", {hinted} of them on fallback nodes (hinted)"
+            action += f", {hinted} of them on fallback nodes (hinted)"
         say(
-            f"receipt   {receipt.get('guarantee')}: {names} {did}; "
+            f"receipt   {receipt.get('guarantee')}: {names} {action}; "
             f"coordinator {receipt.get('node')}, epoch {receipt.get('epoch')}, mode {receipt.get('mode')}"
         )
     if debug:
         say(f"ctx       {reply.ctx.hex() if reply.ctx else '(none)'}")
         dots = ", ".join(
             f"[{server}, epoch {epoch}, {first if first == last else f'{first} to {last}'}]"
-            for server, epoch, first, last in link.dots(reply.ctx)
+            for server, epoch, first, last in connection.dots(reply.ctx)
         )
         say(f"dots      {dots or '(none)'}")
 

@@ -51,11 +51,11 @@ def scan(
     --reverse work only within one partition. Use a keyspace created with "--placement one", or use "--placement tags"
     and put a {tag} in PREFIX.
     """
-    with report_errors(output), connected(folder, connect, ks) as link:
-        wanted = prefix.encode(errors="surrogateescape")
+    with report_errors(output), connected(folder, connect, ks) as connection:
+        prefix_bytes = prefix.encode(errors="surrogateescape")
         low, high = (None if bound is None else bound.encode(errors="surrogateescape") for bound in (start, end))
-        entries = link.client.scan(
-            wanted,
+        entries = connection.client.scan(
+            prefix_bytes,
             with_values=values,
             start=low,
             end=high,
@@ -67,22 +67,22 @@ def scan(
             stale=stale,
             deadline_ms=deadline_ms,
         )
-        found = list(entries)
-    keys = [entry.key for entry in found]
+        results = list(entries)
+    keys = [entry.key for entry in results]
     if output is Output.JSON:
         listing: dict[str, object] = {"keys": [bytes_for_json(key) for key in keys]}
         if values:
-            listing["values"] = [[bytes_for_json(value) for value in each.values] for each in found]
-        if any(map(collection_of, found)):
-            listing["collections"] = [collection_json(collection_of(each)) or None for each in found]
+            listing["values"] = [[bytes_for_json(value) for value in each.values] for each in results]
+        if any(map(collection_of, results)):
+            listing["collections"] = [collection_json(collection_of(each)) or None for each in results]
         listing["degraded"] = entries.degraded
         print_json(listing)
         return
-    if wanted and not keys and not entries.degraded and start is None and end is None:
-        print_stderr(no_match_message(wanted, ks, "use --ks to select a keyspace"))
+    if prefix_bytes and not keys and not entries.degraded and start is None and end is None:
+        print_stderr(no_match_message(prefix_bytes, ks, "use --ks to select a keyspace"))
         return
     if values:
-        rows = [[readable(entry.key), text] for entry in found for text in _texts(entry)]
+        rows = [[readable(entry.key), text] for entry in results for text in _texts(entry)]
         table(["key", "value"], rows, cut=["key", "value"])
     else:
         for key in keys:

@@ -53,8 +53,8 @@ def add(
 
     This command requires a typed keyspace. Without --ttl-ms, the key keeps its TTL.
     """
-    with report_errors(output), connected(folder, connect, ks) as link:
-        reply = link.client.add(
+    with report_errors(output), connected(folder, connect, ks) as connection:
+        reply = connection.client.add(
             fsencode(key), *map(fsencode, given), w=w, pw=pw, cl=cl, ttl_ms=ttl_ms, deadline_ms=deadline_ms
         )
     _print_update(key, reply, f"added {_count(reply.added, 'member')} to", output)
@@ -77,8 +77,8 @@ def remove(
 
     This command requires a typed keyspace. To remove a whole key, use kvbus delete.
     """
-    with report_errors(output), connected(folder, connect, ks) as link:
-        reply = link.client.remove(
+    with report_errors(output), connected(folder, connect, ks) as connection:
+        reply = connection.client.remove(
             fsencode(key), *map(fsencode, given), w=w, pw=pw, cl=cl, ttl_ms=ttl_ms, deadline_ms=deadline_ms
         )
     _print_update(key, reply, f"removed {_count(reply.removed, 'member')} from", output)
@@ -113,8 +113,8 @@ def set_fields(
     changes |= dict.fromkeys(map(fsencode, removed or ()))
     if len(changes) < len(parts) + len(removed or ()):
         raise typer.BadParameter("name each field only once")
-    with report_errors(output), connected(folder, connect, ks) as link:
-        reply = link.client.set_fields(
+    with report_errors(output), connected(folder, connect, ks) as connection:
+        reply = connection.client.set_fields(
             fsencode(key), changes, w=w, pw=pw, cl=cl, ttl_ms=ttl_ms, deadline_ms=deadline_ms
         )
     done = f"set {_count(len(parts), 'field')} ({reply.added} new) and removed {reply.removed} in"
@@ -137,9 +137,9 @@ def members(
 
     This command requires a typed keyspace. The get command also shows the TTL, and reports a degraded read.
     """
-    with report_errors(output), connected(folder, connect, ks) as link:
-        found = link.client.members(fsencode(key), r=r, pr=pr, cl=cl, stale=stale, deadline_ms=deadline_ms)
-    _print_part(key, ks, "members", TypedValue(members=frozenset(found)), output)
+    with report_errors(output), connected(folder, connect, ks) as connection:
+        items = connection.client.members(fsencode(key), r=r, pr=pr, cl=cl, stale=stale, deadline_ms=deadline_ms)
+    _print_part(key, ks, "members", TypedValue(members=frozenset(items)), output)
 
 
 def fields(
@@ -158,9 +158,9 @@ def fields(
 
     This command requires a typed keyspace. The get command also shows the TTL, and reports a degraded read.
     """
-    with report_errors(output), connected(folder, connect, ks) as link:
-        found = link.client.fields(fsencode(key), r=r, pr=pr, cl=cl, stale=stale, deadline_ms=deadline_ms)
-    _print_part(key, ks, "fields", TypedValue(fields=found), output)
+    with report_errors(output), connected(folder, connect, ks) as connection:
+        items = connection.client.fields(fsencode(key), r=r, pr=pr, cl=cl, stale=stale, deadline_ms=deadline_ms)
+    _print_part(key, ks, "fields", TypedValue(fields=items), output)
 
 
 def _count(number: int, noun: str) -> str:

@@ -67,9 +67,9 @@ def txn(
         raise typer.BadParameter(f"add a --put for {readable(unwritten[0])}", param_hint="--key-ttl-ms")
     puts = {key: (value, ttls.get(key, ttl_ms)) for key, value in values.items()}
     reads, deletes = [fsencode(key) for key in get or ()], [fsencode(key) for key in delete or ()]
-    with report_errors(output), connected(folder, connect, ks) as link:
+    with report_errors(output), connected(folder, connect, ks) as connection:
         try:
-            reply = link.client.txn(
+            reply = connection.client.txn(
                 expect=revisions,
                 put=puts,
                 delete=deletes,
@@ -79,16 +79,16 @@ def txn(
             )
         except TxnConflict as error:
             raise Conflict(error.message, details={"current": _as_json(error.current.items())}) from None
-    found = list(zip(reads, reply.reads, strict=True))
+    results = list(zip(reads, reply.reads, strict=True))
     if output is Output.JSON:
-        print_json({"rev": reply.rev, "replayed": reply.replayed, "reads": _as_json(found)})
+        print_json({"rev": reply.rev, "replayed": reply.replayed, "reads": _as_json(results)})
         return
-    if found:
-        rows = [[readable(key), _text(each), f"{each.rev}"] for key, each in found]
+    if results:
+        rows = [[readable(key), _text(each), f"{each.rev}"] for key, each in results]
         table(["key", "value", "rev"], rows, cut=["key", "value"])
     if reply.rev is not None:
         say(f"{'already committed with this id' if reply.replayed else 'committed'}   rev {reply.rev}")
-    elif not found:
+    elif not results:
         say("all keys are at their expected revisions")
 
 
@@ -113,10 +113,10 @@ def _numbers(arguments: Texts, option: str, form: str) -> dict[bytes, int]:
 
 
 def _by_key(parts: list[tuple[bytes, bytes, bytes]], option: str) -> dict[bytes, bytes]:
-    found = {key: text for key, _, text in parts}
-    if len(found) < len(parts):
+    by_key = {key: text for key, _, text in parts}
+    if len(by_key) < len(parts):
         raise typer.BadParameter("name each key only once", param_hint=option)
-    return found
+    return by_key
 
 
 def _as_json(replies: Iterable[tuple[bytes, GetReply]]) -> list[dict[str, object]]:

@@ -31,8 +31,8 @@ def watch(
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Print the current values of keys, then print each change until you press Ctrl-C."""
-    with report_errors(output), connected(folder, connect, ks, "topology") as link:
-        for change in link.client.watch(prefix.encode(errors="surrogateescape"), initial=initial):
+    with report_errors(output), connected(folder, connect, ks, "topology") as connection:
+        for change in connection.client.watch(prefix.encode(errors="surrogateescape"), initial=initial):
             if change.key is not None:
                 _show(change, output)
 

@@ -16,7 +16,7 @@ KEYSPACES = {"AP": "default", "CP": "bank"}
 """The demo's keyspaces, by mode."""
 _SITUATIONS = ("one node down", "minority side", "majority side")
 
-Ask: TypeAlias = Callable[[], PutReply | GetReply]
+Request: TypeAlias = Callable[[], PutReply | GetReply]
 
 
 class AvailabilityTable:
@@ -25,21 +25,21 @@ class AvailabilityTable:
     def __init__(self) -> None:
         self._outcomes: dict[tuple[str, str], list[str]] = {}
 
-    def ask(self, mode: str, situation: str, ask: Ask) -> str:
+    def ask(self, mode: str, situation: str, request: Request) -> str:
         """Run a request, record its outcome and return the outcome as text."""
-        text = describe_outcome(ask)
+        text = describe_outcome(request)
         self._outcomes.setdefault((mode, situation), []).append(text)
         return text
 
     def summary(self, mode: str, situation: str) -> str:
         """Summarise the recorded outcomes for one mode and situation in a word or two."""
-        found = self._outcomes.get((mode, situation), [])
-        refused = sum(text.startswith("rejected") for text in found)
+        outcomes = self._outcomes.get((mode, situation), [])
+        refused = sum(text.startswith("rejected") for text in outcomes)
         if refused:
-            return "unavailable" if refused == len(found) else "partly available"
-        if not found:
+            return "unavailable" if refused == len(outcomes) else "partly available"
+        if not outcomes:
             return ""
-        return "available, degraded" if any("degraded" in text for text in found) else "available"
+        return "available, degraded" if any("degraded" in text for text in outcomes) else "available"
 
     def show(self, console: Console) -> None:
         table = Table("mode", *_SITUATIONS, title="Availability", title_justify="left")
@@ -49,10 +49,10 @@ class AvailabilityTable:
         console.print()
 
 
-def describe_outcome(ask: Ask) -> str:
+def describe_outcome(request: Request) -> str:
     """Run a request and describe its outcome. Any error except a rejection with ``no_quorum`` fails the demo."""
     try:
-        reply = ask()
+        reply = request()
     except ClientError as error:
         check(error.code == "no_quorum" and error.definite, f"the only error is no_quorum (got: {error})")
         return f"rejected: {error.details['alive']} of {error.details['required']}"

@@ -25,28 +25,28 @@ _CHUNK = 3000
 _WHILE_DEAD = 2000
 
 
-def load_and_verify(stage: TemporaryCluster, console: Console) -> list[Measurement]:
+def load_and_verify(cluster: TemporaryCluster, console: Console) -> list[Measurement]:
     """Run step 1: write the Unicode database through n1, and verify every byte by reading through n2."""
     data = list(records())
     console.print(f"\n[bold]1  Load[/]  {len(data):,} named Unicode characters, one JSON record each, for example:")
     key, value = data[33]
     console.print(f"   {key.decode()}  {value.decode()}", style="dim", highlight=False)
-    with _progress(console) as progress, stage.client("n1") as writer, stage.client("n2") as reader:
+    with _progress(console) as progress, cluster.client("n1") as writer, cluster.client("n2") as reader:
         task = progress.add_task("   write through n1", total=len(data))
-        begun = perf_counter()
+        started_at = perf_counter()
         for chunk in _chunks(data):
             writer.put_many(chunk, raise_on_error=True)
             progress.advance(task, len(chunk))
-        writing = perf_counter() - begun
+        writing = perf_counter() - started_at
         task = progress.add_task("   read through n2 ", total=len(data))
-        begun = perf_counter()
+        started_at = perf_counter()
         for chunk in _chunks(data):
-            for (key, value), found in zip(
+            for (key, value), reply in zip(
                 chunk, reader.get_many([key for key, _ in chunk], raise_on_error=True), strict=True
             ):
-                check(isinstance(found, GetReply) and found.values == [value], f"{key!r} is read back unchanged")
+                check(isinstance(reply, GetReply) and reply.values == [value], f"{key!r} is read back unchanged")
             progress.advance(task, len(chunk))
-        reading = perf_counter() - begun
+        reading = perf_counter() - started_at
     console.print("   all records were read back unchanged\n")
     return [
         Measurement("records loaded through n1, W=2, fsynced", f"{len(data):,} at {len(data) / writing:,.0f}/s"),
@@ -54,44 +54,44 @@ def load_and_verify(stage: TemporaryCluster, console: Console) -> list[Measureme
     ]
 
 
-def siblings(stage: TemporaryCluster, console: Console) -> list[Measurement]:
+def siblings(cluster: TemporaryCluster, console: Console) -> list[Measurement]:
     """Run step 2: create siblings with concurrent updates on two nodes, and resolve them with one write."""
     console.print("[bold]2  Concurrent updates[/]  the vector clock counts the writes that each node coordinated\n")
     table = Table("", "through", "context", "clock", "returns", box=None, padding=(0, 2))
     key = b"cart"
-    with stage.client("n1") as x, stage.client("n2") as y, stage.client("n3") as z:
+    with cluster.client("n1") as x, cluster.client("n2") as y, cluster.client("n3") as z:
         d1 = x.put(key, b"D1")
-        table.add_row("D1", "n1", "nothing", escape(_clock(stage, d1.ctx)))
+        table.add_row("D1", "n1", "nothing", escape(_clock(cluster, d1.ctx)))
         d2 = x.put(key, b"D2", ctx=d1.ctx)
-        table.add_row("D2", "n1", "D1", escape(_clock(stage, d2.ctx)))
+        table.add_row("D2", "n1", "D1", escape(_clock(cluster, d2.ctx)))
         d3 = y.put(key, b"D3", ctx=d2.ctx)
-        table.add_row("D3", "n2", "D2", escape(_clock(stage, d3.ctx)))
+        table.add_row("D3", "n2", "D2", escape(_clock(cluster, d3.ctx)))
         d4 = z.put(key, b"D4", ctx=d2.ctx)
-        table.add_row("D4", "n3", "D2", escape(_clock(stage, d4.ctx)))
-        found = x.get(key, r=3)
-        check(sorted(found.values) == [b"D3", b"D4"], "D3 and D4 are siblings")
-        table.add_row("[cyan]get[/]", "n1", "", escape(_clock(stage, found.ctx)), "[cyan]D3, D4[/]")
-        d5 = x.put(key, b"D5", ctx=found.ctx)
-        table.add_row("D5", "n1", "D3, D4", escape(_clock(stage, d5.ctx)))
+        table.add_row("D4", "n3", "D2", escape(_clock(cluster, d4.ctx)))
+        reply = x.get(key, r=3)
+        check(sorted(reply.values) == [b"D3", b"D4"], "D3 and D4 are siblings")
+        table.add_row("[cyan]get[/]", "n1", "", escape(_clock(cluster, reply.ctx)), "[cyan]D3, D4[/]")
+        d5 = x.put(key, b"D5", ctx=reply.ctx)
+        table.add_row("D5", "n1", "D3, D4", escape(_clock(cluster, d5.ctx)))
         final = y.get(key, r=3)
         check(final.values == [b"D5"], "D5 replaces both")
         check(
-            _clock(stage, final.ctx) == "D([n1, 3], [n2, 1], [n3, 1])",
+            _clock(cluster, final.ctx) == "D([n1, 3], [n2, 1], [n3, 1])",
             "the clock of D5 is D([n1, 3], [n2, 1], [n3, 1])",
         )
-        table.add_row("[cyan]get[/]", "n2", "", escape(_clock(stage, final.ctx)), "[cyan]D5[/]")
+        table.add_row("[cyan]get[/]", "n2", "", escape(_clock(cluster, final.ctx)), "[cyan]D5[/]")
     console.print(table)
     console.print()
-    return [Measurement("clock after D1 … D5", _clock(stage, final.ctx))]
+    return [Measurement("clock after D1 … D5", _clock(cluster, final.ctx))]
 
 
-def kill_node(stage: TemporaryCluster, console: Console, answered: AvailabilityTable) -> list[Measurement]:
+def kill_node(cluster: TemporaryCluster, console: Console, availability: AvailabilityTable) -> list[Measurement]:
     """Run step 3: kill n3, and show that reads and writes continue but a strict quorum of three is rejected."""
     console.print("[bold]3  Kill n3[/]  with SIGKILL, as in a crash")
-    stage.nodes["n3"].kill()
-    elected = _ask_with_a_server_down(stage, answered)
-    begun = perf_counter()
-    with stage.cluster_client() as client:
+    cluster.nodes["n3"].kill()
+    elected = _probe_with_node_down(cluster, availability)
+    started_at = perf_counter()
+    with cluster.cluster_client() as client:
         times: list[float] = []
         for number in range(_WHILE_DEAD // 2):
             key = f"while-dead-{number}".encode()
@@ -105,25 +105,25 @@ def kill_node(stage: TemporaryCluster, console: Console, answered: AvailabilityT
     console.print(f"   CP: new leaders replaced n3, and all partitions were available after {elected:.1f} s\n")
     return [
         Measurement("CP failover after n3 was killed", f"{elected:.1f} s"),
-        Measurement("operations with n3 down, none failed", f"{len(times):,} in {perf_counter() - begun:.1f} s"),
+        Measurement("operations with n3 down, none failed", f"{len(times):,} in {perf_counter() - started_at:.1f} s"),
         Measurement("p99 latency of those operations, sequential", f"{p99_ms:.1f} ms"),
     ]
 
 
-def restart_node(stage: TemporaryCluster, console: Console) -> list[Measurement]:
+def restart_node(cluster: TemporaryCluster, console: Console) -> list[Measurement]:
     """Run step 4: restart n3 from its commit log, and read both its old data and the writes that it missed."""
     console.print("[bold]4  Restart n3[/]  from its commit log")
-    begun = perf_counter()
-    stage.start("n3")
-    back = perf_counter() - begun
+    started_at = perf_counter()
+    cluster.start("n3")
+    restart_seconds = perf_counter() - started_at
     sample = list(records())[::34]
-    with stage.client("n3") as client:
+    with cluster.client("n3") as client:
         keys = cast("int", client.stats()["engine_keys"])
         check(keys >= sum(1 for _ in records()), "n3 recovers all its keys from its commit log")
-        for (key, value), found in zip(
+        for (key, value), reply in zip(
             sample, client.get_many([key for key, _ in sample], raise_on_error=True), strict=True
         ):
-            check(isinstance(found, GetReply) and found.values == [value], f"{key!r} can be read through n3")
+            check(isinstance(reply, GetReply) and reply.values == [value], f"{key!r} can be read through n3")
         missed = client.get_many(
             [f"while-dead-{number}".encode() for number in range(_WHILE_DEAD // 2)], raise_on_error=True
         )
@@ -131,25 +131,27 @@ def restart_node(stage: TemporaryCluster, console: Console) -> list[Measurement]
             all(isinstance(each, GetReply) and each.values for each in missed),
             "reads through n3 return the writes that it missed",
         )
-    console.print(f"   {keys:,} keys were recovered from the log; n3 reconnected {back:.1f} s after it started")
+    console.print(
+        f"   {keys:,} keys were recovered from the log; n3 reconnected {restart_seconds:.1f} s after it started"
+    )
     console.print(f"   {len(sample):,} sample keys and all missed writes were read through n3 (R=2)\n")
     return [
-        Measurement("n3 recovered and reconnected after", f"{back:.1f} s"),
-        Measurement("disk usage of all three nodes", f"{stage.data_bytes() / 1e6:.0f} MB"),
+        Measurement("n3 recovered and reconnected after", f"{restart_seconds:.1f} s"),
+        Measurement("disk usage of all three nodes", f"{cluster.data_bytes() / 1e6:.0f} MB"),
     ]
 
 
-def _ask_with_a_server_down(stage: TemporaryCluster, answered: AvailabilityTable) -> float:
+def _probe_with_node_down(cluster: TemporaryCluster, availability: AvailabilityTable) -> float:
     """Put and get in both modes. Return how many seconds passed until every partition of the CP keyspace responded."""
-    begun = perf_counter()
-    with stage.cluster_client(keyspace=KEYSPACES["CP"]) as client:
-        found = client.get_many([b"%d" % number for number in range(500)], raise_on_error=True)
-        check(all(isinstance(each, GetReply) for each in found), "every partition of the CP keyspace answers")
-    elected = perf_counter() - begun
+    started_at = perf_counter()
+    with cluster.cluster_client(keyspace=KEYSPACES["CP"]) as client:
+        replies = client.get_many([b"%d" % number for number in range(500)], raise_on_error=True)
+        check(all(isinstance(each, GetReply) for each in replies), "every partition of the CP keyspace answers")
+    elected = perf_counter() - started_at
     for mode, keyspace in KEYSPACES.items():
-        with stage.cluster_client(keyspace=keyspace) as client:
-            answered.ask(mode, "one node down", partial(client.put, b"n3-is-dead", b"yes"))
-            answered.ask(mode, "one node down", partial(client.get, b"n3-is-dead"))
+        with cluster.cluster_client(keyspace=keyspace) as client:
+            availability.ask(mode, "one node down", partial(client.put, b"n3-is-dead", b"yes"))
+            availability.ask(mode, "one node down", partial(client.get, b"n3-is-dead"))
     return elected
 
 
@@ -162,14 +164,14 @@ def _refusal(client: Client) -> str:
     raise DemoFailed("demo check failed: a put with w=3 is rejected while a replica is down")
 
 
-def _timed(act: Callable[[], object]) -> float:
-    begun = perf_counter()
-    act()
-    return perf_counter() - begun
+def _timed(action: Callable[[], object]) -> float:
+    started_at = perf_counter()
+    action()
+    return perf_counter() - started_at
 
 
-def _clock(stage: TemporaryCluster, context: bytes | None) -> str:
-    events, names = token_clock("ap", context or b""), list(stage.nodes)
+def _clock(cluster: TemporaryCluster, context: bytes | None) -> str:
+    events, names = token_clock("ap", context or b""), list(cluster.nodes)
     return clock_text([(names[server], count) for server, count in sorted(events.items())])
 
 

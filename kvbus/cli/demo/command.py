@@ -29,10 +29,10 @@ def demo(
     from rich.console import Console
 
     console = Console()
-    begun = perf_counter()
+    started_at = perf_counter()
     with report_errors(Output.TABLE):
-        measured = _scale(console) if scene == "scale" else _all(console, begun)
-        _show(console, [*measured, Measurement("total demo time", f"{perf_counter() - begun:.1f} s")])
+        measured = _scale(console) if scene == "scale" else _all(console, started_at)
+        _show(console, [*measured, Measurement("total demo time", f"{perf_counter() - started_at:.1f} s")])
         console.print(
             f"\nStart your own cluster:  {own_command()} cluster up --dir /tmp/kv", markup=False, highlight=False
         )
@@ -42,28 +42,28 @@ def _scale(console: Console) -> list[Measurement]:
     from kvbus.cli.demo import scale
 
     console.print("[bold]kvbus autoscale[/]: three nodes on this machine, N=3 R=2 W=2, with more added under load")
-    return scale.act(console)
+    return scale.run(console)
 
 
-def _all(console: Console, begun: float) -> list[Measurement]:
+def _all(console: Console, started_at: float) -> list[Measurement]:
     from kvbus.cli.demo import basics, cart, network_partition, sloppy_quorum, transfer
     from kvbus.cli.demo.availability import KEYSPACES, AvailabilityTable
     from kvbus.local.temporary import TemporaryCluster
 
     console.print("[bold]kvbus[/]: three nodes on this machine, N=3 R=2 W=2, every write fsynced to disk")
-    answered = AvailabilityTable()
+    availability = AvailabilityTable()
     keyspaces = {name: {"mode": mode.lower()} for mode, name in KEYSPACES.items()}
     with TemporaryCluster(
         3, {**keyspaces, transfer.KEYSPACE: transfer.SETTINGS, cart.KEYSPACE: cart.SETTINGS}
-    ) as stage:
-        measured = [Measurement("three nodes ready after", f"{perf_counter() - begun:.1f} s")]
-        measured += basics.load_and_verify(stage, console)
-        measured += basics.siblings(stage, console)
-        measured += basics.kill_node(stage, console, answered)
-        measured += basics.restart_node(stage, console)
-        measured += network_partition.act(stage, console, answered)
-        measured += transfer.act(stage, console)
-    return measured + sloppy_quorum.act(console)
+    ) as cluster:
+        measured = [Measurement("three nodes ready after", f"{perf_counter() - started_at:.1f} s")]
+        measured += basics.load_and_verify(cluster, console)
+        measured += basics.siblings(cluster, console)
+        measured += basics.kill_node(cluster, console, availability)
+        measured += basics.restart_node(cluster, console)
+        measured += network_partition.run(cluster, console, availability)
+        measured += transfer.run(cluster, console)
+    return measured + sloppy_quorum.run(console)
 
 
 def _show(console: Console, measured: Sequence[Measurement]) -> None:

@@ -26,44 +26,44 @@ _TIMEOUT_SECONDS = 15.0
 _POLL_SECONDS = 0.02
 
 
-def act(stage: TemporaryCluster, console: Console, answered: AvailabilityTable) -> list[Measurement]:
+def run(cluster: TemporaryCluster, console: Console, availability: AvailabilityTable) -> list[Measurement]:
     """Isolate n1, send requests to both sides in both modes, and heal the network partition.
 
     Afterwards, the AP keyspace has the writes of both sides, and the CP keyspace has only the majority's write.
     """
     console.print(f"[bold]5  Partition the network[/]  {_SIDES}\n")
-    with stage.client("n1") as client:
+    with cluster.client("n1") as client:
         cart.fill(client)
-    begun = perf_counter()
-    stage.cut(parse_partition(_SIDES, list(stage.nodes)))
+    started_at = perf_counter()
+    cluster.cut(parse_partition(_SIDES, list(cluster.nodes)))
     with ExitStack() as clients:
-        lone, majority = (
-            {mode: clients.enter_context(stage.client(node, keyspace=name)) for mode, name in KEYSPACES.items()}
+        minority, majority = (
+            {mode: clients.enter_context(cluster.client(node, keyspace=name)) for mode, name in KEYSPACES.items()}
             for node in ("n1", "n2")
         )
-        first = _timed(lambda: lone["AP"].put(_KEY, b"beer"))
-        _wait_for_links(stage, "down")
-        noticed = perf_counter() - begun
-        _ask_both_sides(console, lone, majority, answered)
-        cart.change_on_both_sides(lone["AP"], majority["AP"])
-        begun = perf_counter()
-        stage.heal()
-        _wait_for_links(stage, "up")
-        healed = perf_counter() - begun
-        _wait_for_convergence(stage)
-        equal = perf_counter() - begun
-        siblings = lone["AP"].get(_KEY, r=1)
+        first = _timed(lambda: minority["AP"].put(_KEY, b"beer"))
+        _wait_for_links(cluster, "down")
+        noticed = perf_counter() - started_at
+        _probe_both_sides(console, minority, majority, availability)
+        cart.change_on_both_sides(minority["AP"], majority["AP"])
+        started_at = perf_counter()
+        cluster.heal()
+        _wait_for_links(cluster, "up")
+        healed = perf_counter() - started_at
+        _wait_for_convergence(cluster)
+        equal = perf_counter() - started_at
+        siblings = minority["AP"].get(_KEY, r=1)
         check(sorted(siblings.values) == [b"crisps", b"wine"], "each node has both sides' writes")
-        merged = lone["AP"].put(_KEY, b", ".join(sorted(siblings.values)), ctx=siblings.ctx, cl="all")
+        merged = minority["AP"].put(_KEY, b", ".join(sorted(siblings.values)), ctx=siblings.ctx, cl="all")
         check(not merged.degraded, "the merged value is on all three replicas")
         check(majority["AP"].get(_KEY).values == [b"crisps, wine"], "the other side also reads the merged value")
-        check(lone["CP"].get(_KEY).values == [b"crisps"], "n1 has the majority's history")
+        check(minority["CP"].get(_KEY).values == [b"crisps"], "n1 has the majority's history")
     console.print(f"   Healed: all replicas converged after {equal:.1f} s, without any read repair.")
     console.print("   AP: every node has the siblings [cyan]crisps[/] and [cyan]wine[/]; one put resolves them")
-    with stage.client("n1") as client:
+    with cluster.client("n1") as client:
         cart.show_merged(client, console)
     console.print("   CP: every node has [cyan]crisps[/]; the minority's write was rejected\n")
-    answered.show(console)
+    availability.show(console)
     return [
         Measurement("first put on the minority side, before detection", f"{first:.2f} s"),
         Measurement("network partition detected after", f"{noticed:.1f} s"),
@@ -72,75 +72,75 @@ def act(stage: TemporaryCluster, console: Console, answered: AvailabilityTable) 
     ]
 
 
-def _ask_both_sides(
-    console: Console, lone: Mapping[str, Client], majority: Mapping[str, Client], answered: AvailabilityTable
+def _probe_both_sides(
+    console: Console, minority: Mapping[str, Client], majority: Mapping[str, Client], availability: AvailabilityTable
 ) -> None:
     """Send the same requests in both modes to both sides, and show the replies side by side."""
     table = Table("side", "request", "AP reply", "time", "CP reply", "time", box=None, padding=(0, 2, 0, 0))
     for side, situation, clients, value in (
-        ("n1", "minority side", lone, b"wine"),
+        ("n1", "minority side", minority, b"wine"),
         ("n2, n3", "majority side", majority, b"crisps"),
     ):
         for what in ("put", "get"):
             cells: list[str] = []
             for mode, client in clients.items():
-                ask = partial(client.put, _KEY, value) if what == "put" else partial(client.get, _KEY)
-                begun = perf_counter()
-                cells += [_coloured(answered.ask(mode, situation, ask)), _spent(begun)]
+                request = partial(client.put, _KEY, value) if what == "put" else partial(client.get, _KEY)
+                started_at = perf_counter()
+                cells += [_coloured(availability.ask(mode, situation, request)), _spent(started_at)]
             table.add_row(side, what, *cells)
-        begun, w = perf_counter(), len(clients) if clients is lone else 3
+        started_at, w = perf_counter(), len(clients) if clients is minority else 3
         text = describe_outcome(partial(clients["AP"].put, _KEY, b"?", w=w))
         check(text.startswith("rejected"), "a strict quorum that a side cannot meet is rejected")
-        table.add_row(side, f"put, w={w}", _coloured(text), _spent(begun))
+        table.add_row(side, f"put, w={w}", _coloured(text), _spent(started_at))
     console.print(Padding(table, (0, 0, 1, 3)))
     expected = {("AP", "minority side"): "available, degraded", ("CP", "minority side"): "unavailable"}
     for mode in KEYSPACES:
         for situation in ("minority side", "majority side"):
-            found = answered.summary(mode, situation)
-            check(found == expected.get((mode, situation), "available"), f"the {situation} in {mode}: {found}")
+            summary = availability.summary(mode, situation)
+            check(summary == expected.get((mode, situation), "available"), f"the {situation} in {mode}: {summary}")
 
 
 def _coloured(text: str) -> str:
     return f"[{'yellow' if 'degraded' in text or 'rejected' in text else 'green'}]{text}[/]"
 
 
-def _spent(begun: float) -> str:
-    return f"{(perf_counter() - begun) * 1000:.1f} ms"
+def _spent(started_at: float) -> str:
+    return f"{(perf_counter() - started_at) * 1000:.1f} ms"
 
 
-def _wait_for_links(stage: TemporaryCluster, state: str) -> None:
+def _wait_for_links(cluster: TemporaryCluster, state: str) -> None:
     """Wait until the links between n1 and the other nodes are in ``state`` in both directions."""
-    end = monotonic() + _TIMEOUT_SECONDS
+    deadline = monotonic() + _TIMEOUT_SECONDS
     while not all(
-        _link_state(stage, *pair) == state for pair in (("n1", "n2"), ("n1", "n3"), ("n2", "n1"), ("n3", "n1"))
+        _link_state(cluster, *pair) == state for pair in (("n1", "n2"), ("n1", "n3"), ("n2", "n1"), ("n3", "n1"))
     ):
-        if monotonic() > end:
+        if monotonic() > deadline:
             raise DemoFailed(
                 f"demo check failed: the links between {_SIDES} are {state} within {_TIMEOUT_SECONDS:.0f} s"
             )
         sleep(_POLL_SECONDS)
 
 
-def _wait_for_convergence(stage: TemporaryCluster) -> None:
-    end = monotonic() + _TIMEOUT_SECONDS
+def _wait_for_convergence(cluster: TemporaryCluster) -> None:
+    deadline = monotonic() + _TIMEOUT_SECONDS
     while True:
         digests: list[object] = []
-        for name in stage.nodes:
-            with stage.client(name) as client:
+        for name in cluster.nodes:
+            with cluster.client(name) as client:
                 digests.append(client.admin("digests")["digests"])
         if all(each == digests[0] for each in digests):
             return
-        if monotonic() > end:
+        if monotonic() > deadline:
             raise DemoFailed(f"demo check failed: all replicas converge within {_TIMEOUT_SECONDS:.0f} s")
         sleep(_POLL_SECONDS)
 
 
-def _link_state(stage: TemporaryCluster, node: str, other: str) -> object:
-    members = readiness(stage.nodes[node].http).get("members")
+def _link_state(cluster: TemporaryCluster, node: str, other: str) -> object:
+    members = readiness(cluster.nodes[node].http).get("members")
     return cast("Mapping[str, object]", members).get(other) if isinstance(members, dict) else None
 
 
-def _timed(ask: Callable[[], object]) -> float:
-    begun = perf_counter()
-    ask()
-    return perf_counter() - begun
+def _timed(request: Callable[[], object]) -> float:
+    started_at = perf_counter()
+    request()
+    return perf_counter() - started_at

@@ -30,25 +30,25 @@ _TIMEOUT_SECONDS = 240.0
 class _DemoProvider(LocalProvider):
     """An autoscaling provider whose nodes are stopped when the demo exits."""
 
-    def __init__(self, stage: TemporaryCluster) -> None:
-        place = ClusterFolder(stage.folder)
-        place.write(list(stage.nodes.values()))
-        super().__init__(place)
-        self._nodes = place
-        self._stage = stage
+    def __init__(self, cluster: TemporaryCluster) -> None:
+        cluster_folder = ClusterFolder(cluster.folder)
+        cluster_folder.write(list(cluster.nodes.values()))
+        super().__init__(cluster_folder)
+        self._cluster_folder = cluster_folder
+        self._cluster = cluster
 
     def add(self, name: str, view: View) -> None:
         super().add(name, view)
-        self._stage.adopt(self._nodes.node(name))
+        self._cluster.adopt(self._cluster_folder.node(name))
 
 
-def act(console: Console) -> list[Measurement]:
+def run(console: Console) -> list[Measurement]:
     """Raise and lower the load. Verify every reply, and verify every key at the end."""
-    with TemporaryCluster(_MIN_NODES) as stage:
-        addresses = [node.client for node in stage.nodes.values()]
+    with TemporaryCluster(_MIN_NODES) as cluster:
+        addresses = [node.client for node in cluster.nodes.values()]
         with Traffic(addresses) as traffic:
-            watch, begun = ClusterMonitor(lambda: addresses), monotonic()
-            busy, full_rate = _measure_load(watch, traffic)
+            monitor, started_at = ClusterMonitor(lambda: addresses), monotonic()
+            busy, full_rate = _measure_load(monitor, traffic)
             console.print(f"   four clients send requests as fast as they can: each node is {busy:.0%} busy")
             console.print(
                 f"   the target load is half of that, so that the demo fits on this machine: {busy / 2:.0%}\n"
@@ -56,20 +56,20 @@ def act(console: Console) -> list[Measurement]:
             rules = Rules(min=_MIN_NODES, max=_MAX_NODES, target=busy / 2, out_after=3, in_after=5, pause=3)
 
             def report(text: str) -> None:
-                console.print(f"   {monotonic() - begun:5.0f} s  {text}", highlight=False)
+                console.print(f"   {monotonic() - started_at:5.0f} s  {text}", highlight=False)
 
-            steps = Controller(
-                rules, watch, _DemoProvider(stage), clock=monotonic, report=report, linger=_LINGER_SECONDS
+            controller = Controller(
+                rules, monitor, _DemoProvider(cluster), clock=monotonic, report=report, linger=_LINGER_SECONDS
             )
-            _run_until(_MAX_NODES, steps, traffic)
-            grown = monotonic() - begun
+            _run_until(_MAX_NODES, controller, traffic)
+            grown = monotonic() - started_at
             report(f"[green]{_MAX_NODES} nodes[/] share the work; now the traffic falls")
             traffic.rate = min(_CALM_RATE, full_rate * _CALM_SHARE)
-            _run_until(_MIN_NODES, steps, traffic)
+            _run_until(_MIN_NODES, controller, traffic)
             report(f"[green]{_MIN_NODES} nodes[/] again\n")
-            shrunk = monotonic() - begun - grown
+            shrunk = monotonic() - started_at - grown
         check(traffic.failure is None, f"no operation fails (got: {traffic.failure})")
-        with stage.cluster_client() as client:
+        with cluster.cluster_client() as client:
             keys = traffic.verify(client)
     console.print(f"   {traffic.operations:,} operations, none failed; all {keys:,} keys have their last value\n")
     return [
@@ -80,26 +80,30 @@ def act(console: Console) -> list[Measurement]:
     ]
 
 
-def _measure_load(watch: ClusterMonitor, traffic: Traffic) -> tuple[float, float]:
+def _measure_load(monitor: ClusterMonitor, traffic: Traffic) -> tuple[float, float]:
     """Return the nodes' utilisation and the operations per second under full load."""
     traffic.rate = _FULL_RATE
     sleep(1)
-    watch.observe()
+    monitor.observe()
     before = traffic.operations
     sleep(_MEASURED_SECONDS)
     full_rate = max(1, traffic.operations - before) / _MEASURED_SECONDS
-    return watch.observe().load or 0.0, full_rate
+    return monitor.observe().load or 0.0, full_rate
 
 
-def _run_until(nodes: int, steps: Controller, traffic: Traffic) -> None:
+def _run_until(nodes: int, controller: Controller, traffic: Traffic) -> None:
     """Run the controller until the cluster has ``nodes`` nodes, all are up, and no change is in progress."""
-    end = monotonic() + _TIMEOUT_SECONDS
+    deadline = monotonic() + _TIMEOUT_SECONDS
     while True:
-        decision = steps.reconcile()
+        decision = controller.reconcile()
         check(traffic.failure is None, f"no operation fails (got: {traffic.failure})")
         check(decision.cause != "failed", decision.reason)
-        if steps.last is not None and steps.last.nodes == nodes and not (steps.last.change or steps.last.away):
+        if (
+            controller.last is not None
+            and controller.last.nodes == nodes
+            and not (controller.last.change or controller.last.unavailable)
+        ):
             return
-        if monotonic() > end:
+        if monotonic() > deadline:
             raise DemoFailed(f"demo check failed: {nodes} nodes within {_TIMEOUT_SECONDS:.0f} s; {decision.reason}")
         sleep(1)

@@ -18,19 +18,19 @@ _TIMEOUT_SECONDS = 20.0
 _POLL_SECONDS = 0.05
 
 
-def act(console: Console) -> list[Measurement]:
+def run(console: Console) -> list[Measurement]:
     """Write and read a key on five nodes while all its owners are down, then wait for hinted handoff."""
     console.print("[bold]7  Kill all owners of a key[/]  five nodes, three replicas")
-    with TemporaryCluster(5) as stage:
-        with stage.client("n1") as client:
+    with TemporaryCluster(5) as cluster:
+        with cluster.client("n1") as client:
             client.put(_KEY, b"beer")
             explained = client.get(_KEY, explain=True).explain or {}
         replicas = cast("Sequence[Mapping[str, str]]", explained["replicas"])
         owners = [replica["node"] for replica in replicas]
-        others = [name for name in stage.nodes if name not in owners]
+        others = [name for name in cluster.nodes if name not in owners]
         for owner in owners:
-            stage.nodes[owner].kill()
-        with stage.client(others[0]) as first, stage.client(others[1]) as second:
+            cluster.nodes[owner].kill()
+        with cluster.client(others[0]) as first, cluster.client(others[1]) as second:
             refused = _refusal(first)
             put = first.put(_KEY, b"wine", receipt=True)
             hinted = cast("int", (put.receipt or {})["hinted"])
@@ -39,13 +39,13 @@ def act(console: Console) -> list[Measurement]:
             console.print(f"   {', '.join(owners)} own the key and are down; {' and '.join(others)} are fallback nodes")
             console.print(f"   get: [yellow]{refused}[/], because no running node knows whether the key exists")
             console.print(f"   put: [green]ok[/], degraded, hinted={hinted}; get: [green]wine[/]")
-            begun = perf_counter()
+            started_at = perf_counter()
             for owner in owners:
-                stage.launch(owner)
+                cluster.launch(owner)
             _wait_until_handed_over([first, second])
-            handed_over = perf_counter() - begun
+            handed_over = perf_counter() - started_at
             for owner in owners:
-                with stage.client(owner) as client:
+                with cluster.client(owner) as client:
                     check(sorted(client.get(_KEY).values) == [b"beer", b"wine"], f"{owner} has both writes")
     console.print(f"   {handed_over:.1f} s after their restart, the owners have [cyan]beer[/] and [cyan]wine[/],")
     console.print("   and the fallback nodes have handed off their replicas\n")
@@ -61,8 +61,8 @@ def _refusal(client: Client) -> str:
 
 
 def _wait_until_handed_over(clients: Sequence[Client]) -> None:
-    end = monotonic() + _TIMEOUT_SECONDS
+    deadline = monotonic() + _TIMEOUT_SECONDS
     while any(cast("int", client.stats()["ap_fallback_partitions"]) for client in clients):
-        if monotonic() > end:
+        if monotonic() > deadline:
             raise DemoFailed(f"demo check failed: hinted handoff finishes within {_TIMEOUT_SECONDS:.0f} s")
         sleep(_POLL_SECONDS)

@@ -73,5 +73,5 @@ class Traffic:
 
 
 def _read(client: Client, expected: dict[bytes, bytes]) -> None:
-    for (key, value), found in zip(expected.items(), client.get_many(list(expected), raise_on_error=True), strict=True):
-        check(isinstance(found, GetReply) and found.values == [value], f"{key!r} has the latest value")
+    for (key, value), reply in zip(expected.items(), client.get_many(list(expected), raise_on_error=True), strict=True):
+        check(isinstance(reply, GetReply) and reply.values == [value], f"{key!r} has the latest value")

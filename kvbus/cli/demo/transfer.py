@@ -14,9 +14,9 @@ _CHECKING, _SAVINGS = "{anna}/checking", "{anna}/savings"
 _OPENING_BALANCE, _AMOUNT = 100, 30
 
 
-def act(stage: TemporaryCluster, console: Console) -> list[Measurement]:
+def run(cluster: TemporaryCluster, console: Console) -> list[Measurement]:
     """Run the step on the cluster of the earlier steps."""
-    with stage.cluster_client(keyspace=KEYSPACE) as client:
+    with cluster.cluster_client(keyspace=KEYSPACE) as client:
         return transfer_twice(client, console)
 
 
@@ -36,5 +36,5 @@ def transfer_twice(client: Client, console: Console) -> list[Measurement]:
 
 
 def _transfer(transaction: Transaction) -> None:
-    for account, change in ((_CHECKING, -_AMOUNT), (_SAVINGS, _AMOUNT)):
-        transaction.put(account, f"{int(transaction.get(account) or 0) + change}")
+    for report, change in ((_CHECKING, -_AMOUNT), (_SAVINGS, _AMOUNT)):
+        transaction.put(report, f"{int(transaction.get(report) or 0) + change}")

@@ -65,16 +65,16 @@ def check_history(
     except (HistoryError, OSError) as error:
         _report_bad_input(file, error, output)
         raise typer.Exit(EXIT_USAGE) from error
-    unjudged = sum(1 for each in history.operations if each.op not in _kinds(model))
+    unchecked = sum(1 for each in history.operations if each.op not in _kinds(model))
     rows = _run_checkers(history, model, budget)
     passes = all(row.verdict.passed for row in rows if row.decides)
     if output is Output.JSON:
-        _print_json(history, model, rows, passes, unjudged)
+        _print_json(history, model, rows, passes, unchecked)
     else:
         _print_table(history, model, rows, passes)
-        if unjudged:
+        if unchecked:
             print_stderr(
-                f"{unjudged} operations belong to the other model and were skipped; check them with its --model"
+                f"{unchecked} operations belong to the other model and were skipped; check them with its --model"
             )
     if not passes:
         raise typer.Exit(EXIT_ERROR)
@@ -121,14 +121,14 @@ def _run_checkers(history: History, model: Model, budget: int | None) -> list[Ro
     return [Row(first, True), Row(second, second.judged > 0), Row(availability(history), False)]
 
 
-def _print_json(history: History, model: Model, rows: Sequence[Row], passes: bool, unjudged: int) -> None:
+def _print_json(history: History, model: Model, rows: Sequence[Row], passes: bool, unchecked: int) -> None:
     print_json(
         {
             "model": model.value,
             "header": history.header,
             "operations": len(history.operations),
             "keys": len(_keys(history)),
-            "not_judged": unjudged,
+            "not_judged": unchecked,
             "passes": passes,
             "verdicts": [
                 {

@@ -93,10 +93,10 @@ def list_faults(
 ) -> None:
     """List the injected faults, with the messages that each has dropped and the bytes that it is holding back."""
     with report_errors(output):
-        answers = broadcast(members(folder, connect), "faults", {})
-        require_accepted(answers)
-    failed = failures([answer for answer in answers if not answer.is_stopped])
-    rules = [{"node": answer.node, **rule} for answer in answers for rule in answer.rules]
+        results = broadcast(members(folder, connect), "faults", {})
+        require_accepted(results)
+    failed = failures([result for result in results if not result.is_stopped])
+    rules = [{"node": result.node, **rule} for result in results for rule in result.rules]
     if output is Output.JSON:
         print_json({"faults": rules, "failed": failed})
     else:
@@ -118,8 +118,8 @@ def _print_rules(rules: Sequence[Mapping[str, object]]) -> None:
     table(
         ["direction", "fault", "specified as", "applied by", "frames dropped", "bytes held"],
         [
-            [*key, ", ".join(str(rule["node"]) for rule in kept), _sum(kept, "lost"), _sum(kept, "held_bytes")]
-            for key, kept in sorted(grouped.items())
+            [*key, ", ".join(str(rule["node"]) for rule in group), _sum(group, "lost"), _sum(group, "held_bytes")]
+            for key, group in sorted(grouped.items())
         ],
         wrapped=["fault", "specified as", "applied by"],
     )
@@ -145,29 +145,35 @@ def _inject(rule: Rule, folder: Path | None, connect: str | None, output: Output
     with report_errors(output):
         nodes = members(folder, connect)
         ways = parse_partition(rule.sides, [*nodes])
-        answers = broadcast(
+        results = broadcast(
             _select_nodes(nodes, [sender for sender, _ in ways]), "fault", {**fields, "sides": rule.sides}
         )
-        silent = [answer.node for answer in answers if answer.is_unresponsive]
-        rest = [way for way in ways if way[0] in silent]
+        unresponsive = [result.node for result in results if result.is_unresponsive]
+        rest = [way for way in ways if way[0] in unresponsive]
         receivers = _select_nodes(nodes, [receiver for _, receiver in rest])
-        late = broadcast(receivers, "fault", {**fields, "ways": rest, "at": "receiver"})
-        require_accepted([*answers, *late])
-    took, instead = ([answer.node for answer in each if answer.error is None] for each in (answers, late))
-    bare = [(sender, receiver) for sender, receiver in ways if sender not in took and receiver not in instead]
-    failed = failures([*answers, *late])
-    kept_by = list(dict.fromkeys(took + instead))
+        receiver_results = broadcast(receivers, "fault", {**fields, "ways": rest, "at": "receiver"})
+        require_accepted([*results, *receiver_results])
+    senders_applied, receivers_applied = (
+        [result.node for result in each if result.error is None] for each in (results, receiver_results)
+    )
+    unapplied = [
+        (sender, receiver)
+        for sender, receiver in ways
+        if sender not in senders_applied and receiver not in receivers_applied
+    ]
+    failed = failures([*results, *receiver_results])
+    applied_by = list(dict.fromkeys(senders_applied + receivers_applied))
     if output is Output.JSON:
-        print_json({**fields, "sides": rule.sides, "kept_by": kept_by, "bare": bare, "failed": failed})
+        print_json({**fields, "sides": rule.sides, "kept_by": applied_by, "bare": unapplied, "failed": failed})
     else:
-        say(f"{fault_text(fields)}: {rule.sides} (applied by {', '.join(kept_by)})")
-        why = "; ".join(each["message"] for each in failed)
-        if instead:
-            say(f"  {why}; {', '.join(instead)} applied the fault to incoming frames instead")
-        if bare:
-            left = ", ".join(f"{sender} -> {receiver}" for sender, receiver in bare)
-            print_stderr(f"kvbus: the fault was not applied to {left}: {why}; retry when these nodes respond")
-    if bare:
+        say(f"{fault_text(fields)}: {rule.sides} (applied by {', '.join(applied_by)})")
+        reasons = "; ".join(each["message"] for each in failed)
+        if receivers_applied:
+            say(f"  {reasons}; {', '.join(receivers_applied)} applied the fault to incoming frames instead")
+        if unapplied:
+            left = ", ".join(f"{sender} -> {receiver}" for sender, receiver in unapplied)
+            print_stderr(f"kvbus: the fault was not applied to {left}: {reasons}; retry when these nodes respond")
+    if unapplied:
         raise typer.Exit(EXIT_ERROR)
 
 

@@ -34,15 +34,15 @@ def partition(
     Both nodes of a link block its traffic. The link stays cut if one of them restarts, but not if both do.
     """
     with report_errors(output):
-        ways, took, failed = partition_nodes(members(folder, connect), sides)
+        ways, accepted, failed = partition_nodes(members(folder, connect), sides)
     if output is Output.JSON:
-        print_json({"sides": sides, "ways": ways, "kept_by": took, "failed": failed})
+        print_json({"sides": sides, "ways": ways, "kept_by": accepted, "failed": failed})
     else:
-        say(f"partition: {sides} (applied by {', '.join(took)})")
+        say(f"partition: {sides} (applied by {', '.join(accepted)})")
         say("  links go down within 2 s; run kvbus heal to remove the network partition")
         if failed:
-            why = "; ".join(each["message"] for each in failed)
-            print_stderr(f"kvbus: some nodes did not apply the network partition: {why}; retry when they respond")
+            reasons = "; ".join(each["message"] for each in failed)
+            print_stderr(f"kvbus: some nodes did not apply the network partition: {reasons}; retry when they respond")
     if failed:
         raise typer.Exit(EXIT_ERROR)
 
@@ -50,14 +50,14 @@ def partition(
 def heal(folder: FolderOption = None, connect: ConnectOption = None, output: OutputOption = Output.TABLE) -> None:
     """Remove all network partitions and injected faults from all nodes. Links recover within a few seconds."""
     with report_errors(output):
-        healed, gone, failed = heal_nodes(current_and_former_members(folder, connect))
+        healed, stopped, failed = heal_nodes(current_and_former_members(folder, connect))
     if output is Output.JSON:
-        print_json({"healed": healed, "not_running": gone, "failed": failed})
+        print_json({"healed": healed, "not_running": stopped, "failed": failed})
     else:
-        say(f"healed: {', '.join(healed)}" + (f"; not running: {', '.join(gone)}" if gone else ""))
+        say(f"healed: {', '.join(healed)}" + (f"; not running: {', '.join(stopped)}" if stopped else ""))
         if failed:
-            why = "; ".join(each["message"] for each in failed)
-            print_stderr(f"kvbus: some nodes were not healed: {why}; retry when they respond")
+            reasons = "; ".join(each["message"] for each in failed)
+            print_stderr(f"kvbus: some nodes were not healed: {reasons}; retry when they respond")
     if failed:
         raise typer.Exit(EXIT_ERROR)
 
@@ -73,8 +73,8 @@ def partition_nodes(
     """
     ways = parse_partition(sides, [*nodes])
     ends = {name: nodes[name] for name in nodes if any(name in way for way in ways)}
-    answers = broadcast(ends, "partition", {"sides": sides})
-    return ways, require_accepted(answers), failures(answers)
+    results = broadcast(ends, "partition", {"sides": sides})
+    return ways, require_accepted(results), failures(results)
 
 
 def heal_nodes(nodes: Mapping[str, Target]) -> tuple[list[str], list[str], list[dict[str, str]]]:
@@ -83,8 +83,8 @@ def heal_nodes(nodes: Mapping[str, Target]) -> tuple[list[str], list[str], list[
     Raises:
         ClientError: No node was healed.
     """
-    answers = broadcast(nodes, "heal", {})
-    gone = [answer.node for answer in answers if answer.is_stopped]
+    results = broadcast(nodes, "heal", {})
+    stopped = [result.node for result in results if result.is_stopped]
     # A node has no faults to remove if it is not running or was started without [faults] enabled.
-    failed = [each for each in failures(answers) if each["code"] != "unsupported" and each["node"] not in gone]
-    return require_accepted(answers), gone, failed
+    failed = [each for each in failures(results) if each["code"] != "unsupported" and each["node"] not in stopped]
+    return require_accepted(results), stopped, failed

@@ -13,28 +13,29 @@ from kvbus.system.shell_quoting import shell_word
 def pause(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
     """Suspend a node of a local cluster with SIGSTOP, to simulate a machine that hangs."""
     with report_errors(output):
-        place = ClusterFolder(folder)
-        node = _running(place, name)
+        cluster_folder = ClusterFolder(folder)
+        node = _running(cluster_folder, name)
         resume = f"kvbus resume {name} --dir {shell_word(folder)}"
         message = f"{name} is already paused" if node.is_paused() else f"paused {name}; resume it with: {resume}"
         node.pause()
-        print_node_result(place, name, message, output)
+        print_node_result(cluster_folder, name, message, output)
 
 
 def resume(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
     """Resume a paused node with SIGCONT."""
     with report_errors(output):
-        place = ClusterFolder(folder)
-        node = _running(place, name)
+        cluster_folder = ClusterFolder(folder)
+        node = _running(cluster_folder, name)
         message = f"resumed {name}" if node.is_paused() else f"{name} was not paused"
         node.resume()
-        print_node_result(place, name, message, output)
+        print_node_result(cluster_folder, name, message, output)
 
 
-def _running(place: ClusterFolder, name: str) -> LocalNode:
-    node = place.node(name)
+def _running(cluster_folder: ClusterFolder, name: str) -> LocalNode:
+    node = cluster_folder.node(name)
     if not node.is_running():
         raise ConfigError(
-            f"{name} is not running; start it with: kvbus cluster start {name} --dir {shell_word(place.folder)}"
+            f"{name} is not running; "
+            f"start it with: kvbus cluster start {name} --dir {shell_word(cluster_folder.folder)}"
         )
     return node

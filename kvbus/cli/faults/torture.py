@@ -125,13 +125,13 @@ def _many_runs(
     from kvbus.torture.campaign import Journal, run_campaign
 
     exclude_cwd_from_child_imports()
-    begun = monotonic()
+    started_at = monotonic()
     journal = Journal(resume, campaign) if resume is not None else None
     done = {seed: row for seed, row in journal.done.items() if seed in campaign.seeds} if journal else {}
     rows = list(done.values())
 
     def goes_on() -> bool:
-        return minutes is None or monotonic() - begun < minutes * 60
+        return minutes is None or monotonic() - started_at < minutes * 60
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     is_stopped = False
@@ -147,7 +147,7 @@ def _many_runs(
         except KeyboardInterrupt:
             is_stopped = True
     rows.sort(key=lambda row: cast("int", row["seed"]))
-    _show_campaign(campaign, rows, monotonic() - begun, processes, output)
+    _show_campaign(campaign, rows, monotonic() - started_at, processes, output)
     if is_stopped:
         print_stderr(f"stopped after {len(rows)} of {len(campaign.seeds)} seeds")
         raise typer.Exit(_INTERRUPTED)
@@ -196,40 +196,40 @@ def _show_campaign(campaign: Campaign, rows: list[Row], seconds: float, processe
     for row in failing[:_SHOWN_SEEDS]:
         broke = ", ".join(cast("list[str]", row["failed"]))
         mode = "" if campaign.is_swarm else f" --mode {campaign.mode}"
-        again = f"kvbus torture{mode} --seeds {row['seed']}{_reproduction_options(campaign)} --shrink --save DIR"
-        say(f"seed {row['seed']} ({row['theme']}) failed {broke}; shrink it with: {again}")
+        command = f"kvbus torture{mode} --seeds {row['seed']}{_reproduction_options(campaign)} --shrink --save DIR"
+        say(f"seed {row['seed']} ({row['theme']}) failed {broke}; shrink it with: {command}")
     if len(failing) > _SHOWN_SEEDS:
         say(f"… and {len(failing) - _SHOWN_SEEDS} more failing seeds; -o json lists all of them")
 
 
 def _reproduction_options(campaign: Campaign) -> str:
     """Return the non-default options that are needed to reproduce a seed's run."""
-    asked = "" if campaign.nodes == 5 else f" --nodes {campaign.nodes}"
-    asked += "" if campaign.seconds == 20.0 else f" --seconds {campaign.seconds:g}"
-    return asked + (f" --theme {shell_word(campaign.theme)}" if campaign.theme else "")
+    options = "" if campaign.nodes == 5 else f" --nodes {campaign.nodes}"
+    options += "" if campaign.seconds == 20.0 else f" --seconds {campaign.seconds:g}"
+    return options + (f" --theme {shell_word(campaign.theme)}" if campaign.theme else "")
 
 
 def _show_verdicts(rows: list[Row], gaps: Mapping[str, str]) -> None:
     """Print one row per checker, with the numbers of seeds that passed and failed and the first failure's reason."""
-    found: dict[str, list[tuple[Row, Mapping[str, object]]]] = {}
+    by_checker: dict[str, list[tuple[Row, Mapping[str, object]]]] = {}
     for row in rows:
         for checker, verdict in cast("Mapping[str, Mapping[str, object]]", row["verdicts"]).items():
             # Skip a checker that had nothing to check, such as replica convergence in a single-node cluster.
             if verdict["judged"] or verdict["ok"] is not None:
-                found.setdefault(checker, []).append((row, verdict))
+                by_checker.setdefault(checker, []).append((row, verdict))
     lines: list[list[str]] = []
-    for checker, verdicts in found.items():
+    for checker, verdicts in by_checker.items():
         broken = [(row, verdict) for row, verdict in verdicts if verdict["ok"] is not True]
-        judged = sum(cast("int", verdict["judged"]) for _, verdict in verdicts)
+        checked = sum(cast("int", verdict["judged"]) for _, verdict in verdicts)
         word = "passed" if not broken else "known gap" if checker in gaps else "FAILED"
-        said = gaps.get(checker, "") if broken else ""
+        reason = gaps.get(checker, "") if broken else ""
         if broken and checker not in gaps:
-            said = f"seed {broken[0][0]['seed']}: {broken[0][1]['reason']}"
-        lines.append([checker, word, str(len(verdicts) - len(broken)), str(len(broken)), str(judged), said])
+            reason = f"seed {broken[0][0]['seed']}: {broken[0][1]['reason']}"
+        lines.append([checker, word, str(len(verdicts) - len(broken)), str(len(broken)), str(checked), reason])
     table(["checker", "verdict", "passed", "failed", "checked", "reason"], lines, wrapped=["reason"])
 
 
-def _one_run(campaign: Campaign, plan: Path | None, save: Path | None, shortens: bool, output: Output) -> bool:
+def _one_run(campaign: Campaign, plan: Path | None, save: Path | None, shrinks: bool, output: Output) -> bool:
     from kvbus.errors import ConfigError
     from kvbus.torture.artifacts import run_and_save
     from kvbus.torture.campaign import prepare
@@ -238,7 +238,7 @@ def _one_run(campaign: Campaign, plan: Path | None, save: Path | None, shortens:
         raise ConfigError("--save and --shrink need a single run; use one seed (--seeds 17) or --plan FILE")
     prepare()
     chosen = campaign.plan(campaign.seeds[0]) if plan is None else _read_plan(plan)
-    if shortens:
+    if shrinks:
         chosen = _shrink_plan(chosen)
     result, files = run_and_save(chosen, save)
     _show_run(result, files, output)

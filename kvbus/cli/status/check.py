@@ -17,7 +17,7 @@ from kvbus.cli.options import (
 )
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say
 from kvbus.cli.status.findings import findings, names
-from kvbus.cli.status.survey import survey
+from kvbus.cli.status.survey import survey_cluster
 from kvbus.core.capabilities import BUILT_IN
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.placement.shared_hosts import host_of, shared_host_warnings
@@ -35,25 +35,27 @@ def check(
     It reports members that are down or suspect, links that are down, keyspaces that reject requests, and missing
     replicas. It also warns on standard error if replicas of a partition share a host, which is not a failure.
     """
-    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
-        found = survey(link, deadline_ms)
-        wrong = findings(found)
+    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+        survey = survey_cluster(connection, deadline_ms)
+        problems = findings(survey)
     if output is Output.JSON:
-        print_json({"cluster": found.hello["cluster"], "ok": not wrong, "findings": [each._asdict() for each in wrong]})
-    elif wrong:
-        for each in wrong:
+        print_json(
+            {"cluster": survey.hello["cluster"], "ok": not problems, "findings": [each._asdict() for each in problems]}
+        )
+    elif problems:
+        for each in problems:
             say(each.message)
     else:
-        keyspaces = cast("Mapping[str, Mapping[str, str]]", found.hello["keyspaces"])
+        keyspaces = cast("Mapping[str, Mapping[str, str]]", survey.hello["keyspaces"])
         # kvbus can detect missing replicas only in the built-in modes, because it relies on their statistics.
         unchecked = [name for name, keyspace in keyspaces.items() if keyspace["mode"] not in BUILT_IN]
         replicas = (
             f"; kvbus cannot check the data of {names(unchecked)}" if unchecked else ", and no replica is missing"
         )
-        say(f"ok: all {len(found.members)} nodes of {found.hello['cluster']} are up{replicas}")
-    for warning in _warnings(found.topology):
+        say(f"ok: all {len(survey.members)} nodes of {survey.hello['cluster']} are up{replicas}")
+    for warning in _warnings(survey.topology):
         print_stderr(f"kvbus: {warning}")
-    if wrong:
+    if problems:
         raise typer.Exit(EXIT_ERROR)
 
 

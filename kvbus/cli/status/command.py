@@ -17,7 +17,7 @@ from kvbus.cli.options import (
 from kvbus.cli.output import Output, print_json, print_styled, report_errors, size_text, table
 from kvbus.cli.status.findings import findings, names, replica_set, wrong_clocks
 from kvbus.cli.status.guarantees import guarantees, known_settings
-from kvbus.cli.status.survey import NodeReport, Survey, skewed_clocks, survey
+from kvbus.cli.status.survey import NodeReport, Survey, skewed_clocks, survey_cluster
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
 if TYPE_CHECKING:
@@ -41,24 +41,24 @@ def status(
     The record count is not the number of keys. It includes tombstones until they are garbage-collected. It also
     includes overwritten or moved records until a compaction removes them. Use "kvbus scan" to list keys.
     """
-    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
-        found = survey(link, deadline_ms)
+    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+        survey = survey_cluster(connection, deadline_ms)
     if output is Output.JSON:
-        print_json(status_report(found))
+        print_json(status_report(survey))
         return
-    _draw_nodes(found)
-    if notes := [*_problems(found), *_notes(found)]:
+    _draw_nodes(survey)
+    if notes := [*_problems(survey), *_notes(survey)]:
         print_styled("")
         for text, colour in notes:
             print_styled(text, colour)
-    _draw_keyspaces(found)
+    _draw_keyspaces(survey)
 
 
-def _draw_nodes(found: Survey) -> None:
-    states = [node_state(node, found.reports[node.name]) for node in found.members]
+def _draw_nodes(survey: Survey) -> None:
+    states = [node_state(node, survey.reports[node.name]) for node in survey.members]
     up = states.count("up")
     print_styled(
-        f"cluster {found.hello['cluster']}: {up} of {len(states)} nodes up\n",
+        f"cluster {survey.hello['cluster']}: {up} of {len(states)} nodes up\n",
         "bold green" if up == len(states) else "bold red",
     )
     headings = [
@@ -74,35 +74,35 @@ def _draw_nodes(found: Survey) -> None:
         "version",
         "client",
     ]
-    rows = [_row(node, state, found.reports[node.name]) for node, state in zip(found.members, states, strict=True)]
+    rows = [_row(node, state, survey.reports[node.name]) for node, state in zip(survey.members, states, strict=True)]
     columns = [
         i for i, heading in enumerate(headings) if _is_informative(heading, {str(row[i]) for row in rows} - {""})
     ]
     table([headings[i] for i in columns], [[row[i] for i in columns] for row in rows], wrapped=["client"])
 
 
-def node_state(node: NodeView, account: NodeReport) -> str:
+def node_state(node: NodeView, report: NodeReport) -> str:
     """Return ``up``, ``suspect``, ``down`` or ``no answer``."""
-    return "no answer" if node.status == "up" and not account.stats else node.status
+    return "no answer" if node.status == "up" and not report.stats else node.status
 
 
-def _row(node: NodeView, state: str, account: NodeReport) -> list[str | Text]:
+def _row(node: NodeView, state: str, report: NodeReport) -> list[str | Text]:
     from rich.text import Text
 
     records, leads, epoch = (
-        str(account.stats.get(stat, "")) for stat in ("engine_keys", "cp_leaders", "topology_epoch")
+        str(report.stats.get(stat, "")) for stat in ("engine_keys", "cp_leaders", "topology_epoch")
     )
     return [
         f"{node.name} (witness)" if node.is_witness else node.name,
         Text(state, _COLOURS.get(state, "")),
         "" if node.is_witness else records,
-        "" if account.disk_used_bytes is None else size_text(account.disk_used_bytes),
+        "" if report.disk_used_bytes is None else size_text(report.disk_used_bytes),
         leads,
         node.dc,
         node.rack,
         f"{node.weight:g}",
         epoch,
-        account.version or "",
+        report.version or "",
         node.client.removeprefix("tcp://"),
     ]
 
@@ -111,35 +111,35 @@ def _is_informative(heading: str, cells: Set[str]) -> bool:
     return len(cells) > 1 if heading in _HIDDEN_IF_UNIFORM else bool(cells)
 
 
-def _problems(found: Survey) -> Iterator[tuple[str, str]]:
+def _problems(survey: Survey) -> Iterator[tuple[str, str]]:
     """Yield each problem with its colour."""
-    for each in findings(found):
+    for each in findings(survey):
         yield each.message, "bold red" if each.about in ("member", "keyspace") else "yellow"
 
 
-def _notes(found: Survey) -> Iterator[tuple[str, str]]:
+def _notes(survey: Survey) -> Iterator[tuple[str, str]]:
     """Yield notes with their colours, for example about rebalancing, clock skew and injected faults."""
-    progress = Progress.of(found.topology)
-    stats = [account.stats for account in found.reports.values()]
-    if said := progress.text([node.name for node in found.members if node.is_leaving], stats):
-        yield f"{said}; kvbus ring shows which" if progress.moving else said, "yellow"
+    progress = Progress.of(survey.topology)
+    stats = [report.stats for report in survey.reports.values()]
+    if message := progress.text([node.name for node in survey.members if node.is_leaving], stats):
+        yield f"{message}; kvbus ring shows which" if progress.moving else message, "yellow"
         yield "moved records are counted on their source node, up to twice, until a compaction", ""
-    for warning in clock_warnings(found):
+    for warning in clock_warnings(survey):
         yield warning, "yellow"
-    if any(node.is_witness for node in found.members):
+    if any(node.is_witness for node in survey.members):
         yield "a witness votes in CP keyspaces and holds no data", ""
-    if awaited := dict.fromkeys(name for account in found.reports.values() for name in _awaited(account)):
+    if awaited := dict.fromkeys(name for report in survey.reports.values() for name in _awaited(report)):
         yield f"tombstones are kept until {names(list(awaited))} can confirm that no older version remains", ""
-    if faults := _faults(found):
+    if faults := _faults(survey):
         yield "injected faults (remove them with kvbus heal):", ""
     for line in faults:
         yield f"  {line}", ""
 
 
-def clock_warnings(found: Survey) -> Iterator[str]:
+def clock_warnings(survey: Survey) -> Iterator[str]:
     """Yield a warning for each node whose clock differs from the others, unless a finding already reports it."""
-    reported = {finding.name for finding in wrong_clocks(found)}
-    for name, seconds in skewed_clocks(found.reports).items():
+    reported = {finding.name for finding in wrong_clocks(survey)}
+    for name, seconds in skewed_clocks(survey.reports).items():
         if name in reported:
             continue
         way = "ahead of" if seconds > 0 else "behind"
@@ -149,17 +149,21 @@ def clock_warnings(found: Survey) -> Iterator[str]:
         )
 
 
-def _keyspaces(found: Survey) -> dict[str, Mapping[str, object]]:
-    reported = cast("Mapping[str, Mapping[str, object]]", found.hello["keyspaces"])
-    return {name: known_settings(each, keyspace_capabilities(found.hello, name)) for name, each in reported.items()}
+def _keyspaces(survey: Survey) -> dict[str, Mapping[str, object]]:
+    reported = cast("Mapping[str, Mapping[str, object]]", survey.hello["keyspaces"])
+    return {name: known_settings(each, keyspace_capabilities(survey.hello, name)) for name, each in reported.items()}
 
 
-def _draw_keyspaces(found: Survey) -> None:
-    nodes = cast("Sequence[Mapping[str, object]]", found.topology["nodes"])
-    replicas = replica_set(cast("Sequence[Sequence[int]]", found.topology["owners"])[0], nodes)
-    keyspaces = _keyspaces(found)
+def _draw_keyspaces(survey: Survey) -> None:
+    nodes = cast("Sequence[Mapping[str, object]]", survey.topology["nodes"])
+    replicas = replica_set(cast("Sequence[Sequence[int]]", survey.topology["owners"])[0], nodes)
+    keyspaces = _keyspaces(survey)
     rows = [
-        [name, str(keyspace["mode"]).upper(), *guarantees(keyspace, keyspace_capabilities(found.hello, name), replicas)]
+        [
+            name,
+            str(keyspace["mode"]).upper(),
+            *guarantees(keyspace, keyspace_capabilities(survey.hello, name), replicas),
+        ]
         for name, keyspace in keyspaces.items()
     ]
     print_styled("")
@@ -173,29 +177,29 @@ def _draw_keyspaces(found: Survey) -> None:
         print_styled(f"\nkeys can hold counters, sets and maps in {names(typed)} (typed)")
 
 
-def _awaited(account: NodeReport) -> list[str]:
-    return [key.removeprefix(_AWAITED) for key in account.stats if key.startswith(_AWAITED)]
+def _awaited(report: NodeReport) -> list[str]:
+    return [key.removeprefix(_AWAITED) for key in report.stats if key.startswith(_AWAITED)]
 
 
-def _faults(found: Survey) -> list[str]:
-    return describe_faults([rule for account in found.reports.values() for rule in account.rules])
+def _faults(survey: Survey) -> list[str]:
+    return describe_faults([rule for report in survey.reports.values() for rule in report.rules])
 
 
-def status_report(found: Survey) -> dict[str, object]:
+def status_report(survey: Survey) -> dict[str, object]:
     """Return the JSON form of the status."""
     return {
-        "cluster": found.hello["cluster"],
-        "asked": found.asked,
-        "epoch": found.topology["epoch"],
-        **Progress.of(found.topology)._asdict(),
-        "keyspaces": _keyspaces(found),
-        "nodes": [_node_map(node, found.reports[node.name]) for node in found.members],
-        "faults": _faults(found),
+        "cluster": survey.hello["cluster"],
+        "asked": survey.contacted,
+        "epoch": survey.topology["epoch"],
+        **Progress.of(survey.topology)._asdict(),
+        "keyspaces": _keyspaces(survey),
+        "nodes": [_node_map(node, survey.reports[node.name]) for node in survey.members],
+        "faults": _faults(survey),
     }
 
 
-def _node_map(node: NodeView, account: NodeReport) -> dict[str, object]:
-    stats = account.stats
+def _node_map(node: NodeView, report: NodeReport) -> dict[str, object]:
+    stats = report.stats
     return {
         "name": node.name,
         "client": node.client,
@@ -209,15 +213,15 @@ def _node_map(node: NodeView, account: NodeReport) -> dict[str, object]:
         "reachable": bool(stats),
         "keys": stats.get("engine_keys"),
         "epoch": stats.get("topology_epoch"),
-        "version": account.version,
-        "disk_used_bytes": account.disk_used_bytes,
-        "disk_free_bytes": account.disk_free_bytes,
+        "version": report.version,
+        "disk_used_bytes": report.disk_used_bytes,
+        "disk_free_bytes": report.disk_free_bytes,
         "read_only": stats.get("engine_read_only") == 1 if stats else None,
         "damaged_tables": stats.get("engine_damaged_tables", 0) if stats else None,
         "filling": stats.get("ap_filling") == 1 if stats else None,
-        "collection_waits_for": _awaited(account),
+        "collection_waits_for": _awaited(report),
         "leads": stats.get("cp_leaders"),
         "partitions_without_leader": stats.get("cp_groups_without_leader"),
         "learner": bool(stats.get("cp_learners")) if stats else None,
-        "sees": {other.name: other.link for other in account.members},
+        "sees": {other.name: other.link for other in report.members},
     }

@@ -37,15 +37,15 @@ class Finding(NamedTuple):
     message: str
 
 
-def findings(found: Survey) -> list[Finding]:
+def findings(survey: Survey) -> list[Finding]:
     """Return all problems, with the most serious first."""
     return [
-        *_absences(found),
-        *_refusals(found),
-        *_lost_links(found),
-        *_missing_replicas(found),
-        *wrong_clocks(found),
-        *_collection_backlogs(found),
+        *_absences(survey),
+        *_refusals(survey),
+        *_lost_links(survey),
+        *_missing_replicas(survey),
+        *wrong_clocks(survey),
+        *_collection_backlogs(survey),
     ]
 
 
@@ -65,23 +65,23 @@ def absence(node: NodeView, answers: bool) -> str:
     return f"{node.name} is {node.status}: it {how} {names(node.witnesses or ['others'])} cannot reach it"
 
 
-def _absences(found: Survey) -> Iterator[Finding]:
-    for node in found.members:
-        account = found.reports[node.name]
-        if said := absence(node, bool(account.stats)):
-            yield Finding("member", node.name, f"{said} ({account.error})" if account.error else said)
+def _absences(survey: Survey) -> Iterator[Finding]:
+    for node in survey.members:
+        report = survey.reports[node.name]
+        if message := absence(node, bool(report.stats)):
+            yield Finding("member", node.name, f"{message} ({report.error})" if report.error else message)
 
 
-def _lost_links(found: Survey) -> Iterator[Finding]:
+def _lost_links(survey: Survey) -> Iterator[Finding]:
     """Yield the lost links between members that are up. Other members are already reported as unavailable."""
-    up = [node.name for node in found.members if node.status == "up" and found.reports[node.name].stats]
-    for name, others in lost_links({name: found.reports[name].members for name in up}).items():
+    up = [node.name for node in survey.members if node.status == "up" and survey.reports[node.name].stats]
+    for name, others in lost_links({name: survey.reports[name].members for name in up}).items():
         yield Finding("link", name, f"{name} has no link to {names(others)}")
 
 
-def wrong_clocks(found: Survey) -> Iterator[Finding]:
+def wrong_clocks(survey: Survey) -> Iterator[Finding]:
     """Yield the members whose clocks disagree with the cluster time, and those that cannot confirm their time."""
-    for name, report in found.reports.items():
+    for name, report in survey.reports.items():
         offset_ms = report.stats.get("clock_offset_ms", 0)
         if not report.stats.get("clock_confirmed", 1):
             yield Finding(
@@ -99,65 +99,67 @@ def wrong_clocks(found: Survey) -> Iterator[Finding]:
             )
 
 
-def _refusals(found: Survey) -> Iterator[Finding]:
-    accounts = [account for account in found.reports.values() if account.stats]
-    owners = cast("Sequence[Sequence[int]]", found.topology["owners"])
-    for name, keyspace in cast("Mapping[str, Mapping[str, object]]", found.hello["keyspaces"]).items():
-        capabilities = keyspace_capabilities(found.hello, name)
+def _refusals(survey: Survey) -> Iterator[Finding]:
+    reports = [report for report in survey.reports.values() if report.stats]
+    owners = cast("Sequence[Sequence[int]]", survey.topology["owners"])
+    for name, keyspace in cast("Mapping[str, Mapping[str, object]]", survey.hello["keyspaces"]).items():
+        capabilities = keyspace_capabilities(survey.hello, name)
         if capabilities.uses_raft_groups:
-            led = {partition for account in accounts for partition in _led(account)}
+            led = {partition for report in reports for partition in _led(report)}
             refused = {"reads and writes": len(owners) - len(led)}
-            why = "no majority of their replicas has a leader"
-            if any(node.is_witness and found.reports[node.name].stats.get("cp_leaders") for node in found.members):
-                why += (
+            reason = "no majority of their replicas has a leader"
+            if any(node.is_witness and survey.reports[node.name].stats.get("cp_leaders") for node in survey.members):
+                reason += (
                     " that has their newest writes; start the members that are down, or, if they were force-removed, "
                 )
-                why += "restart the witness with an empty data directory"
+                reason += "restart the witness with an empty data directory"
         elif capabilities.uses_quorums:
-            refused = {what: _refused(keyspace, what, owners, accounts) for what in ("reads", "writes")}
-            why = "too few of their replicas are reachable"
+            refused = {
+                operations: _refused(keyspace, operations, owners, reports) for operations in ("reads", "writes")
+            }
+            reason = "too few of their replicas are reachable"
         elif capabilities.replicas is not None:
-            nodes = cast("Sequence[Mapping[str, object]]", found.topology["nodes"])
-            running = {account.hello["node"] for account in accounts}
+            nodes = cast("Sequence[Mapping[str, object]]", survey.topology["nodes"])
+            running = {report.hello["node"] for report in reports}
             rows = [row[: capabilities.replicas] for row in owners]
             refused = {"reads and writes": sum(all(nodes[i]["name"] not in running for i in row) for row in rows)}
-            why = "none of their replicas is reachable"
+            reason = "none of their replicas is reachable"
         else:
             continue
-        for what, count in refused.items():
+        for operations, count in refused.items():
             if count:
                 which = "all" if count == len(owners) else "some"
-                yield Finding("keyspace", name, f"keyspace {name} rejects {what} of {which} keys: {why}")
+                yield Finding("keyspace", name, f"keyspace {name} rejects {operations} of {which} keys: {reason}")
 
 
-def _led(account: NodeReport) -> list[int]:
+def _led(report: NodeReport) -> list[int]:
     """Return the partitions that have a Raft leader, according to one node's report.
 
     A leader that is a witness does not count, because a witness holds no data and cannot serve requests.
     """
-    leaders = cast("Sequence[int | None]", account.topology.get("leaders", ()))
-    nodes = cast("Sequence[Mapping[str, object]]", account.topology["nodes"])
+    leaders = cast("Sequence[int | None]", report.topology.get("leaders", ()))
+    nodes = cast("Sequence[Mapping[str, object]]", report.topology["nodes"])
     return [at for at, leader in enumerate(leaders) if leader is not None and not nodes[leader].get("witness")]
 
 
 def _refused(
-    keyspace: Mapping[str, object], what: str, owners: Sequence[Sequence[int]], accounts: Sequence[NodeReport]
+    keyspace: Mapping[str, object], operations: str, owners: Sequence[Sequence[int]], reports: Sequence[NodeReport]
 ) -> int:
     """Count the partitions of an AP keyspace for which no node has links to enough owners."""
-    if keyspace.get("availability") != "quorum" and what == "writes":
+    if keyspace.get("availability") != "quorum" and operations == "writes":
         # With a best-effort quorum, writes are never rejected. Other nodes stand in for unreachable owners.
         return 0
-    target = cast("int | str", keyspace["r" if what == "reads" else "w"])
+    target = cast("int | str", keyspace["r" if operations == "reads" else "w"])
     if keyspace.get("availability") != "quorum":
         target = 1
     rows = Counter(tuple(sorted(row)) for row in owners)
-    return sum(count for row, count in rows.items() if not any(_is_met(target, row, account) for account in accounts))
+    return sum(count for row, count in rows.items() if not any(_is_met(target, row, report) for report in reports))
 
 
-def _is_met(target: int | str, row: Sequence[int], account: NodeReport) -> bool:
-    nodes = cast("Sequence[Mapping[str, object]]", account.topology["nodes"])
+def _is_met(target: int | str, row: Sequence[int], report: NodeReport) -> bool:
+    nodes = cast("Sequence[Mapping[str, object]]", report.topology["nodes"])
     linked = mask_of([NodeIndex(number) for number, node in enumerate(nodes) if node["status"] == "up"])
-    (dc,) = (str(node["dc"]) for node in nodes if node["name"] == account.hello["node"] and node["status"] != "gone")
+    (dc,) = (str(node["dc"]) for node in nodes if node["name"] == report.hello["node"] and node["status"] != "gone")
     return Requirement(target_clauses(target, replica_set(row, nodes), dc), demanded=True).met_by(linked)
 
 
@@ -171,30 +173,32 @@ def replica_set(row: Sequence[int], nodes: Sequence[Mapping[str, object]]) -> Re
     return ReplicaSet(owners, mask_of(owners), by_dc)
 
 
-def _missing_replicas(found: Survey) -> Iterator[Finding]:
-    for node in found.members:
+def _missing_replicas(survey: Survey) -> Iterator[Finding]:
+    for node in survey.members:
         hints = f"ap_pending_hints_for_{node.name}"
-        keepers = {name: count for name, report in found.reports.items() if (count := report.stats.get(hints, 0))}
-        if keepers:
-            count = sum(keepers.values())
+        hint_holders = {name: count for name, report in survey.reports.items() if (count := report.stats.get(hints, 0))}
+        if hint_holders:
+            count = sum(hint_holders.values())
             keys = "a key" if count == 1 else f"up to {count:,} keys"
-            yield Finding("copies", node.name, f"{node.name} lacks {keys}, which {names(list(keepers))} will send it")
-        for stat, said in _STAT_MESSAGES.items():
-            if found.reports[node.name].stats.get(stat):
+            yield Finding(
+                "copies", node.name, f"{node.name} lacks {keys}, which {names(list(hint_holders))} will send it"
+            )
+        for stat, message in _STAT_MESSAGES.items():
+            if survey.reports[node.name].stats.get(stat):
                 about = "member" if stat == "engine_read_only" else "copies"
-                yield Finding(about, node.name, f"{node.name} {said}")
-    nodes = cast("Sequence[Mapping[str, object]]", found.topology["nodes"])
-    moves = moving_replicas(found.topology)
-    made_anew = Counter(target for _, source, target in moves if source is None or nodes[source]["status"] == "gone")
-    for target, count in made_anew.items():
+                yield Finding(about, node.name, f"{node.name} {message}")
+    nodes = cast("Sequence[Mapping[str, object]]", survey.topology["nodes"])
+    moves = moving_replicas(survey.topology)
+    rebuilt = Counter(target for _, source, target in moves if source is None or nodes[source]["status"] == "gone")
+    for target, count in rebuilt.items():
         name = str(nodes[target]["name"])
         yield Finding("copies", name, f"{name} has yet to receive {count} new partition replicas")
 
 
-def _collection_backlogs(found: Survey) -> Iterator[Finding]:
-    for node in found.members:
+def _collection_backlogs(survey: Survey) -> Iterator[Finding]:
+    for node in survey.members:
         for mode in ("ap", "cp"):
-            seconds = found.reports[node.name].stats.get(f"{mode}_collection_lag_seconds", 0)
+            seconds = survey.reports[node.name].stats.get(f"{mode}_collection_lag_seconds", 0)
             if seconds > _MAX_COLLECTION_LAG_SECONDS:
                 yield Finding(
                     "copies",

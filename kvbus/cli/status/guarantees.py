@@ -67,9 +67,9 @@ def _local_clauses(target: int | str, replicas: ReplicaSet, dc: str) -> Sequence
 
     A numeric quorum is capped at the number of local replicas.
     """
-    near = replicas.dc_masks[dc]
+    local = replicas.dc_masks[dc]
     if isinstance(target, int):
-        return [(near, min(target, near.bit_count()))]
+        return [(local, min(target, local.bit_count()))]
     return _clauses(target, replicas, dc)
 
 

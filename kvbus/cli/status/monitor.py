@@ -28,13 +28,13 @@ class Monitor:
         accept_faults: The members that had fault injection enabled when they last responded.
     """
 
-    def __init__(self, link: ClusterConnection, deadline_ms: int) -> None:
-        self.cluster = str(link.hello["cluster"])
+    def __init__(self, connection: ClusterConnection, deadline_ms: int) -> None:
+        self.cluster = str(connection.hello["cluster"])
         self.windows: dict[str, StatsWindow] = {}
         self.accept_faults: set[str] = set()
-        self._key = link.key
+        self._key = connection.key
         self._deadline_ms = deadline_ms
-        self._newest = NodeReport(link.hello, link.topology, members=link.members)
+        self._newest = NodeReport(connection.hello, connection.topology, members=connection.members)
         self._reports: dict[str, NodeReport] = {}
         self._pollers: dict[str, tuple[Target, asyncio.Task[None]]] = {}
 
@@ -106,10 +106,10 @@ class Monitor:
                 self.accept_faults.add(name)
             except Unsupported:
                 self.accept_faults.discard(name)
-        begun = time()
+        started_at = time()
         stats = cast("Mapping[str, int]", await client.stats())
         members = [node for node in node_views(topology, target.address) if not node.is_gone]
-        return NodeReport(hello, topology, stats, members, rules, clock_ahead=clock_offset(stats, begun, time()))
+        return NodeReport(hello, topology, stats, members, rules, clock_ahead=clock_offset(stats, started_at, time()))
 
 
 def direct_client(target: Target, deadline_ms: int) -> AsyncClient:

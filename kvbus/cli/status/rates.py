@@ -49,17 +49,17 @@ class StatsWindow:
 
     def per_second(self, name: str) -> float | None:
         """Return a counter's rate per second, or None if the node lacks the counter or there is only one sample."""
-        begun, before = self._before(_RATE_SECONDS)
-        if name not in before or begun == self._samples[-1][0]:
+        started_at, before = self._before(_RATE_SECONDS)
+        if name not in before or started_at == self._samples[-1][0]:
             return None
-        return self.increase(name, _RATE_SECONDS) / (self._samples[-1][0] - begun)
+        return self.increase(name, _RATE_SECONDS) / (self._samples[-1][0] - started_at)
 
     def latency_ms(self, share: float) -> float | None:
         """Estimate the recent latency quantile ``share`` in milliseconds, with the method that Prometheus uses."""
         rank = share * self.increase("answered_total", _RATE_SECONDS)
         if not rank:
             return None
-        bounds = sorted(int(found[1]) for found in map(_WITHIN.fullmatch, self.stats) if found)
+        bounds = sorted(int(match[1]) for match in map(_WITHIN.fullmatch, self.stats) if match)
         lower, below = 0, 0
         for bound in bounds:
             count = self.increase(f"answered_within_{bound}us", _RATE_SECONDS)

@@ -21,12 +21,12 @@ _EXPLAINED = ("fair share", "at most", "first owner of")
 
 def ring(folder: FolderOption = None, connect: ConnectOption = None, output: OutputOption = Output.TABLE) -> None:
     """Show each partition's replicas in order of preference, and the number of replicas on each node."""
-    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as link:
-        nodes, owners = link.nodes, cast("Sequence[Sequence[int]]", link.topology["owners"])
-        loads = _loads(link, nodes, owners)
-        epoch = link.topology["epoch"]
-        groups = cast("Mapping[str, int]", link.topology.get("raft_groups", {}))
-        counts = moves(nodes, moving_replicas(link.topology))
+    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+        nodes, owners = connection.nodes, cast("Sequence[Sequence[int]]", connection.topology["owners"])
+        loads = _loads(connection, nodes, owners)
+        epoch = connection.topology["epoch"]
+        groups = cast("Mapping[str, int]", connection.topology.get("raft_groups", {}))
+        counts = moves(nodes, moving_replicas(connection.topology))
     names = [[nodes[index].name for index in row] for row in owners]
     if output is Output.JSON:
         shared = {"raft_groups": groups} if groups else {}
@@ -61,16 +61,16 @@ def move_lines(counts: Mapping[tuple[str, str], int]) -> list[str]:
 
 
 def _loads(
-    link: ClusterConnection, nodes: Sequence[NodeView], owners: Sequence[Sequence[int]]
+    connection: ClusterConnection, nodes: Sequence[NodeView], owners: Sequence[Sequence[int]]
 ) -> list[dict[str, object]]:
     from kvbus.core.placement.table import LoadBound, PlacedNode, load_bounds
 
-    held = Counter(index for row in owners for index in row)
+    replica_counts = Counter(index for row in owners for index in row)
     first = Counter(row[0] for row in owners if row)
-    living = [(index, node) for index, node in enumerate(nodes) if not node.is_gone]
+    current = [(index, node) for index, node in enumerate(nodes) if not node.is_gone]
     members = [
         PlacedNode(name=node.name, dc=node.dc, rack=node.rack, weight=node.weight)
-        for _, node in living
+        for _, node in current
         if not (node.is_witness or node.is_leaving)
     ]
     bounds = load_bounds(members, partitions=len(owners), replicas=replicas_of(nodes, owners))
@@ -81,12 +81,12 @@ def _loads(
             "dc": node.dc,
             "rack": node.rack,
             "weight": node.weight,
-            "replicas": held[index],
+            "replicas": replica_counts[index],
             "first": first[index],
             "share": round(bounds.get(node.name, idle).ruled_share, 2),
             "bound": bounds.get(node.name, idle).bound,
         }
-        for index, node in living
+        for index, node in current
     ]
 
 

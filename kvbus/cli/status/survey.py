@@ -54,36 +54,34 @@ class Survey(NamedTuple):
     """The state of a cluster as reported by its members.
 
     Attributes:
-        asked: The name of the node that was contacted first.
+        contacted: The name of the node that was contacted first.
         hello: The ``hello`` reply of a member that has the newest topology.
         topology: The ``topology`` reply of the same member.
         members: Each member, with the status that most nodes report for it.
         reports: Each member's replies, by name.
     """
 
-    asked: str
+    contacted: str
     hello: Mapping[str, object]
     topology: Mapping[str, object]
     members: Sequence[NodeView]
     reports: Mapping[str, NodeReport]
 
 
-def survey(link: ClusterConnection, deadline_ms: int) -> Survey:
+def survey_cluster(connection: ClusterConnection, deadline_ms: int) -> Survey:
     """Query all members, including those that the first node does not know about."""
     from concurrent.futures import ThreadPoolExecutor
 
-    asked = str(link.hello["node"])
-    newest = NodeReport(link.hello, link.topology, members=link.members)
-    accounts: dict[str, NodeReport] = {}
+    contacted = str(connection.hello["node"])
+    newest = NodeReport(connection.hello, connection.topology, members=connection.members)
+    reports: dict[str, NodeReport] = {}
     with ThreadPoolExecutor(_MAX_THREADS) as pool:
-        while unknown := [node for node in newest.members if node.name not in accounts]:
-            replies = pool.map(partial(_query_node, deadline_ms=deadline_ms), map(link.target, unknown))
-            accounts |= zip((node.name for node in unknown), replies, strict=True)
-            newest = max(
-                [newest, *accounts.values()], key=lambda account: cast("int", account.topology.get("epoch", 0))
-            )
-    members = majority_view(newest.members, [account.members for account in accounts.values() if account.members])
-    return Survey(asked, newest.hello, newest.topology, members, accounts)
+        while unknown := [node for node in newest.members if node.name not in reports]:
+            replies = pool.map(partial(_query_node, deadline_ms=deadline_ms), map(connection.target, unknown))
+            reports |= zip((node.name for node in unknown), replies, strict=True)
+            newest = max([newest, *reports.values()], key=lambda report: cast("int", report.topology.get("epoch", 0)))
+    members = majority_view(newest.members, [report.members for report in reports.values() if report.members])
+    return Survey(contacted, newest.hello, newest.topology, members, reports)
 
 
 def majority_view(members: Sequence[NodeView], views: Collection[Sequence[NodeView]]) -> list[NodeView]:
@@ -92,22 +90,22 @@ def majority_view(members: Sequence[NodeView], views: Collection[Sequence[NodeVi
     In a tie, the worse status wins. If the result has no member that is up, the cluster is split by a network
     partition. In that case, a member counts as up if any view reports it as up.
     """
-    said: dict[str, list[NodeView]] = {node.name: [] for node in members}
+    opinions: dict[str, list[NodeView]] = {node.name: [] for node in members}
     for view in views:
         for node in view:
-            if node.name in said:
-                said[node.name].append(node)
-    found = [_median(node, said[node.name]) for node in members]
-    if any(node.status == "up" for node in found):
-        return found
-    heard = {node.name for view in views for node in view if node.status == "up"}
-    return [replace(node, status="up", witnesses=()) if node.name in heard else node for node in found]
+            if node.name in opinions:
+                opinions[node.name].append(node)
+    merged = [_median(node, opinions[node.name]) for node in members]
+    if any(node.status == "up" for node in merged):
+        return merged
+    seen_up = {node.name for view in views for node in view if node.status == "up"}
+    return [replace(node, status="up", witnesses=()) if node.name in seen_up else node for node in merged]
 
 
-def _median(node: NodeView, said: Sequence[NodeView]) -> NodeView:
-    if not said:
+def _median(node: NodeView, opinions: Sequence[NodeView]) -> NodeView:
+    if not opinions:
         return node
-    ordered = sorted(said, key=lambda each: (_BADNESS.get(each.status, 0), len(each.witnesses)))
+    ordered = sorted(opinions, key=lambda each: (_BADNESS.get(each.status, 0), len(each.witnesses)))
     chosen = ordered[len(ordered) // 2]
     return replace(node, status=chosen.status, witnesses=chosen.witnesses)
 
@@ -122,25 +120,25 @@ def lost_links(views: Mapping[str, Sequence[NodeView]]) -> dict[str, list[str]]:
         for other in {node.name for node in view if node.link == "down"} & views.keys():
             lost[name].add(other)
             lost[other].add(name)
-    found: dict[str, list[str]] = {}
+    by_node: dict[str, list[str]] = {}
     while any(lost.values()):
-        most = max(lost, key=lambda name: len(lost[name]))
-        found[most] = sorted(lost.pop(most))
-        for other in found[most]:
-            lost[other].remove(most)
-    return found
+        worst = max(lost, key=lambda name: len(lost[name]))
+        by_node[worst] = sorted(lost.pop(worst))
+        for other in by_node[worst]:
+            lost[other].remove(worst)
+    return by_node
 
 
-def skewed_clocks(accounts: Mapping[str, NodeReport]) -> dict[str, float]:
+def skewed_clocks(reports: Mapping[str, NodeReport]) -> dict[str, float]:
     """Return the offset in seconds of each clock that is far from the median of all clocks.
 
     The median also includes the clock of this machine.
     """
-    usual = median_low([0.0, *(account.clock_ahead for account in accounts.values() if account.stats)])
+    usual = median_low([0.0, *(report.clock_ahead for report in reports.values() if report.stats)])
     return {
-        name: account.clock_ahead - usual
-        for name, account in accounts.items()
-        if account.stats and abs(account.clock_ahead - usual) > _MAX_SKEW_SECONDS
+        name: report.clock_ahead - usual
+        for name, report in reports.items()
+        if report.stats and abs(report.clock_ahead - usual) > _MAX_SKEW_SECONDS
     }
 
 
@@ -159,20 +157,25 @@ def _query_node(target: Target, deadline_ms: int) -> NodeReport:
     if not listens(target.address):
         return NodeReport()
     try:
-        with connected_to(target) as link:
-            begun = time()
-            stats = cast("Mapping[str, int]", link.client.stats(deadline_ms=deadline_ms))
-            ahead = clock_offset(stats, begun, time())
+        with connected_to(target) as connection:
+            started_at = time()
+            stats = cast("Mapping[str, int]", connection.client.stats(deadline_ms=deadline_ms))
+            ahead = clock_offset(stats, started_at, time())
             return NodeReport(
-                link.hello, link.topology, stats, link.members, _rules(link, deadline_ms), clock_ahead=ahead
+                connection.hello,
+                connection.topology,
+                stats,
+                connection.members,
+                _rules(connection, deadline_ms),
+                clock_ahead=ahead,
             )
     except ClientError as error:
         return failed_report(error)
 
 
-def _rules(link: ClusterConnection, deadline_ms: int) -> Sequence[Mapping[str, object]]:
+def _rules(connection: ClusterConnection, deadline_ms: int) -> Sequence[Mapping[str, object]]:
     try:
-        found = link.client.admin("faults", deadline_ms=deadline_ms)
+        reply = connection.client.admin("faults", deadline_ms=deadline_ms)
     except Unsupported:
         return ()
-    return cast("Sequence[Mapping[str, object]]", found["rules"])
+    return cast("Sequence[Mapping[str, object]]", reply["rules"])

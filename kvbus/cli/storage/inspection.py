@@ -39,18 +39,18 @@ def inspect(
     The files may be corrupt, and they may belong to a running node or to a backup. The command exits with status 1 if a
     file is corrupt.
     """
-    is_damaged = False
+    is_corrupt = False
     for number, file in enumerate(files):
         with report_errors(output, unusable=EXIT_USAGE):
-            found = _inspected(file, engine, limit, keys)
+            inspection = _inspected(file, engine, limit, keys)
         if output is Output.JSON:
-            _print_object(file, found)
+            _print_object(file, inspection)
         else:
             if number:
                 say("")
-            _print_tables(file, found)
-        is_damaged = is_damaged or bool(found.damage)
-    if is_damaged:
+            _print_tables(file, inspection)
+        is_corrupt = is_corrupt or bool(inspection.damage)
+    if is_corrupt:
         raise typer.Exit(EXIT_ERROR)
 
 
@@ -67,41 +67,41 @@ def _inspected(path: Path, engine: str, limit: int, keys: bool) -> Inspection:
         file.close()
 
 
-def _print_object(path: Path, found: Inspection) -> None:
+def _print_object(path: Path, inspection: Inspection) -> None:
     print_json(
         {
             "file": str(path),
-            "kind": found.kind,
-            "version": found.version,
-            "size_bytes": found.size_bytes,
-            "fields": {_name(name): value for name, value in found.fields.items()},
+            "kind": inspection.kind,
+            "version": inspection.version,
+            "size_bytes": inspection.size_bytes,
+            "fields": {_name(name): value for name, value in inspection.fields.items()},
             "listings": [
                 {
                     "of": listing.of,
                     "total": listing.total,
                     "rows": [dict(zip(map(_name, listing.columns), row, strict=True)) for row in listing.rows],
                 }
-                for listing in found.listings
+                for listing in inspection.listings
             ],
-            "damage": [{"offset": each.offset, "what": each.what} for each in found.damage],
+            "damage": [{"offset": each.offset, "what": each.what} for each in inspection.damage],
         }
     )
 
 
-def _print_tables(path: Path, found: Inspection) -> None:
+def _print_tables(path: Path, inspection: Inspection) -> None:
     width = console().width
-    say(f"{path.name}: {found.kind}, version {found.version}, {found.size_bytes:,} bytes\n")
-    _print_fields(found, width)
-    for listing in found.listings:
+    say(f"{path.name}: {inspection.kind}, version {inspection.version}, {inspection.size_bytes:,} bytes\n")
+    _print_fields(inspection, width)
+    for listing in inspection.listings:
         _print_listing(listing)
-    if found.damage:
+    if inspection.damage:
         say("\ndamage:")
-    print_damage(found.damage, width)
+    print_damage(inspection.damage, width)
 
 
-def _print_fields(found: Inspection, width: int) -> None:
-    indent = _INDENT + " " * (max(map(len, found.fields), default=0) + len(_INDENT))
-    for name, value in found.fields.items():
+def _print_fields(inspection: Inspection, width: int) -> None:
+    indent = _INDENT + " " * (max(map(len, inspection.fields), default=0) + len(_INDENT))
+    for name, value in inspection.fields.items():
         head = f"{_INDENT}{name}".ljust(len(indent))
         say("\n".join(wrap(str(value), width, initial_indent=head, subsequent_indent=indent) or [head.rstrip()]))
 

@@ -38,7 +38,7 @@ TimeoutOption = Annotated[float, typer.Option("--timeout", min=0.0, help="Maximu
 
 
 @dataclass(slots=True)
-class Progress:
+class JobProgress:
     """The progress of a maintenance job on one node. ``after`` holds its latest stats, or None before any poll."""
 
     node: str
@@ -143,28 +143,28 @@ def _run_job(
 ) -> None:
     with report_errors(output):
         nodes = _named(members(folder, connect), name)
-        answers = broadcast(nodes, operation, fields)
-        require_accepted(answers)
-    begun = [
-        Progress(
+        results = broadcast(nodes, operation, fields)
+        require_accepted(results)
+    jobs = [
+        JobProgress(
             each.node,
             cast("Stats", each.reply["stats"]),
             unreached=cast("Sequence[str]", each.reply.get("unreached", ())),
         )
-        for each in answers
+        for each in results
         if each.error is None
     ]
     if timeout is not None:
-        _wait(begun, nodes, is_done, timeout)
-    failed = failures([*answers, *(NodeResult(each.node, error=each.error) for each in begun)])
+        _wait(jobs, nodes, is_done, timeout)
+    failed = failures([*results, *(NodeResult(each.node, error=each.error) for each in jobs)])
     if output is Output.JSON:
-        print_json({"order": operation, "nodes": [_as_map(each) for each in begun], "failed": failed})
+        print_json({"order": operation, "nodes": [_as_map(each) for each in jobs], "failed": failed})
     else:
-        (_draw_repair if operation == "repair" else _draw)(begun)
+        (_draw_repair if operation == "repair" else _draw)(jobs)
         if failed:
             print_stderr(f"\nkvbus: {'; '.join(each['message'] for each in failed)}")
     if failed or any(
-        each.state == "goes on" or each.failures or each.damaged_tables or each.unreached for each in begun
+        each.state == "goes on" or each.failures or each.damaged_tables or each.unreached for each in jobs
     ):
         raise typer.Exit(EXIT_ERROR)
 
@@ -178,12 +178,12 @@ def _named(nodes: Mapping[str, Target], name: str | None) -> Mapping[str, Target
 
 
 def _wait(
-    begun: Sequence[Progress], nodes: Mapping[str, Target], is_done: Callable[[Stats, Stats], bool], timeout: float
+    jobs: Sequence[JobProgress], nodes: Mapping[str, Target], is_done: Callable[[Stats, Stats], bool], timeout: float
 ) -> None:
     from concurrent.futures import ThreadPoolExecutor
 
-    with ThreadPoolExecutor(min(_MAX_THREADS, max(len(begun), 1))) as pool:
-        list(pool.map(partial(_poll_node, nodes, is_done, monotonic(), timeout), begun))
+    with ThreadPoolExecutor(min(_MAX_THREADS, max(len(jobs), 1))) as pool:
+        list(pool.map(partial(_poll_node, nodes, is_done, monotonic(), timeout), jobs))
 
 
 def _poll_node(
@@ -191,13 +191,13 @@ def _poll_node(
     is_done: Callable[[Stats, Stats], bool],
     since: float,
     timeout: float,
-    progress: Progress,
+    progress: JobProgress,
 ) -> None:
     """Poll one node until its job finishes, the timeout expires or the node stops responding."""
     try:
-        with connected_to(nodes[progress.node]) as link:
+        with connected_to(nodes[progress.node]) as connection:
             while True:
-                progress.after = cast("Stats", link.client.stats())
+                progress.after = cast("Stats", connection.client.stats())
                 progress.seconds = monotonic() - since
                 if is_done(progress.before, progress.after):
                     progress.state = "done"
@@ -211,43 +211,43 @@ def _poll_node(
         progress.error = type(error)(f"{progress.node} stopped responding: {error.message}")
 
 
-def _draw(begun: Sequence[Progress]) -> None:
+def _draw(jobs: Sequence[JobProgress]) -> None:
     names = ["memtable_bytes", "tables", "table_bytes", "level0_depth"]
     table(
         ["node", "in memory", "tables", "table bytes", "level 0", "state"],
-        [[each.node, *(_change(each, name) for name in names), _state_text(each)] for each in begun],
+        [[each.node, *(_change(each, name) for name in names), _state_text(each)] for each in jobs],
         wrapped=["state"],
     )
 
 
-def _draw_repair(begun: Sequence[Progress]) -> None:
-    sent = [_sent(each) for each in begun]
-    rows = [[each.node, f"{count:,}", _state_text(each)] for each, count in zip(begun, sent, strict=True)]
+def _draw_repair(jobs: Sequence[JobProgress]) -> None:
+    sent = [_sent(each) for each in jobs]
+    rows = [[each.node, f"{count:,}", _state_text(each)] for each, count in zip(jobs, sent, strict=True)]
     table(["node", "records sent", "state"], rows, wrapped=["state"])
 
 
-def _sent(progress: Progress) -> int:
+def _sent(progress: JobProgress) -> int:
     return (progress.after or progress.before).get(_REPAIRED, 0) - progress.before.get(_REPAIRED, 0)
 
 
-def _change(progress: Progress, name: str) -> str:
+def _change(progress: JobProgress, name: str) -> str:
     if f"engine_{name}" not in progress.before:
         return "–"
     old, new = _engine_stat(progress.before, name), _engine_stat(progress.after or progress.before, name)
     return f"{old:,}" if old == new else f"{old:,} → {new:,}"
 
 
-def _state_text(progress: Progress) -> str:
+def _state_text(progress: JobProgress) -> str:
     after = f" after {progress.seconds:.1f} s" if progress.after is not None else ""
-    trouble = f"; jobs that failed: {progress.failures}, see its log" if progress.failures else ""
+    problems = f"; jobs that failed: {progress.failures}, see its log" if progress.failures else ""
     if progress.damaged_tables:
-        trouble += f"; corrupt tables skipped: {progress.damaged_tables}, see kvbus verify"
+        problems += f"; corrupt tables skipped: {progress.damaged_tables}, see kvbus verify"
     if progress.unreached:
-        trouble += f"; not compared with {', '.join(progress.unreached)}, which this node cannot reach"
-    return f"{progress.state}{after}{trouble}"
+        problems += f"; not compared with {', '.join(progress.unreached)}, which this node cannot reach"
+    return f"{progress.state}{after}{problems}"
 
 
-def _as_map(progress: Progress) -> dict[str, object]:
+def _as_map(progress: JobProgress) -> dict[str, object]:
     return {
         "node": progress.node,
         "state": progress.state,

@@ -43,19 +43,19 @@ def verify(
     The node cannot start while the check runs. The command exits with status 1 if a file is corrupt or missing.
     """
     reports: list[FileReport] = []
-    with report_errors(output, unusable=EXIT_USAGE), _verification(data_dir, engine) as found:
-        for report in found:
+    with report_errors(output, unusable=EXIT_USAGE), _verification(data_dir, engine) as results:
+        for report in results:
             reports.append(report)
             if output is Output.TABLE and report.state != "other":
                 _print_report(report)
         if all(report.state == "other" for report in reports) and _IDENTITY not in [each.name for each in reports]:
             raise ConfigError(f"{data_dir} contains no log, table or manifest; name a node's data_dir")
-    damaged = any(report.state == "damaged" for report in reports)
+    is_corrupt = any(report.state == "damaged" for report in reports)
     if output is Output.JSON:
-        _print_object(data_dir, reports, not damaged)
+        _print_object(data_dir, reports, not is_corrupt)
     else:
         _print_sum(reports)
-    if damaged:
+    if is_corrupt:
         raise typer.Exit(EXIT_ERROR)
 
 

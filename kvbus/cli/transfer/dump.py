@@ -61,46 +61,48 @@ def dump(
 
     if all_keyspaces and ks is not None:
         raise typer.BadParameter("--ks and --all-keyspaces cannot be combined; omit one of them")
-    with report_errors(Output.TABLE), connected(folder, connect, ks or DEFAULT_KEYSPACE, "topology") as link:
-        begun, count = monotonic(), 0
+    with report_errors(Output.TABLE), connected(folder, connect, ks or DEFAULT_KEYSPACE, "topology") as connection:
+        started_at, count = monotonic(), 0
         if not all_keyspaces:
-            link.mode()
-        keyspaces = sorted(link.keyspaces) if all_keyspaces else [link.keyspace]
-        has_typed = any(link.keyspaces[name].get("typed") for name in keyspaces)
+            connection.mode()
+        keyspaces = sorted(connection.keyspaces) if all_keyspaces else [connection.keyspace]
+        has_typed = any(connection.keyspaces[name].get("typed") for name in keyspaces)
         head, lines = output_format(output, all_keyspaces, plain, has_typed)
-        wanted = prefix.encode(errors="surrogateescape")
+        prefix_bytes = prefix.encode(errors="surrogateescape")
         scans = {
-            name: link.client.scan(
-                wanted,
+            name: connection.client.scan(
+                prefix_bytes,
                 with_values=True,
                 with_ttl=True,
-                cl=cl or ("quorum" if keyspace_capabilities(link.hello, name).uses_quorums else None),
+                cl=cl or ("quorum" if keyspace_capabilities(connection.hello, name).uses_quorums else None),
                 deadline_ms=deadline_ms,
                 keyspace=name,
             )
             for name in keyspaces
         }
-        with open_output(output) as target, _progress(link) as reached, request_thread() as thread:
+        with open_output(output) as target, _progress(connection) as reached, request_thread() as thread:
             target.write(head)
             pages = record_pages(scans, thread, all_keyspaces, plain, reached)
-            for page in pages if plain else with_dump_info(pages, {name: link.keyspaces[name] for name in keyspaces}):
+            for page in (
+                pages if plain else with_dump_info(pages, {name: connection.keyspaces[name] for name in keyspaces})
+            ):
                 target.write(lines(page))
                 count += len(page)
             is_degraded = any(entries.degraded for entries in scans.values())
             names = ", ".join(keyspaces)
-            if wanted and not count and not is_degraded:
+            if prefix_bytes and not count and not is_degraded:
                 print_stderr(
-                    no_match_message(wanted, names, "use --output to name a file and --ks to select a keyspace")
+                    no_match_message(prefix_bytes, names, "use --output to name a file and --ks to select a keyspace")
                 )
                 raise typer.Exit(EXIT_NOT_FOUND)
-        print_stderr(f"{count:,} key{'s' * (count != 1)} of {names} written in {monotonic() - begun:.1f} s")
+        print_stderr(f"{count:,} key{'s' * (count != 1)} of {names} written in {monotonic() - started_at:.1f} s")
     if is_degraded:
         print_stderr("degraded: too few replicas answered, so the dump may be incomplete")
         raise typer.Exit(EXIT_ERROR)
 
 
 @contextmanager
-def _progress(link: ClusterConnection) -> Generator[Callable[[str, bytes], None]]:
+def _progress(connection: ClusterConnection) -> Generator[Callable[[str, bytes], None]]:
     """Yield a ``reached(keyspace, key)`` callback that draws a progress bar if standard error is a terminal."""
     if not sys.stderr.isatty():
         yield lambda keyspace, key: None
@@ -111,7 +113,7 @@ def _progress(link: ClusterConnection) -> Generator[Callable[[str, bytes], None]
     from kvbus.core.placement.ring import partition_shift
     from kvbus.core.placement.tags import key_partition
 
-    partitions = cast("int", link.topology["partitions"])
+    partitions = cast("int", connection.topology["partitions"])
     shift = partition_shift(partitions)
     columns = (TextColumn("{task.description}", markup=False), BarColumn(), TaskProgressColumn(), TimeRemainingColumn())
     with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
@@ -119,5 +121,5 @@ def _progress(link: ClusterConnection) -> Generator[Callable[[str, bytes], None]
         yield lambda keyspace, key: bar.update(
             task,
             description=f"dumping {keyspace}",
-            completed=key_partition(keyspace, str(link.keyspaces[keyspace].get("placement", "keys")), key, shift),
+            completed=key_partition(keyspace, str(connection.keyspaces[keyspace].get("placement", "keys")), key, shift),
         )

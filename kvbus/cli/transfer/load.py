@@ -129,19 +129,19 @@ def load(
     from kvbus.transfer.csv_tables import Columns
     from kvbus.transfer.file_formats import entries
 
-    tally, place = Tally(), ks or DEFAULT_KEYSPACE
-    with report_errors(output), _opened(file) as source, connected(folder, connect, place, "topology") as link:
+    tally, keyspace = Tally(), ks or DEFAULT_KEYSPACE
+    with report_errors(output), _opened(file) as source, connected(folder, connect, keyspace, "topology") as connection:
         if ks is not None:
-            link.mode()
-        begun = monotonic()
+            connection.mode()
+        started_at = monotonic()
         # Omit options that have their default value, because the client would validate them again for every put.
         deadline = None if deadline_ms == DEFAULT_DEADLINE_MS else deadline_ms
         given = {"w": w, "pw": pw, "cl": cl, "ttl_ms": ttl_ms, "deadline_ms": deadline}
         options = cast("WriteOptions", {name: each for name, each in given.items() if each is not None})
-        revisions = Revisions(link, restart=restart_revisions)
-        store = BulkWriter(
-            lambda: link.client.pipeline(raise_on_error=False),
-            _keyspaces(link),
+        revisions = Revisions(connection, restart=restart_revisions)
+        writer = BulkWriter(
+            lambda: connection.client.pipeline(raise_on_error=False),
+            _keyspaces(connection),
             ks,
             options,
             tally,
@@ -151,22 +151,22 @@ def load(
         try:
             # Keep a reference, because the text wrapper closes the underlying file when it is garbage-collected.
             text = opened_text(source, encoding)
-            found = entries(text, Columns(key, value, skip_others), _note, empty_values=empty_values)
+            parsed = entries(text, Columns(key, value, skip_others), _note, empty_values=empty_values)
             with _progress(source) as advance:
-                store.write_all(found, advance)
+                writer.write_all(parsed, advance)
         except KeyboardInterrupt:
             tally.stopped = _INTERRUPTED
         except ConfigError as error:
             raise ConfigError(f"{'standard input' if file == '-' else file}: {error}") from error
-        seconds = monotonic() - begun
+        seconds = monotonic() - started_at
         if not tally.stopped:
             records_read = tally.loaded + tally.expired + len(tally.failed) + len(tally.bad_lines)
-            for notice in (*revisions.notices, *store.dumps.notices(link.keyspaces, place, records_read)):
+            for notice in (*revisions.notices, *writer.dumps.notices(connection.keyspaces, keyspace, records_read)):
                 print_stderr(f"kvbus: {notice}")
-    is_truncated = store.dumps.is_truncated and not (partial or tally.stopped)
+    is_truncated = writer.dumps.is_truncated and not (partial or tally.stopped)
     if is_truncated:
         tally.problems.insert(0, _TRUNCATED)
-    _print_summary(tally, seconds, ", ".join(sorted(tally.keyspaces)) or place, output)
+    _print_summary(tally, seconds, ", ".join(sorted(tally.keyspaces)) or keyspace, output)
     if tally.stopped == _INTERRUPTED:
         raise typer.Exit(EXIT_INTERRUPTED)
     if tally.bad_lines or is_truncated:
@@ -176,18 +176,18 @@ def load(
 
 
 @cache
-def _note(said: str) -> None:
+def _note(notice: str) -> None:
     """Print a notice only once, even if it applies to every record."""
-    print_stderr(f"kvbus: {said}")
+    print_stderr(f"kvbus: {notice}")
 
 
-def _keyspaces(link: ClusterConnection) -> dict[str, bool]:
+def _keyspaces(connection: ClusterConnection) -> dict[str, bool]:
     """Map each keyspace of the cluster to whether it keeps siblings."""
     return {
-        name: keyspace_capabilities(link.hello, name).keeps_siblings
+        name: keyspace_capabilities(connection.hello, name).keeps_siblings
         and each.get("conflicts") != "newest"
         and not each.get("typed")
-        for name, each in link.keyspaces.items()
+        for name, each in connection.keyspaces.items()
     }
 
 
@@ -257,6 +257,6 @@ def _stop_messages(tally: Tally) -> list[str]:
     """Return the message that reports how far a stopped load got, or nothing if the load completed."""
     if not tally.stopped:
         return []
-    is_told = tally.loaded and tally.stored_before > 1
-    stored = f"all records before line {tally.stored_before} are stored; " if is_told else ""
+    has_progress = tally.loaded and tally.stored_before > 1
+    stored = f"all records before line {tally.stored_before} are stored; " if has_progress else ""
     return [f"stopped: {tally.stopped}; {stored}the file can be loaded again"]

@@ -23,16 +23,18 @@ class Revisions:
         notices: A message for each keyspace whose revisions were not raised.
     """
 
-    def __init__(self, link: ClusterConnection, *, restart: bool) -> None:
-        self._link, self._restart = link, restart
+    def __init__(self, connection: ClusterConnection, *, restart: bool) -> None:
+        self._connection, self._restart = connection, restart
         self.notices: list[str] = []
 
     def prepare(self, keyspace: str, source: Settings) -> None:
         """Raise the revisions of ``keyspace`` above those of the dumped keyspace, whose settings are ``source``."""
-        link = self._link
-        if source.get("mode") != link.keyspaces[keyspace]["mode"]:
+        connection = self._connection
+        if source.get("mode") != connection.keyspaces[keyspace]["mode"]:
             return
-        if keyspace_capabilities(link.hello, keyspace).uses_rev_base and (obstacle := self._raise(keyspace, source)):
+        if keyspace_capabilities(connection.hello, keyspace).uses_rev_base and (
+            obstacle := self._raise(keyspace, source)
+        ):
             self.notices.append(
                 f"the revisions of {keyspace} were not raised ({obstacle}), so a cas or a fencing token from another "
                 "cluster may be accepted; kvbus backup and kvbus restore always keep revisions growing"
@@ -46,7 +48,7 @@ class Revisions:
         if not isinstance(dumped_base, int):
             return "rev_base in the dump is not a number"
         try:
-            if next(self._link.client.scan(page_keys=1, keyspace=keyspace), None) is not None:
+            if next(self._connection.client.scan(page_keys=1, keyspace=keyspace), None) is not None:
                 return "the keyspace is not empty"
             asyncio.run(self._run(keyspace, dumped_base))
         except Unauthorized:
@@ -58,5 +60,5 @@ class Revisions:
         return ""
 
     async def _run(self, keyspace: str, dumped_base: int) -> None:
-        async with Driver(self._link) as driver:
+        async with Driver(self._connection) as driver:
             await driver.run(raise_revisions(keyspace, dumped_base, time_ns() // 1_000_000))

@@ -73,8 +73,8 @@ class Credentials:
             return
         key = client_key(self._path)
         self._servers = len(key.servers)
-        dealer.setsockopt(zmq.CURVE_PUBLICKEY, key.own.public)
-        dealer.setsockopt(zmq.CURVE_SECRETKEY, key.own.secret)
+        dealer.setsockopt(zmq.CURVE_PUBLICKEY, key.pair.public)
+        dealer.setsockopt(zmq.CURVE_SECRETKEY, key.pair.secret)
         dealer.setsockopt(zmq.CURVE_SERVERKEY, key.servers[next(self._attempts) % self._servers])
 
     def diagnose(self, endpoint: str, failure: Failure | None) -> str:

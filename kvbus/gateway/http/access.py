@@ -27,8 +27,8 @@ def check_host(request: Request, names: Collection[str]) -> None:
         Refused: The request is for another host.
     """
     # HTTP/1.0 has no Host header, but every browser sends one.
-    found = _AUTHORITY.fullmatch(request.headers.get("host", "localhost").lower())
-    host = (found[1] or found[2]) if found else ""
+    match = _AUTHORITY.fullmatch(request.headers.get("host", "localhost").lower())
+    host = (match[1] or match[2]) if match else ""
     if host == "localhost" or host in names:
         return
     try:
@@ -47,9 +47,11 @@ def check_origin(request: Request) -> None:
     headers = request.headers
     host = headers.get("host", "").lower()
     # Both schemes are accepted, because a proxy may terminate TLS.
-    is_own = all(origin.lower() in (f"http://{host}", f"https://{host}") for origin in headers.getlist("origin"))
+    is_same_origin = all(
+        origin.lower() in (f"http://{host}", f"https://{host}") for origin in headers.getlist("origin")
+    )
     # Browsers send no Origin for images, scripts and links.
-    if not is_own or headers.get("sec-fetch-site", "none") not in ("none", "same-origin"):
+    if not is_same_origin or headers.get("sec-fetch-site", "none") not in ("none", "same-origin"):
         raise Refused(403, "cross_origin", "web pages of other origins may not use kvbus; call it from your server")
 
 

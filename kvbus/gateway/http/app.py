@@ -42,7 +42,7 @@ class App:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve one request."""
-        begun, request, name = monotonic(), Request(scope, receive), "other"
+        started_at, request, name = monotonic(), Request(scope, receive), "other"
         try:
             self._check(request)
             if (page := self.pages.get(scope["path"])) is not None:
@@ -59,7 +59,7 @@ class App:
         except ClientDisconnect:
             return
         self.metrics.requests.labels("http", name).inc()
-        self.metrics.http_seconds.labels(name).observe(monotonic() - begun)
+        self.metrics.http_seconds.labels(name).observe(monotonic() - started_at)
         for header, value in (*SAFETY_HEADERS.items(), ("date", formatdate(usegmt=True))):
             response.headers.setdefault(header, value)
         await response(scope, receive, send)
@@ -74,10 +74,10 @@ class App:
 
     def _route(self, request: Request) -> tuple[Operation, Mapping[str, bytes]]:
         raw_path = request.scope["raw_path"]
-        found = {each.method: (each, path) for each in self.operations if (path := each.match(raw_path)) is not None}
-        if not found:
+        routes = {each.method: (each, path) for each in self.operations if (path := each.match(raw_path)) is not None}
+        if not routes:
             raise Refused(404, "unknown_path", "there is no such path; keys are at /v1/kv/KEYSPACE/KEY")
-        return found[_require_method(request, list(found))]
+        return routes[_require_method(request, list(routes))]
 
 
 def _require_method(request: Request, allowed: list[str]) -> str:

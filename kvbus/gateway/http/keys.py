@@ -145,9 +145,11 @@ async def _delete(call: Call) -> Response:
 
 async def _incr(call: Call) -> Response:
     """Add to a counter and respond with the new number."""
-    given = call.arguments
+    arguments = call.arguments
     await checked_keyspace(call)
-    number = await call.user.client.incr(given["key"], given.get("by", 1), **call.options(_ID, _TTL, *_WRITE_OPTIONS))
+    number = await call.user.client.incr(
+        arguments["key"], arguments.get("by", 1), **call.options(_ID, _TTL, *_WRITE_OPTIONS)
+    )
     return JSONResponse(number)
 
 

@@ -7,7 +7,8 @@ from starlette.responses import JSONResponse, Response
 from kvbus.client.replies import ScanEntry
 from kvbus.gateway.http.keys import JSON, KEYSPACE, MAX_KEY_BYTES, READ_OPTIONS, checked_keyspace
 from kvbus.gateway.http.operation import FLAG, Call, Operation, Parameter, Reply, byte_string, integer, matching
-from kvbus.gateway.http.responses import json_bytes, json_content
+from kvbus.gateway.http.responses import json_content
+from kvbus.system.byte_text import bytes_for_json
 
 PREFIX = Parameter("prefix", "query", byte_string(0, MAX_KEY_BYTES), "The prefix of the keys. The default is all keys.")
 _BOUND = byte_string(0, MAX_KEY_BYTES + 1)
@@ -20,24 +21,24 @@ _RANGE = (
 
 
 async def _list(call: Call) -> Response:
-    given = call.arguments
+    arguments = call.arguments
     await checked_keyspace(call)
-    with_values = given.get("with_values", False)
+    with_values = arguments.get("with_values", False)
     page = await call.user.client.scan_page(
-        given.get("prefix", b""),
-        cursor=given.get("cursor") or None,
-        page_keys=given.get("limit"),
+        arguments.get("prefix", b""),
+        cursor=arguments.get("cursor") or None,
+        page_keys=arguments.get("limit"),
         with_values=with_values,
         with_ttl=with_values,
         **call.options(*_RANGE, *READ_OPTIONS),
     )
-    entries = [_entry(each) if with_values else {"key": json_bytes(each.key)} for each in page.entries]
+    entries = [_entry(each) if with_values else {"key": bytes_for_json(each.key)} for each in page.entries]
     cursor = None if page.cursor is None else page.cursor.hex()
     return JSONResponse({"entries": entries, "cursor": cursor, "degraded": page.degraded})
 
 
 def _entry(entry: ScanEntry) -> dict[str, object]:
-    return {"key": json_bytes(entry.key), **json_content(entry), "ttls_ms": entry.ttls_ms}
+    return {"key": bytes_for_json(entry.key), **json_content(entry), "ttls_ms": entry.ttls_ms}
 
 
 LIST = Operation(

@@ -105,8 +105,8 @@ def _operation(operation: Operation) -> dict[str, object]:
         "operationId": operation.name,
         "summary": operation.summary,
         "parameters": [
-            {"name": name, "in": place, "required": is_required, "description": description, "schema": kind.schema}
-            for name, place, kind, description, is_required in operation.parameters
+            {"name": name, "in": location, "required": is_required, "description": description, "schema": kind.schema}
+            for name, location, kind, description, is_required in operation.parameters
         ],
         "responses": {str(reply.status): _response(reply) for reply in sorted(replies, key=lambda each: each.status)},
     }

@@ -70,10 +70,10 @@ NAME = Kind(lambda text: text.decode(errors="replace") or None, "a name", {"type
 
 
 class Parameter(NamedTuple):
-    """One argument of an operation. ``place`` has the meaning of ``in`` in OpenAPI."""
+    """One argument of an operation. ``location`` has the meaning of ``in`` in OpenAPI."""
 
     name: str
-    place: Literal["path", "query", "header"]
+    location: Literal["path", "query", "header"]
     kind: Kind
     description: str
     is_required: bool = False
@@ -122,13 +122,13 @@ class Operation:
         segments = raw_path.split(b"/", len(template) - 1 if template[-1] == "{key}" else -1)
         if len(segments) != len(template):
             return None
-        found: dict[str, bytes] = {}
+        values: dict[str, bytes] = {}
         for expected, segment in zip(template, segments, strict=True):
             if expected.startswith("{"):
-                found[expected[1:-1]] = unquote_to_bytes(segment)
+                values[expected[1:-1]] = unquote_to_bytes(segment)
             elif expected.encode() != segment:
                 return None
-        return found
+        return values
 
     def parse(self, request: Request, path: Mapping[str, bytes]) -> dict[str, object]:
         """Return the arguments of a request.
@@ -138,12 +138,12 @@ class Operation:
         """
         query = self._query(request.scope["query_string"])
         arguments: dict[str, object] = {}
-        for name, place, kind, _, is_required in self.parameters:
-            if place == "header":
+        for name, location, kind, _, is_required in self.parameters:
+            if location == "header":
                 lines = request.headers.getlist(name)
                 text = ", ".join(lines).encode("latin-1") if lines else None
             else:
-                text = (path if place == "path" else query).get(name)
+                text = (path if location == "path" else query).get(name)
             if text is None and not is_required:
                 continue
             arguments[name] = None if text is None else kind.parse(text)
@@ -157,14 +157,14 @@ class Operation:
         return arguments
 
     def _query(self, query_string: bytes) -> dict[str, bytes]:
-        known = [parameter.name for parameter in self.parameters if parameter.place == "query"]
-        found: dict[str, bytes] = {}
+        known = [parameter.name for parameter in self.parameters if parameter.location == "query"]
+        values: dict[str, bytes] = {}
         for pair in filter(None, query_string.replace(b"+", b" ").split(b"&")):
             raw_name, _, value = pair.partition(b"=")
             name = unquote_to_bytes(raw_name).decode(errors="replace")
             if name not in known:
                 raise BadRequest(f"the parameter {name[:40]!r} is unknown here; valid: {', '.join(known) or 'none'}")
-            if name in found:
+            if name in values:
                 raise BadRequest(f"the parameter {name} is repeated; give it once")
-            found[name] = unquote_to_bytes(value)
-        return found
+            values[name] = unquote_to_bytes(value)
+        return values

@@ -1,8 +1,7 @@
-"""The forms that all HTTP responses share: errors, bytes in JSON, and the headers that protect browsers."""
+"""The forms that all HTTP responses share: errors, values in JSON, and the headers that protect browsers."""
 
 from __future__ import annotations
 
-from base64 import b64encode
 from collections.abc import Mapping
 
 from starlette.responses import JSONResponse
@@ -10,6 +9,7 @@ from starlette.responses import JSONResponse
 from kvbus.client.api.watch import Change, CollectionChange
 from kvbus.client.replies import CollectionEntry, CollectionGet, GetReply, ScanEntry
 from kvbus.errors import ClientError
+from kvbus.system.byte_text import bytes_for_json
 
 SAFETY_HEADERS: Mapping[str, str] = {
     "cache-control": "no-store",
@@ -63,20 +63,15 @@ def error_response(error: ClientError) -> JSONResponse:
     return JSONResponse(error_body(error), status, {"retry-after": "1"} if status == _UNAVAILABLE else None)
 
 
-def json_bytes(data: bytes) -> str | dict[str, str]:
-    """Return bytes as a string if they are valid UTF-8, and otherwise as ``{"b64": …}``."""
-    try:
-        return data.decode()
-    except UnicodeDecodeError:
-        return {"b64": b64encode(data).decode()}
-
-
 def json_content(read: GetReply | ScanEntry | Change) -> dict[str, object]:
     """Return a key's ``values``, and the ``members`` of a set or the ``fields`` of a map if it has any."""
-    content: dict[str, object] = {"values": [*map(json_bytes, read.values)]}
+    content: dict[str, object] = {"values": [*map(bytes_for_json, read.values)]}
     if isinstance(read, CollectionGet | CollectionEntry | CollectionChange):
         members, fields = sorted(read.collection.members), sorted(read.collection.fields.items())
         # Fields are pairs, because a name may not be text.
-        parts = {"members": [*map(json_bytes, members)], "fields": [[*map(json_bytes, pair)] for pair in fields]}
+        parts = {
+            "members": [*map(bytes_for_json, members)],
+            "fields": [[*map(bytes_for_json, pair)] for pair in fields],
+        }
         content |= {name: items for name, items in parts.items() if items}
     return content

@@ -15,7 +15,8 @@ from kvbus.errors import ClientError, Overloaded
 from kvbus.gateway.http.keys import KEYSPACE, entity_tag, uses_contexts
 from kvbus.gateway.http.listing import PREFIX
 from kvbus.gateway.http.operation import FLAG, Call, Operation, Parameter, Reply
-from kvbus.gateway.http.responses import error_body, json_bytes, json_content
+from kvbus.gateway.http.responses import error_body, json_content
+from kvbus.system.byte_text import bytes_for_json
 
 MAX_WATCHES = 256
 _EVENTS = "text/event-stream"
@@ -43,13 +44,13 @@ class Watches:
             await changes.aclose()
 
     async def _watch(self, call: Call) -> Response:
-        has_contexts, given = await uses_contexts(call), call.arguments
+        has_contexts, arguments = await uses_contexts(call), call.arguments
         if call.request.method == "HEAD":
             return StreamingResponse((), media_type=_EVENTS)
         if len(self._open) >= MAX_WATCHES:
             raise Overloaded(f"the gateway serves {MAX_WATCHES} watches already; watch one common prefix instead")
         changes = call.user.client.watch(
-            given.get("prefix", b""), initial=given.get("initial", True), keyspace=given["keyspace"]
+            arguments.get("prefix", b""), initial=arguments.get("initial", True), keyspace=arguments["keyspace"]
         )
         self._open.add(changes)
         try:
@@ -87,7 +88,7 @@ async def _events(changes: AsyncChanges, has_contexts: bool) -> AsyncGenerator[s
                 yield _event("synced", {})
                 continue
             tag = entity_tag(change.rev, change.ctx if has_contexts else None)
-            yield _event("change", {"key": json_bytes(change.key), **json_content(change), "etag": tag})
+            yield _event("change", {"key": bytes_for_json(change.key), **json_content(change), "etag": tag})
             # Neither step waits while changes are queued, so a long backlog would hold up all other clients.
             await asyncio.sleep(0)
     except ClientError as error:

@@ -85,7 +85,7 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
     keys, deadline = jobs[0].keys, jobs[0].deadline
     conflicts = 0
     while True:
-        begun = monotonic()
+        started_at = monotonic()
         try:
             stored = await store.read(keyspace, keys, deadline)
         except SETTINGS_ERRORS:
@@ -100,9 +100,9 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
                 return await _increment(store, view, jobs)
             await _write(store, view, jobs)
         except Conflict:
-            conflicts, took = conflicts + 1, monotonic() - begun
-            pause = random() * min(took * 2**conflicts, _LONGEST_BACKOFF_SECONDS)
-            if monotonic() + pause + took + SHORTEST_ATTEMPT_SECONDS < deadline:
+            conflicts, elapsed = conflicts + 1, monotonic() - started_at
+            pause = random() * min(elapsed * 2**conflicts, _LONGEST_BACKOFF_SECONDS)
+            if monotonic() + pause + elapsed + SHORTEST_ATTEMPT_SECONDS < deadline:
                 await asyncio.sleep(pause)
                 continue
             failure = RedisError("other clients kept changing the keys, and nothing was written", "TRYAGAIN")

@@ -41,12 +41,12 @@ class Scans:
 
     async def keys(self, text: bytes) -> Reply:
         pattern = compile_pattern(text)
-        found: list[bytes] = []
+        matches: list[bytes] = []
         async for keys in self._pages(pattern.prefix):
-            found += filter(pattern.matches, keys)
-            if len(found) > MAX_LISTED_KEYS:
+            matches += filter(pattern.matches, keys)
+            if len(matches) > MAX_LISTED_KEYS:
                 raise RedisError(f"KEYS returns at most {MAX_LISTED_KEYS} keys; use SCAN")
-        return found
+        return matches
 
     async def count(self) -> int:
         return sum([len(keys) async for keys in self._pages(b"")])

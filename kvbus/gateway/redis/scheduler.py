@@ -33,8 +33,8 @@ _DEADLINE_SPREAD_SECONDS = 0.25
 _QUICK_SHARE = 0.25
 _LONG_QUEUE = 32
 """In a queue of this length, jobs of different kinds form one group. Otherwise each kind keeps its cheaper request."""
-_LARGEST_GROUP = 1024
-_MOST_TRANSACTIONS = 8
+_MAX_GROUP_JOBS = 1024
+_MAX_TRANSACTIONS = 8
 """A batch of ``SET`` commands with more tags is sent without idempotency ids, which need a request for each tag."""
 _TYPE_BYTES = len(PLAIN)
 """A typed keyspace prefixes each value with its type, which counts towards the size of a transaction."""
@@ -88,7 +88,7 @@ class Scheduler:
         queues = [self._queues[key] for key in first.keys]
         is_long = len(queues[0]) >= _LONG_QUEUE
         group = [first]
-        for job, *others in zip(*(queue[1:_LARGEST_GROUP] for queue in queues), strict=False):
+        for job, *others in zip(*(queue[1:_MAX_GROUP_JOBS] for queue in queues), strict=False):
             if (
                 job.keys != first.keys
                 or any(other is not job for other in others)
@@ -137,9 +137,9 @@ class Scheduler:
         by_tag: dict[bytes, list[Group]] = {}
         for group in groups if keyspace.is_cp else ():
             by_tag.setdefault(tag_of(keyspace.placement, group[0].keys[0]), []).append(group)
-            if len(by_tag) > _MOST_TRANSACTIONS:
+            if len(by_tag) > _MAX_TRANSACTIONS:
                 break
-        if 0 < len(by_tag) <= _MOST_TRANSACTIONS:
+        if 0 < len(by_tag) <= _MAX_TRANSACTIONS:
             parts = [part for each in by_tag.values() for part in _transactions(each)]
             await asyncio.gather(*(self._set_once(keyspace, part) for part in parts))
         elif groups:

@@ -26,7 +26,7 @@ _PONG = status(b"PONG")
 _CLIENT_NAME = re.compile(rb"[!-~]{0,1024}")
 # redis-benchmark asks for the first two of these settings.
 _CONFIGURATION = {b"save": b"", b"appendonly": b"yes", b"maxmemory": b"0", b"maxmemory-policy": b"noeviction"}
-_MOST_CONFIG_PATTERNS = 16
+_MAX_CONFIG_PATTERNS = 16
 _NOT_READ = -1
 """The revision of a watched key until ``WATCH`` has read it."""
 _WATCH_FAILED = RedisError("WATCH has failed")
@@ -130,8 +130,8 @@ def _client(session: Session, arguments: list[bytes]) -> Reply:
 
 
 def _config(session: Session, arguments: list[bytes]) -> Reply:
-    if arguments[1].upper() != b"GET" or not 0 < len(arguments) - 2 <= _MOST_CONFIG_PATTERNS:
-        raise _unknown_subcommand(arguments, f"CONFIG GET with up to {_MOST_CONFIG_PATTERNS} patterns")
+    if arguments[1].upper() != b"GET" or not 0 < len(arguments) - 2 <= _MAX_CONFIG_PATTERNS:
+        raise _unknown_subcommand(arguments, f"CONFIG GET with up to {_MAX_CONFIG_PATTERNS} patterns")
     patterns = [compile_pattern(text.lower()) for text in arguments[2:]]
     settings = {**_CONFIGURATION, b"maxclients": b"%d" % session.service.max_clients}
     return {name: value for name, value in settings.items() if any(each.matches(name) for each in patterns)}

@@ -90,12 +90,12 @@ class Store:
 
     async def read(self, keyspace: KeyspaceInfo, keys: Sequence[bytes], deadline: float) -> dict[bytes, Stored]:
         replies = await self.get(keys, deadline, with_ttl=True, any_type=keyspace.is_typed)
-        found: dict[bytes, Stored] = {}
+        by_key: dict[bytes, Stored] = {}
         for key, reply in zip(keys, replies, strict=True):
             if isinstance(reply, ClientError):
                 raise reply
-            found[key] = _stored(reply)
-        return found
+            by_key[key] = _stored(reply)
+        return by_key
 
     async def read_with_current_settings(self, keys: Sequence[bytes], deadline: float) -> dict[bytes, Stored]:
         async def read() -> dict[bytes, Stored]:
@@ -138,10 +138,10 @@ class Store:
 
     async def put_once(self, items: Mapping[bytes, bytes], ttl_ms: int | None, deadline: float) -> None:
         """Write keys that share a tag in a CP keyspace."""
-        once = urandom(_ID_BYTES)
+        idempotency_key = urandom(_ID_BYTES)
         await retry(
             lambda timeout_ms: self._client.txn(
-                put=items, id=once, ttl_ms=ttl_ms, keyspace=self._name, deadline_ms=timeout_ms
+                put=items, id=idempotency_key, ttl_ms=ttl_ms, keyspace=self._name, deadline_ms=timeout_ms
             ),
             deadline,
             is_repeatable=True,
@@ -168,19 +168,21 @@ class Store:
             key: (_for_client(entry.value), entry.ttl_ms) for key, entry in written.items() if entry.value is not None
         }
         delete = [key for key in written if key not in put]
-        once = urandom(_ID_BYTES) if written else None
+        idempotency_key = urandom(_ID_BYTES) if written else None
         await retry(
             lambda timeout_ms: self._client.txn(
-                expect=expect, put=put, delete=delete, id=once, keyspace=self._name, deadline_ms=timeout_ms
+                expect=expect, put=put, delete=delete, id=idempotency_key, keyspace=self._name, deadline_ms=timeout_ms
             ),
             deadline,
             is_repeatable=True,
         )
 
     async def increment(self, keyspace: KeyspaceInfo, key: bytes, by: int, deadline: float) -> int:
-        once = urandom(_ID_BYTES) if keyspace.is_cp else None
+        idempotency_key = urandom(_ID_BYTES) if keyspace.is_cp else None
         return await retry(
-            lambda timeout_ms: self._client.incr(key, by, id=once, keyspace=self._name, deadline_ms=timeout_ms),
+            lambda timeout_ms: self._client.incr(
+                key, by, id=idempotency_key, keyspace=self._name, deadline_ms=timeout_ms
+            ),
             deadline,
             is_repeatable=keyspace.is_cp,
         )
@@ -197,9 +199,11 @@ class Store:
         if isinstance(update, Touch):
             try:
                 await client.touch(key, update.ttl_ms, keyspace=name, deadline_ms=timeout_ms)
-            except Siblings as found:
-                value = max(found.values)
-                await client.put(key, value, ctx=found.ctx, ttl_ms=update.ttl_ms, keyspace=name, deadline_ms=timeout_ms)
+            except Siblings as siblings:
+                value = max(siblings.values)
+                await client.put(
+                    key, value, ctx=siblings.ctx, ttl_ms=update.ttl_ms, keyspace=name, deadline_ms=timeout_ms
+                )
         elif isinstance(update, Put):
             if update.value is None:
                 await client.delete(key, keyspace=name, deadline_ms=timeout_ms)

@@ -54,7 +54,7 @@ class World:
         self._deaths = deaths
 
     @property
-    def living(self) -> list[str]:
+    def current(self) -> list[str]:
         return [process.name for process in self.joined if process.state != "gone"]
 
     def observe(self) -> View:
@@ -67,8 +67,8 @@ class World:
         return View(
             members=tuple(members),
             moving=5 * (self.now < self._moving_until),
-            copies=3,
-            load=self.traffic / len(self.living),
+            replicas=3,
+            load=self.traffic / len(self.current),
         )
 
     def leave(self, name: str) -> None:
@@ -170,7 +170,7 @@ def test_a_cluster_grows_and_shrinks_with_its_traffic(
         world.traffic = 2.9 if 10 <= turn < 60 else 1.0
         steps.reconcile()
         world.go_on()
-        sizes.append(len(world.living))
+        sizes.append(len(world.current))
     assert (max(sizes), sizes[-1], len(world.running)) == (5, 3, 3)
     verbs = [line.partition(":")[0].split(" ", 1)[1] for line in said]
     assert verbs == ["was started"] * 2 + ["is leaving", "has left and was removed"] * 2
@@ -192,11 +192,11 @@ def test_restarted_controller_finishes_interrupted_changes(
         except Killed:
             steps = controller(world, new())
         world.go_on()
-        peak = max(peak, len(world.living))
-        assert 3 <= len(world.living) <= 5
+        peak = max(peak, len(world.current))
+        assert 3 <= len(world.current) <= 5
     assert peak == 5
-    assert len(world.living) == 3
-    assert sorted(world.running) == sorted(world.living), "no process of a node that has left goes on"
+    assert len(world.current) == 3
+    assert sorted(world.running) == sorted(world.current), "no process of a node that has left goes on"
 
 
 @PROVIDERS
@@ -208,7 +208,7 @@ def test_cluster_never_shrinks_below_the_replication_factor(
     for _ in range(20):
         decision = steps.reconcile()
         world.go_on()
-    assert (decision.cause, len(world.living)) == ("on target", 3)
+    assert (decision.cause, len(world.current)) == ("on target", 3)
 
 
 def test_dry_run_reports_its_decision_and_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,10 +20,10 @@ class CopysetWorld(World):
 
 def resting_sizes(world, steps, traffic):
     """Run under steady traffic, and return the initial size and the sizes at which no resize was in progress."""
-    world.traffic, sizes = traffic, [len(world.living)]
+    world.traffic, sizes = traffic, [len(world.current)]
     for _ in range(200):
         if steps.reconcile().cause in ("pause", "on target", "at min", "at max"):
-            sizes.append(len(world.living))
+            sizes.append(len(world.current))
         world.go_on()
     return [size for size, _ in groupby(sizes)]
 

@@ -51,8 +51,8 @@ FAIR: dict[str, Any] = {"load": 0.5}
         (seen((20, LOW), nodes=3), 0, "at min"),
         # Three nodes would each have a load of 0.53, which is below the target but not by enough.
         (seen((20, {"load": 0.4})), 0, "on target"),
-        (seen((20, HIGH), (0.2, {**HIGH, "away": "n2 is down"})), 0, "member away"),
-        (seen((20, LOW), (0.2, {**LOW, "away": "n2 is suspect"})), 0, "member away"),
+        (seen((20, HIGH), (0.2, {**HIGH, "unavailable": "n2 is down"})), 0, "member away"),
+        (seen((20, LOW), (0.2, {**LOW, "unavailable": "n2 is suspect"})), 0, "member away"),
         (seen((20, HIGH), (0.2, {**HIGH, "change": "data move"})), 0, "change under way"),
         (seen((20, HIGH), (0.2, {**HIGH, "change": "data move"}), (4, HIGH)), 0, "pause"),
         (seen((20, HIGH), (0.2, {**HIGH, "change": "data move"}), (5.2, HIGH)), 1, "above target"),
@@ -92,7 +92,7 @@ class Week:
             load = min(1.0, self.traffic(now) * noise.uniform(0.95, 1.05) / (nodes - self.is_down(now)))
             self.loads.append((now, load))
             away, change = "n2 is down" * self.is_down(now), "data move" * (now < moving_until)
-            history.append(Sample(at=now, nodes=nodes, load=load, away=away, change=change))
+            history.append(Sample(at=now, nodes=nodes, load=load, unavailable=away, change=change))
             if len(history) > 40:
                 del history[0]
             if step := decide(RULES, history, now).step:

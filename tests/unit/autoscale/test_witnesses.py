@@ -25,7 +25,7 @@ def cluster(monkeypatch, **dcs):
     client = SimpleNamespace(hello=lambda: {"cluster": "kv"}, topology=lambda: topology)
     monkeypatch.setattr(ClusterMonitor, "_client", lambda self: nullcontext(client))
     monkeypatch.setattr(
-        ClusterMonitor, "_ask", lambda self, _, member: (0.0, 0.9) if member.name == "witness" else (0.1, 0.1)
+        ClusterMonitor, "_query_usage", lambda self, _, member: (0.0, 0.9) if member.name == "witness" else (0.1, 0.1)
     )
     return ClusterMonitor(list)
 

@@ -84,7 +84,7 @@ def test_check_warns_without_failing(monkeypatch, host, warns):
     nodes = [{"client": f"tcp://{host}:7400"}, {"client": f"tcp://{host}:7410"}, {"client": None}]
     found = Survey("a", {"cluster": "c"}, {"nodes": nodes, "owners": [[0, 1], [1, 2]]}, [], {})
     monkeypatch.setattr(check, "connected", lambda *_: nullcontext())
-    monkeypatch.setattr(check, "survey", lambda *_: found)
+    monkeypatch.setattr(check, "survey_cluster", lambda *_: found)
     monkeypatch.setattr(check, "findings", lambda _: [])
     done = CliRunner().invoke(app, ["check", "--output", "json"])
     assert (done.exit_code, json.loads(done.stdout)["ok"]) == (0, True)

@@ -33,10 +33,10 @@ def keys(tmp_path: Path) -> Path:
 
 def test_new_client_is_listed_with_its_role_and_has_the_cluster_public_key(keys: Path) -> None:
     key = client_key(keys / "shop.key")
-    grant = client_grants(keys)[key.own.public]
+    grant = client_grants(keys)[key.pair.public]
     assert (grant.name, grant.role, grant.keyspaces) == ("shop", "write", ("cart",))
     assert key.servers == (cluster_keys(keys)[0].public,)
-    assert client_grants(keys)[client_key(keys / "admin.key").own.public].role == "admin"
+    assert client_grants(keys)[client_key(keys / "admin.key").pair.public].role == "admin"
 
 
 def test_secret_files_are_readable_only_by_their_owner(keys: Path) -> None:
@@ -116,16 +116,16 @@ def _files_of_at_most(size: int) -> Iterator[None]:
 def test_client_key_rotation_accepts_both_keys_and_keeps_comments(keys: Path) -> None:
     clients = keys / "clients.toml"
     clients.write_text(clients.read_text().replace("[shop]", "# ask Ann\n[shop]  # the till"))
-    seen = [client_key(keys / "shop.key").own.public]
+    seen = [client_key(keys / "shop.key").pair.public]
     for _ in range(2):
         replace_client_key(keys, "shop")
-        seen.append(client_key(keys / "shop.key").own.public)
+        seen.append(client_key(keys / "shop.key").pair.public)
         assert {client_grants(keys)[key].name for key in seen} == {"shop"}
     assert drop_old_client_keys(keys, "shop") == 2
     assert [key in client_grants(keys) for key in seen] == [False, False, True]
     assert drop_old_client_keys(keys, "shop") == 0
     assert "# ask Ann\n[shop]  # the till" in clients.read_text()
-    assert client_grants(keys)[client_key(keys / "admin.key").own.public].name == "admin"
+    assert client_grants(keys)[client_key(keys / "admin.key").pair.public].name == "admin"
     with pytest.raises(ConfigError, match="has no client web; there are: admin, shop"):
         replace_client_key(keys, "web")
 
@@ -140,7 +140,7 @@ def test_symlinked_client_list_stays_a_symlink(keys: Path, tmp_path: Path) -> No
 
 def test_clients_accept_both_keys_during_cluster_key_rotation(keys: Path) -> None:
     (old,) = cluster_keys(keys)
-    own = client_key(keys / "shop.key").own
+    own = client_key(keys / "shop.key").pair
     replace_cluster_key(keys)
     new, kept = cluster_keys(keys)
     assert kept == old != new
@@ -174,7 +174,7 @@ def test_windows_encodings_and_line_endings_are_read(keys: Path, encoding: str) 
     ],
 )
 def test_invalid_client_list_is_rejected_with_the_fix(keys: Path, text: str, message: str) -> None:
-    (keys / "clients.toml").write_text(text.replace("KEY", client_key(keys / "shop.key").own.public.decode()))
+    (keys / "clients.toml").write_text(text.replace("KEY", client_key(keys / "shop.key").pair.public.decode()))
     with pytest.raises(ConfigError, match=message):
         client_grants(keys)
 

@@ -91,30 +91,30 @@ def write_timer(folder: Path, machine: str | None, location: BackupLocation) -> 
     paths = [path for path in read_node_files(folder) if machine in (None, path.parent.name)]
     if not paths:
         raise ConfigError(f"{folder} has no machines to run the backups; pass --members or --kubernetes")
-    config, home = load_config(paths[0], {}), paths[0].parent
+    config, machine_folder = load_config(paths[0], {}), paths[0].parent
     # The machine's own node comes first, because its address stays valid when other machines are replaced.
     members = sorted(config.members, key=lambda member: member.name != config.name)
     addresses = [*(member.client for member in members), *config.join]
     settings = [f"Environment=KVBUS_CONNECT={','.join(addresses).replace('tcp://', '').replace('%', '%%')}"]
     quoted = f'"{location.text.replace("%", "%%")}"'
-    with staging(home) as place:
+    with staging(machine_folder) as staged:
         if config.keys:
-            (place / KEY_FILE).symlink_to(Path("..", KEYS, admin_key(folder).name))
+            (staged / KEY_FILE).symlink_to(Path("..", KEYS, admin_key(folder).name))
             settings.append(f"Environment=KVBUS_KEY={CONFIG_DIR}/{KEY_FILE}")
         if location.is_bucket:
-            (place / ENVIRONMENT_FILE).touch(mode=0o600)
-            (place / ENVIRONMENT_FILE).write_text(_ENVIRONMENT, encoding="utf-8")
+            (staged / ENVIRONMENT_FILE).touch(mode=0o600)
+            (staged / ENVIRONMENT_FILE).write_text(_ENVIRONMENT, encoding="utf-8")
             settings.append(f"EnvironmentFile={CONFIG_DIR}/{ENVIRONMENT_FILE}")
         else:
             settings.append(f"ReadWritePaths={quoted}")
         mounts = "" if location.is_bucket else f"RequiresMountsFor={quoted}\n"
-        _render(place / SERVICE_FILE, location=quoted.replace("$", "$$"), mounts=mounts, settings="\n".join(settings))
-        _render(place / TIMER_FILE)
-        check_absent(home, [path.name for path in place.iterdir()])
-    return home
+        _render(staged / SERVICE_FILE, location=quoted.replace("$", "$$"), mounts=mounts, settings="\n".join(settings))
+        _render(staged / TIMER_FILE)
+        check_absent(machine_folder, [path.name for path in staged.iterdir()])
+    return machine_folder
 
 
-def write_cron_job(place: Path, location: BackupLocation) -> None:
+def write_cron_job(folder: Path, location: BackupLocation) -> None:
     """Add the CronJob to the directory of the Kubernetes manifests."""
     quoted = json.dumps(location.text, ensure_ascii=False)
     if location.is_bucket:
@@ -123,7 +123,7 @@ def write_cron_job(place: Path, location: BackupLocation) -> None:
         container = f"  - {{ name: backups, mountPath: {quoted} }}"
         volume = "            - { name: backups, persistentVolumeClaim: { claimName: kvbus-backup } }"
     # Kubernetes expands $(NAME) in arguments, and reduces $$ to $.
-    _render(place / CRON_JOB_FILE, location=quoted.replace("$", "$$"), container=container, volume=volume)
+    _render(folder / CRON_JOB_FILE, location=quoted.replace("$", "$$"), container=container, volume=volume)
 
 
 def _render(path: Path, **values: str) -> None:

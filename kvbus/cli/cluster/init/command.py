@@ -104,26 +104,26 @@ def init(
 
     with report_errors(Output.TABLE):
         location = None if backup_to is None else backup_location(backup_to)
-        made = plan(
+        deployment = plan(
             folder,
             machines(members),
             insecure=insecure,
             expected_nodes=expect_nodes,
             nodes_per_machine=nodes_per_machine,
         )
-        reuses_keys, moves_monitoring = made.reuses_keys(folder), made.moves_monitoring(folder)
+        reuses_keys, moves_monitoring = deployment.reuses_keys(folder), deployment.moves_monitoring(folder)
         if location is not None:
             check_unscheduled(folder)
-            if reuses_keys or (made.is_secured and made.join_addresses):
+            if reuses_keys or (deployment.is_secured and deployment.join_addresses):
                 admin_key(folder)
-        made.write(folder)
-        first = folder / made.machines[0].name
+        deployment.write(folder)
+        first = folder / deployment.machines[0].name
         if location is not None:
             write_timer(folder, first.name, location)
             _print_preparation(first, location)
         if reuses_keys:
             say(f"The new cluster uses the existing credentials in {shell_word(folder / KEYS)}.")
-        _print_steps(folder, made)
+        _print_steps(folder, deployment)
         if location is not None:
             _print_timer_steps(first, location)
         if moves_monitoring:
@@ -140,24 +140,25 @@ def _write_templates(
     location = None if backup_to is None else backup_location(backup_to)
     monitoring_name = monitoring_folder(folder).name
     check_absent(folder, [name for name, wanted in ((monitoring_name, monitoring), (KUBERNETES, kubernetes)) if wanted])
-    with staging(folder) as place:
+    with staging(folder) as staged:
         if monitoring:
-            write_monitoring(place / monitoring_name, scrape_targets(folder))
+            write_monitoring(staged / monitoring_name, scrape_targets(folder))
         if kubernetes:
-            write_kubernetes(place / KUBERNETES)
+            write_kubernetes(staged / KUBERNETES)
             if location is not None:
-                write_cron_job(place / KUBERNETES, location)
+                write_cron_job(staged / KUBERNETES, location)
             if image is not None:
-                set_image(place / KUBERNETES, image)
+                set_image(staged / KUBERNETES, image)
         elif location is not None:
             _add_timer(folder, location)
     if kubernetes:
-        where = shell_word(folder / KUBERNETES)
+        quoted = shell_word(folder / KUBERNETES)
         say(
-            f"{where} has the manifests and a Dockerfile. Put the kvbus wheel there, build and push the image, and run:"
+            f"{quoted} has the manifests and a Dockerfile. Put the kvbus wheel there, "
+            "build and push the image, and run:"
         )
         say("  kvbus keygen && kubectl create secret generic kvbus-keys --from-file=keys")
-        say(f"  {where}/apply.sh")
+        say(f"  {quoted}/apply.sh")
         if location is not None:
             _print_cron_job_steps(folder / KUBERNETES, location)
     if monitoring:
@@ -169,36 +170,39 @@ def _add_timer(folder: Path, location: BackupLocation) -> None:
     from kvbus.cli.cluster.init.backup_schedule import check_unscheduled, write_timer
 
     check_unscheduled(folder)
-    home = write_timer(folder, None, location)
-    _print_preparation(home, location)
-    say(f"Copy the files in {shell_word(home)} to {CONFIG_DIR} on {home.name}.")
-    _print_timer_steps(home, location)
+    machine_folder = write_timer(folder, None, location)
+    _print_preparation(machine_folder, location)
+    say(f"Copy the files in {shell_word(machine_folder)} to {CONFIG_DIR} on {machine_folder.name}.")
+    _print_timer_steps(machine_folder, location)
 
 
-def _print_preparation(home: Path, location: BackupLocation) -> None:
+def _print_preparation(machine_folder: Path, location: BackupLocation) -> None:
     from kvbus.cli.cluster.init.backup_schedule import ENVIRONMENT_FILE
 
     if location.is_bucket:
-        say(f"First, enter the endpoint and the credentials for S3 in {shell_word(home / ENVIRONMENT_FILE)}.")
+        say(f"First, enter the endpoint and the credentials for S3 in {shell_word(machine_folder / ENVIRONMENT_FILE)}.")
 
 
-def _print_timer_steps(home: Path, location: BackupLocation) -> None:
+def _print_timer_steps(machine_folder: Path, location: BackupLocation) -> None:
     from kvbus.cli.cluster.init.backup_schedule import KEY_FILE, SERVICE_FILE, TIMER_FILE
 
     if not location.is_bucket:
-        where = shell_word(location.text)
-        say(f"On {home.name}, mount storage from outside the cluster at {where}, and let the user kvbus write to it.")
-    say(f"To schedule the backups and take the first one, run as root on {home.name}:")
+        quoted = shell_word(location.text)
+        say(
+            f"On {machine_folder.name}, mount storage from outside the cluster at {quoted}, "
+            "and let the user kvbus write to it."
+        )
+    say(f"To schedule the backups and take the first one, run as root on {machine_folder.name}:")
     if location.is_bucket:
         say("  /opt/kvbus/bin/pip install 'obstore>=0.12'")
-    if (home / KEY_FILE).exists():
+    if (machine_folder / KEY_FILE).exists():
         say(f"  chown kvbus {CONFIG_DIR}/{KEY_FILE}")
     say(f"  systemctl link {CONFIG_DIR}/{SERVICE_FILE}")
     say(f"  systemctl enable --now {CONFIG_DIR}/{TIMER_FILE}")
     say(f"  systemctl start {SERVICE_FILE}")
 
 
-def _print_cron_job_steps(place: Path, location: BackupLocation) -> None:
+def _print_cron_job_steps(directory: Path, location: BackupLocation) -> None:
     from kvbus.cli.cluster.init.backup_schedule import CRON_JOB_FILE
 
     if location.is_bucket:
@@ -206,48 +210,48 @@ def _print_cron_job_steps(place: Path, location: BackupLocation) -> None:
         say("  kubectl create secret generic kvbus-backup --from-env-file=backup.env")
     else:
         say("To schedule the backups, create a PersistentVolumeClaim named kvbus-backup, and run:")
-    say(f"  kubectl apply --filename {shell_word(place / CRON_JOB_FILE)}")
+    say(f"  kubectl apply --filename {shell_word(directory / CRON_JOB_FILE)}")
     say("  kubectl create job --from=cronjob/kvbus-backup kvbus-backup-first")
 
 
 def _print_monitoring(folder: Path) -> None:
-    place = monitoring_folder(folder)
-    where = shell_word(place)
-    if has_own_targets(place):
-        say(f"{where} has the files for Prometheus and Grafana. {TARGETS_FILE} lists the nodes to scrape.")
+    directory = monitoring_folder(folder)
+    quoted = shell_word(directory)
+    if has_own_targets(directory):
+        say(f"{quoted} has the files for Prometheus and Grafana. {TARGETS_FILE} lists the nodes to scrape.")
     else:
-        say(f"{where} was left unchanged. For new monitoring files, run: kvbus init --monitoring --dir ANOTHER_DIR")
+        say(f"{quoted} was left unchanged. For new monitoring files, run: kvbus init --monitoring --dir ANOTHER_DIR")
 
 
-def _print_steps(folder: Path, made: Plan) -> None:
+def _print_steps(folder: Path, deployment: Plan) -> None:
     """Print deployment commands that a user with root access can run unchanged."""
     from kvbus.cli.cluster.init.node_files import CONFIG_FILE
     from kvbus.cli.cluster.init.plan import KEYS, TEMPLATE_UNIT_FILE, UNIT_FILE
     from kvbus.security.key_files import FIRST_CLIENT
 
-    where = shell_word(folder)
-    configs = f"{CONFIG_DIR}/{'*.toml' if made.is_secured or made.instances else CONFIG_FILE}"
-    own = f"{configs} {CONFIG_DIR}/*.key" if made.is_secured else configs
-    key = f"KVBUS_KEY={where}/{KEYS}/{FIRST_CLIENT}.key " if made.is_secured else ""
-    clients = [*made.join_addresses, *(node.client for node in made.nodes if node.number <= 1)]
-    say(f"{where} has a directory for each machine. Install kvbus in /opt/kvbus on each one, then run as root:")
+    quoted = shell_word(folder)
+    configs = f"{CONFIG_DIR}/{'*.toml' if deployment.is_secured or deployment.instances else CONFIG_FILE}"
+    owned_files = f"{configs} {CONFIG_DIR}/*.key" if deployment.is_secured else configs
+    key = f"KVBUS_KEY={quoted}/{KEYS}/{FIRST_CLIENT}.key " if deployment.is_secured else ""
+    clients = [*deployment.join_addresses, *(node.client for node in deployment.nodes if node.number <= 1)]
+    say(f"{quoted} has a directory for each machine. Install kvbus in /opt/kvbus on each one, then run as root:")
     say(f"  useradd --system kvbus; install -d {CONFIG_DIR}")
     say("On this machine:")
-    for machine in made.machines:
-        say(f"  scp {where}/{machine.name}/* root@{machine.host}:{CONFIG_DIR}/")
+    for machine in deployment.machines:
+        say(f"  scp {quoted}/{machine.name}/* root@{machine.host}:{CONFIG_DIR}/")
     say("On each machine:")
-    say(f"  chown kvbus {own}")
-    if made.instances:
+    say(f"  chown kvbus {owned_files}")
+    if deployment.instances:
         say(f"  cp {CONFIG_DIR}/{TEMPLATE_UNIT_FILE} /etc/systemd/system/")
-        say(f"  systemctl enable --now {' '.join(f'kvbus@{number}' for number in made.instances)}")
+        say(f"  systemctl enable --now {' '.join(f'kvbus@{number}' for number in deployment.instances)}")
     else:
         say(f"  systemctl enable --now {CONFIG_DIR}/{UNIT_FILE}")
     say("On this machine:")
     say(f"  export {key}KVBUS_CONNECT={','.join(clients).replace('tcp://', '')}")
     say("  kvbus status")
-    if made.orphans:
+    if deployment.orphans:
         say("No new node replaces the following members, so force-remove them if they are still in the cluster:")
-        say(f"  kvbus leave {shell_word(','.join(made.orphans))} --lost")
-    if made.may_have_orphans:
+        say(f"  kvbus leave {shell_word(','.join(deployment.orphans))} --lost")
+    if deployment.may_have_orphans:
         say("If a new machine replaces one that ran more nodes, force-remove each node that has no replacement:")
         say("  kvbus leave NAME --lost")

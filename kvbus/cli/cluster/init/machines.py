@@ -61,14 +61,14 @@ class Node:
         """
         host = self.machine.host
         is_named = _ip(host) is None
-        place = self._location() if joins else {}
-        reached = {"host": host} if is_named and joins else {}
+        location = self._location() if joins else {}
+        advertised = {"host": host} if is_named and joins else {}
         # A socket can bind to an IP address, but not to a host name.
-        here = "0.0.0.0" if is_named else host
+        bind_host = "0.0.0.0" if is_named else host
         data_dir = f"{DATA_DIR}/{self.number}" if self.number else DATA_DIR
         return {
-            "node": {"name": self.name, "data_dir": data_dir, **place, **reached},
-            "listen": {**self._endpoints(here), "http": f"{here}:{self._port(HTTP_PORT)}"},
+            "node": {"name": self.name, "data_dir": data_dir, **location, **advertised},
+            "listen": {**self._endpoints(bind_host), "http": f"{bind_host}:{self._port(HTTP_PORT)}"},
         }
 
     def _location(self) -> dict[str, str]:
@@ -83,13 +83,13 @@ class Node:
         return first + _PORTS_PER_NODE * max(0, self.number - 1)
 
 
-def nodes_on(found: Sequence[Machine], numbers: Sequence[int]) -> list[Node]:
+def nodes_on(machine_list: Sequence[Machine], numbers: Sequence[int]) -> list[Node]:
     """Return a node for each machine and number.
 
     Raises:
         ConfigError: A node's name would be too long.
     """
-    nodes = [Node(machine, number) for machine in found for number in numbers]
+    nodes = [Node(machine, number) for machine in machine_list for number in numbers]
     for node in nodes:
         if _NAME.fullmatch(node.name) is None:
             raise ConfigError(f"--members: the node name {node.name} exceeds 64 characters; shorten the machine's name")
@@ -102,26 +102,26 @@ def machines(text: str) -> list[Machine]:
     Raises:
         ConfigError: The list is invalid.
     """
-    found = [_machine(entry.strip()) for entry in text.split(",") if entry.strip()]
-    if not found:
+    parsed = [_machine(entry.strip()) for entry in text.split(",") if entry.strip()]
+    if not parsed:
         raise ConfigError(f"--members lists no machines; write --members {_EXAMPLE}")
-    for what, values in (("name", [each.name for each in found]), ("address", [each.host for each in found])):
-        twice = next((value for value in values if values.count(value) > 1), None)
-        if twice is not None:
-            raise ConfigError(f"--members lists {twice} twice; give each machine its own {what}")
-    here = [each for each in found if _is_loopback(each.host)]
-    if here and len(here) < len(found):
-        host, name = here[0].host, here[0].name
+    for field, values in (("name", [each.name for each in parsed]), ("address", [each.host for each in parsed])):
+        duplicate = next((value for value in values if values.count(value) > 1), None)
+        if duplicate is not None:
+            raise ConfigError(f"--members lists {duplicate} twice; give each machine its own {field}")
+    loopback = [each for each in parsed if _is_loopback(each.host)]
+    if loopback and len(loopback) < len(parsed):
+        host, name = loopback[0].host, loopback[0].name
         raise ConfigError(
             f"--members: {host} is a loopback address; use the address at which the other machines reach {name}"
         )
-    check_data_centres(found)
-    return found
+    check_data_centres(parsed)
+    return parsed
 
 
 def _machine(entry: str) -> Machine:
-    place, equals, host = (part.strip() for part in entry.partition("="))
-    name, at, dc = place.partition("@")
+    label, equals, host = (part.strip() for part in entry.partition("="))
+    name, at, dc = label.partition("@")
     if not equals or not host:
         raise ConfigError(f"--members: {entry!r} has no address; write NAME=ADDRESS, such as {_EXAMPLE}")
     for each in (name, dc) if at else (name,):
@@ -160,12 +160,14 @@ def _is_loopback(host: str) -> bool:
     return host == "localhost" if address is None else ip_address(address).is_loopback
 
 
-def check_data_centres(found: Sequence[Machine]) -> None:
+def check_data_centres(machine_list: Sequence[Machine]) -> None:
     """Check that either all machines or none of them have a data centre.
 
     Raises:
         ConfigError: Only some machines have a data centre.
     """
-    lost = [each.name for each in found if not each.dc]
-    if lost and any(each.dc for each in found):
-        raise ConfigError(f"--members: {lost[0]} has no data centre, but other machines do; write {lost[0]}@DC=ADDRESS")
+    without_dc = [each.name for each in machine_list if not each.dc]
+    if without_dc and any(each.dc for each in machine_list):
+        raise ConfigError(
+            f"--members: {without_dc[0]} has no data centre, but other machines do; write {without_dc[0]}@DC=ADDRESS"
+        )

@@ -120,34 +120,34 @@ class Plan:
                 f"{folder / KEYS} has no {CLUSTER_FILE}; restore the cluster's credentials to that directory"
             )
         monitoring = folder / MOVED_MONITORING if MONITORING in names else monitoring_folder(folder)
-        with staging(folder) as place:
+        with staging(folder) as staged:
             if makes_keys:
-                make_cluster(place / KEYS)
+                make_cluster(staged / KEYS)
             for machine in self.machines:
-                self._write_machine(place / machine.name, machine)
-            targets = [*scrape_targets(folder), *scrape_targets(place)]
+                self._write_machine(staged / machine.name, machine)
+            targets = [*scrape_targets(folder), *scrape_targets(staged)]
             if moves_monitoring:
                 (folder / MONITORING).rename(monitoring)
             elif monitoring.name not in names and not monitoring.exists():
-                write_monitoring(place / monitoring.name, targets)
+                write_monitoring(staged / monitoring.name, targets)
         if has_own_targets(monitoring):
             write_targets(monitoring, targets)
 
-    def _write_machine(self, place: Path, machine: Machine) -> None:
-        place.mkdir()
+    def _write_machine(self, folder: Path, machine: Machine) -> None:
+        folder.mkdir()
         for node in (node for node in self.nodes if node.machine == machine):
             settings = toml_text({**node.own_settings(joins=bool(self.join_addresses)), **self.shared})
             name = NUMBERED_CONFIG_FILE.format(node.number) if node.number else CONFIG_FILE
-            (place / name).write_text(_HEADING.format(node.name) + settings, encoding="utf-8")
+            (folder / name).write_text(_HEADING.format(node.name) + settings, encoding="utf-8")
         unit = files("kvbus.cli.cluster.init").joinpath(UNIT_FILE).read_text(encoding="utf-8")
         for plain, templated in _TEMPLATE_CHANGES.items() if self.instances else ():
             unit = unit.replace(plain, templated)
-        (place / (TEMPLATE_UNIT_FILE if self.instances else UNIT_FILE)).write_bytes(unit.encode())
+        (folder / (TEMPLATE_UNIT_FILE if self.instances else UNIT_FILE)).write_bytes(unit.encode())
         if self.is_secured:
             # Use symbolic links, so that the directory has the current credentials whenever it is copied to its
             # machine.
             for name in (CLUSTER_FILE, CLIENTS_FILE):
-                (place / name).symlink_to(Path("..", KEYS, name))
+                (folder / name).symlink_to(Path("..", KEYS, name))
 
 
 def plan(
@@ -202,9 +202,9 @@ def _new_cluster_settings(
     size = expected_nodes or (len(nodes) if nodes[0].number else 0)
     partitions = {"partitions": max(_PARTITIONS_FOR_MANY, groups)} if size >= _MANY_NODES else {}
     dcs = [each.dc for each in dict.fromkeys(node.machine for node in nodes) if each.dc]
-    copies = {"replicas": {dc: min(_MAX_REPLICAS, dcs.count(dc)) for dc in dict.fromkeys(dcs)}} if dcs else {}
+    replicas = {"replicas": {dc: min(_MAX_REPLICAS, dcs.count(dc)) for dc in dict.fromkeys(dcs)}} if dcs else {}
     members = [each.member() for each in nodes]
-    placement = {**partitions, "raft_groups": groups, **copies, "copysets": True}
+    placement = {**partitions, "raft_groups": groups, **replicas, "copysets": True}
     return {
         "cluster": {"name": cluster, **placement, "initial_members": members},
         "keyspaces": {"default": {"mode": "ap"}},
@@ -214,10 +214,10 @@ def _new_cluster_settings(
 
 def _join_plan(configs: NodeFiles, nodes: Sequence[Node], *, has_fewer_nodes: bool) -> Plan:
     """Plan joining nodes that have the same settings as the existing nodes."""
-    came_later = [load_config(path, {}) for path, each in configs.items() if "join" in section(each, "cluster")]
-    had = next((each for each in configs.values() if "initial_members" in section(each, "cluster")), None)
-    had = had or next(iter(configs.values()))
-    cluster = section(had, "cluster")
+    joined_later = [load_config(path, {}) for path, each in configs.items() if "join" in section(each, "cluster")]
+    existing = next((each for each in configs.values() if "initial_members" in section(each, "cluster")), None)
+    existing = existing or next(iter(configs.values()))
+    cluster = section(existing, "cluster")
     members = cast("Sequence[Mapping[str, str]]", cluster.get("initial_members", ()))
     founders = (Machine(each["name"], "", each.get("dc", "")) for each in members)
     check_data_centres([*(node.machine for node in nodes), *founders])
@@ -225,7 +225,7 @@ def _join_plan(configs: NodeFiles, nodes: Sequence[Node], *, has_fewer_nodes: bo
     # A node that replaced an initial member has a different address. Only that node's own configuration file records
     # the new address.
     clients = {each["name"]: each["client"] for each in members}
-    clients |= {member.name: member.client for config in came_later for member in config.members}
+    clients |= {member.name: member.client for config in joined_later for member in config.members}
     new = {node.client: node.machine for node in nodes}
     owners = [str(section(each, "node")["name"]) for each in configs.values()]
     for owner in owners:
@@ -238,12 +238,12 @@ def _join_plan(configs: NodeFiles, nodes: Sequence[Node], *, has_fewer_nodes: bo
     dead = [name for name, machine in machine_of.items() if machine in machines and name not in running]
     replaced = {node.machine.name for node in nodes}
     # A new machine may reuse the address of a force-removed member, so do not join through a new node's address.
-    asked = [client for name, client in clients.items() if name not in (*names, *dead) and client not in new]
-    shared = {name: table for name, table in had.items() if name not in ("node", "listen", "cluster")}
+    join_addresses = [client for name, client in clients.items() if name not in (*names, *dead) and client not in new]
+    shared = {name: table for name, table in existing.items() if name not in ("node", "listen", "cluster")}
     return Plan(
         nodes,
-        {"cluster": {"name": cluster["name"], "join": asked}, **shared},
-        asked,
+        {"cluster": {"name": cluster["name"], "join": join_addresses}, **shared},
+        join_addresses,
         orphans=[name for name in dead if machine_of[name] in replaced],
         may_have_orphans=has_fewer_nodes and not replaced <= set(machine_of.values()),
     )

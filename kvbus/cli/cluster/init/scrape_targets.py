@@ -27,6 +27,6 @@ def _http_address(config: Any) -> str:
     if not is_wildcard(f"tcp://{address}"):
         return address
     node, members = config.get("node", {}), config.get("cluster", {}).get("initial_members", ())
-    own = next((each["client"] for each in members if each["name"] == node.get("name")), "")
-    host = node.get("host") or own.removeprefix("tcp://").rpartition(":")[0] or node.get("name")
+    client_address = next((each["client"] for each in members if each["name"] == node.get("name")), "")
+    host = node.get("host") or client_address.removeprefix("tcp://").rpartition(":")[0] or node.get("name")
     return f"{host}:{address.rpartition(':')[2]}"

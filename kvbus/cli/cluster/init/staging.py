@@ -27,10 +27,10 @@ def staging(folder: Path) -> Generator[Path]:
     is_new = not folder.exists()
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     try:
-        with TemporaryDirectory(dir=folder, prefix=".new-") as place:
-            yield Path(place)
-            for made in sorted(Path(place).iterdir()):
-                made.rename(folder / made.name)
+        with TemporaryDirectory(dir=folder, prefix=".new-") as staged:
+            yield Path(staged)
+            for path in sorted(Path(staged).iterdir()):
+                path.rename(folder / path.name)
     except BaseException:
         if is_new:
             with suppress(OSError):

@@ -32,50 +32,50 @@ def monitoring_folder(folder: Path) -> Path:
     return moved if is_machine or (has_monitoring_files(moved) and not usual.exists()) else usual
 
 
-def has_monitoring_files(place: Path) -> bool:
-    """Return whether ``place`` is a directory that :func:`write_monitoring` created."""
-    return (place / "rules" / "kvbus.yml").is_file() or has_own_targets(place)
+def has_monitoring_files(folder: Path) -> bool:
+    """Return whether ``folder`` is a directory that :func:`write_monitoring` created."""
+    return (folder / "rules" / "kvbus.yml").is_file() or has_own_targets(folder)
 
 
-def write_monitoring(place: Path, targets: Sequence[str]) -> None:
-    """Create ``place`` with the files for Prometheus and Grafana. Without targets, the default ones remain."""
-    _copy("grafana", _MONITORING_FILES, place)
+def write_monitoring(folder: Path, targets: Sequence[str]) -> None:
+    """Create ``folder`` with the files for Prometheus and Grafana. Without targets, the default ones remain."""
+    _copy("grafana", _MONITORING_FILES, folder)
     if targets:
-        write_targets(place, targets)
+        write_targets(folder, targets)
 
 
-def has_own_targets(place: Path) -> bool:
-    """Return whether ``place`` has a list of targets that kvbus wrote, and may therefore rewrite."""
-    path = place / TARGETS_FILE
+def has_own_targets(folder: Path) -> bool:
+    """Return whether ``folder`` has a list of targets that kvbus wrote, and may therefore rewrite."""
+    path = folder / TARGETS_FILE
     return path.is_file() and _TARGETS_HEADING.encode() in path.read_bytes()
 
 
-def write_targets(place: Path, targets: Sequence[str]) -> None:
+def write_targets(folder: Path, targets: Sequence[str]) -> None:
     """Replace the list of addresses that Prometheus scrapes."""
     heading = f"{_TARGETS_HEADING} kvbus init rewrites this file when it adds or replaces a machine.\n"
-    (place / TARGETS_FILE).write_text(f"{heading}- targets: {json.dumps(targets)}\n", encoding="utf-8")
+    (folder / TARGETS_FILE).write_text(f"{heading}- targets: {json.dumps(targets)}\n", encoding="utf-8")
 
 
-def write_kubernetes(place: Path) -> None:
-    """Create ``place`` with the manifests."""
-    _copy("kubernetes", ("*.yaml", "apply.sh", "Dockerfile"), place)
-    (place / "apply.sh").chmod(0o755)
+def write_kubernetes(folder: Path) -> None:
+    """Create ``folder`` with the manifests."""
+    _copy("kubernetes", ("*.yaml", "apply.sh", "Dockerfile"), folder)
+    (folder / "apply.sh").chmod(0o755)
 
 
-def set_image(place: Path, image: str) -> None:
-    """Make the manifests in ``place`` run ``image``.
+def set_image(folder: Path, image: str) -> None:
+    """Make the manifests in ``folder`` run ``image``.
 
     Raises:
         ConfigError: ``image`` is not the name of an image.
     """
     if _IMAGE.fullmatch(image) is None:
         raise ConfigError(f"--image: {image!r} is not the name of an image; write REGISTRY/kvbus:TAG")
-    for manifest in place.glob("*.yaml"):
+    for manifest in folder.glob("*.yaml"):
         text = manifest.read_text(encoding="utf-8")
         manifest.write_text(text.replace(" image: kvbus\n", f' image: "{image}"\n'), encoding="utf-8")
 
 
-def _copy(name: str, patterns: Sequence[str], place: Path) -> None:
+def _copy(name: str, patterns: Sequence[str], folder: Path) -> None:
     # The wheel has these directories inside the package (hatch_build.py), and a checkout has them next to it.
     packaged = _PACKAGE / "deployment"
     source = (packaged if packaged.is_dir() else _PACKAGE.parent) / name
@@ -84,6 +84,6 @@ def _copy(name: str, patterns: Sequence[str], place: Path) -> None:
         if not paths:
             raise ConfigError(f"{source / pattern} is missing from this installation; install kvbus again")
         for path in paths:
-            copy = place / path.relative_to(source)
+            copy = folder / path.relative_to(source)
             copy.parent.mkdir(parents=True, exist_ok=True)
             copy.write_bytes(path.read_bytes())

@@ -22,24 +22,24 @@ def inside(
     check_enclosed(lifeline)
     ignore_interrupts()
     with report_errors(output):
-        stage = LabCluster(nodes)
+        cluster = LabCluster(nodes)
         with waiting("starting") as progress:
-            stage.start(progress)
+            cluster.start(progress)
         if command:
-            raise typer.Exit(_run(command, stage))
-        _run_and_report(stage, output)
+            raise typer.Exit(_run(command, cluster))
+        _run_and_report(cluster, output)
 
 
-def _run_and_report(stage: LabCluster, output: Output) -> None:
+def _run_and_report(cluster: LabCluster, output: Output) -> None:
     from kvbus.cli.faults.lab.report import LabFailed, Report
     from kvbus.cli.faults.lab.scenario import run_scenario
 
-    names = stage.network.names
+    names = cluster.network.names
     announce = say if output is Output.TABLE else _discard
     announce(f"{len(names)} nodes, each in its own network namespace; N=3 R=2 W=2\n")
     report = Report()
     try:
-        run_scenario(stage, report, announce)
+        run_scenario(cluster, report, announce)
     except LabFailed:
         if output is Output.TABLE:
             report.show(names, output)
@@ -47,8 +47,8 @@ def _run_and_report(stage: LabCluster, output: Output) -> None:
     report.show(names, output)
 
 
-def _run(command: list[str], stage: LabCluster) -> int:
-    code = subprocess.run(command, env=stage.environment(), check=False).returncode
+def _run(command: list[str], cluster: LabCluster) -> int:
+    code = subprocess.run(command, env=cluster.environment(), check=False).returncode
     return code if code >= 0 else 128 - code
 
 

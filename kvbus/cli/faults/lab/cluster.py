@@ -50,9 +50,9 @@ class LabCluster:
     def environment(self) -> dict[str, str]:
         """Return the environment variables for a command that runs in the lab."""
         # Remove KVBUS_DIR and KVBUS_KEY, which belong to another cluster. The lab's nodes use no credentials.
-        kept = {name: value for name, value in os.environ.items() if name not in {"KVBUS_DIR", "KVBUS_KEY"}}
+        inherited = {name: value for name, value in os.environ.items() if name not in {"KVBUS_DIR", "KVBUS_KEY"}}
         addresses = ",".join(node.client for node in self.nodes)
-        return {**kept, "KVBUS_CONNECT": addresses, LAB_VARIABLE: str(self.network.folder)}
+        return {**inherited, "KVBUS_CONNECT": addresses, LAB_VARIABLE: str(self.network.folder)}
 
     def client(self, name: str) -> Client:
         """Open a client that connects only to the node ``name``. Network partitions do not affect this client."""
@@ -70,21 +70,23 @@ class LabCluster:
         partition = partition_of(key_hash(_KEYSPACE, key), partition_shift(len(owners)))
         return [str(members[index]["name"]) for index in owners[partition]]
 
-    def state(self, way: LinkDirection) -> str:
+    def state(self, direction: LinkDirection) -> str:
         """Return the state of a link (``up``, ``silent`` or ``down``) as its sending node, ``way[0]``, reports it."""
-        members = readiness(self.node(way[0]).http).get("members")
-        return str(cast("Mapping[str, object]", members).get(way[1])) if isinstance(members, dict) else ""
+        members = readiness(self.node(direction[0]).http).get("members")
+        return str(cast("Mapping[str, object]", members).get(direction[1])) if isinstance(members, dict) else ""
 
-    def wait_for(self, state: str, ways: Sequence[LinkDirection], limit_seconds: float) -> dict[LinkDirection, float]:
-        """Wait until each link in ``ways`` has been observed in ``state``, and return the seconds that each took.
+    def wait_for(
+        self, state: str, directions: Sequence[LinkDirection], limit_seconds: float
+    ) -> dict[LinkDirection, float]:
+        """Wait until each link in ``directions`` has been observed in ``state``, and return the seconds that each took.
 
         Links that do not reach the state within ``limit_seconds`` are missing from the result.
         """
-        begun = monotonic()
+        started_at = monotonic()
         seen: dict[LinkDirection, float] = {}
-        while len(seen) < len(ways) and monotonic() - begun < limit_seconds:
-            for way in ways:
-                if way not in seen and self.state(way) == state:
-                    seen[way] = monotonic() - begun
+        while len(seen) < len(directions) and monotonic() - started_at < limit_seconds:
+            for direction in directions:
+                if direction not in seen and self.state(direction) == state:
+                    seen[direction] = monotonic() - started_at
             sleep(_POLL_SECONDS)
         return seen

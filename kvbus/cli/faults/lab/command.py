@@ -101,9 +101,9 @@ def heal(output: OutputOption = Output.TABLE) -> None:
             say("healed")
 
 
-def _enter(wanted: _LabOptions, command: list[str]) -> None:
+def _enter(options: _LabOptions, command: list[str]) -> None:
     from kvbus.cli.faults.lab.namespaces import run_in_namespaces
 
-    with report_errors(wanted.output):
-        code = run_in_namespaces(wanted.nodes, wanted.output, command)
+    with report_errors(options.output):
+        code = run_in_namespaces(options.nodes, options.output, command)
     raise typer.Exit(code)

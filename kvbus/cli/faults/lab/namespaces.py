@@ -102,13 +102,13 @@ def run_in_namespaces(nodes: int, output: Output, command: Sequence[str]) -> int
         raise ConfigError(f"command {command[0]!r} not found; the usage is: kvbus lab --run -- PROGRAM ARGUMENTS…")
     if command:
         ignore_interrupts()
-    lifeline, held = os.pipe()
+    lifeline, write_end = os.pipe()
     inside = module_command("kvbus.cli.faults.lab", str(lifeline), str(nodes), output.value, "--", *command)
     environment = {**module_environment(), "PATH": path}
     with subprocess.Popen((*_ENTER, *inside), env=environment, pass_fds=[lifeline]) as process:
         os.close(lifeline)
         code = process.wait()
-    os.close(held)
+    os.close(write_end)
     if code < 0:
         raise LabKilled(f"the lab was killed by {signal.Signals(-code).name}; it left nothing behind")
     return code
@@ -176,11 +176,14 @@ def check_tools(path: str) -> None:
 
 def _check_kernel() -> None:
     """Test each kernel feature that the lab needs, in short-lived namespaces."""
-    for trial in _REQUIREMENTS:
-        done = subprocess.run((*_ENTER, *trial.command), capture_output=True, text=True, check=False)
-        if done.returncode:
-            said = " ".join(done.stderr.split())
-            raise ConfigError(f"kvbus lab needs {trial.needs}: {trial.fix} (`{trial.command[0]}` reported: {said})")
+    for requirement in _REQUIREMENTS:
+        process = subprocess.run((*_ENTER, *requirement.command), capture_output=True, text=True, check=False)
+        if process.returncode:
+            stderr = " ".join(process.stderr.split())
+            raise ConfigError(
+                f"kvbus lab needs {requirement.needs}: {requirement.fix} "
+                f"(`{requirement.command[0]}` reported: {stderr})"
+            )
 
 
 def _ignore_signal(number: int, frame: FrameType | None) -> None:

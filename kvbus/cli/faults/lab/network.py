@@ -56,9 +56,9 @@ class Network:
         """Return the prefix that runs a command in the network namespace of the node ``name``."""
         return ["nsenter", f"--net={self._namespace(name)}"]
 
-    def cut(self, ways: Sequence[LinkDirection]) -> None:
+    def cut(self, directions: Sequence[LinkDirection]) -> None:
         """Drop all traffic in these directions, in addition to the directions that are already blocked."""
-        pairs = ", ".join(f'"{sender}" . "{receiver}"' for sender, receiver in ways)
+        pairs = ", ".join(f'"{sender}" . "{receiver}"' for sender, receiver in directions)
         self._nft(f"add element {_TABLE} cut {{ {pairs} }}")
 
     def heal(self) -> None:
@@ -90,12 +90,12 @@ class Network:
 
     def _join(self, name: str, address: str) -> None:
         """Create a node's namespace and connect it to the bridge. The bridge port is named after the node."""
-        place = self._namespace(name)
-        place.touch()
-        _run(["unshare", f"--net={place}", "true"])
+        namespace = self._namespace(name)
+        namespace.touch()
+        _run(["unshare", f"--net={namespace}", "true"])
         _run(
             ["ip", "-batch", "-"],
-            f"link add name {name} type veth peer name eth0 netns {place}",
+            f"link add name {name} type veth peer name eth0 netns {namespace}",
             f"link set {name} master {_BRIDGE} up",
         )
         _run(
@@ -142,7 +142,7 @@ def _run(command: Sequence[str], *lines: str) -> None:
     Raises:
         ConfigError: The tool failed.
     """
-    done = subprocess.run(command, input="\n".join(lines), capture_output=True, text=True, check=False)
-    if done.returncode:
-        said = " ".join(done.stderr.split())
-        raise ConfigError(f"cannot configure the lab's network; `{' '.join(command)}` reported: {said}")
+    process = subprocess.run(command, input="\n".join(lines), capture_output=True, text=True, check=False)
+    if process.returncode:
+        stderr = " ".join(process.stderr.split())
+        raise ConfigError(f"cannot configure the lab's network; `{' '.join(command)}` reported: {stderr}")

@@ -19,7 +19,7 @@ from kvbus.errors import ClientError
 
 
 class Observer:
-    """Sends requests for two keys to the nodes of ``stage`` and records the results in ``report``.
+    """Sends requests for two keys to the nodes of ``cluster`` and records the results in ``report``.
 
     ``key`` is written and read. ``refused_key`` is used for writes that are rejected or have an unknown outcome. The
     ``network`` attribute describes the current state of the network and labels each recorded row.
@@ -29,8 +29,8 @@ class Observer:
     the nodes' namespaces.
     """
 
-    def __init__(self, stage: LabCluster, report: Report, key: bytes, refused_key: bytes) -> None:
-        self._stage = stage
+    def __init__(self, cluster: LabCluster, report: Report, key: bytes, refused_key: bytes) -> None:
+        self._cluster = cluster
         self.key = key
         self._refused_key = refused_key
         self._open = ExitStack()
@@ -39,8 +39,8 @@ class Observer:
         self.report = report
 
     def __enter__(self) -> Self:
-        for name in self._stage.network.names:
-            self._clients[name] = self._open.enter_context(self._stage.client(name))
+        for name in self._cluster.network.names:
+            self._clients[name] = self._open.enter_context(self._cluster.client(name))
         return self
 
     def __exit__(
@@ -54,9 +54,9 @@ class Observer:
         Raises:
             LabFailed: The outcome differs from ``expected``.
         """
-        demand = "" if w is None else f" --w {w}"
-        act = partial(self._clients[through].put, self.key, value, ctx=ctx, w=w)
-        return cast("PutReply", self._run_request(f"put {value.decode()}{demand}", through, act, expected))
+        quorum_option = "" if w is None else f" --w {w}"
+        action = partial(self._clients[through].put, self.key, value, ctx=ctx, w=w)
+        return cast("PutReply", self._run_request(f"put {value.decode()}{quorum_option}", through, action, expected))
 
     def get(self, through: str, values: Sequence[bytes], expected: str, *, r: int | None = None) -> GetReply:
         """Read the key, and check the outcome and the values.
@@ -64,15 +64,15 @@ class Observer:
         Raises:
             LabFailed: The outcome differs from ``expected``, or the values differ from ``values``.
         """
-        demand = "" if r is None else f" --r {r}"
-        act = partial(self._clients[through].get, self.key, r=r)
-        found = cast("GetReply", self._run_request(f"get{demand}", through, act, expected))
+        quorum_option = "" if r is None else f" --r {r}"
+        action = partial(self._clients[through].get, self.key, r=r)
+        reply = cast("GetReply", self._run_request(f"get{quorum_option}", through, action, expected))
         wanted = b", ".join(values).decode()
         check(
-            sorted(found.values) == list(values),
-            f"a get through {through} should return {wanted}, but returned {found.values}",
+            sorted(reply.values) == list(values),
+            f"a get through {through} should return {wanted}, but returned {reply.values}",
         )
-        return found
+        return reply
 
     def check_write_fails(self, through: str, w: int, *expected: str, deadline_ms: int | None = None) -> None:
         """Write through a node that cannot reach ``w`` replicas, and check that the write fails.
@@ -80,8 +80,8 @@ class Observer:
         Raises:
             LabFailed: The write did not fail with one of the ``expected`` error codes.
         """
-        act = partial(self._clients[through].put, self._refused_key, b"X", w=w, deadline_ms=deadline_ms)
-        self._run_request(f"put X --w {w}", through, act, *expected)
+        action = partial(self._clients[through].put, self._refused_key, b"X", w=w, deadline_ms=deadline_ms)
+        self._run_request(f"put X --w {w}", through, action, *expected)
 
     def check_tcp(self, source: str, target: str, expected: bool) -> None:
         """Check whether a TCP connection can be opened from the namespace of ``source`` to the node ``target``.
@@ -89,11 +89,11 @@ class Observer:
         Raises:
             LabFailed: The result differs from ``expected``.
         """
-        host = address_of(self._stage.network.names.index(target))
-        port = int(self._stage.node(target).client.rpartition(":")[2])
-        act = partial(probe.connects, self._stage.network, source, host, port)
+        host = address_of(self._cluster.network.names.index(target))
+        port = int(self._cluster.node(target).client.rpartition(":")[2])
+        action = partial(probe.connects, self._cluster.network, source, host, port)
         self._run_probe(
-            f"TCP {source} → {target}", act, expected, "connects", f"no answer in {probe.WAIT_SECONDS:.0f} s"
+            f"TCP {source} → {target}", action, expected, "connects", f"no answer in {probe.WAIT_SECONDS:.0f} s"
         )
 
     def check_udp(self, source: str, target: str, expected: bool) -> None:
@@ -102,20 +102,20 @@ class Observer:
         Raises:
             LabFailed: The result differs from ``expected``.
         """
-        host = address_of(self._stage.network.names.index(target))
-        act = partial(probe.arrives, self._stage.network, source, target, host)
-        self._run_probe(f"UDP {source} → {target}", act, expected, "arrives", "is lost")
+        host = address_of(self._cluster.network.names.index(target))
+        action = partial(probe.arrives, self._cluster.network, source, target, host)
+        self._run_probe(f"UDP {source} → {target}", action, expected, "arrives", "is lost")
 
     def wait_for_links(
-        self, state: str, ways: Sequence[LinkDirection], limit_seconds: float
+        self, state: str, directions: Sequence[LinkDirection], limit_seconds: float
     ) -> dict[LinkDirection, float]:
-        """Wait until each link in ``ways`` has been observed in ``state``, and return the seconds that each took.
+        """Wait until each link in ``directions`` has been observed in ``state``, and return the seconds that each took.
 
         Raises:
             LabFailed: A link did not reach the state within ``limit_seconds``.
         """
-        seen = self._stage.wait_for(state, ways, limit_seconds)
-        late = [f"{name} should see {other} {state}" for name, other in ways if (name, other) not in seen]
+        seen = self._cluster.wait_for(state, directions, limit_seconds)
+        late = [f"{name} should see {other} {state}" for name, other in directions if (name, other) not in seen]
         check(not late, f"{', '.join(late)} within {limit_seconds:.0f} s")
         return seen
 
@@ -125,22 +125,22 @@ class Observer:
         Raises:
             LabFailed: The link is down.
         """
-        check(self._stage.state((name, other)) != "down", f"the link from {name} to {other} should not be down")
+        check(self._cluster.state((name, other)) != "down", f"the link from {name} to {other} should not be down")
 
-    def _run_request(self, tried: str, through: str, act: Callable[[], Outcome], *expected: str) -> Outcome:
-        begun = perf_counter()
+    def _run_request(self, tried: str, through: str, action: Callable[[], Outcome], *expected: str) -> Outcome:
+        started_at = perf_counter()
         try:
-            outcome = act()
+            outcome = action()
         except ClientError as error:
             outcome = error
-        answer, ms = answer_text(outcome), (perf_counter() - begun) * 1000
+        answer, ms = answer_text(outcome), (perf_counter() - started_at) * 1000
         self._record(tried, through, answer, round(ms, 1))
         claim = f"{tried} through {through} should return {' or '.join(expected)}, but returned {answer}"
         check(verdict(outcome) in expected, claim)
         return outcome
 
-    def _run_probe(self, tried: str, act: Callable[[], bool], expected: bool, yes: str, no: str) -> None:
-        arrived = act()
+    def _run_probe(self, tried: str, action: Callable[[], bool], expected: bool, yes: str, no: str) -> None:
+        arrived = action()
         self._record(tried, "", yes if arrived else no, None)
         check(arrived == expected, f"{tried}: expected '{yes if expected else no}'")
 

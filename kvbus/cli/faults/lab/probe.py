@@ -41,13 +41,13 @@ def _arrived(code: int) -> bool:
     return code == 0
 
 
-def _main(act: str, host: str, port: int) -> None:
+def _main(action: str, host: str, port: int) -> None:
     try:
-        if act == "connect":
+        if action == "connect":
             socket.create_connection((host, port), WAIT_SECONDS).close()
             return
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as datagrams:
-            if act == "send":
+            if action == "send":
                 datagrams.sendto(b"probe", (host, port))
                 return
             datagrams.settimeout(WAIT_SECONDS)

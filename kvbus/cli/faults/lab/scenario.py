@@ -20,15 +20,17 @@ _BEFORE_DETECTION_MS = 600
 _ALL_REPLICAS = 3
 
 
-def run_scenario(stage: LabCluster, report: Report, announce: Callable[[str], None]) -> None:
+def run_scenario(cluster: LabCluster, report: Report, announce: Callable[[str], None]) -> None:
     """Run the scenario on a started cluster. Results go to ``report``, and each step's headline goes to ``announce``.
 
     Raises:
         LabFailed: A check failed.
     """
-    lone = stage.network.names[0]
-    with Observer(stage, report, _key_on(stage, lone, "cart"), _key_on(stage, lone, "demand")) as witness:
-        _Scenario(stage, witness, announce).run()
+    isolated = cluster.network.names[0]
+    with Observer(
+        cluster, report, _key_on(cluster, isolated, "cart"), _key_on(cluster, isolated, "demand")
+    ) as observer:
+        _Scenario(cluster, observer, announce).run()
 
 
 class _Scenario:
@@ -37,13 +39,13 @@ class _Scenario:
     ``lone`` is the isolated node, and ``far`` and ``third`` are the key's other owners.
     """
 
-    def __init__(self, stage: LabCluster, witness: Observer, announce: Callable[[str], None]) -> None:
-        self._network = stage.network
-        self._observer = witness
+    def __init__(self, cluster: LabCluster, observer: Observer, announce: Callable[[str], None]) -> None:
+        self._network = cluster.network
+        self._observer = observer
         self._announce = announce
-        names = stage.network.names
-        self._lone = names[0]
-        self._far, self._third = sorted(name for name in stage.replicas(witness.key) if name != self._lone)
+        names = cluster.network.names
+        self._isolated = names[0]
+        self._second, self._third = sorted(name for name in cluster.replicas(observer.key) if name != self._isolated)
         self._links = [(one, other) for one in names for other in names if one != other]
 
     def run(self) -> None:
@@ -54,41 +56,41 @@ class _Scenario:
 
     def _before_partition(self) -> None:
         self._begin("whole", "write an initial value")
-        self._observer.put(self._lone, b"old", "ok", ctx=None)
-        self._observer.check_tcp(self._lone, self._far, True)
+        self._observer.put(self._isolated, b"old", "ok", ctx=None)
+        self._observer.check_tcp(self._isolated, self._second, True)
 
     def _two_way_partition(self) -> None:
         """Isolate one node and write on both sides, before and after the network partition is detected."""
-        witness, names = self._observer, self._network.names
-        sides = f"{self._lone} | {','.join(names[1:])}"
-        seen = witness.get(self._far, [b"old"], "ok")
+        observer, names = self._observer, self._network.names
+        sides = f"{self._isolated} | {','.join(names[1:])}"
+        seen = observer.get(self._second, [b"old"], "ok")
         self._begin(sides, "write before the nodes detect the network partition")
         ways = parse_partition(sides, names)
         self._network.cut(ways)
-        begun = monotonic()
-        witness.put(self._lone, b"A", "degraded", ctx=seen.ctx)
+        started_at = monotonic()
+        observer.put(self._isolated, b"A", "degraded", ctx=seen.ctx)
         # This write normally times out. If this machine stalls, the node may detect the network partition first and
         # reply with no_quorum.
-        witness.check_write_fails(self._lone, 2, "timeout", "no_quorum", deadline_ms=_BEFORE_DETECTION_MS)
-        spent = monotonic() - begun
-        noticed = witness.wait_for_links("down", ways, _DETECTION_SECONDS)
-        witness.report.measure("cut_noticed", "both sides detect the network partition", spent + max(noticed.values()))
+        observer.check_write_fails(self._isolated, 2, "timeout", "no_quorum", deadline_ms=_BEFORE_DETECTION_MS)
+        spent = monotonic() - started_at
+        noticed = observer.wait_for_links("down", ways, _DETECTION_SECONDS)
+        observer.report.measure("cut_noticed", "both sides detect the network partition", spent + max(noticed.values()))
 
         self._begin(f"{sides}, noticed", "read and write on both sides")
-        witness.get(self._lone, [b"A"], "degraded")
-        witness.check_write_fails(self._lone, 2, "no_quorum")
-        witness.put(self._far, b"B", "ok", ctx=seen.ctx)
-        witness.get(self._far, [b"B"], "ok")
-        witness.check_write_fails(self._far, _ALL_REPLICAS, "no_quorum")
-        witness.check_tcp(self._lone, self._far, False)
-        witness.check_tcp(self._far, self._third, True)
+        observer.get(self._isolated, [b"A"], "degraded")
+        observer.check_write_fails(self._isolated, 2, "no_quorum")
+        observer.put(self._second, b"B", "ok", ctx=seen.ctx)
+        observer.get(self._second, [b"B"], "ok")
+        observer.check_write_fails(self._second, _ALL_REPLICAS, "no_quorum")
+        observer.check_tcp(self._isolated, self._second, False)
+        observer.check_tcp(self._second, self._third, True)
 
     def _healed(self) -> None:
         self._begin("healed", "both writes remain as siblings until a client replaces them")
         self._recover("recovered", "all links are up again after the heal")
-        found = self._observer.get(self._lone, [b"A", b"B"], "ok", r=_ALL_REPLICAS)
-        self._observer.put(self._third, b"A+B", "ok", ctx=found.ctx, w=_ALL_REPLICAS)
-        self._observer.get(self._far, [b"A+B"], "ok", r=_ALL_REPLICAS)
+        reply = self._observer.get(self._isolated, [b"A", b"B"], "ok", r=_ALL_REPLICAS)
+        self._observer.put(self._third, b"A+B", "ok", ctx=reply.ctx, w=_ALL_REPLICAS)
+        self._observer.get(self._second, [b"A+B"], "ok", r=_ALL_REPLICAS)
 
     def _one_way_partition(self) -> None:
         """Drop the traffic from one node to another, while a third node stays connected to both.
@@ -96,26 +98,30 @@ class _Scenario:
         A UDP probe shows that the reverse direction still works. TCP fails in both directions, because it needs
         acknowledgements to send data or to open a connection.
         """
-        witness, lone, far = self._observer, self._lone, self._far
-        way = f"{lone} -> {far}"
+        observer, isolated, second = self._observer, self._isolated, self._second
+        way = f"{isolated} -> {second}"
         self._begin(way, "UDP needs only one direction, but TCP needs both")
         self._network.cut(parse_partition(way, self._network.names))
-        noticed = witness.wait_for_links("down", [(lone, far), (far, lone)], _DETECTION_SECONDS)
-        witness.report.measure("one_way_noticed_by_receiver", f"{way}: detected by {far}", noticed[far, lone])
-        witness.report.measure("one_way_noticed_by_sender", f"{way}: detected by {lone}", noticed[lone, far])
-        witness.check_udp(lone, far, False)
-        witness.check_udp(far, lone, True)
-        witness.check_tcp(far, lone, False)
-        witness.put(lone, b"C", "ok", ctx=b"")
-        witness.get(far, [b"A+B", b"C"], "ok")
-        witness.check_write_fails(far, _ALL_REPLICAS, "no_quorum")
-        for name in (lone, far):
-            witness.check_link_not_down(self._third, name)
+        noticed = observer.wait_for_links("down", [(isolated, second), (second, isolated)], _DETECTION_SECONDS)
+        observer.report.measure(
+            "one_way_noticed_by_receiver", f"{way}: detected by {second}", noticed[second, isolated]
+        )
+        observer.report.measure(
+            "one_way_noticed_by_sender", f"{way}: detected by {isolated}", noticed[isolated, second]
+        )
+        observer.check_udp(isolated, second, False)
+        observer.check_udp(second, isolated, True)
+        observer.check_tcp(second, isolated, False)
+        observer.put(isolated, b"C", "ok", ctx=b"")
+        observer.get(second, [b"A+B", b"C"], "ok")
+        observer.check_write_fails(second, _ALL_REPLICAS, "no_quorum")
+        for name in (isolated, second):
+            observer.check_link_not_down(self._third, name)
         self._begin("healed again", "all replicas converge")
         self._recover("one_way_recovered", "all links are up again after the second heal")
-        found = witness.get(far, [b"A+B", b"C"], "ok", r=_ALL_REPLICAS)
-        witness.put(lone, b"D", "ok", ctx=found.ctx, w=_ALL_REPLICAS)
-        witness.get(self._third, [b"D"], "ok", r=_ALL_REPLICAS)
+        reply = observer.get(second, [b"A+B", b"C"], "ok", r=_ALL_REPLICAS)
+        observer.put(isolated, b"D", "ok", ctx=reply.ctx, w=_ALL_REPLICAS)
+        observer.get(self._third, [b"D"], "ok", r=_ALL_REPLICAS)
 
     def _recover(self, name: str, what: str) -> None:
         self._network.heal()
@@ -127,7 +133,7 @@ class _Scenario:
         self._announce(f"{network}: {headline}")
 
 
-def _key_on(stage: LabCluster, name: str, word: str) -> bytes:
+def _key_on(cluster: LabCluster, name: str, word: str) -> bytes:
     """Return the first of the keys ``word``, ``word-1``, … that has a replica on the node ``name``."""
     keys = (f"{word}-{number}".encode() if number else word.encode() for number in count())
-    return next(key for key in keys if name in stage.replicas(key))
+    return next(key for key in keys if name in cluster.replicas(key))

@@ -16,58 +16,58 @@ from kvbus.client.replies import Fields
 
 def cluster_view(monitor: Monitor) -> dict[str, object]:
     """Return the current state of the cluster."""
-    found = monitor.survey()
-    report = status_report(found)
-    names = [str(node["name"]) for node in cast("Sequence[Fields]", found.topology["nodes"])]
-    owners = cast("Sequence[Sequence[int]]", found.topology["owners"])
-    responding = {name: each for name, each in found.reports.items() if each.stats}
+    survey = monitor.survey()
+    report = status_report(survey)
+    names = [str(node["name"]) for node in cast("Sequence[Fields]", survey.topology["nodes"])]
+    owners = cast("Sequence[Sequence[int]]", survey.topology["owners"])
+    responding = {name: each for name, each in survey.reports.items() if each.stats}
     lost = lost_links({name: each.members for name, each in responding.items()})
-    leaving = [node.name for node in found.members if node.is_leaving]
-    groups = cast("Mapping[str, int]", found.topology.get("raft_groups", {}))
-    leaders = raft_leaders(found)
+    leaving = [node.name for node in survey.members if node.is_leaving]
+    groups = cast("Mapping[str, int]", survey.topology.get("raft_groups", {}))
+    leaders = raft_leaders(survey)
     run = len(owners) // max(groups.values(), default=len(owners))
     return report | {
         "nodes": [
             {
                 **described,
-                "state": node_state(node, found.reports[node.name]),
+                "state": node_state(node, survey.reports[node.name]),
                 "ops_per_second": monitor.windows[node.name].per_second("answered_total"),
                 "p50_ms": monitor.windows[node.name].latency_ms(0.5),
                 "p99_ms": monitor.windows[node.name].latency_ms(0.99),
             }
-            for node, described in zip(found.members, cast("Sequence[Fields]", report["nodes"]), strict=True)
+            for node, described in zip(survey.members, cast("Sequence[Fields]", report["nodes"]), strict=True)
         ],
-        "keyspaces": _keyspaces(found, cast("Mapping[str, Fields]", report["keyspaces"])),
+        "keyspaces": _keyspaces(survey, cast("Mapping[str, Fields]", report["keyspaces"])),
         "owners": [[names[index] for index in row] for row in owners],
-        "moves": [(partition, names[target]) for partition, _, target in moving_replicas(found.topology)],
-        "rebalancing": Progress.of(found.topology).text(leaving, [each.stats for each in responding.values()]),
+        "moves": [(partition, names[target]) for partition, _, target in moving_replicas(survey.topology)],
+        "rebalancing": Progress.of(survey.topology).text(leaving, [each.stats for each in responding.values()]),
         "group_leaders": leaders[::run],
         "broken_links": [(name, other) for name, others in lost.items() for other in others],
         "findings": [
-            *(each._asdict() for each in findings(found)),
-            *({"about": "clock", "message": warning} for warning in clock_warnings(found)),
+            *(each._asdict() for each in findings(survey)),
+            *({"about": "clock", "message": warning} for warning in clock_warnings(survey)),
         ],
         "accepts_faults": bool(monitor.accept_faults),
     }
 
 
-def raft_leaders(found: Survey) -> list[str | None]:
+def raft_leaders(survey: Survey) -> list[str | None]:
     """Return the name of each partition's Raft leader. The list is empty if the cluster has no Raft groups.
 
     Only a node's report about itself counts, because the others keep naming a dead leader until an election.
     """
-    leaders: list[str | None] = [None] * len(cast("Sequence[object]", found.topology.get("leaders", ())))
-    for name, report in found.reports.items() if leaders else ():
+    leaders: list[str | None] = [None] * len(cast("Sequence[object]", survey.topology.get("leaders", ())))
+    for name, report in survey.reports.items() if leaders else ():
         for partition, index in enumerate(cast("Sequence[int | None]", report.topology.get("leaders", ()))):
             if index is not None and cast("Sequence[Fields]", report.topology["nodes"])[index]["name"] == name:
                 leaders[partition] = name
     return leaders
 
 
-def _keyspaces(found: Survey, settings: Mapping[str, Fields]) -> list[Fields]:
-    owners = cast("Sequence[Sequence[int]]", found.topology["owners"])
-    replicas = replica_set(owners[0], cast("Sequence[Fields]", found.topology["nodes"]))
+def _keyspaces(survey: Survey, settings: Mapping[str, Fields]) -> list[Fields]:
+    owners = cast("Sequence[Sequence[int]]", survey.topology["owners"])
+    replicas = replica_set(owners[0], cast("Sequence[Fields]", survey.topology["nodes"]))
     return [
-        {**each, "name": name, "guarantees": guarantees(each, keyspace_capabilities(found.hello, name), replicas)}
+        {**each, "name": name, "guarantees": guarantees(each, keyspace_capabilities(survey.hello, name), replicas)}
         for name, each in settings.items()
     ]

@@ -53,7 +53,7 @@ def ui(
                 f"--listen {address} would send the token and your data unencrypted to other machines; "
                 "use an SSH tunnel to a loopback address, or accept the risk with --insecure"
             )
-        with connected(folder, connect, DEFAULT_KEYSPACE) as link:
-            monitor = Monitor(link, _POLL_DEADLINE_MS)
+        with connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+            monitor = Monitor(connection, _POLL_DEADLINE_MS)
         with listeners.listen(address, "--listen") as listener:
             run_until_signal(serve)

@@ -16,26 +16,26 @@ from kvbus.gateway.http.operation import Call
 from kvbus.gateway.http.responses import json_content
 
 
-async def key_view(call: Call, found: Survey) -> dict[str, object]:
+async def key_view(call: Call, survey: Survey) -> dict[str, object]:
     """Read a key and describe it. A key that does not exist has no values."""
     keyspace, key = call.arguments["keyspace"], call.arguments["key"]
     settings = await call.user.keyspace(keyspace)
-    mode, nodes = str(settings["mode"]), node_views(found.topology, "")
+    mode, nodes = str(settings["mode"]), node_views(survey.topology, "")
     reply = await call.user.client.get(
         key, keyspace=keyspace, with_ttl=True, any_type=bool(settings.get("typed")), explain=mode == "ap"
     )
 
-    owners = cast("Sequence[Sequence[int]]", found.topology["owners"])
+    owners = cast("Sequence[Sequence[int]]", survey.topology["owners"])
     partition = key_partition(keyspace, str(settings.get("placement", "keys")), key, partition_shift(len(owners)))
     # A Raft group is stored on the owners of its first partition.
-    groups = cast("Mapping[str, int]", found.topology.get("raft_groups", {})).get(keyspace, len(owners))
+    groups = cast("Mapping[str, int]", survey.topology.get("raft_groups", {})).get(keyspace, len(owners))
     row = owners[partition - partition % (len(owners) // groups)]
     # The keyspace may be newer than the survey.
-    is_known = keyspace in cast("Fields", found.hello["keyspaces"])
+    is_known = keyspace in cast("Fields", survey.hello["keyspaces"])
     names = [nodes[index].name for index in row][
-        : keyspace_capabilities(found.hello, keyspace).replicas if is_known else None
+        : keyspace_capabilities(survey.hello, keyspace).replicas if is_known else None
     ]
-    leaders = raft_leaders(found) if reply.rev is not None else []
+    leaders = raft_leaders(survey) if reply.rev is not None else []
     explained = cast("Sequence[Fields]", reply.explain["replicas"]) if reply.explain else ()
     roles = {str(each["node"]): each["state"] for each in explained}
     if leaders:

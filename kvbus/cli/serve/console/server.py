@@ -39,7 +39,7 @@ _POLICY = (
 _MEDIA_TYPES = {".css": "text/css", ".html": "text/html", ".js": "text/javascript", ".svg": "image/svg+xml"}
 # A browser cannot put the keys "." and ".." into a path, so the console passes every key in the query string.
 _KEY_PATH = "/console/key/{keyspace}"
-_KEY = keys.KEY._replace(place="query")
+_KEY = keys.KEY._replace(location="query")
 _SIDES = Parameter("sides", "query", NAME, "The sides, as for kvbus partition.", is_required=True)
 
 

@@ -25,8 +25,8 @@ _MARGIN_SECONDS = 0.3
 def top(folder: FolderOption = None, connect: ConnectOption = None) -> None:
     """Show live throughput, latency, node status and repairs. Press q to quit."""
     with report_errors(Output.TABLE):
-        with connected(folder, connect, DEFAULT_KEYSPACE) as link:
-            monitor = Monitor(link, _DEADLINE_MS)
+        with connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+            monitor = Monitor(connection, _DEADLINE_MS)
         with suppress(KeyboardInterrupt):
             asyncio.run(_show(monitor))
 
@@ -54,9 +54,9 @@ async def _show(monitor: Monitor) -> None:
 def _render(monitor: Monitor) -> RenderableType:
     from kvbus.cli.status.top.screen import frame
 
-    found = monitor.survey()
-    views = {name: report.members for name, report in found.reports.items() if report.members}
-    return frame(monitor.cluster, found.members, monitor.windows, views, Progress.of(found.topology))
+    survey = monitor.survey()
+    views = {name: report.members for name, report in survey.reports.items() if report.members}
+    return frame(monitor.cluster, survey.members, monitor.windows, views, Progress.of(survey.topology))
 
 
 @contextmanager

@@ -23,17 +23,17 @@ _FULL = 0.7
 def frame(
     cluster: str,
     nodes: Sequence[NodeView],
-    figures: Mapping[str, StatsWindow],
+    windows: Mapping[str, StatsWindow],
     views: Mapping[str, Sequence[NodeView]] | None = None,
     progress: Progress = NO_REBALANCING,
 ) -> RenderableType:
     """Render the screen once.
 
-    ``nodes`` lists the members, each with the status that most nodes report for it. ``figures`` maps each node's name
+    ``nodes`` lists the members, each with the status that most nodes report for it. ``windows`` maps each node's name
     to its statistics, and ``views`` maps it to that node's view of the members. ``progress`` describes the rebalancing.
     """
-    states = {node.name: _state(node, figures[node.name]) for node in nodes}
-    up = sum(node.status == "up" and bool(figures[node.name].stats) for node in nodes)
+    states = {node.name: _state(node, windows[node.name]) for node in nodes}
+    up = sum(node.status == "up" and bool(windows[node.name].stats) for node in nodes)
     head = Text.assemble(
         ("kvbus top", "bold"),
         f"   cluster {cluster}   ",
@@ -43,17 +43,17 @@ def frame(
     for heading in ("node", "state", "ops/s", "p50 ms", "p99 ms", "busy", "records", "hints", "repairs/s"):
         table.add_column(heading, justify="left" if heading in ("node", "state") else "right", no_wrap=True)
     for node in nodes:
-        window = figures[node.name]
+        window = windows[node.name]
         state, style = states[node.name]
         table.add_row(
             Text(node.name, style if style == _BAD else ""), Text(state, style), *_cells(window, node.is_witness)
         )
     # The notes come first, so that a short terminal does not hide them.
-    notes = [*_lost_link_notes(nodes, views or {}), *_notes(nodes, figures)]
-    if said := progress.text(
-        [node.name for node in nodes if node.is_leaving], [each.stats for each in figures.values()]
+    notes = [*_lost_link_notes(nodes, views or {}), *_notes(nodes, windows)]
+    if message := progress.text(
+        [node.name for node in nodes if node.is_leaving], [each.stats for each in windows.values()]
     ):
-        notes.append(Text(f"{said}.", _BUSY))
+        notes.append(Text(f"{message}.", _BUSY))
     return Group(head, "", *notes, *([""] if notes else []), table)
 
 
@@ -86,27 +86,27 @@ def _lost_link_notes(nodes: Sequence[NodeView], views: Mapping[str, Sequence[Nod
     return [Text(f"{name} has no link to {names(others)}.", _BUSY) for name, others in lost.items()]
 
 
-def _notes(nodes: Sequence[NodeView], figures: Mapping[str, StatsWindow]) -> list[RenderableType]:
+def _notes(nodes: Sequence[NodeView], windows: Mapping[str, StatsWindow]) -> list[RenderableType]:
     """Describe unavailable nodes, high disk usage, pending hints and repairs."""
     notes: list[RenderableType] = []
     repaired: list[str] = []
     for node in nodes:
-        mine, hints = figures[node.name], f"ap_pending_hints_for_{node.name}"
-        if said := absence(node, bool(mine.stats)):
-            notes.append(Text(f"{said}.", _BAD))
-        if (disk := disk_utilisation(mine.stats)) >= _FULL:
+        node_window, hints = windows[node.name], f"ap_pending_hints_for_{node.name}"
+        if message := absence(node, bool(node_window.stats)):
+            notes.append(Text(f"{message}.", _BAD))
+        if (disk := disk_utilisation(node_window.stats)) >= _FULL:
             notes.append(Text(f"{node.name} uses {disk:.0%} of its available disk space.", _BUSY))
-        keepers = {name: count for name, window in figures.items() if (count := window.stats.get(hints, 0))}
-        if keepers:
-            waiting = f"Up to {sum(keepers.values()):,} keys wait for {node.name}"
-            notes.append(Text(f"{waiting}; {names(list(keepers))} will send them when it is back.", _BUSY))
-        if mine.stats.get("ap_filling"):
+        hint_holders = {name: count for name, window in windows.items() if (count := window.stats.get(hints, 0))}
+        if hint_holders:
+            waiting = f"Up to {sum(hint_holders.values()):,} keys wait for {node.name}"
+            notes.append(Text(f"{waiting}; {names(list(hint_holders))} will send them when it is back.", _BUSY))
+        if node_window.stats.get("ap_filling"):
             notes.append(Text(f"{node.name} has a new data directory and is rebuilding from the other owners.", _BUSY))
-        if mine.was_nonzero("ap_filling") or (
-            mine.stats and any(window.was_nonzero(hints) for window in figures.values())
+        if node_window.was_nonzero("ap_filling") or (
+            node_window.stats and any(window.was_nonzero(hints) for window in windows.values())
         ):
             repaired.append(node.name)
-    sent = {name: count for name, window in figures.items() if [name] != repaired and (count := window.increase(_SENT))}
+    sent = {name: count for name, window in windows.items() if [name] != repaired and (count := window.increase(_SENT))}
     if sent:
         whom = f"Repairing {names(repaired)}" if repaired else "Repairing"
         records = f"{sum(sent.values()):,} missing records in the last {WINDOW_SECONDS:.0f} s"

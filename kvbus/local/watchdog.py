@@ -1,4 +1,4 @@
-"""A watchdog that cleans up a temporary cluster if its owner dies: ``python -m kvbus.local.keeper FOLDER``.
+"""A watchdog that cleans up a temporary cluster if its owner dies: ``python -m kvbus.local.watchdog FOLDER``.
 
 The owner is the process that created the cluster. For each node that it starts, the owner writes a line with the PID
 and the configuration file to the watchdog's pipe. The owner writes ``done`` when it has finished. If the owner dies,
@@ -25,7 +25,7 @@ class Watchdog:
     def __init__(self, folder: Path) -> None:
         reading, self._pipe = os.pipe()
         self._process = subprocess.Popen(
-            module_command("kvbus.local.keeper", str(folder)),
+            module_command("kvbus.local.watchdog", str(folder)),
             env=module_environment(),
             stdin=reading,
             stdout=subprocess.DEVNULL,
