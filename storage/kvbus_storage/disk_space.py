@@ -23,7 +23,7 @@ _PROBE_NAME = "space.tmp"
 _PROBE_BYTES = 1 << 20
 
 
-def is_lack_of_space(error: OSError) -> bool:
+def is_out_of_space(error: OSError) -> bool:
     """Return whether ``error`` means that disk space or file descriptors are exhausted."""
     return error.errno in _FULL or error.errno in _NO_FILES
 
@@ -47,13 +47,13 @@ def has_space(disk: Disk) -> bool:
         disk.remove(_PROBE_NAME)
         return False
     except OSError as error:
-        if is_lack_of_space(error):
+        if is_out_of_space(error):
             return False
         raise
     try:
         file.append(bytes(_PROBE_BYTES))
     except OSError as error:
-        if is_lack_of_space(error):
+        if is_out_of_space(error):
             return False
         raise
     finally:

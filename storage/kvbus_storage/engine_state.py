@@ -14,13 +14,13 @@ from types import TracebackType
 
 from kvbus.core.types import Lsn
 from kvbus.errors import ReadOnly, ShuttingDown
-from kvbus_storage.disk_space import is_lack_of_space, space_error_message
+from kvbus_storage.disk_space import is_out_of_space, space_error_message
 from kvbus_storage.options import EngineOptions
 
 logger = logging.getLogger(__name__)
 
 _PROBE_SECONDS = 1.0
-_STALLED = (
+_STALL_MESSAGE = (
     "too much data is waiting to be flushed: the storage worker is blocked or keeps exiting, see the node's log; "
     "writes will resume automatically when it has caught up"
 )
@@ -32,20 +32,20 @@ class StopOnError:
     It is a class because a generator-based context manager would add several times as much overhead to each commit.
     """
 
-    __slots__ = ("_engine",)
+    __slots__ = ("_state",)
 
-    def __init__(self, engine: EngineState) -> None:
-        self._engine = engine
+    def __init__(self, state: EngineState) -> None:
+        self._state = state
 
     def __enter__(self) -> None:
         """Do nothing on entry."""
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Stop the engine if the block raised ``OSError``. The exception propagates."""
         if isinstance(error, OSError):
-            self._engine.stop(error)
+            self._state.stop(error)
 
 
 class EngineState:
@@ -53,17 +53,17 @@ class EngineState:
 
     __slots__ = (
         "_clock",
-        "_commits",
+        "_commit_count",
+        "_disk_full_message",
         "_failed_batches",
         "_failure",
-        "_full",
         "_last_sync_s",
         "_on_sync",
         "_options",
         "_probe_at",
-        "_stalled",
+        "_stall_message",
+        "_sync_count",
         "_synced_at",
-        "_syncs",
         "applied_lsn",
         "last_lsn",
         "read_only",
@@ -96,11 +96,11 @@ class EngineState:
         self.running = True
         self.read_only = False
         # The error messages for a full disk and for a write stall. Each is empty unless its condition holds.
-        self._full = self._stalled = ""
+        self._disk_full_message = self._stall_message = ""
         self._failure: OSError | None = None
         self._synced_at = clock()
         self._probe_at = self._last_sync_s = 0.0
-        self._syncs = self._commits = self._failed_batches = 0
+        self._sync_count = self._commit_count = self._failed_batches = 0
 
     @property
     def durable_lsn(self) -> Lsn:
@@ -122,7 +122,7 @@ class EngineState:
 
     def read_only_error(self) -> ReadOnly:
         """Return the error for a write to a read-only engine."""
-        return ReadOnly(self._full or self._stalled)
+        return ReadOnly(self._disk_full_message or self._stall_message)
 
     def raise_not_running(self) -> None:
         """Raise the error for a call to an engine that is not running.
@@ -141,10 +141,10 @@ class EngineState:
 
         Writes are rejected during a stall, because unflushed memtables use too much memory.
         """
-        if is_stalled and not self._stalled:
-            logger.error("the engine is read-only from LSN %d on: %s", self.applied_lsn, _STALLED)
-        self._stalled = _STALLED if is_stalled else ""
-        self.read_only = bool(self._full or self._stalled)
+        if is_stalled and not self._stall_message:
+            logger.error("the engine is read-only from LSN %d on: %s", self.applied_lsn, _STALL_MESSAGE)
+        self._stall_message = _STALL_MESSAGE if is_stalled else ""
+        self.read_only = bool(self._disk_full_message or self._stall_message)
 
     def handle_write_error(self, error: OSError) -> None:
         """Make the engine read-only if ``error`` means that the disk is full.
@@ -152,12 +152,12 @@ class EngineState:
         Raises:
             OSError: ``error`` has another cause. The engine has stopped.
         """
-        if not is_lack_of_space(error):
+        if not is_out_of_space(error):
             self.stop(error)
             raise error
-        if not self._full:
+        if not self._disk_full_message:
             logger.error("the engine is read-only from LSN %d on: %s", self.last_lsn, error)
-        self._full = space_error_message(error)
+        self._disk_full_message = space_error_message(error)
         self.read_only = True
         self._probe_at = self._clock() + _PROBE_SECONDS
 
@@ -166,12 +166,12 @@ class EngineState:
 
         The check runs at most once per second. Rejected writes are not retried.
         """
-        if not self._full or self._clock() < self._probe_at:
+        if not self._disk_full_message or self._clock() < self._probe_at:
             return
         self._probe_at = self._clock() + _PROBE_SECONDS
         if has_space():
-            self._full = ""
-            self.read_only = bool(self._stalled)
+            self._disk_full_message = ""
+            self.read_only = bool(self._stall_message)
             logger.warning("the disk has free space again")
 
     def stop(self, error: OSError) -> None:
@@ -196,17 +196,17 @@ class EngineState:
         Raises:
             OSError: The fsync failed. This is fatal, because it is unknown which batches are durable.
         """
-        begun = self._clock()
+        started_at = self._clock()
         with self.stopping_on_error():
             sync()
-        self.record_sync(begun)
+        self.record_sync(started_at)
 
-    def record_sync(self, begun: float) -> None:
-        """Record that an fsync has made all written batches durable. ``begun`` is the fsync's start time."""
+    def record_sync(self, started_at: float) -> None:
+        """Record that an fsync has made all written batches durable. ``started_at`` is the fsync's start time."""
         self.synced_lsn = self.last_lsn
         self._synced_at = self._clock()
-        self._last_sync_s = self._synced_at - begun
-        self._syncs += 1
+        self._last_sync_s = self._synced_at - started_at
+        self._sync_count += 1
         if self._on_sync is not None:
             self._on_sync(self._last_sync_s)
 
@@ -217,8 +217,8 @@ class EngineState:
             "durable_lsn": self.durable_lsn,
             "synced_lsn": self.synced_lsn,
             "queued_batches": self.applied_lsn - self.last_lsn,
-            "commits": self._commits,
-            "syncs": self._syncs,
+            "commits": self._commit_count,
+            "syncs": self._sync_count,
             "synced_batches": self.synced_lsn - self.recovered_lsn,
             "last_sync_us": round(self._last_sync_s * 1e6),
             "failed_batches": self._failed_batches,

@@ -17,15 +17,15 @@ Log = TypeVar("Log", bound=EngineState)
 class LoggedEngine(Generic[Log]):
     """An engine that writes through ``_log``."""
 
-    __slots__ = ("_log", "_raft")
+    __slots__ = ("_log", "_raft_log")
 
     _log: Log
-    _raft: SegmentRaftLog
+    _raft_log: SegmentRaftLog
 
     @property
     def raft_log(self) -> SegmentRaftLog:
         """The Raft groups' logs, which are stored alongside the data."""
-        return self._raft
+        return self._raft_log
 
     @property
     def read_only(self) -> bool:

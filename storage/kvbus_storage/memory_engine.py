@@ -21,7 +21,7 @@ from kvbus_storage.log.recovery import LogTail, read_base, recover_log
 from kvbus_storage.log.rewrite import rewrite_log
 from kvbus_storage.logged_engine import LoggedEngine
 from kvbus_storage.lsm.levels import Levels
-from kvbus_storage.lsm.view import iterate_all
+from kvbus_storage.lsm.snapshot import iterate_all
 from kvbus_storage.memory_snapshot import MemorySnapshot
 from kvbus_storage.memtable import Memtable, Undo
 from kvbus_storage.options import EngineOptions
@@ -57,25 +57,25 @@ def open_engine(
     tail = recover_log(disk, read_base(disk), replay.apply_record)
     replay.raft.lost_votes = tail.lost_votes
     # Save the recovered LSN first, because a rewrite assigns further LSNs.
-    table, recovered_lsn = replay.table, tail.last_lsn
-    if tail.log_bytes > max(options.rewrite_ratio * table.data_bytes, options.segment_bytes) and len(table):
-        tail = rewrite_log(disk, tail, table.items(), replay.raft.records(), options=options)
+    memtable, recovered_lsn = replay.memtable, tail.last_lsn
+    if tail.log_bytes > max(options.rewrite_ratio * memtable.data_bytes, options.segment_bytes) and len(memtable):
+        tail = rewrite_log(disk, tail, memtable.items(), replay.raft.records(), options=options)
     logger.info(
         "recovered %d keys up to LSN %d from %d bytes in %d segments",
-        len(table),
+        len(memtable),
         tail.last_lsn,
         tail.log_bytes,
         tail.segment_count,
     )
     return MemoryEngine(
-        disk, options, table, replay.raft, tail, recovered_lsn=recovered_lsn, clock=clock, on_sync=on_sync
+        disk, options, memtable, replay.raft, tail, recovered_lsn=recovered_lsn, clock=clock, on_sync=on_sync
     )
 
 
 class MemoryEngine(LoggedEngine[CommitLog]):
     """The in-memory implementation of :class:`~kvbus.ports.engine.Engine`. Use :func:`open_engine` to create one."""
 
-    __slots__ = ("_options", "_recovered_lsn", "_table")
+    __slots__ = ("_memtable", "_options", "_recovered_lsn")
 
     has_slow_range_deletions = True
     """See :meth:`kvbus.ports.engine.Engine.drop_range`."""
@@ -84,7 +84,7 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         self,
         disk: Disk,
         options: EngineOptions,
-        table: Memtable,
+        memtable: Memtable,
         raft: RecoveredRaft,
         tail: LogTail,
         *,
@@ -93,11 +93,11 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         on_sync: Callable[[float], None] | None,
     ) -> None:
         self._options = options
-        self._table = table
-        table.index_new_keys()
+        self._memtable = memtable
+        memtable.index_new_keys()
         self._recovered_lsn = recovered_lsn
         self._log = CommitLog(disk, options, tail, clock=clock, on_sync=on_sync)
-        self._raft = SegmentRaftLog(self._log, raft, store=self._store)
+        self._raft_log = SegmentRaftLog(self._log, raft, store=self._store)
 
     @property
     def recovered_lsn(self) -> Lsn:
@@ -108,13 +108,13 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         """Return the record at ``key``, or None."""
         if not self._log.running:
             self._log.raise_not_running()
-        return self._table.get(key)
+        return self._memtable.get(key)
 
     def multi_get(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the records at ``keys`` in order, with None for each missing key."""
         if not self._log.running:
             self._log.raise_not_running()
-        return self._table.multi_get(keys)
+        return self._memtable.multi_get(keys)
 
     def explain(self, key: bytes) -> ReadPath:
         """Return the read path of ``key``, which consists only of the memtable."""
@@ -131,37 +131,37 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         log = self._log
         if not log.running or log.read_only:
             log.check_writable()
-        undo = self._table.put(keys, records, previous)
+        undo = self._memtable.put(keys, records, previous)
         return log.add(Kind.RECORD, encode_batch(keys, records) if encoded is None else encoded, undo)
 
     def purge(self, keys: Sequence[bytes]) -> Lsn:
         """Delete ``keys`` and queue the deletion for the log."""
         self._log.check_writable()
-        undo = self._table.delete(keys)
+        undo = self._memtable.delete(keys)
         return self._log.add(Kind.PURGE, encode_keys(keys), undo)
 
     def commit(self) -> Lsn:
         """Write all queued batches, fsync if the durability setting requires it, and return ``durable_lsn``."""
-        self._table.index_new_keys()
+        self._memtable.index_new_keys()
         return self._log.commit()
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield ``(key, record)`` with ``start <= key < end`` in key order, as of the call."""
         if not self._log.running:
             self._log.raise_not_running()
-        return self._table.scan(start, end)
+        return self._memtable.scan(start, end)
 
     def iterate(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """Yield ``(key, record)`` with ``start <= key < end``. The next write or commit invalidates the iterator."""
         if not self._log.running:
             self._log.raise_not_running()
-        return iterate_all([self._table], Levels(), start, end, reverse=reverse)
+        return iterate_all([self._memtable], Levels(), start, end, reverse=reverse)
 
     def snapshot(self) -> MemorySnapshot:
         """Return a point-in-time snapshot. Until it is closed, it keeps the old record of each key that changes."""
         if not self._log.running:
             self._log.raise_not_running()
-        return MemorySnapshot(self._log.applied_lsn, self._table)
+        return MemorySnapshot(self._log.applied_lsn, self._memtable)
 
     def drop_range(self, start: bytes, end: bytes) -> Lsn:
         """Delete all keys with ``start <= key < end``, and commit. The ``sync`` setting decides when to fsync."""
@@ -169,7 +169,7 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         self.commit()
         lsn = self._log.add(Kind.DROP_RANGE, encode_keys((start, end)), do_nothing)
         self.commit()
-        self._table = self._table.without(start, end)
+        self._memtable = self._memtable.without(start, end)
         return lsn
 
     @property
@@ -205,26 +205,26 @@ class MemoryEngine(LoggedEngine[CommitLog]):
 
     def stats(self) -> dict[str, int]:
         """Return gauges and counters. Times are in microseconds, and ``read_only`` is 0 or 1."""
-        found = {
-            "keys": len(self._table),
-            "memtable_bytes": self._table.data_bytes,
-            "memory_bytes": self._table.memory_bytes,
+        stats = {
+            "keys": len(self._memtable),
+            "memtable_bytes": self._memtable.data_bytes,
+            "memory_bytes": self._memtable.memory_bytes,
         }
-        return found | self._log.stats()
+        return stats | self._log.stats()
 
     def close(self) -> None:
         """Commit, seal the log and close its files. Further calls are rejected, but closing is idempotent."""
         self._log.close()
 
     def _store(self, keys: Sequence[bytes], records: Sequence[bytes]) -> Undo:
-        return self._table.put(keys, records)
+        return self._memtable.put(keys, records)
 
 
 class _Replay:
     """Rebuilds the memtable from the log."""
 
     def __init__(self) -> None:
-        self.table = Memtable()
+        self.memtable = Memtable()
         self.raft = RecoveredRaft({})
 
     def apply_record(self, record: LogRecord, segment: int) -> None:
@@ -234,11 +234,11 @@ class _Replay:
             FormatError: The payload does not match the record type.
         """
         if record.kind == Kind.RECORD:
-            self.table.put(*decode_batch(record.payload))
+            self.memtable.put(*decode_batch(record.payload))
         elif record.kind == Kind.APPLIED:
-            self.table.put(*decode_applied(record.payload).batch)
+            self.memtable.put(*decode_applied(record.payload).batch)
         elif record.kind == Kind.PURGE:
-            self.table.delete(decode_keys(record.payload))
+            self.memtable.delete(decode_keys(record.payload))
         elif record.kind == Kind.DROP_RANGE:
-            self.table = self.table.without(*decode_range(record.payload))
+            self.memtable = self.memtable.without(*decode_range(record.payload))
         self.raft.replay(record, segment)

@@ -9,9 +9,9 @@ from itertools import islice, repeat, starmap
 from operator import countOf
 
 from kvbus_storage.sorted_keys import SortedKeys
-from kvbus_storage.tombstone import REMOVED
+from kvbus_storage.tombstone import TOMBSTONE
 
-_HOT_SHARE = 16
+_HOT_DIVISOR = 16
 _ENTRY_BYTES = 144
 """Python's overhead per entry, which consists of two bytes object headers and a dict slot."""
 
@@ -38,7 +38,7 @@ class Memtable:
     keys that a write, a deletion or a rollback is about to change.
     """
 
-    __slots__ = ("_data_bytes", "_records", "_replaced", "_sorted", "before_change", "get", "removals")
+    __slots__ = ("_data_bytes", "_overwrites", "_records", "_sorted", "before_change", "get", "tombstones")
 
     get: Callable[[bytes], bytes | None]
 
@@ -46,10 +46,10 @@ class Memtable:
         self._records: dict[bytes, bytes] = {} if records is None else records
         self.get = self._records.get
         # An upper bound on the number of tombstones.
-        self.removals = countOf(self._records.values(), REMOVED)
+        self.tombstones = countOf(self._records.values(), TOMBSTONE)
         self._sorted = SortedKeys()
         self._data_bytes = sum(map(len, self._records)) + sum(map(len, self._records.values()))
-        self._replaced = 0
+        self._overwrites = 0
         self.before_change: list[Callable[[Sequence[bytes]], None]] = []
 
     def __len__(self) -> int:
@@ -68,15 +68,15 @@ class Memtable:
     @property
     def is_hot(self) -> bool:
         """Whether the memtable has had at least one overwrite per 16 keys since it was created."""
-        return self._replaced * _HOT_SHARE >= len(self._records)
+        return self._overwrites * _HOT_DIVISOR >= len(self._records)
 
     def multi_get(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return a record, REMOVED or None for each of ``keys``, in order."""
         return list(map(self._records.get, keys))
 
-    def look_up(self, keys: Sequence[bytes], below: Iterable[bytes | None]) -> Iterator[bytes | None]:
-        """Yield the entry for each of ``keys``. If ``keys[i]`` has no entry, yield item i of ``below`` instead."""
-        return map(self._records.get, keys, below)
+    def look_up(self, keys: Sequence[bytes], older: Iterable[bytes | None]) -> Iterator[bytes | None]:
+        """Yield the entry for each of ``keys``. If ``keys[i]`` has no entry, yield item i of ``older`` instead."""
+        return map(self._records.get, keys, older)
 
     def contains_none_of(self, keys: Iterable[bytes]) -> bool:
         """Return whether none of ``keys`` has an entry."""
@@ -91,15 +91,15 @@ class Memtable:
         self._data_bytes += size_bytes
         return size_bytes + _ENTRY_BYTES
 
-    def add_all(self, found: Mapping[bytes, bytes], most_bytes: int) -> bool:
-        """Store all records in ``found``, and return whether they were stored.
+    def add_all(self, records: Mapping[bytes, bytes], max_bytes: int) -> bool:
+        """Store all ``records``, and return whether they were stored.
 
-        Nothing is stored if they exceed ``most_bytes`` or if any of their keys already has an entry.
+        Nothing is stored if they exceed ``max_bytes`` or if any of their keys already has an entry.
         """
-        size_bytes = sum(map(len, found)) + sum(map(len, found.values()))
-        if size_bytes > most_bytes or not self._records.keys().isdisjoint(found):
+        size_bytes = sum(map(len, records)) + sum(map(len, records.values()))
+        if size_bytes > max_bytes or not self._records.keys().isdisjoint(records):
             return False
-        self._records.update(found)
+        self._records.update(records)
         self._data_bytes += size_bytes
         return True
 
@@ -116,29 +116,29 @@ class Memtable:
         if len(keys) != len(records):
             raise ValueError(f"{len(keys)} keys, {len(records)} records")
         if self.before_change:
-            self._announce(keys)
+            self._notify_before_change(keys)
         if len(keys) == 1:
             return self._put_one(keys, records)
         if previous is None:
             previous = self.multi_get(keys)
-        known = len(self._records)
+        size_before = len(self._records)
         self._records.update(zip(keys, records, strict=True))
-        grown = len(self._records) - known
-        if grown < len(keys) and len(set(keys)) < len(keys):
+        new_keys = len(self._records) - size_before
+        if new_keys < len(keys) and len(set(keys)) < len(keys):
             last = dict(zip(keys, records, strict=True))
             first = dict(zip(keys, previous, strict=True))
             keys, records, previous = list(last), list(last.values()), list(first.values())
         self._data_bytes += sum(map(len, records))
-        if grown == len(keys):
+        if new_keys == len(keys):
             self._data_bytes += sum(map(len, keys))
         else:
-            self._replaced += len(keys) - grown
+            self._overwrites += len(keys) - new_keys
             self._data_bytes -= sum(map(len, filter(None, previous)))
-            if grown:
+            if new_keys:
                 self._data_bytes += sum([len(key) for key, old in zip(keys, previous, strict=True) if old is None])
         return Undo(self, keys, previous)
 
-    def _announce(self, keys: Sequence[bytes]) -> None:
+    def _notify_before_change(self, keys: Sequence[bytes]) -> None:
         for callback in self.before_change:
             callback(keys)
 
@@ -151,12 +151,12 @@ class Memtable:
             self._data_bytes += len(key) + len(record)
         else:
             self._data_bytes += len(record) - len(previous)
-            self._replaced += 1
+            self._overwrites += 1
         return Undo(self, keys, (previous,))
 
     def delete(self, keys: Sequence[bytes]) -> Undo:
         """Delete ``keys`` without tombstones. Use this only if no older entries need to be shadowed."""
-        self._announce(keys)
+        self._notify_before_change(keys)
         # Keep an existing scan index up to date, because rebuilding the index would sort all keys again.
         if self._sorted:
             self.index_new_keys()
@@ -168,15 +168,15 @@ class Memtable:
 
     def put_tombstones(self, keys: Sequence[bytes]) -> Undo:
         """Write tombstones for ``keys``, which shadow any older entries."""
-        self.removals += len(keys)
-        return self.put(keys, [REMOVED] * len(keys))
+        self.tombstones += len(keys)
+        return self.put(keys, [TOMBSTONE] * len(keys))
 
     def copy(self) -> Memtable:
         self.index_new_keys()
         other = Memtable()
         other._records = dict(self._records)
         other.get = other._records.get
-        other.removals, other._data_bytes = self.removals, self._data_bytes
+        other.tombstones, other._data_bytes = self.tombstones, self._data_bytes
         other._sorted = self._sorted.copy()
         return other
 
@@ -188,7 +188,7 @@ class Memtable:
 
     def roll_back(self, undo: Undo) -> None:
         """Roll back the newest batch."""
-        self._announce(undo.keys)
+        self._notify_before_change(undo.keys)
         for key, old in zip(undo.keys, undo.previous, strict=True):
             record = self._records.pop(key, None)
             if record is not None:
@@ -201,40 +201,40 @@ class Memtable:
         if self._sorted:
             self._sorted = SortedKeys()
 
-    def pop_entries(self, most: int) -> dict[bytes, bytes]:
-        """Remove and return up to ``most`` entries. The memtable must have no readers."""
-        self._sorted.drop(most)
-        take = self._records.popitem
-        taken = dict([take() for _ in range(min(most, len(self._records)))])
-        self._data_bytes -= sum(map(len, taken)) + sum(map(len, taken.values()))
-        return taken
+    def pop_entries(self, limit: int) -> dict[bytes, bytes]:
+        """Remove and return up to ``limit`` entries. The memtable must have no readers."""
+        self._sorted.drop(limit)
+        pop = self._records.popitem
+        entries = dict([pop() for _ in range(min(limit, len(self._records)))])
+        self._data_bytes -= sum(map(len, entries)) + sum(map(len, entries.values()))
+        return entries
 
-    def free(self, most: int) -> int:
-        """Free up to ``most`` entries and return their number. The memtable must have no readers.
+    def free(self, limit: int) -> int:
+        """Free up to ``limit`` entries and return their number. The memtable must have no readers.
 
         Freeing a full memtable at once would take milliseconds. The size accounting assumes entries of average size.
         """
-        self._sorted.drop(most)
+        self._sorted.drop(limit)
         size = len(self._records)
-        count = min(most, size)
+        count = min(limit, size)
         deque(starmap(self._records.popitem, repeat((), count)), maxlen=0)
         self._data_bytes -= self._data_bytes * count // max(size, 1)
         return count
 
-    def evict(self, keys: deque[bytes], most: int, down_to_bytes: int) -> None:
-        """Pop up to ``most`` keys from the queue ``keys`` and evict their entries.
+    def evict(self, keys: deque[bytes], limit: int, target_bytes: int) -> None:
+        """Pop up to ``limit`` keys from the queue ``keys`` and evict their entries.
 
-        Stop early when memory usage has fallen to ``down_to_bytes``.
+        Stop early when memory usage has fallen to ``target_bytes``.
         """
-        records, before, gone = self._records, len(self._records), 0
-        over = self.memory_bytes - down_to_bytes
-        while gone < over and most > 0 and keys:
-            most -= 1
+        records, before, freed_bytes = self._records, len(self._records), 0
+        excess_bytes = self.memory_bytes - target_bytes
+        while freed_bytes < excess_bytes and limit > 0 and keys:
+            limit -= 1
             key = keys.popleft()
             record = records.pop(key, None)
             if record is not None:
-                gone += len(key) + len(record) + _ENTRY_BYTES
-        self._data_bytes -= gone - _ENTRY_BYTES * (before - len(records))
+                freed_bytes += len(key) + len(record) + _ENTRY_BYTES
+        self._data_bytes -= freed_bytes - _ENTRY_BYTES * (before - len(records))
         if self._sorted:
             self._sorted = SortedKeys()
 
@@ -249,8 +249,8 @@ class Memtable:
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield ``(key, record)`` with ``start <= key < end`` in key order, as of the call, omitting tombstones."""
         keys, records = self.range(start, end)
-        found = zip(keys, records, strict=True)
-        return (pair for pair in found if pair[1] is not REMOVED) if self.removals else found
+        pairs = zip(keys, records, strict=True)
+        return (pair for pair in pairs if pair[1] is not TOMBSTONE) if self.tombstones else pairs
 
     def range(self, start: bytes, end: bytes) -> tuple[list[bytes], list[bytes]]:
         """Return the keys with ``start <= key < end`` in order, and their entries, including tombstones."""
@@ -269,7 +269,7 @@ class Memtable:
 
     def has_tombstone_in(self, first: bytes, last: bytes) -> bool:
         """Return whether any key from ``first`` to ``last``, inclusive, has a tombstone."""
-        return REMOVED in self.range(first, last + b"\0")[1]
+        return TOMBSTONE in self.range(first, last + b"\0")[1]
 
     def index_new_keys(self) -> None:
         """Add new keys to the scan index. Call this often, so that the next scan has few keys left to index."""

@@ -9,7 +9,7 @@ Chunk = tuple[list[bytes], list[bytes]]
 """Keys in ascending order, and their records."""
 
 
-class _Source:
+class _Cursor:
     """A cursor over one run. ``at`` is the next unread position in the current chunk."""
 
     __slots__ = ("at", "chunks", "keys", "records")
@@ -30,7 +30,7 @@ class _Source:
             self.at = 0
         return True
 
-    def take(self, bound: bytes) -> Chunk:
+    def read_through(self, bound: bytes) -> Chunk:
         """Consume and return the current chunk's entries with keys up to and including ``bound``."""
         begin = self.at
         self.at = end = bisect_right(self.keys, bound, begin)
@@ -39,15 +39,15 @@ class _Source:
 
 def merge(runs: Sequence[Iterable[Chunk]]) -> Iterator[Chunk]:
     """Merge ``runs``, given newest first, into non-empty chunks. For equal keys, the newest run wins."""
-    sources = [_Source(iter(run)) for run in runs]
-    while sources := [source for source in sources if source.has_entries()]:
-        bound = min(source.keys[-1] for source in sources)
-        parts = [source.take(bound) for source in sources if source.keys[source.at] <= bound]
+    cursors = [_Cursor(iter(run)) for run in runs]
+    while cursors := [cursor for cursor in cursors if cursor.has_entries()]:
+        bound = min(cursor.keys[-1] for cursor in cursors)
+        parts = [cursor.read_through(bound) for cursor in cursors if cursor.keys[cursor.at] <= bound]
         if len(parts) == 1:
             yield parts[0]
             continue
-        found: dict[bytes, bytes] = {}
+        newest: dict[bytes, bytes] = {}
         for keys, records in reversed(parts):
-            found.update(zip(keys, records, strict=True))
-        merged = sorted(found)
-        yield merged, list(map(found.__getitem__, merged))
+            newest.update(zip(keys, records, strict=True))
+        merged = sorted(newest)
+        yield merged, list(map(newest.__getitem__, merged))

@@ -12,9 +12,9 @@ from kvbus_storage.table.compression import Compression
 SyncPolicy = Literal["batch", "interval", "none"]
 
 _MIB = 1 << 20
-_LEAST_WAITING_BYTES = 64 * _MIB
-_MANY_REMOVALS, _REMOVALS_AGE_S = 1000, 60.0
-"""A memtable with at least ``_MANY_REMOVALS`` tombstones is flushed within ``_REMOVALS_AGE_S`` seconds.
+_MIN_FROZEN_BYTES = 64 * _MIB
+_MANY_TOMBSTONES, _TOMBSTONES_AGE_S = 1000, 60.0
+"""A memtable with at least ``_MANY_TOMBSTONES`` tombstones is flushed within ``_TOMBSTONES_AGE_S`` seconds.
 
 It is flushed early because the deleted data keeps using disk space until the flush.
 """
@@ -168,9 +168,9 @@ class EngineOptions:
         if not self.segment_age_s > 0:
             raise ConfigError(f"segment_age_s = {self.segment_age_s}: choose more than 0")
 
-    def age_s(self, removals: int) -> float:
-        """Return the age in seconds at which a memtable with ``removals`` tombstones is flushed."""
-        return min(self.segment_age_s, _REMOVALS_AGE_S) if removals >= _MANY_REMOVALS else self.segment_age_s
+    def age_s(self, tombstones: int) -> float:
+        """Return the age in seconds at which a memtable with this many ``tombstones`` is flushed."""
+        return min(self.segment_age_s, _TOMBSTONES_AGE_S) if tombstones >= _MANY_TOMBSTONES else self.segment_age_s
 
     @property
     def memtable_bytes(self) -> int:
@@ -183,13 +183,13 @@ class EngineOptions:
         return self.memory_bytes // 4
 
     @property
-    def waiting_bytes(self) -> int:
+    def max_frozen_bytes(self) -> int:
         """The memory that frozen memtables may use before writes are rejected.
 
         This limit is at least 64 MiB, even with a small memory budget. Memtables pile up while the worker process
         starts, and that start takes the same time whatever the budget is.
         """
-        return max(self.memory_bytes, _LEAST_WAITING_BYTES)
+        return max(self.memory_bytes, _MIN_FROZEN_BYTES)
 
     @property
     def tables_bytes(self) -> int:

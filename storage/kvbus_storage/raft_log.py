@@ -33,7 +33,7 @@ from kvbus_storage.log.payload import (
 
 logger = logging.getLogger(__name__)
 
-_CARRIED_BYTES = 4 << 20
+_CARRY_OVER_BYTES = 4 << 20
 """The total size of the applied entries that are logged again before old segments are deleted.
 
 The limit is shared by all groups. It exists because the event loop blocks while the entries are written.
@@ -42,22 +42,22 @@ _ENTRY_BYTES = 64
 """The overhead that is counted for each entry in addition to its payload."""
 
 
-class Group:
+class GroupLog:
     """The log of one Raft group. ``entries[i]`` has index ``offset + 1 + i``.
 
-    ``oldest`` is the oldest segment with records of this group, or None. Entries up to index ``unlogged`` exist only in
-    memory.
+    ``oldest_segment`` is the oldest segment with records of this group, or None. Entries up to index
+    ``memory_only_index`` exist only in memory.
     """
 
-    __slots__ = ("applied", "entries", "offset", "offset_term", "oldest", "state", "terms", "unlogged")
+    __slots__ = ("applied", "entries", "memory_only_index", "offset", "offset_term", "oldest_segment", "state", "terms")
 
     def __init__(self) -> None:
         self.state = HardState()
         self.offset = self.offset_term = 0
         self.terms: list[int] = []
         self.entries: list[bytes] = []
-        self.applied = self.unlogged = 0
-        self.oldest: int | None = None
+        self.applied = self.memory_only_index = 0
+        self.oldest_segment: int | None = None
 
     @property
     def last(self) -> int:
@@ -73,7 +73,7 @@ class RecoveredRaft:
     """The Raft groups that are rebuilt by replaying the log."""
 
     def __init__(self, applied: Mapping[int, int]) -> None:
-        self.groups: dict[int, Group] = {}
+        self.groups: dict[int, GroupLog] = {}
         self.lost_votes = False
         for number, index in applied.items():
             self._group(number).applied = index
@@ -85,15 +85,15 @@ class RecoveredRaft:
             FormatError: The payload does not match the record type.
         """
         if record.kind == Kind.RAFT_ENTRY:
-            found = decode_entries(record.payload)
-            group = self._touch(found.group, segment)
-            kept = found.first - group.offset - 1
-            if not 0 <= kept <= len(group.entries):
+            decoded = decode_entries(record.payload)
+            group = self._touch(decoded.group, segment)
+            retained = decoded.first - group.offset - 1
+            if not 0 <= retained <= len(group.entries):
                 # The preceding entries were in a deleted segment. That is harmless, because the group was written to
                 # the commit log again and the replay will reach that copy later.
-                group.offset, group.offset_term, kept = found.first - 1, 0, 0
-            group.terms[kept:] = found.terms
-            group.entries[kept:] = found.entries
+                group.offset, group.offset_term, retained = decoded.first - 1, 0, 0
+            group.terms[retained:] = decoded.terms
+            group.entries[retained:] = decoded.entries
         elif record.kind == Kind.RAFT_STATE:
             state = decode_state(record.payload)
             group = self._touch(state.group, segment)
@@ -136,13 +136,13 @@ class RecoveredRaft:
                 self.lost_votes = True
                 logger.warning("Raft group %d has lost log entries; the other replicas will rebuild it", number)
 
-    def _touch(self, number: int, segment: int) -> Group:
+    def _touch(self, number: int, segment: int) -> GroupLog:
         group = self._group(number)
-        group.oldest = segment if group.oldest is None else min(group.oldest, segment)
+        group.oldest_segment = segment if group.oldest_segment is None else min(group.oldest_segment, segment)
         return group
 
-    def _group(self, number: int) -> Group:
-        return self.groups.setdefault(number, Group())
+    def _group(self, number: int) -> GroupLog:
+        return self.groups.setdefault(number, GroupLog())
 
 
 class RaftJournal(Protocol):
@@ -186,136 +186,138 @@ class SegmentRaftLog:
 
     def hard_state(self, group: int) -> HardState:
         """Return the group's term and vote."""
-        return self._known(group).state
+        return self._get(group).state
 
     def save_hard_state(self, group: int, state: HardState) -> Lsn:
         """Store the group's term and vote."""
-        changed = self._writable(group)
-        before = changed.state
+        log = self._get_for_write(group)
+        before = log.state
 
         def undo() -> None:
-            changed.state = before
+            log.state = before
 
-        changed.state = state
-        return self._add_state(group, changed, undo)
+        log.state = state
+        return self._add_state(group, log, undo)
 
     def first_index(self, group: int) -> int:
         """Return the index of the group's first retained entry."""
-        return self._known(group).offset + 1
+        return self._get(group).offset + 1
 
     def last_index(self, group: int) -> int:
         """Return the index of the group's last entry, or 0 if it has never had one."""
-        return self._known(group).last
+        return self._get(group).last
 
     def term(self, group: int, index: int) -> int:
         """Return the term of a retained entry, or of the entry just before the first retained one."""
-        known = self._known(group)
-        place = index - known.offset
-        if not 0 <= place <= len(known.terms):
-            raise IndexError(f"group {group} keeps entries {known.offset + 1} to {known.last}, not {index}")
-        return known.terms[place - 1] if place else known.offset_term
+        log = self._get(group)
+        position = index - log.offset
+        if not 0 <= position <= len(log.terms):
+            raise IndexError(f"group {group} keeps entries {log.offset + 1} to {log.last}, not {index}")
+        return log.terms[position - 1] if position else log.offset_term
 
     def entries(self, group: int, first: int, last: int) -> list[bytes]:
         """Return the entries from ``first`` to ``last``, inclusive."""
-        known = self._known(group)
-        if first <= known.offset or last > known.last:
-            raise IndexError(f"group {group} keeps entries {known.offset + 1} to {known.last}, not {first} to {last}")
-        return known.entries[first - known.offset - 1 : last - known.offset]
+        log = self._get(group)
+        if first <= log.offset or last > log.last:
+            raise IndexError(f"group {group} keeps entries {log.offset + 1} to {log.last}, not {first} to {last}")
+        return log.entries[first - log.offset - 1 : last - log.offset]
 
     def append(self, group: int, first: int, terms: Sequence[int], entries: Sequence[bytes]) -> Lsn:
         """Replace the group's log from index ``first`` onwards with ``entries``."""
         if len(terms) != len(entries):
             raise ValueError(f"{len(terms)} terms, {len(entries)} entries")
-        known = self._known(group)
-        kept = first - known.offset - 1
-        if first <= known.applied or not 0 <= kept <= len(known.entries):
-            lowest = max(known.offset, known.applied) + 1
-            raise IndexError(f"group {group} can append at indexes {lowest} to {known.last + 1}, not at {first}")
-        changed = self._writable(group)
-        cut_terms, cut_entries = changed.terms[kept:], changed.entries[kept:]
+        log = self._get(group)
+        retained = first - log.offset - 1
+        if first <= log.applied or not 0 <= retained <= len(log.entries):
+            lowest = max(log.offset, log.applied) + 1
+            raise IndexError(f"group {group} can append at indexes {lowest} to {log.last + 1}, not at {first}")
+        writable = self._get_for_write(group)
+        old_terms, old_entries = writable.terms[retained:], writable.entries[retained:]
 
         def undo() -> None:
-            changed.terms[kept:], changed.entries[kept:] = cut_terms, cut_entries
+            writable.terms[retained:], writable.entries[retained:] = old_terms, old_entries
 
-        changed.terms[kept:], changed.entries[kept:] = terms, entries
+        writable.terms[retained:], writable.entries[retained:] = terms, entries
         return self._journal.add(Kind.RAFT_ENTRY, encode_entries(group, first, terms, entries), undo)
 
     def trim(self, group: int, index: int, term: int) -> Lsn:
         """Discard the entries up to ``index``, which a snapshot covers."""
-        changed = self._writable(group)
-        before = changed.offset, changed.offset_term, changed.unlogged, list(changed.terms), list(changed.entries)
+        log = self._get_for_write(group)
+        before = log.offset, log.offset_term, log.memory_only_index, list(log.terms), list(log.entries)
 
         def undo() -> None:
-            changed.offset, changed.offset_term, changed.unlogged, changed.terms, changed.entries = before
+            log.offset, log.offset_term, log.memory_only_index, log.terms, log.entries = before
 
-        _trim(changed, index, term)
-        return self._add_state(group, changed, undo)
+        _trim(log, index, term)
+        return self._add_state(group, log, undo)
 
     def forget(self, group: int) -> Lsn:
         """Delete the group's log and state."""
-        gone = self._writable(group)
+        log = self._get_for_write(group)
 
         def undo() -> None:
-            self._groups[group] = gone
+            self._groups[group] = log
 
         del self._groups[group]
         return self._journal.add(Kind.RAFT_STATE, encode_state(RaftState(group, 0, 0, 0, 0, True)), undo)
 
     def applied_index(self, group: int) -> int:
         """Return the index of the group's last applied entry."""
-        known = self._groups.get(group)
-        return 0 if known is None else known.applied
+        log = self._groups.get(group)
+        return 0 if log is None else log.applied
 
     def apply(self, group: int, index: int, keys: Sequence[bytes], records: Sequence[bytes]) -> Lsn:
         """Store the writes of the committed entries up to ``index``."""
-        known = self._known(group)
-        if index <= known.applied:
-            raise IndexError(f"group {group} has applied up to {known.applied}; index {index} must be higher")
-        changed = self._writable(group)
-        rollback, before = self._store(keys, records), changed.applied
+        log = self._get(group)
+        if index <= log.applied:
+            raise IndexError(f"group {group} has applied up to {log.applied}; index {index} must be higher")
+        writable = self._get_for_write(group)
+        rollback, before = self._store(keys, records), writable.applied
 
         def undo() -> None:
             rollback()
-            changed.applied = before
+            writable.applied = before
 
-        changed.applied = index
+        writable.applied = index
         return self._journal.add(Kind.APPLIED, encode_applied(group, index, keys, records), undo)
 
     def applied(self) -> dict[int, int]:
         """Return the applied index of each group that has one."""
         return {number: group.applied for number, group in self._groups.items() if group.applied}
 
-    def leave_segments_before(self, base: int) -> bool:
+    def carry_over_before(self, base: int) -> bool:
         """Queue copies of the Raft records that are still needed from the segments before ``base``.
 
         Return True if any copies were queued.
         """
-        lagging = {
-            number: group for number, group in self._groups.items() if group.oldest is not None and group.oldest < base
+        affected = {
+            number: group
+            for number, group in self._groups.items()
+            if group.oldest_segment is not None and group.oldest_segment < base
         }
-        for number, group in lagging.items():
-            unlogged = _carry_over_start(group, _CARRIED_BYTES // len(lagging))
+        for number, group in affected.items():
+            memory_only_index = _carry_over_start(group, _CARRY_OVER_BYTES // len(affected))
             # Queue the copies even if the engine is read-only. On a full disk, only a flush can free space, and the
             # flush needs these copies.
-            undo = partial(_set_logged, group, group.oldest, group.unlogged)
-            _set_logged(group, self._journal.segment, unlogged)
+            undo = partial(_set_logged, group, group.oldest_segment, group.memory_only_index)
+            _set_logged(group, self._journal.segment, memory_only_index)
             for kind, payload in _records(number, group):
                 self._journal.add(kind, payload, undo)
-        return bool(lagging)
+        return bool(affected)
 
-    def _known(self, number: int) -> Group:
-        return self._groups.get(number) or Group()
+    def _get(self, number: int) -> GroupLog:
+        return self._groups.get(number) or GroupLog()
 
-    def _writable(self, number: int) -> Group:
+    def _get_for_write(self, number: int) -> GroupLog:
         self._journal.check_writable()
         group = self._groups.get(number)
         if group is None:
-            group = self._groups[number] = Group()
-        if group.oldest is None:
-            group.oldest = self._journal.segment
+            group = self._groups[number] = GroupLog()
+        if group.oldest_segment is None:
+            group.oldest_segment = self._journal.segment
         return group
 
-    def _add_state(self, number: int, group: Group, undo: Callable[[], None]) -> Lsn:
+    def _add_state(self, number: int, group: GroupLog, undo: Callable[[], None]) -> Lsn:
         return self._journal.add(Kind.RAFT_STATE, _encode_state(number, group), undo)
 
 
@@ -323,33 +325,33 @@ def do_nothing() -> None:
     """Serve as the undo callback of a record that changed nothing in memory."""
 
 
-def _set_logged(group: Group, oldest: int | None, unlogged: int) -> None:
-    group.oldest, group.unlogged = oldest, unlogged
+def _set_logged(group: GroupLog, oldest_segment: int | None, memory_only_index: int) -> None:
+    group.oldest_segment, group.memory_only_index = oldest_segment, memory_only_index
 
 
-def _carry_over_start(group: Group, most_bytes: int) -> int:
-    """Return the index after which entries are copied, so that the applied entries among them fit in ``most_bytes``."""
-    index, lowest = min(group.applied, group.last), max(group.unlogged, group.offset)
+def _carry_over_start(group: GroupLog, max_bytes: int) -> int:
+    """Return the index after which entries are copied, so that the applied entries among them fit in ``max_bytes``."""
+    index, lowest = min(group.applied, group.last), max(group.memory_only_index, group.offset)
     while index > lowest:
-        most_bytes -= len(group.entries[index - group.offset - 1]) + _ENTRY_BYTES
-        if most_bytes < 0:
+        max_bytes -= len(group.entries[index - group.offset - 1]) + _ENTRY_BYTES
+        if max_bytes < 0:
             break
         index -= 1
     return max(index, lowest)
 
 
-def _trim(group: Group, index: int, term: int) -> None:
+def _trim(group: GroupLog, index: int, term: int) -> None:
     if index <= group.offset:
         return
-    gone = index - group.offset
-    if gone <= len(group.entries) and group.terms[gone - 1] == term:
-        del group.terms[:gone], group.entries[:gone]
+    skipped = index - group.offset
+    if skipped <= len(group.entries) and group.terms[skipped - 1] == term:
+        del group.terms[:skipped], group.entries[:skipped]
     else:
-        group.terms, group.entries, group.unlogged = [], [], 0
+        group.terms, group.entries, group.memory_only_index = [], [], 0
     group.offset, group.offset_term = index, term
 
 
-def _records(number: int, group: Group) -> Iterator[tuple[Kind, bytes]]:
+def _records(number: int, group: GroupLog) -> Iterator[tuple[Kind, bytes]]:
     """Yield log records that reproduce a group, except for its applied index and its memory-only entries.
 
     A RAFT_ENTRY record is yielded even if there are no entries. The empty record is needed because a replay that starts
@@ -357,12 +359,14 @@ def _records(number: int, group: Group) -> Iterator[tuple[Kind, bytes]]:
     those entries.
     """
     yield Kind.RAFT_STATE, _encode_state(number, group)
-    gone = max(0, group.unlogged - group.offset)
-    entries = encode_entries(number, group.offset + gone + 1, group.terms[gone:], group.entries[gone:])
+    skipped = max(0, group.memory_only_index - group.offset)
+    entries = encode_entries(number, group.offset + skipped + 1, group.terms[skipped:], group.entries[skipped:])
     yield Kind.RAFT_ENTRY, entries
 
 
-def _encode_state(number: int, group: Group) -> bytes:
-    gone = group.unlogged - group.offset
-    offset, term = (group.unlogged, group.terms[gone - 1]) if gone > 0 else (group.offset, group.offset_term)
+def _encode_state(number: int, group: GroupLog) -> bytes:
+    skipped = group.memory_only_index - group.offset
+    offset, term = (
+        (group.memory_only_index, group.terms[skipped - 1]) if skipped > 0 else (group.offset, group.offset_term)
+    )
     return encode_state(RaftState(number, *group.state, offset, term, False))

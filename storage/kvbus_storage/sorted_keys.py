@@ -109,8 +109,8 @@ class SortedKeys:
         self._unchecked += count
         if self._unchecked >= _PAGE_KEYS:
             self._unchecked = 0
-            for head in [head for head, waiting in new.items() if len(waiting) >= _MAX_UNSORTED_KEYS]:
-                self._run(head)
+            for prefix in [prefix for prefix, unsorted in new.items() if len(unsorted) >= _MAX_UNSORTED_KEYS]:
+                self._run(prefix)
 
     def between(self, start: bytes, end: bytes) -> list[bytes]:
         """Return the keys with ``start <= key < end`` in order."""
@@ -121,41 +121,43 @@ class SortedKeys:
 
         ``reverse`` reverses the order of the chunks, but each chunk is still ascending.
         """
-        for head in self._heads(start, end)[:: -1 if reverse else 1]:
-            if run := self._run(head):
+        for prefix in self._prefixes(start, end)[:: -1 if reverse else 1]:
+            if run := self._run(prefix):
                 yield from run.chunks(start, end, reverse)
 
     def remove(self, keys: Iterable[bytes]) -> None:
         """Remove distinct keys, all of which must be in the set."""
-        for head, group in groupby(sorted(keys), key=lambda key: key[:_PREFIX_BYTES]):
-            run, removed = self._run(head), list(group)
+        for prefix, group in groupby(sorted(keys), key=lambda key: key[:_PREFIX_BYTES]):
+            run, removed = self._run(prefix), list(group)
             assert run is not None, "the keys are in the set"
             run.remove(removed)
             self._size -= len(removed)
 
-    def _heads(self, start: bytes, end: bytes) -> list[bytes]:
+    def _prefixes(self, start: bytes, end: bytes) -> list[bytes]:
         first, last = start[:_PREFIX_BYTES], end[:_PREFIX_BYTES]
         if first == last:
             return [first]
-        return sorted(head for head in {**self._runs, **self._new} if first <= head <= last)
+        return sorted(prefix for prefix in {**self._runs, **self._new} if first <= prefix <= last)
 
-    def _run(self, head: bytes) -> _Run | None:
-        """Return the keys that have the prefix ``head``, after sorting the new ones."""
-        if (new := self._new.pop(head, None)) is not None:
-            self._runs.setdefault(head, _Run([[]], [])).add(new)
-        return self._runs.get(head)
+    def _run(self, prefix: bytes) -> _Run | None:
+        """Return the keys that have this ``prefix``, after sorting the new ones."""
+        if (new := self._new.pop(prefix, None)) is not None:
+            self._runs.setdefault(prefix, _Run([[]], [])).add(new)
+        return self._runs.get(prefix)
 
     def copy(self) -> SortedKeys:
         """Return a copy that preserves the sorting done so far."""
         other = SortedKeys()
-        other._new.update({head: keys[:] for head, keys in self._new.items()})
-        other._runs = {head: _Run([page[:] for page in run.pages], run.bounds[:]) for head, run in self._runs.items()}
+        other._new.update({prefix: keys[:] for prefix, keys in self._new.items()})
+        other._runs = {
+            prefix: _Run([page[:] for page in run.pages], run.bounds[:]) for prefix, run in self._runs.items()
+        }
         other._size = self._size
         return other
 
-    def drop(self, most: int) -> None:
-        """Free about ``most`` keys. The set must have no readers."""
-        while most > 0 and self._new:
-            most -= len(self._new.popitem()[1])
-        while most > 0 and self._runs:
-            most -= sum(map(len, self._runs.popitem()[1].pages))
+    def drop(self, limit: int) -> None:
+        """Free about ``limit`` keys. The set must have no readers."""
+        while limit > 0 and self._new:
+            limit -= len(self._new.popitem()[1])
+        while limit > 0 and self._runs:
+            limit -= sum(map(len, self._runs.popitem()[1].pages))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-REMOVED: Final = bytes(bytearray(b"\0kvbus removed\0"))
+TOMBSTONE: Final = bytes(bytearray(b"\0kvbus removed\0"))
 """The tombstone. It is compared by identity, so a record with the same bytes is still an ordinary record.
 
 The object is created at run time, so that Python cannot share it with an equal bytes literal.

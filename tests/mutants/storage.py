@@ -16,7 +16,7 @@ from kvbus_storage.lsm.memtables import Memtables
 from kvbus_storage.lsm.row_cache import RowCache
 from kvbus_storage.table.bloom import Filter
 from kvbus_storage.table.writer import TableMeta, TableWriter
-from kvbus_storage.tombstone import REMOVED
+from kvbus_storage.tombstone import TOMBSTONE
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
 
@@ -109,11 +109,11 @@ def written_key_stays_cached() -> None:
 def flushed_record_comes_back() -> None:
     """A record moves from a flushed memtable to the row cache even if it has been overwritten since."""
 
-    def drain_flushed(self: Memtables, most: int) -> dict[bytes, bytes]:
-        taken = {} if self.flushed is None else self.flushed.pop_entries(most)
+    def drain_flushed(self: Memtables, limit: int) -> dict[bytes, bytes]:
+        entries = {} if self.flushed is None else self.flushed.pop_entries(limit)
         if not self.flushed:
             self.flushed = None
-        return {key: record for key, record in taken.items() if record is not REMOVED}
+        return {key: record for key, record in entries.items() if record is not TOMBSTONE}
 
     replace_method(Memtables, "drain_flushed", drain_flushed)
 

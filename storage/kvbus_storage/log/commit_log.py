@@ -28,7 +28,7 @@ from kvbus.core.types import Lsn
 from kvbus.errors import ReadOnly
 from kvbus.ports.background_sync import Rollback
 from kvbus.ports.disk import BLANK_NAME, AppendFile, Disk
-from kvbus_storage.disk_space import has_space, is_lack_of_space
+from kvbus_storage.disk_space import has_space, is_out_of_space
 from kvbus_storage.engine_state import EngineState
 from kvbus_storage.log.format import (
     HEADER_BYTES,
@@ -53,15 +53,15 @@ class CommitLog(EngineState):
 
     Attributes:
         segment: The number of the newest segment (log file).
-        makes_spares: True if preparing spares would save time. A *spare* is a recycled, zeroed file that is ready to
-            become the next segment.
-        syncs: The queue of background fsyncs.
+        recycles_segments: True if preparing spares would save time. A *spare* is a recycled, zeroed file that is
+            ready to become the next segment.
+        sync_queue: The queue of background fsyncs.
         is_rotating: True while the log switches to a new segment in the background, until that segment is durable.
         rollback: Describes the first append that failed since this field was last cleared, or is None.
     """
 
     __slots__ = (
-        "_carried_bytes",
+        "_carried_over_bytes",
         "_closed_sizes",
         "_disk",
         "_end",
@@ -75,11 +75,11 @@ class CommitLog(EngineState):
         "_synced_end",
         "_undos",
         "is_rotating",
-        "makes_spares",
         "queued_bytes",
+        "recycles_segments",
         "rollback",
         "segment",
-        "syncs",
+        "sync_queue",
     )
 
     def __init__(
@@ -107,13 +107,13 @@ class CommitLog(EngineState):
         # Only batches after _first_lsn and bytes beyond _carried_bytes count towards the size and batch limits of the
         # open segment.
         self._first_lsn = tail.last_lsn
-        self._carried_bytes = 0
+        self._carried_over_bytes = 0
         # Use spares only if the log is fsynced at every commit, because other logs gain nothing from preallocated
         # zeros.
-        self.makes_spares = options.sync == "batch"
+        self.recycles_segments = options.sync == "batch"
         self._has_spare = False
         self._is_closed = False
-        self.syncs = SyncQueue(self)
+        self.sync_queue = SyncQueue(self)
         self.is_rotating = False
         self.rollback: Rollback | None = None
         self.queued_bytes = 0
@@ -131,11 +131,11 @@ class CommitLog(EngineState):
         self.applied_lsn = Lsn(self.applied_lsn + 1)
         return self.applied_lsn
 
-    def commit(self, meanwhile: Callable[[int], object] | None = None) -> Lsn:
+    def commit(self, during_writeback: Callable[[int], object] | None = None) -> Lsn:
         """Write all queued records, fsync if the durability setting requires it, and return the new ``durable_lsn``.
 
-        Raft entries and hard state are fsynced regardless of the setting. ``meanwhile`` is called between the write and
-        the fsync with the number of bytes written, so that its work overlaps with the writeback.
+        Raft entries and hard state are fsynced regardless of the setting. ``during_writeback`` is called between the
+        write and the fsync with the number of bytes written, so that its work overlaps with the writeback.
 
         Raises:
             ReadOnly: The disk is full. The queued batches have been rolled back.
@@ -143,19 +143,19 @@ class CommitLog(EngineState):
         """
         if not self.running:
             self.raise_not_running()
-        self.syncs.drain()
-        size_bytes, votes = 0, False
+        self.sync_queue.drain()
+        size_bytes, has_raft_records = 0, False
         if self._payloads:
-            votes = self._options.sync != "batch" and not RAFT_KINDS.isdisjoint(self._kinds)
+            has_raft_records = self._options.sync != "batch" and not RAFT_KINDS.isdisjoint(self._kinds)
             size_bytes = self._write_queued()
         else:
             self.probe_free_space(self._has_space)
-        is_due = votes or self.is_sync_due()
-        if meanwhile is not None:
+        is_due = has_raft_records or self.is_sync_due()
+        if during_writeback is not None:
             if is_due and size_bytes >= _EARLY_WRITEBACK_BYTES and self._file is not None:
                 with self.stopping_on_error():
                     self._file.begin_sync()
-            meanwhile(size_bytes)
+            during_writeback(size_bytes)
         if is_due:
             self.sync()
         return self.durable_lsn
@@ -180,12 +180,12 @@ class CommitLog(EngineState):
             size_bytes = self._write_queued()
         except ReadOnly:
             return 0
-        self.syncs.submit(self._file.sync, partial(self._on_synced, self._clock()))
+        self.sync_queue.submit(self._file.sync, partial(self._on_synced, self._clock()))
         return size_bytes
 
-    def _on_synced(self, begun: float) -> None:
+    def _on_synced(self, started_at: float) -> None:
         self._synced_end = self._end
-        self.record_sync(begun)
+        self.record_sync(started_at)
         if self.is_rotating:
             self._switch_segment()
 
@@ -200,7 +200,7 @@ class CommitLog(EngineState):
             raise self.read_only_error() from error
         if not before:
             self._opened_at = self._clock()
-        self._commits += 1
+        self._commit_count += 1
         self._clear_queue()
         return self._end - before
 
@@ -234,7 +234,7 @@ class CommitLog(EngineState):
         self.rollback = self.rollback or Rollback(self.durable_lsn, str(self.read_only_error()))
         if is_too_large and self.has_records:
             # This segment has reached the file size limit. Mark it as full, so that writes move to a new one.
-            self._carried_bytes = -self._options.segment_bytes
+            self._carried_over_bytes = -self._options.segment_bytes
         self._discard_spare()
 
     def _truncate(self) -> None:
@@ -256,7 +256,7 @@ class CommitLog(EngineState):
         Raises:
             OSError: The fsync failed. This is fatal.
         """
-        self.syncs.drain()
+        self.sync_queue.drain()
         if self.last_lsn > self.synced_lsn:
             self.sync_with(self._sync_file)
 
@@ -280,24 +280,24 @@ class CommitLog(EngineState):
         """Whether the open segment is full. Records carried over from older segments are not counted."""
         options = self._options
         return (
-            self.segment_bytes - self._carried_bytes >= options.segment_bytes
+            self.segment_bytes - self._carried_over_bytes >= options.segment_bytes
             or self.last_lsn - self._first_lsn >= options.segment_batches
         )
 
-    def is_old(self, *, has_closed: bool = False, removals: int = 0) -> bool:
+    def is_old(self, *, has_closed: bool = False, tombstones: int = 0) -> bool:
         """Return whether the open segment, or the recovered closed segments, are old enough to be flushed.
 
-        ``removals`` is the number of tombstones in those segments.
+        ``tombstones`` is the number of tombstones in those segments.
         """
         has_segment = self._file is not None or has_closed
-        return has_segment and self._clock() - self._opened_at >= self._options.age_s(removals)
+        return has_segment and self._clock() - self._opened_at >= self._options.age_s(tombstones)
 
     def resume(self, lsn: Lsn, size_bytes: int) -> None:
         """Count recovered segments towards the size and batch limits of the open segment.
 
         The recovered segments have a total size of ``size_bytes`` and contain the batches after ``lsn``.
         """
-        self._first_lsn, self._carried_bytes = lsn, -size_bytes
+        self._first_lsn, self._carried_over_bytes = lsn, -size_bytes
 
     def commit_carried_over(self) -> None:
         """Commit and fsync records that were copied from older segments so that those segments can be deleted.
@@ -307,18 +307,18 @@ class CommitLog(EngineState):
         Raises:
             ReadOnly, OSError: See :meth:`commit`.
         """
-        self.syncs.drain()
+        self.sync_queue.drain()
         before, before_lsn = self.segment_bytes, self.last_lsn
         self.commit()
         self.sync()
-        self._carried_bytes += self.segment_bytes - before
+        self._carried_over_bytes += self.segment_bytes - before
         self._first_lsn = Lsn(self._first_lsn + self.last_lsn - before_lsn)
 
     def queue_carried_over(self, queue: Callable[[], object]) -> None:
         """Call ``queue``, which queues copies of records, and exempt the copies from the limits of the open segment."""
         before, before_lsn = self.queued_bytes, self.applied_lsn
         queue()
-        self._carried_bytes += self.queued_bytes - before
+        self._carried_over_bytes += self.queued_bytes - before
         self._first_lsn = Lsn(self._first_lsn + self.applied_lsn - before_lsn)
 
     def begin_rotation(self) -> tuple[int, int]:
@@ -327,7 +327,7 @@ class CommitLog(EngineState):
         ``is_rotating`` is true until those fsyncs have finished.
         """
         closed = self.segment, self._end
-        self._carried_bytes, self._first_lsn, self._opened_at = 0, self.last_lsn, self._clock()
+        self._carried_over_bytes, self._first_lsn, self._opened_at = 0, self.last_lsn, self._clock()
         self.is_rotating = True
         if self.synced_lsn == self.last_lsn:
             self._switch_segment()
@@ -350,7 +350,7 @@ class CommitLog(EngineState):
         self._opened_at = self._clock()
         self._file, self.segment, self.is_rotating = file, header.segment, True
         self._end = self._synced_end = HEADER_BYTES
-        self.syncs.submit(sync, self._end_rotation)
+        self.sync_queue.submit(sync, self._end_rotation)
         return True
 
     def _end_rotation(self) -> None:
@@ -368,7 +368,7 @@ class CommitLog(EngineState):
         """
         self._sync_to_end()
         self.release(keeps_fill=True)
-        self._carried_bytes, self._first_lsn = 0, self.last_lsn
+        self._carried_over_bytes, self._first_lsn = 0, self.last_lsn
         closed = self.segment, self._end
         self._open_next()
         self._opened_at = self._clock()
@@ -380,7 +380,7 @@ class CommitLog(EngineState):
         Raises:
             OSError: A write or an fsync failed. This is fatal.
         """
-        return self._file is not None or (not self._full and self._open_next())
+        return self._file is not None or (not self._disk_full_message and self._open_next())
 
     def _open_next(self) -> bool:
         try:
@@ -400,17 +400,17 @@ class CommitLog(EngineState):
         self._end = self._synced_end = HEADER_BYTES
         return self._file
 
-    def seal(self, *, needs_mark: bool = False) -> None:
+    def seal(self, *, requires_seal: bool = False) -> None:
         """Append a SEAL record, which marks the end of a segment, and then fsync and close the open segment.
 
         The queue must be empty. The call does nothing if no segment is open.
 
-        On a full disk, the SEAL record is omitted unless ``needs_mark`` is true. Omitting the record is safe because
+        On a full disk, the SEAL record is omitted unless ``requires_seal`` is true. Omitting the record is safe because
         the next segment's header records where this segment ends.
 
         Raises:
-            OSError: A write or an fsync failed. This is fatal, with one exception: ``needs_mark`` is true and the disk
-                had no space for the SEAL record.
+            OSError: A write or an fsync failed. This is fatal, with one exception: ``requires_seal`` is true and the
+                disk had no space for the SEAL record.
         """
         if self._file is None:
             return
@@ -420,9 +420,9 @@ class CommitLog(EngineState):
             self._file.append(head)
             self._end += len(head)
         except OSError as error:
-            if needs_mark:
+            if requires_seal:
                 raise
-            if not is_lack_of_space(error):
+            if not is_out_of_space(error):
                 self.stop(error)
                 raise
             self._truncate()
@@ -430,7 +430,7 @@ class CommitLog(EngineState):
         self.release()
 
     def _sync_to_end(self) -> None:
-        self.syncs.drain()
+        self.sync_queue.drain()
         with self.stopping_on_error():
             self._sync_file()
         self.synced_lsn = self.last_lsn
@@ -447,16 +447,18 @@ class CommitLog(EngineState):
         self._closed_sizes = {segment: size for segment, size in self._closed_sizes.items() if segment >= base}
 
     @property
-    def wanted_spare(self) -> int | None:
+    def next_spare(self) -> int | None:
         """The number of the next segment if a spare file should be prepared for that segment, or None.
 
         A spare is already filled with zeros, which saves the log from writing them during commits.
         """
-        return self.segment + 1 if self.makes_spares and not self._has_spare and not self._full else None
+        return (
+            self.segment + 1 if self.recycles_segments and not self._has_spare and not self._disk_full_message else None
+        )
 
     def adopt_spare(self, segment: int) -> None:
         """Adopt the spare file that was prepared for ``segment``, unless that segment has already been started."""
-        if self._full:
+        if self._disk_full_message:
             self._discard_spare()
         else:
             self._has_spare = segment > self.segment

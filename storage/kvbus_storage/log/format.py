@@ -23,16 +23,16 @@ BASE_NAME = "log-base"
 _HEADER_MAGIC = b"KVBUSLOG"
 _BASE_MAGIC = b"KVBUSBAS"
 RECORD_MAGIC = b"KVLR"
-_FRONT = Struct("<8sI")
+_PREFIX = Struct("<8sI")
 _HEADER = Struct("<IQQQ")
 _BASE = Struct("<IQ")
-_RECORD_FRONT = Struct("<4sI")
+_RECORD_PREFIX = Struct("<4sI")
 _RECORD_HEAD = Struct("<IQQB")
-_PLACE = Struct("<QQ")
+_POSITION = Struct("<QQ")
 
-HEADER_BYTES = _FRONT.size + _HEADER.size
-BASE_BYTES = _FRONT.size + _BASE.size
-RECORD_HEAD_BYTES = _RECORD_FRONT.size + _RECORD_HEAD.size
+HEADER_BYTES = _PREFIX.size + _HEADER.size
+BASE_BYTES = _PREFIX.size + _BASE.size
+RECORD_HEAD_BYTES = _RECORD_PREFIX.size + _RECORD_HEAD.size
 
 _NAMES = NumberedNames("log")
 segment_name, segment_number = _NAMES.name, _NAMES.number
@@ -80,7 +80,7 @@ class LogRecord(NamedTuple):
 def encode_header(header: SegmentHeader) -> bytes:
     """Encode a segment header (40 bytes)."""
     body = _HEADER.pack(VERSION, header.segment, header.previous_end, header.last_lsn)
-    return _FRONT.pack(_HEADER_MAGIC, extend(0, body)) + body
+    return _PREFIX.pack(_HEADER_MAGIC, extend(0, body)) + body
 
 
 def decode_header(data: bytes) -> SegmentHeader:
@@ -97,7 +97,7 @@ def decode_header(data: bytes) -> SegmentHeader:
 def encode_base(segment: int) -> bytes:
     """Encode the log base (24 bytes)."""
     body = _BASE.pack(VERSION, segment)
-    return _FRONT.pack(_BASE_MAGIC, extend(0, body)) + body
+    return _PREFIX.pack(_BASE_MAGIC, extend(0, body)) + body
 
 
 def decode_base(data: bytes) -> int:
@@ -114,7 +114,7 @@ def decode_base(data: bytes) -> int:
 def encode_record_head(segment: int, offset: int, lsn: int, synced: int, kind: int, payload: bytes) -> bytes:
     """Encode the 29-byte header of the record that stores ``payload`` at ``offset`` in ``segment``."""
     head = _RECORD_HEAD.pack(len(payload), lsn, synced, kind)
-    return _RECORD_FRONT.pack(RECORD_MAGIC, _record_crc(segment, offset, head, payload)) + head
+    return _RECORD_PREFIX.pack(RECORD_MAGIC, _record_crc(segment, offset, head, payload)) + head
 
 
 def read_record(data: bytes, segment: int, offset: int, base: int = 0) -> LogRecord | None:
@@ -126,8 +126,8 @@ def read_record(data: bytes, segment: int, offset: int, base: int = 0) -> LogRec
     body = at + RECORD_HEAD_BYTES
     if body > len(data):
         return None
-    magic, crc = _RECORD_FRONT.unpack_from(data, at)
-    head = data[at + _RECORD_FRONT.size : body]
+    magic, crc = _RECORD_PREFIX.unpack_from(data, at)
+    head = data[at + _RECORD_PREFIX.size : body]
     length, lsn, synced, kind = _RECORD_HEAD.unpack(head)
     end = body + length
     if magic != RECORD_MAGIC or end > len(data):
@@ -142,7 +142,7 @@ def record_bytes(data: bytes, at: int) -> int | None:
     """Return the size that the record header at ``at`` declares, or None if the header is incomplete."""
     if at + RECORD_HEAD_BYTES > len(data):
         return None
-    length: int = _RECORD_HEAD.unpack_from(data, at + _RECORD_FRONT.size)[0]
+    length: int = _RECORD_HEAD.unpack_from(data, at + _RECORD_PREFIX.size)[0]
     return RECORD_HEAD_BYTES + length
 
 
@@ -170,7 +170,7 @@ def may_hold_raft_records(tail: bytes, offset: int, last_lsn: int) -> bool:
     """
     at, end = 0, len(tail.rstrip(b"\0"))
     while at < end and not _is_torn(tail, at, offset, RECORD_HEAD_BYTES):
-        length, lsn, _, kind = _RECORD_HEAD.unpack_from(tail, at + _RECORD_FRONT.size)
+        length, lsn, _, kind = _RECORD_HEAD.unpack_from(tail, at + _RECORD_PREFIX.size)
         last_lsn += kind != Kind.SEAL
         if not tail.startswith(RECORD_MAGIC, at) or lsn != last_lsn:
             return True
@@ -200,7 +200,7 @@ def _may_be_proof(tail: bytes, at: int, offset: int) -> bool:
 
     With this cheap test, recovery need not compute the checksum of every candidate record.
     """
-    head = tail[at + _RECORD_FRONT.size : at + RECORD_HEAD_BYTES]
+    head = tail[at + _RECORD_PREFIX.size : at + RECORD_HEAD_BYTES]
     if len(head) < _RECORD_HEAD.size:
         return False
     synced: int = _RECORD_HEAD.unpack(head)[2]
@@ -208,15 +208,15 @@ def _may_be_proof(tail: bytes, at: int, offset: int) -> bool:
 
 
 def _record_crc(segment: int, offset: int, head: bytes, payload: bytes) -> int:
-    return extend(extend(0, _PLACE.pack(segment, offset) + head), payload)
+    return extend(extend(0, _POSITION.pack(segment, offset) + head), payload)
 
 
 def _checked_body(data: bytes, magic: bytes, size: int) -> bytes:
-    if len(data) < _FRONT.size + size:
+    if len(data) < _PREFIX.size + size:
         raise FormatError("is cut short")
-    found, crc = _FRONT.unpack_from(data)
-    body = data[_FRONT.size : _FRONT.size + size]
-    if found != magic or crc != extend(0, body):
+    actual_magic, crc = _PREFIX.unpack_from(data)
+    body = data[_PREFIX.size : _PREFIX.size + size]
+    if actual_magic != magic or crc != extend(0, body):
         raise FormatError("fails its check")
     version = int.from_bytes(body[:4], "little")
     if version != VERSION:

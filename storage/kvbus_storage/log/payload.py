@@ -13,12 +13,12 @@ from typing import NamedTuple
 from kvbus.core.columns import ColumnError, pack_column, pack_full_column, unpack_full_column
 from kvbus_storage.format_error import FormatError
 
-_PLACE = Struct("<QQ")
+_APPLIED_HEAD = Struct("<QQ")
 _ENTRIES = Struct("<QQI")
 _ONE_ENTRY = Struct("<QQIQ")
 _STATE = Struct("<QQQQQB")
 
-APPLIED_HEAD_BYTES = _PLACE.size
+APPLIED_HEAD_BYTES = _APPLIED_HEAD.size
 """The size of the header that precedes the batch in an APPLIED payload."""
 
 
@@ -159,12 +159,12 @@ def decode_state(payload: bytes) -> RaftState:
 
 def encode_applied(group: int, index: int, keys: Sequence[bytes], records: Sequence[bytes]) -> bytes:
     """Encode an APPLIED payload."""
-    return _PLACE.pack(group, index) + encode_batch(keys, records)
+    return _APPLIED_HEAD.pack(group, index) + encode_batch(keys, records)
 
 
 def decode_applied(payload: bytes) -> Applied:
     """Decode an APPLIED payload, or raise ``FormatError`` if it is malformed."""
-    if len(payload) < _PLACE.size:
+    if len(payload) < _APPLIED_HEAD.size:
         raise FormatError("the payload is too short for an APPLIED record")
-    group, index = _PLACE.unpack_from(payload)
-    return Applied(group, index, decode_batch(payload, _PLACE.size))
+    group, index = _APPLIED_HEAD.unpack_from(payload)
+    return Applied(group, index, decode_batch(payload, _APPLIED_HEAD.size))

@@ -34,8 +34,8 @@ def read_records(file: ReadFile, segment: int, end: int) -> Iterator[LogRecord]:
         at = offset - base
         size = record_bytes(window, at)
         if size is None or at + size > len(window):
-            wanted = _WINDOW_BYTES if size is None else max(_WINDOW_BYTES, size)
-            base, window = offset, file.read(offset, min(wanted, end - offset))
+            read_bytes = _WINDOW_BYTES if size is None else max(_WINDOW_BYTES, size)
+            base, window = offset, file.read(offset, min(read_bytes, end - offset))
             size = record_bytes(window, 0)
             if size is not None and len(window) < size <= end - offset:
                 window = file.read(offset, size)

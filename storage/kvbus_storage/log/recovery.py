@@ -44,7 +44,7 @@ Raises:
     FormatError: The payload does not match the record type.
 """
 
-_FIX = f"this version cannot repair a damaged log and leaves it as it is. {RECOVERY_ADVICE}"
+_ADVICE = f"this version cannot repair a damaged log and leaves it as it is. {RECOVERY_ADVICE}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,7 +84,7 @@ def recover_log(disk: Disk, base: int, sink: Sink) -> LogTail:
     try:
         return _recover(disk, base, sink)
     except CorruptionError as error:
-        raise CorruptionError(f"{error.message}; {_FIX}", error.path, error.offset) from error
+        raise CorruptionError(f"{error.message}; {_ADVICE}", error.path, error.offset) from error
 
 
 def _recover(disk: Disk, base: int, sink: Sink) -> LogTail:
@@ -103,8 +103,8 @@ def _recover(disk: Disk, base: int, sink: Sink) -> LogTail:
     sizes: dict[int, int] = {}
     for index, segment in enumerate(segments):
         header = _checked_header(headers[index], segment, base, end, last_lsn)
-        following = headers[index + 1] if index + 1 < len(segments) else None
-        known_end = following.previous_end if following is not None else None
+        next_header = headers[index + 1] if index + 1 < len(segments) else None
+        known_end = next_header.previous_end if next_header is not None else None
         if index + 1 < len(segments) and known_end is None:
             raise _corruption_error(segments[index + 1], 0, "the segment's header fails its check")
         end, last_lsn, torn = _replay_segment(disk, segment, known_end, header.last_lsn, sink)
@@ -135,7 +135,7 @@ def read_base(disk: Disk) -> int:
     except FileNotFoundError:
         return 1
     except FormatError as error:
-        raise CorruptionError(f"the log base {error}; {_FIX}", BASE_NAME, 0) from error
+        raise CorruptionError(f"the log base {error}; {_ADVICE}", BASE_NAME, 0) from error
     except VersionError as error:
         raise _version_error(BASE_NAME, error) from error
 

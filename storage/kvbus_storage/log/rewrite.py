@@ -13,7 +13,7 @@ from time import monotonic
 
 from kvbus.core.columns import pack_column
 from kvbus.ports.disk import Disk
-from kvbus_storage.disk_space import is_lack_of_space
+from kvbus_storage.disk_space import is_out_of_space
 from kvbus_storage.log.commit_log import CommitLog
 from kvbus_storage.log.format import BASE_NAME, Kind, encode_base, segment_name
 from kvbus_storage.log.recovery import LogTail
@@ -46,10 +46,10 @@ def rewrite_log(
         for kind, payload in chain(((Kind.RECORD, batch) for batch in _batches(live)), others):
             log.append([kind], [payload])
             if log.segment_bytes >= options.segment_bytes:
-                log.seal(needs_mark=True)
-        log.seal(needs_mark=True)
+                log.seal(requires_seal=True)
+        log.seal(requires_seal=True)
     except OSError as error:
-        if not is_lack_of_space(error):
+        if not is_out_of_space(error):
             raise
         logger.warning("the disk is too full to rewrite the log of %d bytes; it stays as it is", tail.log_bytes)
         log.release()
@@ -58,7 +58,7 @@ def rewrite_log(
     try:
         disk.replace(BASE_NAME, encode_base(first))
     except OSError as error:
-        if not is_lack_of_space(error):
+        if not is_out_of_space(error):
             raise
         logger.warning(
             "the disk is too full to shorten the log of %d bytes; the next start tries again", log.tail.log_bytes

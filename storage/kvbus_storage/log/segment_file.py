@@ -45,13 +45,13 @@ def create_segment(
     disk: Disk, header: SegmentHeader, *, has_spare: bool, fill_step_bytes: int
 ) -> tuple[AppendFile, Callable[[], None]]:
     """Create a segment like :func:`begin_segment`, but return the file with the function that makes it durable."""
-    file, is_named = _next_file(disk, segment_name(header.segment), has_spare, fill_step_bytes)
+    file, is_entry_durable = _next_file(disk, segment_name(header.segment), has_spare, fill_step_bytes)
     with _removed_on_error(disk, header, file):
         file.append(encode_header(header))
 
     def sync() -> None:
         file.sync()
-        if not is_named:
+        if not is_entry_durable:
             disk.sync_folder()
 
     return file, sync

@@ -14,15 +14,15 @@ from weakref import finalize
 
 from kvbus.errors import CorruptionError
 from kvbus.ports.disk import Disk
-from kvbus_storage.disk_space import is_lack_of_space
+from kvbus_storage.disk_space import is_out_of_space
 from kvbus_storage.format_error import FormatError
 from kvbus_storage.lsm.levels import Levels
-from kvbus_storage.lsm.manifest import Manifest, apply_all, make_current, read_manifest, write_manifest
+from kvbus_storage.lsm.manifest import Manifest, combine_edits, make_current, read_manifest, write_manifest
 from kvbus_storage.lsm.manifest_format import AddedTable, VersionEdit, manifest_name
 from kvbus_storage.sync_queue import SyncQueue
 from kvbus_storage.table.cache import BlockCache
 from kvbus_storage.table.format import table_name, table_number
-from kvbus_storage.table.table import DamagedTable, open_table, open_table_or_placeholder
+from kvbus_storage.table.table import CorruptTable, open_table, open_table_or_placeholder
 
 logger = logging.getLogger(__name__)
 
@@ -39,35 +39,35 @@ class Catalog:
     ``base`` is the oldest live log segment, and ``flushed_lsn`` is the newest LSN in the tables. ``applied`` maps each
     Raft group to the index of the last entry whose writes are in the tables.
 
-    If ``syncs`` is set, edits are fsynced in the background. ``is_syncing`` is true until the last edit is durable, and
-    no obsolete file may be deleted during that time.
+    If ``sync_queue`` is set, edits are fsynced in the background. ``is_syncing`` is true until the last edit is
+    durable, and no obsolete file may be deleted during that time.
     """
 
-    def __init__(self, disk: Disk, cache: BlockCache, manifest: int, whole: VersionEdit) -> None:
+    def __init__(self, disk: Disk, cache: BlockCache, manifest: int, state: VersionEdit) -> None:
         self._disk = disk
         self._cache = cache
         self._number = manifest
         self._manifest: Manifest | None = None
         self._roll_at_bytes = _MANIFEST_BYTES
-        self.syncs: SyncQueue | None = None
+        self.sync_queue: SyncQueue | None = None
         self.is_syncing = False
         # The number of edits that were written again after their background fsync had found the disk full.
         self.rewritten_edits = 0
-        assert whole.base is not None
-        assert whole.flushed_lsn is not None
-        self.base = whole.base
-        self.flushed_lsn = whole.flushed_lsn
-        self.applied = dict(whole.applied)
+        assert state.base is not None
+        assert state.flushed_lsn is not None
+        self.base = state.base
+        self.flushed_lsn = state.flushed_lsn
+        self.applied = dict(state.applied)
         # Files that are no longer live and have no readers. Recovery deletes any that remain after a restart.
         self.obsolete_files: list[str] = []
         # The numbers of tables that are no longer live but still have readers.
         self._pinned_tables: dict[int, None] = {}
-        tables = [(each.level, each.run, open_table_or_placeholder(disk, each.meta, cache)) for each in whole.added]
-        self.levels = Levels().changed(tables, (), whole.guards)
-        self.hide(whole.hidden)
+        tables = [(each.level, each.run, open_table_or_placeholder(disk, each.meta, cache)) for each in state.added]
+        self.levels = Levels().changed(tables, (), state.guards)
+        self.delete_ranges(state.deleted_ranges)
         numbers = [table.number for _, _, table in tables] + [run.number for run in self.levels.runs]
         numbers += _table_numbers(disk)
-        self._first_own = self.next_number = max(numbers, default=0) + 1
+        self._first_new_number = self.next_number = max(numbers, default=0) + 1
 
     def begin(self) -> None:
         """Start a new manifest for this process, and delete the tables that it does not list.
@@ -78,7 +78,7 @@ class Catalog:
         try:
             self._roll()
         except OSError as error:
-            if not is_lack_of_space(error):
+            if not is_out_of_space(error):
                 raise
             logger.warning("the disk is too full for a new manifest; the old one remains current")
         self.remove_leftovers()
@@ -106,7 +106,7 @@ class Catalog:
         ]
         self._write(edit)
         self.levels = self.levels.changed(added, edit.removed, edit.guards)
-        self.hide(edit.hidden)
+        self.delete_ranges(edit.deleted_ranges)
         self.applied |= edit.applied
         if edit.base is not None and edit.flushed_lsn is not None:
             self.base, self.flushed_lsn = edit.base, edit.flushed_lsn
@@ -115,12 +115,12 @@ class Catalog:
             self._pinned_tables[number] = None
             finalize(tables[number].file, self._on_table_released, number).atexit = False
 
-    def hide(self, hidden: Iterable[tuple[int, bytes, bytes]]) -> None:
+    def delete_ranges(self, deleted_ranges: Iterable[tuple[int, bytes, bytes]]) -> None:
         """Apply the range deletions ``(table number, start, end)`` in memory only.
 
         The commit log or a later manifest edit makes them durable.
         """
-        self.levels = self.levels.without(hidden)
+        self.levels = self.levels.without(deleted_ranges)
 
     def allocate_number(self) -> int:
         """Allocate a number that no table or run has used."""
@@ -128,9 +128,9 @@ class Catalog:
         return self.next_number - 1
 
     @property
-    def damaged(self) -> list[int]:
+    def corrupt_tables(self) -> list[int]:
         """The numbers of tables that could not be opened."""
-        return [table.number for table in self.levels.tables() if isinstance(table, DamagedTable)]
+        return [table.number for table in self.levels.tables() if isinstance(table, CorruptTable)]
 
     def remove_leftovers(self) -> None:
         """Delete orphans, which are table files that the manifest does not list.
@@ -143,10 +143,10 @@ class Catalog:
             OSError: The disk is full or has failed. A later call can delete the remaining files.
         """
         self.wait_for_sync()
-        known = {table.number for table in self.levels.tables()}.union(self._pinned_tables)
-        leftovers = [number for number in _table_numbers(self._disk) if number not in known]
-        if self.damaged:
-            leftovers = [number for number in leftovers if number >= self._first_own]
+        referenced = {table.number for table in self.levels.tables()}.union(self._pinned_tables)
+        leftovers = [number for number in _table_numbers(self._disk) if number not in referenced]
+        if self.corrupt_tables:
+            leftovers = [number for number in leftovers if number >= self._first_new_number]
         self.next_number = max([self.next_number, *(number + 1 for number in leftovers)])
         for number in leftovers:
             logger.info("%s is a leftover; removed", table_name(number))
@@ -158,8 +158,8 @@ class Catalog:
         Raises:
             OSError: An fsync failed. The engine has stopped.
         """
-        if self.is_syncing and self.syncs is not None:
-            self.syncs.drain()
+        if self.is_syncing and self.sync_queue is not None:
+            self.sync_queue.drain()
 
     def close(self) -> None:
         """Close all files."""
@@ -182,14 +182,14 @@ class Catalog:
         assert manifest is not None
         size_bytes = manifest.size_bytes
         try:
-            if self.syncs is None:
+            if self.sync_queue is None:
                 manifest.append(edit)
             else:
                 manifest.write(edit)
                 self.is_syncing = True
-                self.syncs.submit(partial(self._sync_edit, manifest, edit, size_bytes), self._on_synced)
+                self.sync_queue.submit(partial(self._sync_edit, manifest, edit, size_bytes), self._on_synced)
         except OSError as error:
-            if is_lack_of_space(error):
+            if is_out_of_space(error):
                 self._truncate_manifest(manifest, size_bytes)
             raise
 
@@ -201,7 +201,7 @@ class Catalog:
         try:
             manifest.sync()
         except OSError as error:
-            if not is_lack_of_space(error):
+            if not is_out_of_space(error):
                 raise
             self.rewritten_edits += 1
             logger.warning("a manifest edit failed and will be tried again: %s", error)
@@ -238,7 +238,9 @@ class Catalog:
     def _full_state(self) -> VersionEdit:
         return VersionEdit(
             added=[AddedTable(run.level, run.number, table.meta) for run in self.levels.runs for table in run.tables],
-            hidden=[(table.number, start, end) for table in self.levels.tables() for start, end in table.hidden],
+            deleted_ranges=[
+                (table.number, start, end) for table in self.levels.tables() for start, end in table.deleted_ranges
+            ],
             guards=list(self.levels.guards) or None,
             base=self.base,
             flushed_lsn=self.flushed_lsn,
@@ -268,9 +270,9 @@ def open_catalog(disk: Disk, cache: BlockCache, first_base: Callable[[], int]) -
     """
     number, edits = read_manifest(disk)
     try:
-        whole = apply_all(edits)
+        state = combine_edits(edits)
     except FormatError as error:
         raise CorruptionError(f"the manifest {error}", manifest_name(number), 0) from error
     if not edits:
-        whole.base = first_base()
-    return Catalog(disk, cache, number, whole)
+        state.base = first_base()
+    return Catalog(disk, cache, number, state)

@@ -17,7 +17,7 @@ from kvbus_storage.table.format import Index, table_name
 from kvbus_storage.table.output import OutputPlan, write_tables
 from kvbus_storage.table.table import read_entries, read_footer, read_index
 from kvbus_storage.table.writer import TableMeta
-from kvbus_storage.tombstone import REMOVED
+from kvbus_storage.tombstone import TOMBSTONE
 
 _READ_BYTES = 128 << 10
 _READ_BLOCKS = 64
@@ -29,24 +29,24 @@ blocks of its current read in memory, decompressed.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Input:
+class InputTable:
     """An input table and its deleted key ranges."""
 
     number: int
-    hidden: tuple[tuple[bytes, bytes], ...]
+    deleted_ranges: tuple[tuple[bytes, bytes], ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CompactionTask:
     """The arguments of a compaction job.
 
-    ``runs`` lists the input runs, newest first, each with its tables in key order. ``drops_removals`` is true if no
+    ``runs`` lists the input runs, newest first, each with its tables in key order. ``drops_tombstones`` is true if no
     older table can contain any of the input keys, so that tombstones can be dropped.
     """
 
     disk: Disk
-    runs: Sequence[Sequence[Input]]
-    drops_removals: bool
+    runs: Sequence[Sequence[InputTable]]
+    drops_tombstones: bool
     output: OutputPlan
 
 
@@ -58,8 +58,8 @@ def compact(task: CompactionTask) -> list[TableMeta]:
         OSError: The disk is full or has failed.
     """
     chunks: Iterable[Chunk] = merge([_run(task.disk, run, task.output.give_way) for run in task.runs])
-    if task.drops_removals:
-        chunks = map(_without_removals, chunks)
+    if task.drops_tombstones:
+        chunks = map(_without_tombstones, chunks)
     return write_tables(task.disk, chunks, task.output)
 
 
@@ -72,18 +72,18 @@ def table_chunks(file: ReadFile, index: Index, name: str) -> Iterator[Chunk]:
     bounds, blocks = index.bounds, len(index.separators)
     first = 0
     while first < blocks:
-        most = min(first + _READ_BLOCKS, blocks)
-        last = max(bisect_left(bounds, bounds[first] + _READ_BYTES, first, most), first + 1)
+        limit = min(first + _READ_BLOCKS, blocks)
+        last = max(bisect_left(bounds, bounds[first] + _READ_BYTES, first, limit), first + 1)
         yield read_entries(file, bounds, first, last, name)
         first = last
 
 
-def _run(disk: Disk, tables: Sequence[Input], give_way: Callable[[], object]) -> Iterator[Chunk]:
+def _run(disk: Disk, tables: Sequence[InputTable], give_way: Callable[[], object]) -> Iterator[Chunk]:
     for table in tables:
         name = table_name(table.number)
         with closing(_open(disk, name)) as file:
             for chunk in table_chunks(file, read_index(file, read_footer(file, name), name), name):
-                yield _without_hidden(chunk, table.hidden) if table.hidden else chunk
+                yield _without_deleted_ranges(chunk, table.deleted_ranges) if table.deleted_ranges else chunk
                 give_way()
 
 
@@ -95,17 +95,17 @@ def _open(disk: Disk, name: str) -> ReadFile:
         raise CorruptionError("the table is missing", name, 0) from error
 
 
-def _without_hidden(chunk: Chunk, hidden: tuple[tuple[bytes, bytes], ...]) -> Chunk:
+def _without_deleted_ranges(chunk: Chunk, deleted_ranges: tuple[tuple[bytes, bytes], ...]) -> Chunk:
     keys, records = chunk
-    for start, end in hidden:
+    for start, end in deleted_ranges:
         low, high = bisect_left(keys, start), bisect_left(keys, end)
         keys, records = keys[:low] + keys[high:], records[:low] + records[high:]
     return keys, records
 
 
-def _without_removals(chunk: Chunk) -> Chunk:
+def _without_tombstones(chunk: Chunk) -> Chunk:
     keys, records = chunk
-    if REMOVED not in records:
+    if TOMBSTONE not in records:
         return chunk
-    kept = [(key, record) for key, record in zip(keys, records, strict=True) if record is not REMOVED]
-    return [key for key, _ in kept], [record for _, record in kept]
+    live = [(key, record) for key, record in zip(keys, records, strict=True) if record is not TOMBSTONE]
+    return [key for key, _ in live], [record for _, record in live]

@@ -27,7 +27,7 @@ _ENTRIES_PER_TOMBSTONE = 16
 The value roughly matches the write amplification of an ordinary write at that level. As a result, up to about 1/16 of a
 level may be garbage.
 """
-_RUNS_AT_ONCE = 4
+_MAX_RUNS_FACTOR = 4
 """The maximum number of level 0 runs in one compaction, as a multiple of ``level0_runs``.
 
 The limit exists because each run keeps a block in memory, and flushes wait for the compaction.
@@ -38,19 +38,19 @@ The limit exists because each run keeps a block in memory, and flushes wait for 
 class Compaction:
     """A compaction that the picker has chosen.
 
-    ``runs`` lists the inputs, newest first, and ``to`` is the output level.
+    ``runs`` lists the inputs, newest first.
 
-    ``drops_removals`` is true if tombstones can be dropped, because no other table can contain an older version of any
-    input key. ``moves`` is true for a trivial move, in which the only input table changes level without being
-    rewritten. ``removals`` is the number of tombstones in the inputs from the levels above ``to``.
+    ``drops_tombstones`` is true if tombstones can be dropped, because no other table can contain an older version of
+    any input key. ``is_trivial_move`` is true if the only input table changes level without
+    being rewritten. ``tombstones`` is the number of tombstones in the inputs from the levels above ``output_level``.
     """
 
     runs: list[list[Table]]
-    to: int
-    drops_removals: bool
-    moves: bool
+    output_level: int
+    drops_tombstones: bool
+    is_trivial_move: bool
     run: int = 0
-    removals: int = 0
+    tombstones: int = 0
 
     @property
     def tables(self) -> list[Table]:
@@ -66,12 +66,12 @@ class ManualCompaction:
     """
 
     def __init__(self) -> None:
-        self._found: dict[int, frozenset[int]] = {}
+        self._initial_tables: dict[int, frozenset[int]] = {}
 
     def tables(self, levels: Levels, level: int) -> frozenset[int]:
         """Return the numbers of the tables in ``level`` that remain to be compacted."""
-        here = frozenset(table.number for run in levels.level(level) for table in run.tables)
-        return here & self._found.setdefault(level, here)
+        current = frozenset(table.number for run in levels.level(level) for table in run.tables)
+        return current & self._initial_tables.setdefault(level, current)
 
 
 class CompactionPicker:
@@ -82,33 +82,33 @@ class CompactionPicker:
         self._cursors = [b""] * LEVELS
 
     def pick(
-        self, levels: Levels, avoid: Collection[int] = (), order: ManualCompaction | None = None
+        self, levels: Levels, excluded: Collection[int] = (), manual: ManualCompaction | None = None
     ) -> Compaction | None:
-        """Return the next compaction that involves none of the table numbers in ``avoid``, or None if none is due.
+        """Return the next compaction that involves none of the table numbers in ``excluded``, or None if none is due.
 
-        Oversized levels have the highest priority. They are followed by the manual compaction ``order``, then by tables
-        with many tombstones, and finally by tables with deleted ranges.
+        Oversized levels have the highest priority. They are followed by the ``manual`` compaction, then by
+        tables with many tombstones, and finally by tables with deleted ranges.
         """
         due = [level for score, level in sorted(self._scores(levels), reverse=True) if score >= 1]
         for level in due:
-            for candidate in self._candidates(levels, level, avoid):
+            for candidate in self._candidates(levels, level, excluded):
                 return candidate
-        if order is not None:
-            for candidate in self._manual_candidates(levels, order, avoid):
+        if manual is not None:
+            for candidate in self._manual_candidates(levels, manual, excluded):
                 return candidate
-        return next(self._with_many_removals(levels, avoid), None) or _with_dropped_keys(levels, avoid)
+        return next(self._with_many_tombstones(levels, excluded), None) or _with_deleted_ranges(levels, excluded)
 
     def _manual_candidates(
-        self, levels: Levels, order: ManualCompaction, avoid: Collection[int]
+        self, levels: Levels, manual: ManualCompaction, excluded: Collection[int]
     ) -> Iterator[Compaction]:
-        used = sorted({run.level for run in levels.runs})
-        for level in used:
-            if (level == 0 or level < used[-1]) and (wanted := order.tables(levels, level)):
+        populated = sorted({run.level for run in levels.runs})
+        for level in populated:
+            if (level == 0 or level < populated[-1]) and (pending := manual.tables(levels, level)):
                 yield from (
-                    each for each in self._candidates(levels, level, avoid) if _includes_any(each.tables, wanted)
+                    each for each in self._candidates(levels, level, excluded) if _includes_any(each.tables, pending)
                 )
 
-    def _with_many_removals(self, levels: Levels, avoid: Collection[int]) -> Iterator[Compaction]:
+    def _with_many_tombstones(self, levels: Levels, excluded: Collection[int]) -> Iterator[Compaction]:
         """Yield compactions that move tombstones down a level, where tombstones are a large enough share of the input.
 
         These compactions cannot go on for ever. A tombstone moves at most once per level, and is dropped when no older
@@ -119,32 +119,32 @@ class CompactionPicker:
                 table
                 for run in levels.level(level)
                 for table in run.tables
-                if _worth_compacting(table.meta.removals, table)
+                if _worth_compacting(table.meta.tombstones, table)
             ]
             if tables:
                 below = (self._compaction(levels, [[table]], level + 1) for table in tables)
-                for each in below if level else self._level0_candidates(levels, avoid):
-                    if _worth_compacting(each.removals, *each.tables) and not _includes_any(each.tables, avoid):
+                for each in below if level else self._level0_candidates(levels, excluded):
+                    if _worth_compacting(each.tombstones, *each.tables) and not _includes_any(each.tables, excluded):
                         yield each
 
-    def _candidates(self, levels: Levels, level: int, avoid: Collection[int]) -> Iterator[Compaction]:
-        candidates = self._level0_candidates(levels, avoid) if level == 0 else self._level_candidates(levels, level)
-        return (candidate for candidate in candidates if not _includes_any(candidate.tables, avoid))
+    def _candidates(self, levels: Levels, level: int, excluded: Collection[int]) -> Iterator[Compaction]:
+        candidates = self._level0_candidates(levels, excluded) if level == 0 else self._level_candidates(levels, level)
+        return (candidate for candidate in candidates if not _includes_any(candidate.tables, excluded))
 
-    def depth(self, levels: Levels, avoid: Collection[int] = ()) -> int:
+    def depth(self, levels: Levels, excluded: Collection[int] = ()) -> int:
         """Return the depth of level 0, which is the largest number of runs that overlap in one guard interval.
 
-        Only consecutive runs are counted. A run that has a table from ``avoid`` in the interval resets the count.
+        Only consecutive runs are counted. A run that has a table from ``excluded`` in the interval resets the count.
         """
         depths = [0] * (len(levels.guards) + 1)
         deepest = 0
         for run in levels.level(0):
-            met: dict[int, bool] = {}
+            blocked: dict[int, bool] = {}
             for table in run.tables:
                 for interval in _guard_intervals(levels.guards, table):
-                    met[interval] = met.get(interval, False) or table.number in avoid
-            for interval, is_avoided in met.items():
-                depths[interval] = 0 if is_avoided else depths[interval] + 1
+                    blocked[interval] = blocked.get(interval, False) or table.number in excluded
+            for interval, is_excluded in blocked.items():
+                depths[interval] = 0 if is_excluded else depths[interval] + 1
                 deepest = max(deepest, depths[interval])
         return deepest
 
@@ -171,11 +171,11 @@ class CompactionPicker:
                 depths[interval] += 1
         return list(zip(depths, sizes, range(len(depths)), strict=True))
 
-    def _level0_candidates(self, levels: Levels, avoid: Collection[int]) -> Iterator[Compaction]:
+    def _level0_candidates(self, levels: Levels, excluded: Collection[int]) -> Iterator[Compaction]:
         """Yield a level 0 compaction for each guard interval, deepest interval first.
 
         Each compaction includes the overlapping level 1 tables. If an interval has many runs, only the oldest runs are
-        taken. Tables in ``avoid`` can block the compaction. In that case, the longest unblocked sequence of runs is
+        taken. Tables in ``excluded`` can block the compaction. In that case, the longest unblocked sequence of runs is
         merged within level 0 instead.
         """
         guards, runs = levels.guards, levels.level(0)
@@ -188,17 +188,19 @@ class CompactionPicker:
             while (wider := _overlapping(runs, chosen)) != chosen:
                 chosen = wider
             inputs_by_run = [(run.number, tables) for run, tables in zip(runs, chosen, strict=True) if tables]
-            oldest = inputs_by_run[-_RUNS_AT_ONCE * self._options.level0_runs :]
+            oldest = inputs_by_run[-_MAX_RUNS_FACTOR * self._options.level0_runs :]
             downwards = self._compaction(levels, [tables for _, tables in oldest], 1)
-            if not _includes_any(downwards.tables, avoid):
+            if not _includes_any(downwards.tables, excluded):
                 yield downwards
                 continue
             longest = list[tuple[int, list[Table]]]()
-            for is_avoided, stretch in groupby(inputs_by_run, lambda each: _includes_any(each[1], avoid)):
-                longest = longest if is_avoided else max(longest, list(stretch), key=len)
+            for is_excluded, consecutive in groupby(inputs_by_run, lambda each: _includes_any(each[1], excluded)):
+                longest = longest if is_excluded else max(longest, list(consecutive), key=len)
             if len(longest) > 1 and len(longest) >= self._options.level0_runs:
                 inputs = [tables for _, tables in longest]
-                yield Compaction(runs=inputs, to=0, run=longest[0][0], drops_removals=False, moves=False)
+                yield Compaction(
+                    runs=inputs, output_level=0, run=longest[0][0], drops_tombstones=False, is_trivial_move=False
+                )
 
     def _level_candidates(self, levels: Levels, level: int) -> Iterator[Compaction]:
         """Yield a compaction for each table in ``level``, starting after the table that was yielded last."""
@@ -208,18 +210,18 @@ class CompactionPicker:
             self._cursors[level] = table.first_key
             yield self._compaction(levels, [[table]], level + 1)
 
-    def _compaction(self, levels: Levels, runs: list[list[Table]], target_level: int) -> Compaction:
+    def _compaction(self, levels: Levels, runs: list[list[Table]], output_level: int) -> Compaction:
         first, last = _bounds([table for run in runs for table in run])
-        below = [table for run in levels.level(target_level) for table in run.overlapping(first, last)]
+        below = [table for run in levels.level(output_level) for table in run.overlapping(first, last)]
         inputs = [*runs, below] if below else runs
         first, last = _bounds([table for run in inputs for table in run])
         only = inputs[0][0] if len(inputs) == len(inputs[0]) == 1 else None
         return Compaction(
             runs=inputs,
-            to=target_level,
-            drops_removals=not _overlaps_deeper_level(levels, target_level, first, last),
-            moves=only is not None and not only.hidden and not only.meta.removals,
-            removals=sum(table.meta.removals for run in runs for table in run),
+            output_level=output_level,
+            drops_tombstones=not _overlaps_deeper_level(levels, output_level, first, last),
+            is_trivial_move=only is not None and not only.deleted_ranges and not only.meta.tombstones,
+            tombstones=sum(table.meta.tombstones for run in runs for table in run),
         )
 
 
@@ -231,43 +233,45 @@ def choose_guards(levels: Levels, options: EngineOptions) -> list[bytes]:
     their two adjacent intervals are removed first. Such guards remain from key ranges that the workload no longer
     writes to.
     """
-    found = list(levels.guards)
+    guards = list(levels.guards)
     for run in levels.level(1):
         size = 0
         for table in run.tables:
             if table.first_key in levels.guards:
                 size = 0
             if size >= options.guard_bytes:
-                found.append(table.first_key)
+                guards.append(table.first_key)
                 size = 0
             size += table.meta.size_bytes
-    found.sort()
-    most = _MAX_GUARDS_FACTOR * max(options.level1_bytes // options.guard_bytes, 1)
-    if len(found) > most:
-        sizes = [0] * (len(found) + 1)
+    guards.sort()
+    max_guards = _MAX_GUARDS_FACTOR * max(options.level1_bytes // options.guard_bytes, 1)
+    if len(guards) > max_guards:
+        sizes = [0] * (len(guards) + 1)
         for run in (*levels.level(0), *levels.level(1)):
             for table in run.tables:
-                sizes[bisect_right(found, table.first_key)] += table.meta.size_bytes
-        while len(found) > most:
-            least = min(range(len(found)), key=lambda index: sizes[index] + sizes[index + 1])
-            sizes[least : least + 2] = [sizes[least] + sizes[least + 1]]
-            del found[least]
-    return found
+                sizes[bisect_right(guards, table.first_key)] += table.meta.size_bytes
+        while len(guards) > max_guards:
+            smallest = min(range(len(guards)), key=lambda index: sizes[index] + sizes[index + 1])
+            sizes[smallest : smallest + 2] = [sizes[smallest] + sizes[smallest + 1]]
+            del guards[smallest]
+    return guards
 
 
-def _with_dropped_keys(levels: Levels, avoid: Collection[int]) -> Compaction | None:
+def _with_deleted_ranges(levels: Levels, excluded: Collection[int]) -> Compaction | None:
     """Return a compaction that rewrites one table in level 1 or deeper without its deleted ranges, or None."""
     for run in levels.runs:
         for table in run.tables if run.level else ():
-            if table.hidden and table.number not in avoid:
+            if table.deleted_ranges and table.number not in excluded:
                 older = _overlaps_deeper_level(levels, run.level, table.first_key, table.last_key)
-                return Compaction(runs=[[table]], to=run.level, drops_removals=not older, moves=False)
+                return Compaction(
+                    runs=[[table]], output_level=run.level, drops_tombstones=not older, is_trivial_move=False
+                )
     return None
 
 
-def _worth_compacting(removals: int, *tables: Table) -> bool:
-    """Return whether moving ``removals`` tombstones down a level justifies rewriting ``tables``."""
-    return removals * _ENTRIES_PER_TOMBSTONE >= sum(table.meta.entries for table in tables)
+def _worth_compacting(tombstones: int, *tables: Table) -> bool:
+    """Return whether moving this many ``tombstones`` down a level justifies rewriting ``tables``."""
+    return tombstones * _ENTRIES_PER_TOMBSTONE >= sum(table.meta.entries for table in tables)
 
 
 def _overlaps_deeper_level(levels: Levels, level: int, first: bytes, last: bytes) -> bool:
@@ -280,8 +284,8 @@ def _guard_intervals(guards: Sequence[bytes], table: Table) -> range:
     return range(bisect_right(guards, table.first_key), bisect_right(guards, table.last_key) + 1)
 
 
-def _includes_any(tables: Iterable[Table], avoid: Collection[int]) -> bool:
-    return any(table.number in avoid for table in tables)
+def _includes_any(tables: Iterable[Table], excluded: Collection[int]) -> bool:
+    return any(table.number in excluded for table in tables)
 
 
 def _overlapping(runs: list[Run], chosen: list[list[Table]]) -> list[list[Table]]:

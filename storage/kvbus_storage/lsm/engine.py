@@ -32,14 +32,14 @@ from kvbus_storage.lsm.maintenance import Maintenance
 from kvbus_storage.lsm.memtables import Memtables
 from kvbus_storage.lsm.range_deletions import RangeTombstone
 from kvbus_storage.lsm.row_cache import RowCache
-from kvbus_storage.lsm.view import View, iterate_all, scan_all
+from kvbus_storage.lsm.snapshot import LsmSnapshot, iterate_all, scan_all
 from kvbus_storage.memtable import Undo
 from kvbus_storage.options import EngineOptions
 from kvbus_storage.raft_log import RecoveredRaft, SegmentRaftLog, do_nothing
 from kvbus_storage.table.cache import BlockCache
-from kvbus_storage.tombstone import REMOVED
+from kvbus_storage.tombstone import TOMBSTONE
 
-_LEAST_CACHE_BYTES = 1 << 20
+_MIN_CACHE_BYTES = 1 << 20
 _MAX_QUEUED_BYTES = 8 << 20
 """A commit blocks if this much data is queued behind a background fsync. This bounds memory while a disk stalls."""
 _BLOCKING_SECONDS = 3.0
@@ -49,9 +49,9 @@ _MAX_SEGMENTS = 32
 
 The limit is needed because every restart adds a segment, even if little was written.
 """
-_LEAST_MOVED, _BYTES_FOR_EACH_MOVED, _MOST_MOVED, _MOVED_WHEN_IDLE = 16, 128, 1024, 512
+_MIN_MOVED, _BYTES_PER_MOVED, _MAX_MOVED, _MOVED_WHEN_IDLE = 16, 128, 1024, 512
 """Limits on the number of records that each commit moves from a flushed memtable to the row cache."""
-_FREED_FOR_EACH_BYTE = 4
+_FREED_PER_BYTE = 4
 """The bytes of unused memtables to free for each byte that is committed.
 
 Python's object overhead makes a small record several times larger in memory than in the log.
@@ -59,18 +59,18 @@ Python's object overhead makes a small record several times larger in memory tha
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Recovered:
+class RecoveredState:
     """The result of recovery.
 
-    ``segments`` lists the log segments that hold the active memtable's writes. ``drops`` lists the unflushed range
-    deletions.
+    ``segments`` lists the log segments that hold the active memtable's writes. ``range_tombstones`` lists the unflushed
+    range deletions.
     """
 
     tail: LogTail
     segments: tuple[tuple[int, int], ...]
     memtables: Memtables
     raft: RecoveredRaft
-    drops: list[RangeTombstone]
+    range_tombstones: list[RangeTombstone]
     catalog: Catalog
     cache: BlockCache
 
@@ -79,17 +79,17 @@ class LsmEngine(LoggedEngine[CommitLog]):
     """The LSM-tree implementation of :class:`~kvbus.ports.engine.Engine`. Use :func:`open_lsm` to create one."""
 
     __slots__ = (
+        "_block_cache",
         "_blocks_until",
-        "_cache",
         "_catalog",
         "_clock",
         "_disk",
+        "_filter_stats",
         "_is_freeze_due",
         "_maintenance",
         "_memtables",
         "_on_full",
         "_options",
-        "_probes",
         "_row_cache",
         "_segments",
     )
@@ -99,7 +99,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
         disk: Disk,
         options: EngineOptions,
         worker: Worker,
-        recovered: Recovered,
+        recovered: RecoveredState,
         *,
         clock: Callable[[], float] = monotonic,
         on_sync: Callable[[float], None] | None = None,
@@ -111,15 +111,15 @@ class LsmEngine(LoggedEngine[CommitLog]):
         self._is_freeze_due = False
         self._memtables = recovered.memtables
         self._catalog = recovered.catalog
-        self._cache = recovered.cache
-        self._probes = FilterStats()
+        self._block_cache = recovered.cache
+        self._filter_stats = FilterStats()
         self._row_cache = RowCache(self._memtables.to_free, options.row_cache_bytes * 5 // 4)
         self._log = CommitLog(disk, options, recovered.tail, clock=clock, on_sync=on_sync)
-        self._raft = SegmentRaftLog(self._log, recovered.raft, store=self._store)
+        self._raft_log = SegmentRaftLog(self._log, recovered.raft, store=self._store)
         self._maintenance = Maintenance(
-            disk, options, worker, self._log, self._memtables, self._catalog, self._raft, clock=clock
+            disk, options, worker, self._log, self._memtables, self._catalog, self._raft_log, clock=clock
         )
-        self._maintenance.drops += recovered.drops
+        self._maintenance.range_tombstones += recovered.range_tombstones
         # The closed log segments that hold writes of the active memtable.
         self._segments = recovered.segments
         frozen = self._memtables.frozen
@@ -137,25 +137,25 @@ class LsmEngine(LoggedEngine[CommitLog]):
         if record is None:
             record = self._row_cache.get(key)
             if record is None:
-                record = self._catalog.levels.find(key, self._probes)
-                if record is not None and record is not REMOVED:
+                record = self._catalog.levels.find(key, self._filter_stats)
+                if record is not None and record is not TOMBSTONE:
                     self._free_for_admitted(self._row_cache.admit_one(key, record))
-        return None if record is REMOVED else record
+        return None if record is TOMBSTONE else record
 
     def multi_get(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the records at ``keys`` in order, with None for each missing key."""
         if not self._log.running:
             self._log.raise_not_running()
         memtables = self._memtables
-        found = memtables.multi_get(keys)
-        if None in found:
-            gaps = [index for index, record in enumerate(found) if record is None]
-            if len(gaps) == len(keys):
-                return self._find_below(keys)
-            below = self._find_below([keys[index] for index in gaps])
-            for index, record in zip(gaps, below, strict=True):
-                found[index] = record
-        return [None if record is REMOVED else record for record in found] if memtables.has_removals else found
+        records = memtables.multi_get(keys)
+        if None in records:
+            misses = [index for index, record in enumerate(records) if record is None]
+            if len(misses) == len(keys):
+                return self._get_flushed(keys)
+            older = self._get_flushed([keys[index] for index in misses])
+            for index, record in zip(misses, older, strict=True):
+                records[index] = record
+        return [None if record is TOMBSTONE else record for record in records] if memtables.has_tombstones else records
 
     def explain(self, key: bytes) -> ReadPath:
         """Return the path that a read of ``key`` would currently take."""
@@ -198,11 +198,11 @@ class LsmEngine(LoggedEngine[CommitLog]):
         Background fsyncs require ``sync = "batch"``. With the other settings, a batch counts as durable as soon as it
         is written, so a Raft vote would be sent before its fsync had finished.
         """
-        syncs = self._log.syncs
-        syncs.drain()
+        sync_queue = self._log.sync_queue
+        sync_queue.drain()
         is_used = syncer is not None and self._options.sync == "batch"
-        syncs.syncer = syncer if is_used else None
-        self._catalog.syncs = syncs if is_used else None
+        sync_queue.syncer = syncer if is_used else None
+        self._catalog.sync_queue = sync_queue if is_used else None
         self._maintenance.begin_commit = self.begin_commit if is_used else None
         return is_used
 
@@ -211,9 +211,9 @@ class LsmEngine(LoggedEngine[CommitLog]):
         log = self._log
         if not log.running:
             log.raise_not_running()
-        if log.syncs.is_busy:
+        if log.sync_queue.is_busy:
             return
-        self._maintenance.proceed()
+        self._maintenance.resume_after_sync()
         size_bytes = log.begin_commit()
         if size_bytes or is_idle:
             self._maintain_memory(size_bytes)
@@ -223,7 +223,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
 
     def end_sync(self) -> None:
         """Collect the result of the fsync that has ended."""
-        self._log.syncs.finish_first()
+        self._log.sync_queue.finish_first()
 
     def take_rollback(self) -> Rollback | None:
         """Return the rollback caused by the first failed append since the previous call, or None."""
@@ -233,7 +233,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
     @property
     def is_syncing(self) -> bool:
         """Whether an fsync is in flight."""
-        return self._log.syncs.is_busy
+        return self._log.sync_queue.is_busy
 
     @property
     def needs_blocking_commit(self) -> bool:
@@ -265,11 +265,11 @@ class LsmEngine(LoggedEngine[CommitLog]):
             self._log.raise_not_running()
         return iterate_all(self._memtables.newest_first(), self._catalog.levels, start, end, reverse=reverse)
 
-    def snapshot(self) -> View:
+    def snapshot(self) -> LsmSnapshot:
         """Return a point-in-time snapshot. This copies the active memtable."""
         if not self._log.running:
             self._log.raise_not_running()
-        return View(self._log.applied_lsn, self._memtables.snapshot(), self._catalog.levels, self._probes)
+        return LsmSnapshot(self._log.applied_lsn, self._memtables.snapshot(), self._catalog.levels, self._filter_stats)
 
     def drop_range(self, start: bytes, end: bytes) -> Lsn:
         """Delete all keys with ``start <= key < end``, immediately and durably."""
@@ -289,14 +289,14 @@ class LsmEngine(LoggedEngine[CommitLog]):
         if not files:
             done(None)
             return
-        in_order = sorted((key_range(self._disk, name), name) for name in files)
-        ranges = [each for each, _ in in_order]
+        sorted_files = sorted((key_range(self._disk, name), name) for name in files)
+        ranges = [each for each, _ in sorted_files]
 
-        def is_free() -> bool:
+        def is_empty() -> bool:
             return not any(next(self.scan(first, last + b"\0"), None) for first, last in ranges)
 
         self._maintenance.ingest(
-            Ingestion(files=[name for _, name in in_order], ranges=ranges, is_free=is_free, done=done)
+            Ingestion(files=[name for _, name in sorted_files], ranges=ranges, is_empty=is_empty, done=done)
         )
         if self._maintenance.must_flush_first:
             self.flush()
@@ -311,11 +311,11 @@ class LsmEngine(LoggedEngine[CommitLog]):
     @property
     def rest_seconds(self) -> float:
         """The time that writers should pause after a commit. It is 0 unless the worker has fallen behind."""
-        return self._maintenance.pace.rest_seconds
+        return self._maintenance.throttle.rest_seconds
 
     def flush_due(self) -> bool:
         """Commit, freeze the memtable if its log segment is old, and return whether a flush was started."""
-        if self._log.syncs.syncer is None:
+        if self._log.sync_queue.syncer is None:
             self.commit()
             if self._is_old:
                 self._freeze(self._log.rotate)
@@ -326,12 +326,12 @@ class LsmEngine(LoggedEngine[CommitLog]):
 
     @property
     def _is_old(self) -> bool:
-        is_old = self._log.is_old(has_closed=bool(self._segments), removals=self._memtables.active.removals)
+        is_old = self._log.is_old(has_closed=bool(self._segments), tombstones=self._memtables.active.tombstones)
         return is_old or len(self._segments) > _MAX_SEGMENTS
 
     def flush(self) -> None:
         """Commit, and schedule a flush of all memtables."""
-        if self._log.syncs.syncer is None:
+        if self._log.sync_queue.syncer is None:
             self.commit()
             self._freeze(self._log.rotate)
         else:
@@ -353,8 +353,8 @@ class LsmEngine(LoggedEngine[CommitLog]):
 
     def compact(self) -> None:
         """Start a manual compaction of all existing tables into one level. It runs in bounded steps."""
-        self._maintenance.order = ManualCompaction()
-        self._maintenance.pace.resume_compactions()
+        self._maintenance.manual_compaction = ManualCompaction()
+        self._maintenance.throttle.resume_compactions()
         self.compact_due()
 
     def stats(self) -> dict[str, int]:
@@ -364,15 +364,15 @@ class LsmEngine(LoggedEngine[CommitLog]):
         """
         memtables, levels, maintenance = self._memtables, self._catalog.levels, self._maintenance
         in_tables = sum(table.meta.entries for table in levels.tables())
-        waiting = memtables.frozen
-        found = {
-            "keys": len(memtables.active) + sum(len(each.memtable) for each in waiting) + in_tables,
+        frozen_memtables = memtables.frozen
+        stats = {
+            "keys": len(memtables.active) + sum(len(each.memtable) for each in frozen_memtables) + in_tables,
             "memtable_bytes": memtables.data_bytes,
             "memory_bytes": memtables.memory_bytes
             + self._row_cache.memory_bytes
-            + self._cache.used_bytes
+            + self._block_cache.used_bytes
             + self._tables_memory(),
-            "frozen_memtables": len(waiting) + self._is_freeze_due,
+            "frozen_memtables": len(frozen_memtables) + self._is_freeze_due,
             "tables": sum(len(run.tables) for run in levels.runs),
             "table_bytes": sum(run.size_bytes for run in levels.runs),
             "level0_depth": maintenance.depth,
@@ -383,17 +383,17 @@ class LsmEngine(LoggedEngine[CommitLog]):
             "compacted_bytes": maintenance.compacted_bytes,
             "flush_us": round(maintenance.flush_seconds * 1e6),
             "compaction_us": round(maintenance.compaction_seconds * 1e6),
-            "compacting_all": int(maintenance.order is not None),
+            "compacting_all": int(maintenance.manual_compaction is not None),
             "maintenance_failures": maintenance.failures,
-            "damaged_tables": maintenance.damaged,
-            "cache_bytes": self._cache.used_bytes,
-            "cache_hits": self._probes.maybes - self._cache.misses,
-            "cache_misses": self._cache.misses,
-            "bloom_probes": self._probes.filters,
-            "bloom_maybes": self._probes.maybes,
-            "bloom_false_positives": self._probes.false_positives,
+            "damaged_tables": maintenance.corrupt_table_count,
+            "cache_bytes": self._block_cache.used_bytes,
+            "cache_hits": self._filter_stats.positives - self._block_cache.misses,
+            "cache_misses": self._block_cache.misses,
+            "bloom_probes": self._filter_stats.probes,
+            "bloom_maybes": self._filter_stats.positives,
+            "bloom_false_positives": self._filter_stats.false_positives,
         }
-        return found | self._log.stats()
+        return stats | self._log.stats()
 
     def close(self) -> None:
         """Commit, seal the log and close all files. Further calls are rejected, but closing is idempotent."""
@@ -412,18 +412,18 @@ class LsmEngine(LoggedEngine[CommitLog]):
             # segment exists.
             rotate()
         if self._segments:
-            self._memtables.freeze(self._segments, self._log.last_lsn, self._raft.applied())
+            self._memtables.freeze(self._segments, self._log.last_lsn, self._raft_log.applied())
             self._segments = ()
             self._maintenance.update_throttle()
             self._resize_caches()
 
     def _store(self, keys: Sequence[bytes], records: Sequence[bytes]) -> Undo:
         active = self._memtables.active
-        known = len(active)
+        size_before = len(active)
         # Do not pass on the caller's ``previous`` records. They may come from frozen memtables or tables, whereas a
         # rollback must restore the active memtable's own entries.
         undo = active.put(keys, records)
-        if len(active) > known:
+        if len(active) > size_before:
             self._row_cache.invalidate(keys)
         return undo
 
@@ -435,35 +435,33 @@ class LsmEngine(LoggedEngine[CommitLog]):
         memtables = self._memtables
         memtables.active.index_new_keys()
         if memtables.flushed is not None:
-            share = _LEAST_MOVED + added_bytes // _BYTES_FOR_EACH_MOVED
-            self._row_cache.insert(
-                memtables.drain_flushed(min(share, _MOST_MOVED) if added_bytes else _MOVED_WHEN_IDLE)
-            )
+            quota = _MIN_MOVED + added_bytes // _BYTES_PER_MOVED
+            self._row_cache.insert(memtables.drain_flushed(min(quota, _MAX_MOVED) if added_bytes else _MOVED_WHEN_IDLE))
         else:
             self._row_cache.evict()
         if memtables.to_free:
             memtables.free()
-            memtables.free_bytes(_FREED_FOR_EACH_BYTE * added_bytes)
+            memtables.free_bytes(_FREED_PER_BYTE * added_bytes)
 
-    def _find_below(self, keys: Sequence[bytes]) -> list[bytes | None]:
+    def _get_flushed(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Look up ``keys``, which are in no memtable, in the row cache and the tables. Cache some of the results."""
         records = list(map(self._row_cache.get, keys))
-        levels, probes = self._catalog.levels, self._probes
+        levels, filter_stats = self._catalog.levels, self._filter_stats
         if None not in records or not levels.runs:
             return records
-        found = dict[bytes, bytes]()
+        loaded = dict[bytes, bytes]()
         for index, key in enumerate(keys):
             if records[index] is None:
-                record = levels.find(key, probes)
-                if record is not None and record is not REMOVED:
-                    records[index] = found[key] = record
-        if found:
-            self._free_for_admitted(self._row_cache.admit(found))
+                record = levels.find(key, filter_stats)
+                if record is not None and record is not TOMBSTONE:
+                    records[index] = loaded[key] = record
+        if loaded:
+            self._free_for_admitted(self._row_cache.admit(loaded))
         return records
 
-    def _free_for_admitted(self, kept_bytes: int) -> None:
+    def _free_for_admitted(self, admitted_bytes: int) -> None:
         if self._memtables.to_free:
-            self._memtables.free_bytes(2 * kept_bytes)
+            self._memtables.free_bytes(2 * admitted_bytes)
 
     def _resize_caches(self) -> None:
         """Resize the block cache and the row cache to fit into the memory budget.
@@ -471,10 +469,12 @@ class LsmEngine(LoggedEngine[CommitLog]):
         The two caches get the memory that filters, indexes and older memtables do not use.
         """
         options = self._options
-        left = options.tables_bytes - self._tables_memory()
-        self._cache.resize(max(left, _LEAST_CACHE_BYTES))
-        waiting = self._memtables.waiting_bytes
-        capacity_bytes = options.row_cache_bytes + min(left, 0) + min(options.memtable_bytes - waiting, 0)
+        spare_bytes = options.tables_bytes - self._tables_memory()
+        self._block_cache.resize(max(spare_bytes, _MIN_CACHE_BYTES))
+        immutable_bytes = self._memtables.immutable_bytes
+        capacity_bytes = (
+            options.row_cache_bytes + min(spare_bytes, 0) + min(options.memtable_bytes - immutable_bytes, 0)
+        )
         self._row_cache.capacity_bytes = max(capacity_bytes, 0)
 
     def _tables_memory(self) -> int:

@@ -23,7 +23,7 @@ from kvbus_storage.log.reader import read_records, read_records_reversed
 from kvbus_storage.merge import Chunk
 from kvbus_storage.table.output import OutputPlan, write_tables
 from kvbus_storage.table.writer import TableMeta
-from kvbus_storage.tombstone import REMOVED
+from kvbus_storage.tombstone import TOMBSTONE
 
 _CHUNK_KEYS = 4096
 
@@ -44,10 +44,10 @@ def flush(task: FlushTask) -> list[TableMeta]:
         CorruptionError: A segment is corrupt.
         OSError: The disk is full or has failed.
     """
-    newest = LatestRecords()
+    latest = LatestRecords()
     for segment, end in reversed(task.segments):
-        _read(task.disk, segment, end, newest, task.output.give_way)
-    return write_tables(task.disk, in_chunks(newest.records), task.output)
+        _read(task.disk, segment, end, latest, task.output.give_way)
+    return write_tables(task.disk, in_chunks(latest.records), task.output)
 
 
 def in_chunks(records: dict[bytes, bytes]) -> Iterator[Chunk]:
@@ -66,7 +66,7 @@ class LatestRecords:
 
     def __init__(self) -> None:
         self.records: dict[bytes, bytes] = {}
-        self._dropped: list[tuple[bytes, bytes]] = []
+        self._deleted_ranges: list[tuple[bytes, bytes]] = []
 
     def add(self, record: LogRecord) -> None:
         """Add a log record, which must be older than all records added so far.
@@ -79,39 +79,39 @@ class LatestRecords:
         elif record.kind == Kind.APPLIED:
             self._add_batch(record.payload, APPLIED_HEAD_BYTES)
         elif record.kind == Kind.PURGE:
-            self.records.update(dict.fromkeys(self._not_superseded(decode_keys(record.payload)), REMOVED))
+            self.records.update(dict.fromkeys(self._not_superseded(decode_keys(record.payload)), TOMBSTONE))
         elif record.kind == Kind.DROP_RANGE:
-            self._dropped.append(decode_range(record.payload))
+            self._deleted_ranges.append(decode_range(record.payload))
 
     def _add_batch(self, payload: bytes, at: int) -> None:
         keys, records_at = decode_batch_keys(payload, at)
-        if not self._dropped and self.records.keys().isdisjoint(keys):
+        if not self._deleted_ranges and self.records.keys().isdisjoint(keys):
             self.records.update(zip(keys, decode_batch_records(payload, records_at, len(keys)), strict=True))
             return
-        fresh = self._not_superseded(keys)
-        if fresh:
+        current = self._not_superseded(keys)
+        if current:
             records = decode_batch_records(payload, records_at, len(keys))
             # If a key appears twice in a batch, its last record wins.
-            self.records.update(pair for pair in zip(keys, records, strict=True) if pair[0] in fresh)
+            self.records.update(pair for pair in zip(keys, records, strict=True) if pair[0] in current)
 
     def _not_superseded(self, keys: list[bytes]) -> set[bytes]:
         """Return the ``keys`` that no newer log record has overwritten or deleted."""
-        fresh = set(keys).difference(self.records)
-        for start, end in self._dropped:
-            if not fresh:
+        current = set(keys).difference(self.records)
+        for start, end in self._deleted_ranges:
+            if not current:
                 break
-            fresh = {key for key in fresh if not start <= key < end}
-        return fresh
+            current = {key for key in current if not start <= key < end}
+        return current
 
 
-def _read(disk: Disk, segment: int, end: int, newest: LatestRecords, give_way: Callable[[], object]) -> None:
+def _read(disk: Disk, segment: int, end: int, latest: LatestRecords, give_way: Callable[[], object]) -> None:
     name = segment_name(segment)
     file = disk.open(name)
     at = end
     try:
         for record in read_records_reversed(file, segment, end, give_way):
             at = record.offset
-            newest.add(record)
+            latest.add(record)
             give_way()
         if at != HEADER_BYTES:
             at = max((record.end for record in read_records(file, segment, end)), default=HEADER_BYTES)

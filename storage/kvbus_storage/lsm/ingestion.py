@@ -20,12 +20,12 @@ from kvbus_storage.table.writer import TableMeta
 class Ingestion:
     """A request to ingest ``files``. ``done`` is called with the outcome.
 
-    ``ranges`` has the first and last key of each file. ``is_free`` returns whether those ranges are empty.
+    ``ranges`` has the first and last key of each file. ``is_empty`` returns whether those ranges are empty.
     """
 
     files: Sequence[str]
     ranges: Sequence[tuple[bytes, bytes]]
-    is_free: Callable[[], bool]
+    is_empty: Callable[[], bool]
     done: Callable[[Exception | None], object]
 
 
@@ -33,27 +33,27 @@ class IngestionQueue:
     """The queue of ingestion requests that are waiting for the worker."""
 
     def __init__(self) -> None:
-        self._waiting: deque[Ingestion] = deque()
+        self._queue: deque[Ingestion] = deque()
 
     def __len__(self) -> int:
-        return len(self._waiting)
+        return len(self._queue)
 
     def add(self, ingestion: Ingestion) -> None:
-        self._waiting.append(ingestion)
+        self._queue.append(ingestion)
 
     def ranges(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield the first and last key of each queued file."""
-        for ingestion in self._waiting:
+        for ingestion in self._queue:
             yield from ingestion.ranges
 
-    def take(self) -> Ingestion | None:
+    def pop(self) -> Ingestion | None:
         """Dequeue and return the next request.
 
         If its key ranges are not empty or cannot be read, fail the request and return None.
         """
-        ingestion = self._waiting.popleft()
+        ingestion = self._queue.popleft()
         try:
-            if ingestion.is_free():
+            if ingestion.is_empty():
                 return ingestion
             raise ConfigError(f"{', '.join(ingestion.files)}: there are keys in their range; drop the range first")
         except (ConfigError, CorruptionError) as error:

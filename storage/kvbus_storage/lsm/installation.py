@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 
 from kvbus.errors import CorruptionError, ReadOnly, WorkerDied
-from kvbus_storage.disk_space import is_lack_of_space
+from kvbus_storage.disk_space import is_out_of_space
 from kvbus_storage.log.commit_log import CommitLog
 from kvbus_storage.lsm.catalog import Catalog
 from kvbus_storage.lsm.compaction_picker import choose_guards
@@ -24,11 +24,11 @@ class Installer:
     are not deleted during that time, because they may be the job's output, which the manifest does not list yet.
     """
 
-    def __init__(self, options: EngineOptions, log: CommitLog, catalog: Catalog, pace: Throttle) -> None:
+    def __init__(self, options: EngineOptions, log: CommitLog, catalog: Catalog, throttle: Throttle) -> None:
         self._options = options
         self._log = log
         self._catalog = catalog
-        self._pace = pace
+        self._throttle = throttle
         self.is_busy = False
         self.failures = 0
         self._has_leftovers = False
@@ -66,25 +66,25 @@ class Installer:
             try:
                 self._catalog.install(VersionEdit(guards=guards))
             except OSError as error:
-                if not is_lack_of_space(error):
+                if not is_out_of_space(error):
                     raise
-                self._pace.delay_jobs()
+                self._throttle.delay_jobs()
 
-    def attempt(self, act: Callable[[], None]) -> Exception | None:
-        """Call ``act``. Return its error if the failure is transient, or None on success.
+    def attempt(self, operation: Callable[[], None]) -> Exception | None:
+        """Call ``operation``. Return its error if the failure is transient, or None on success.
 
         Raises:
             OSError: The disk failed. The engine has stopped.
         """
         try:
-            act()
+            operation()
         except CorruptionError as error:
             # The worker's new output is unreadable, but writing it again may succeed.
             self.record_failure("install", error)
             return error
         except ReadOnly as error:
             logger.warning("the new tables could not be installed; the job will be retried: %s", error)
-            self._pace.delay_jobs()
+            self._throttle.delay_jobs()
             self.remove_leftovers()
             return error
         except OSError as error:
@@ -100,11 +100,11 @@ class Installer:
         """
         self.failures += 1
         if isinstance(error, OSError) and not isinstance(error, (FileExistsError, FileNotFoundError)):
-            if not is_lack_of_space(error):
+            if not is_out_of_space(error):
                 self._log.stop(error)
                 raise error
             # The disk is full. Delay only background jobs, because writes can continue as long as the log has space.
-            self._pace.delay_jobs()
+            self._throttle.delay_jobs()
         elif not isinstance(error, (WorkerDied, CorruptionError, FileExistsError, FileNotFoundError)):
             raise error
         if isinstance(error, FileExistsError):
@@ -126,9 +126,9 @@ class Installer:
         try:
             self._catalog.remove_leftovers()
         except OSError as error:
-            if not is_lack_of_space(error):
+            if not is_out_of_space(error):
                 self._log.stop(error)
                 raise
-            self._pace.delay_jobs()
+            self._throttle.delay_jobs()
             return
         self._has_leftovers = False

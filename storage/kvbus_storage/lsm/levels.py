@@ -67,8 +67,8 @@ class Run:
 class FilterStats:
     """Bloom filter statistics: the numbers of lookups, positive results and false positives."""
 
-    filters: int = 0
-    maybes: int = 0
+    probes: int = 0
+    positives: int = 0
     false_positives: int = 0
 
 
@@ -88,16 +88,16 @@ class Levels:
 
     def sizes(self) -> dict[int, int]:
         """Return the total file size of each level."""
-        found = dict.fromkeys(range(LEVELS), 0)
+        sizes = dict.fromkeys(range(LEVELS), 0)
         for run in self.runs:
-            found[run.level] += run.size_bytes
-        return found
+            sizes[run.level] += run.size_bytes
+        return sizes
 
     def level(self, level: int) -> list[Run]:
         """Return the runs of a level, newest first. Only level 0 can have more than one."""
         return [run for run in self.runs if run.level == level]
 
-    def find(self, key: bytes, probes: FilterStats) -> bytes | None:
+    def find(self, key: bytes, filter_stats: FilterStats) -> bytes | None:
         """Return the record at ``key``, REMOVED for a tombstone, or None.
 
         Raises:
@@ -112,16 +112,16 @@ class Levels:
             table = tables[index]
             if key < table.first_key:
                 continue
-            probes.filters += 1
+            filter_stats.probes += 1
             if hashed not in table.bloom:
                 continue
-            if table.hidden and table.hides(key):
+            if table.deleted_ranges and table.is_deleted(key):
                 continue
-            probes.maybes += 1
+            filter_stats.positives += 1
             record = table.find(key)
             if record is not None:
                 return record
-            probes.false_positives += 1
+            filter_stats.false_positives += 1
         return None
 
     def explain(self, key: bytes) -> ReadPath:
@@ -136,22 +136,22 @@ class Levels:
             table = run.table_of(key)
             if table is None:
                 continue
-            may_hold = hashed in table.bloom
-            path["blooms"].append((table_name(table.number), "maybe" if may_hold else "no"))
-            if not may_hold:
+            may_contain = hashed in table.bloom
+            path["blooms"].append((table_name(table.number), "maybe" if may_contain else "no"))
+            if not may_contain:
                 continue
             block = table.block_of(key)
-            found = not table.hides(key) and key in table.entries(block)[0]
+            has_key = not table.is_deleted(key) and key in table.entries(block)[0]
             path["sstables"].append(
                 ReadTable(
                     table=table_name(table.number),
                     level=run.level,
                     block=block,
                     cached=table.is_cached(block),
-                    found=found,
+                    found=has_key,
                 )
             )
-            if found:
+            if has_key:
                 break
         return path
 
@@ -159,15 +159,15 @@ class Levels:
         """Return an iterator over the key range for each run, newest run first."""
         return [run.scan(start, end) for run in self.runs]
 
-    def without(self, hidden: Iterable[tuple[int, bytes, bytes]]) -> Levels:
+    def without(self, deleted_ranges: Iterable[tuple[int, bytes, bytes]]) -> Levels:
         """Return a copy with the ``(table number, start, end)`` range deletions applied."""
-        places = {table.number: (run.level, run.number, table) for run in self.runs for table in run.tables}
-        for number, start, end in hidden:
-            if number in places:
-                level, run_number, table = places[number]
-                places[number] = level, run_number, table.without(start, end)
+        positions = {table.number: (run.level, run.number, table) for run in self.runs for table in run.tables}
+        for number, start, end in deleted_ranges:
+            if number in positions:
+                level, run_number, table = positions[number]
+                positions[number] = level, run_number, table.without(start, end)
         present = {id(table) for table in self.tables()}
-        new = [place for place in places.values() if id(place[2]) not in present]
+        new = [position for position in positions.values() if id(position[2]) not in present]
         return self.changed(new, ()) if new else self
 
     def changed(
@@ -179,12 +179,12 @@ class Levels:
         replaces the current guards.
         """
         added = list(added)
-        gone = {*removed, *(table.number for _, _, table in added)}
-        places: dict[tuple[int, int], list[Table]] = {}
+        replaced = {*removed, *(table.number for _, _, table in added)}
+        positions: dict[tuple[int, int], list[Table]] = {}
         for run in self.runs:
-            places[run.level, run.number] = [table for table in run.tables if table.number not in gone]
+            positions[run.level, run.number] = [table for table in run.tables if table.number not in replaced]
         for level, number, table in added:
-            places.setdefault((level, number), []).append(table)
-        runs = [Run(level, number, tables) for (level, number), tables in places.items() if tables]
+            positions.setdefault((level, number), []).append(table)
+        runs = [Run(level, number, tables) for (level, number), tables in positions.items() if tables]
         runs.sort(key=lambda run: (run.level, -run.number))
         return Levels(tuple(runs), self.guards if guards is None else tuple(guards))

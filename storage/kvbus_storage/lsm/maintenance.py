@@ -6,7 +6,8 @@ The worker runs one job at a time, and flushes take priority over compactions::
                        └────error──▶ delete the partial output; the next poll retries
 
 If the engine's fsyncs run in the background, a result is installed only while no fsync is in flight, and the next job
-starts only when the manifest edit is durable. :meth:`Maintenance.proceed` continues this work after each fsync.
+starts only when the manifest edit is durable. :meth:`Maintenance.resume_after_sync` continues this work after each
+fsync.
 
 Each batch of writes has a log sequence number (LSN), which increases by 1 with each batch.
 """
@@ -21,11 +22,11 @@ from functools import partial
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.disk import Disk
 from kvbus.ports.worker import Argument, Result, Worker, keep_on
-from kvbus_storage.disk_space import is_lack_of_space
+from kvbus_storage.disk_space import is_out_of_space
 from kvbus_storage.log.commit_log import CommitLog
 from kvbus_storage.log.format import segment_name
 from kvbus_storage.lsm.catalog import Catalog, remove_files
-from kvbus_storage.lsm.compaction import CompactionTask, Input, compact
+from kvbus_storage.lsm.compaction import CompactionTask, InputTable, compact
 from kvbus_storage.lsm.compaction_picker import Compaction, CompactionPicker, ManualCompaction
 from kvbus_storage.lsm.flush import FlushTask, flush, in_chunks
 from kvbus_storage.lsm.ingestion import Ingestion, IngestionQueue, IngestTask, ingest
@@ -33,14 +34,14 @@ from kvbus_storage.lsm.installation import Installer
 from kvbus_storage.lsm.manifest_format import AddedTable, VersionEdit
 from kvbus_storage.lsm.memtables import FrozenMemtable, Memtables
 from kvbus_storage.lsm.obsolete_files import Sweeper, SweepTask, sweep
-from kvbus_storage.lsm.range_deletions import RangeTombstone, hidden_by
+from kvbus_storage.lsm.range_deletions import RangeTombstone, ranges_deleted_by
 from kvbus_storage.lsm.throttling import Throttle
 from kvbus_storage.options import EngineOptions
 from kvbus_storage.raft_log import SegmentRaftLog
 from kvbus_storage.table.format import table_number
 from kvbus_storage.table.output import OutputPlan, write_tables
 from kvbus_storage.table.writer import LONG_SYNC_BYTES, SHORT_SYNC_BYTES, TableMeta
-from kvbus_storage.tombstone import REMOVED
+from kvbus_storage.tombstone import TOMBSTONE
 
 logger = logging.getLogger(__name__)
 
@@ -52,7 +53,8 @@ Outcome = list[TableMeta] | Exception
 class Maintenance:
     """Submits background jobs and installs their results, to bound memory use and the depth of level 0.
 
-    ``pace`` throttles writers and jobs. ``drops`` lists the range deletions that have not been flushed yet.
+    ``throttle`` throttles writers and jobs. ``range_tombstones`` lists the range deletions that have not been flushed
+    yet.
     """
 
     def __init__(
@@ -73,19 +75,19 @@ class Maintenance:
         self._log = log
         self._memtables = memtables
         self._catalog = catalog
-        self._raft = raft
+        self._raft_log = raft
         self._picker = CompactionPicker(options)
         self._clock = clock
         self._submitted_at = 0.0
-        self._busy_tables: frozenset[int] = frozenset()
+        self._compacting_tables: frozenset[int] = frozenset()
         # The numbers of unreadable tables, which compaction skips.
-        self._damaged = dict.fromkeys(catalog.damaged)
-        self._ingests = IngestionQueue()
+        self._corrupt_tables = dict.fromkeys(catalog.corrupt_tables)
+        self._ingestions = IngestionQueue()
         self._sweeper = Sweeper(disk, log, catalog)
-        self.order: ManualCompaction | None = None
-        self.pace = Throttle(options, clock)
-        self.drops: list[RangeTombstone] = []
-        self._installer = Installer(options, log, catalog, self.pace)
+        self.manual_compaction: ManualCompaction | None = None
+        self.throttle = Throttle(options, clock)
+        self.range_tombstones: list[RangeTombstone] = []
+        self._installer = Installer(options, log, catalog, self.throttle)
         # ``_deferred`` handles a finished job's result once no fsync is in flight. ``begin_commit`` starts a background
         # commit, and is None if the engine does not fsync in the background.
         self._deferred: Callable[[], None] | None = None
@@ -109,26 +111,26 @@ class Maintenance:
 
     def update_throttle(self) -> None:
         """Update the write throttle from the backlog, and stall writes if frozen memtables exhaust their budget."""
-        share = self._memtables.frozen_bytes / self._options.waiting_bytes
-        self.pace.update(len(self._memtables.frozen), self._depth_to_compact, share)
+        memory_fraction = self._memtables.frozen_bytes / self._options.max_frozen_bytes
+        self.throttle.update(len(self._memtables.frozen), self._depth_to_compact, memory_fraction)
         # Reject writes at the limit. Throttling alone cannot bound memory, because the worker may hang indefinitely.
-        self._log.stall(share >= 1)
+        self._log.stall(memory_fraction >= 1)
 
     @property
-    def damaged(self) -> int:
+    def corrupt_table_count(self) -> int:
         """The number of tables that compaction skips because they are unreadable."""
-        if not self._damaged:
+        if not self._corrupt_tables:
             return 0
-        return sum(table.number in self._damaged for table in self._catalog.levels.tables())
+        return sum(table.number in self._corrupt_tables for table in self._catalog.levels.tables())
 
-    def proceed(self) -> None:
+    def resume_after_sync(self) -> None:
         """Continue the work that waited for background fsyncs. Call this only when no fsync is in flight."""
         if self._are_guards_due:
             self._are_guards_due, self._is_job_due = False, True
             self._installer.attempt(self._installer.update_guards)
         if self._is_removal_due:
             self._is_removal_due = False
-            self._remove_hidden_tables()
+            self._remove_deleted_tables()
         if self._deferred is not None and not self._catalog.is_syncing:
             deferred, self._deferred = self._deferred, None
             deferred()
@@ -138,10 +140,10 @@ class Maintenance:
 
     def flush_next(self) -> bool:
         """Start flushing the oldest frozen memtable if the worker is idle, and return whether a flush started."""
-        waiting = self._memtables.frozen
-        if not waiting or not self._can_submit():
+        frozen_memtables = self._memtables.frozen
+        if not frozen_memtables or not self._can_submit():
             return False
-        frozen = waiting[-1]
+        frozen = frozen_memtables[-1]
         if frozen.segments[-1][0] == self._log.segment and not self._log.ensure_segment():
             # The disk has no space for the next segment, so the flush must wait. A flush deletes the memtable's
             # segment, which is allowed only if the next segment exists.
@@ -155,26 +157,29 @@ class Maintenance:
         return self._sweep_next() or self._ingest_next() or self._compact_next()
 
     def _compact_next(self) -> bool:
-        if self._memtables.frozen or not self._can_submit() or not self.pace.may_compact(self._depth_to_compact):
+        if self._memtables.frozen or not self._can_submit() or not self.throttle.may_compact(self._depth_to_compact):
             return False
-        picked = self._pick()
-        if picked is None:
+        compaction = self._pick()
+        if compaction is None:
             return False
         # The output will omit the deleted ranges, so the range deletions that are still in the log need not apply to
         # it. A range deletion applies only to tables with a lower LSN, so give the output an LSN at least as high as
         # theirs.
-        lsns = [drop.lsn for drop in self.drops if drop.lsn <= self._log.synced_lsn]
-        lsns += [table.meta.lsn for table in picked.tables]
-        inputs = [[Input(number=table.number, hidden=table.hidden) for table in run] for run in picked.runs]
+        lsns = [tombstone.lsn for tombstone in self.range_tombstones if tombstone.lsn <= self._log.synced_lsn]
+        lsns += [table.meta.lsn for table in compaction.tables]
+        inputs = [
+            [InputTable(number=table.number, deleted_ranges=table.deleted_ranges) for table in run]
+            for run in compaction.runs
+        ]
         task = CompactionTask(
             disk=self._disk,
             runs=inputs,
-            drops_removals=picked.drops_removals,
-            output=self._output(max(lsns), level=picked.to),
+            drops_tombstones=compaction.drops_tombstones,
+            output=self._output(max(lsns), level=compaction.output_level),
         )
-        self._busy_tables = frozenset(table.number for table in picked.tables)
-        self.pace.charge_compaction(sum(table.meta.size_bytes for table in picked.tables))
-        self._submit(compact, task, partial(self._on_compaction_done, task, picked.to, picked.run))
+        self._compacting_tables = frozenset(table.number for table in compaction.tables)
+        self.throttle.charge_compaction(sum(table.meta.size_bytes for table in compaction.tables))
+        self._submit(compact, task, partial(self._on_compaction_done, task, compaction.output_level, compaction.run))
         return True
 
     def _pick(self) -> Compaction | None:
@@ -184,29 +189,29 @@ class Maintenance:
         per manifest edit.
         """
         levels, moves = self._catalog.levels, dict[int, AddedTable]()
-        while picked := self._picker.pick(levels, self._damaged, self.order):
-            if not picked.moves or len(moves) == _MOVES_PER_EDIT:
+        while compaction := self._picker.pick(levels, self._corrupt_tables, self.manual_compaction):
+            if not compaction.is_trivial_move or len(moves) == _MOVES_PER_EDIT:
                 break
-            (table,) = picked.tables
-            moves[table.number] = AddedTable(picked.to, 0, table.meta)
-            levels = levels.changed([(picked.to, 0, table)], ())
+            (table,) = compaction.tables
+            moves[table.number] = AddedTable(compaction.output_level, 0, table.meta)
+            levels = levels.changed([(compaction.output_level, 0, table)], ())
         if moves:
             if self._installer.attempt(partial(self._install, VersionEdit(added=list(moves.values())))) is not None:
                 return None
             if self._catalog.is_syncing:
                 return None
             # Pick again, because the edit may have changed the guards (the keys at which tables are split).
-            picked = self._picker.pick(self._catalog.levels, self._damaged, self.order)
-            if picked is not None and picked.moves:
+            compaction = self._picker.pick(self._catalog.levels, self._corrupt_tables, self.manual_compaction)
+            if compaction is not None and compaction.is_trivial_move:
                 return None
-        if picked is None:
-            self.order = None
-        return picked
+        if compaction is None:
+            self.manual_compaction = None
+        return compaction
 
     def _ingest_next(self) -> bool:
-        if not self._ingests or self._memtables.frozen or self.must_flush_first or not self._can_submit():
+        if not self._ingestions or self._memtables.frozen or self.must_flush_first or not self._can_submit():
             return False
-        ingestion = self._ingests.take()
+        ingestion = self._ingestions.pop()
         if ingestion is None:
             return False
         # The output tables record the newest LSN. Sync the log, so that this LSN is not reused after a power failure.
@@ -221,13 +226,13 @@ class Maintenance:
         new keys.
         """
         active = self._memtables.active
-        return active.removals > 0 and any(
-            active.has_tombstone_in(first, last) for first, last in self._ingests.ranges()
+        return active.tombstones > 0 and any(
+            active.has_tombstone_in(first, last) for first, last in self._ingestions.ranges()
         )
 
     def ingest(self, ingestion: Ingestion) -> None:
         """Queue an ingestion, which starts as soon as the worker is available."""
-        self._ingests.add(ingestion)
+        self._ingestions.add(ingestion)
         self._start_next_job()
 
     def flush_recovered(self) -> None:
@@ -238,13 +243,13 @@ class Maintenance:
         Raises:
             OSError: The disk failed.
         """
-        while len(waiting := self._memtables.frozen) > 1:
+        while len(frozen_memtables := self._memtables.frozen) > 1:
             try:
-                self.flush_from_memory(waiting[-1])
+                self.flush_from_memory(frozen_memtables[-1])
             except FileExistsError as error:
                 self._installer.record_failure("flush", error)
             except (OSError, ReadOnly) as error:
-                if isinstance(error, OSError) and not is_lack_of_space(error):
+                if isinstance(error, OSError) and not is_out_of_space(error):
                     raise
                 logger.warning("there is no free space to flush the recovered data; it stays in memory: %s", error)
                 self._installer.remove_leftovers()
@@ -260,30 +265,32 @@ class Maintenance:
         """
         self._catalog.ensure_manifest()
         records = {
-            key: record for key, record in frozen.memtable.items() if record is not REMOVED or self._has_tables()
+            key: record for key, record in frozen.memtable.items() if record is not TOMBSTONE or self._has_tables()
         }
         output = replace(self._output(frozen.lsn, level=0), give_way=keep_on)
         metas = write_tables(self._disk, in_chunks(records), output)
         self._install_flush(frozen, metas)
 
-    def drop(self, drop: RangeTombstone) -> None:
+    def drop(self, tombstone: RangeTombstone) -> None:
         """Apply a logged range deletion, and remove the tables that it covers completely."""
-        self.drops.append(drop)
-        self._memtables.drop(drop.start, drop.end)
-        self._catalog.hide(hidden_by([drop], [table.meta for table in self._catalog.levels.tables()]))
-        self._remove_hidden_tables()
+        self.range_tombstones.append(tombstone)
+        self._memtables.drop(tombstone.start, tombstone.end)
+        self._catalog.delete_ranges(
+            ranges_deleted_by([tombstone], [table.meta for table in self._catalog.levels.tables()])
+        )
+        self._remove_deleted_tables()
 
     @property
     def _depth_to_compact(self) -> int:
-        return self._picker.depth(self._catalog.levels, self._damaged)
+        return self._picker.depth(self._catalog.levels, self._corrupt_tables)
 
     def _can_submit(self) -> bool:
         """Return whether the worker can accept a job."""
         if self._catalog.is_syncing or self._log.is_rotating:
             self._is_job_due = True
             return False
-        is_free = not self._installer.is_busy and self._log.running and self.pace.may_work()
-        return is_free and self._installer.is_ready()
+        is_idle = not self._installer.is_busy and self._log.running and self.throttle.may_start_job()
+        return is_idle and self._installer.is_ready()
 
     def _has_tables(self) -> bool:
         return bool(self._catalog.levels.runs)
@@ -297,7 +304,7 @@ class Maintenance:
             table_bytes=options.table_bytes if level else 4 * options.memtable_bytes,
             block_bytes=options.block_bytes,
             compression=options.compression,
-            sync_bytes=SHORT_SYNC_BYTES if self.pace.is_gentle else LONG_SYNC_BYTES,
+            sync_bytes=SHORT_SYNC_BYTES if self.throttle.is_low_impact else LONG_SYNC_BYTES,
             give_way=self._worker.give_way,
         )
 
@@ -324,7 +331,7 @@ class Maintenance:
         """
         is_installable = isinstance(outcome, (list, CorruptionError, FileNotFoundError))
         if self.begin_commit is not None and self._log.running and is_installable:
-            self._log.queue_carried_over(partial(self._raft.leave_segments_before, frozen.segments[-1][0] + 1))
+            self._log.queue_carried_over(partial(self._raft_log.carry_over_before, frozen.segments[-1][0] + 1))
             if self._log.queued_bytes:
                 self._deferred = partial(self._install_when_durable, frozen, outcome, self._log.applied_lsn)
                 return
@@ -355,41 +362,41 @@ class Maintenance:
             if self._installer.attempt(lambda: self._install_flush(frozen, outcome)) is None:
                 self._start_next_job()
 
-    def _on_compaction_done(self, task: CompactionTask, target_level: int, number: int, outcome: Outcome) -> None:
+    def _on_compaction_done(self, task: CompactionTask, output_level: int, number: int, outcome: Outcome) -> None:
         # The task holds table numbers rather than tables, because a reference to an input table would delay the
         # deletion of the table's file.
-        known = {each.number: each.hidden for run in task.runs for each in run}
+        inputs = {each.number: each.deleted_ranges for run in task.runs for each in run}
         self._installer.is_busy = False
         self.compaction_seconds += self._clock() - self._submitted_at
-        self._busy_tables = frozenset()
+        self._compacting_tables = frozenset()
         if not self._log.running:
             return
         if isinstance(outcome, CorruptionError):
-            damaged = table_number(outcome.path)
-            self._damaged |= dict.fromkeys([damaged] if damaged in known else known)
+            corrupt = table_number(outcome.path)
+            self._corrupt_tables |= dict.fromkeys([corrupt] if corrupt in inputs else inputs)
             logger.error("compaction will skip a corrupt table: %s", outcome)
         if isinstance(outcome, Exception):
             self._installer.record_failure("compaction", outcome)
-            if isinstance(outcome, OSError) and is_lack_of_space(outcome):
-                self.pace.delay_compactions()
+            if isinstance(outcome, OSError) and is_out_of_space(outcome):
+                self.throttle.delay_compactions()
             return
-        late = dict.fromkeys(
+        newly_deleted = dict.fromkeys(
             each
             for table in self._catalog.levels.tables()
-            if table.number in known
-            for each in table.hidden
-            if each not in known[table.number]
+            if table.number in inputs
+            for each in table.deleted_ranges
+            if each not in inputs[table.number]
         )
         edit = VersionEdit(
-            added=[AddedTable(target_level, number, meta) for meta in outcome],
-            removed=list(known),
-            hidden=[(meta.number, start, end) for meta in outcome for start, end in late],
+            added=[AddedTable(output_level, number, meta) for meta in outcome],
+            removed=list(inputs),
+            deleted_ranges=[(meta.number, start, end) for meta in outcome for start, end in newly_deleted],
         )
         self._advance_table_number(outcome)
         self.compactions += 1
         self.compacted_bytes += sum(meta.size_bytes for meta in outcome)
         if self._installer.attempt(lambda: self._install(edit)) is None:
-            self._remove_hidden_tables()
+            self._remove_deleted_tables()
             self._start_next_job()
 
     def _on_ingest_done(self, ingestion: Ingestion, outcome: Outcome) -> None:
@@ -406,7 +413,10 @@ class Maintenance:
         run = self._catalog.allocate_number()
         added = [AddedTable(0, run, meta) for meta in outcome]
         failure = self._installer.attempt(
-            partial(self._install, VersionEdit(added=added, hidden=hidden_by(self.drops, outcome)))
+            partial(
+                self._install,
+                VersionEdit(added=added, deleted_ranges=ranges_deleted_by(self.range_tombstones, outcome)),
+            )
         )
         if failure is None:
             self._catalog.wait_for_sync()
@@ -424,7 +434,7 @@ class Maintenance:
         """Have the worker delete obsolete files, because deleting a large file here would block the event loop."""
         if not self._catalog.obsolete_files or not self._can_submit():
             return False
-        task = self._sweeper.task(one_by_one=self.pace.is_gentle)
+        task = self._sweeper.task(one_by_one=self.throttle.is_low_impact)
         self._submit(sweep, task, partial(self._on_sweep_done, task))
         return True
 
@@ -436,7 +446,7 @@ class Maintenance:
             self._sweeper.requeue(task)
             self._installer.record_failure("removing files", outcome)
             return
-        self._sweeper.on_done(task, makes_spares=outcome)
+        self._sweeper.on_done(task, recycles_segments=outcome)
         self._start_next_job()
 
     def _install_flush(self, frozen: FrozenMemtable, metas: list[TableMeta]) -> None:
@@ -444,11 +454,13 @@ class Maintenance:
         self._advance_table_number(metas)
         run = catalog.allocate_number()
         base = frozen.segments[-1][0] + 1
-        if self._raft.leave_segments_before(base):
+        if self._raft_log.carry_over_before(base):
             self._log.commit_carried_over()
         edit = VersionEdit(
             added=[AddedTable(0, run, meta) for meta in metas],
-            hidden=hidden_by(self.drops, [*metas, *(table.meta for table in catalog.levels.tables())]),
+            deleted_ranges=ranges_deleted_by(
+                self.range_tombstones, [*metas, *(table.meta for table in catalog.levels.tables())]
+            ),
             base=base,
             flushed_lsn=frozen.lsn,
             applied={**dict.fromkeys(catalog.applied, 0), **frozen.applied},
@@ -457,7 +469,7 @@ class Maintenance:
         self._install(edit)
         self._memtables.remove_flushed(frozen)
         self.update_throttle()
-        self.drops = [drop for drop in self.drops if drop.lsn > frozen.lsn]
+        self.range_tombstones = [tombstone for tombstone in self.range_tombstones if tombstone.lsn > frozen.lsn]
         self.flushes += 1
         self.flushed_bytes += sum(meta.size_bytes for meta in metas)
         catalog.obsolete_files += map(segment_name, range(first, base))
@@ -469,14 +481,14 @@ class Maintenance:
         self._are_guards_due = self._catalog.is_syncing
         self.update_throttle()
 
-    def _remove_hidden_tables(self) -> None:
+    def _remove_deleted_tables(self) -> None:
         """Remove tables whose keys are all deleted, except for those that a running compaction will remove."""
         if self._catalog.is_syncing:
             self._is_removal_due = True
             return
-        hidden = [table.number for table in self._catalog.levels.tables() if table.is_hidden]
-        if free := [number for number in hidden if number not in self._busy_tables]:
-            self._installer.attempt(lambda: self._install(VersionEdit(removed=free)))
+        deleted = [table.number for table in self._catalog.levels.tables() if table.is_fully_deleted]
+        if removable := [number for number in deleted if number not in self._compacting_tables]:
+            self._installer.attempt(lambda: self._install(VersionEdit(removed=removable)))
 
     def _advance_table_number(self, metas: list[TableMeta]) -> None:
         if metas:

@@ -37,7 +37,7 @@ MISSING = "manifest-*"
 
 logger = logging.getLogger(__name__)
 
-_FIX = f"Without the manifest, the set of live tables is unknown. {RECOVERY_ADVICE}"
+_ADVICE = f"Without the manifest, the set of live tables is unknown. {RECOVERY_ADVICE}"
 
 
 class Manifest:
@@ -88,7 +88,7 @@ def read_manifest(disk: Disk) -> tuple[int, list[VersionEdit]]:
     numbers = sorted(number for name in names if (number := manifest_number(name)) is not None)
     if numbers == [1] and not any(table_number(name) is not None for name in names) and _was_being_created(disk):
         return 0, []
-    damage: dict[str, CorruptionError] = {}
+    errors: dict[str, CorruptionError] = {}
     for number in reversed(numbers):
         try:
             edits = _read_edits(disk, number)
@@ -96,22 +96,22 @@ def read_manifest(disk: Disk) -> tuple[int, list[VersionEdit]]:
             # the page cache.
             disk.sync(manifest_name(number))
         except CorruptionError as error:
-            damage[manifest_name(number)] = error
+            errors[manifest_name(number)] = error
             continue
-        if damage:
-            cut_short = ", ".join(damage)
-            logger.warning("using %s; the process exited while writing %s", manifest_name(number), cut_short)
+        if errors:
+            incomplete = ", ".join(errors)
+            logger.warning("using %s; the process exited while writing %s", manifest_name(number), incomplete)
         return number, edits
-    if damage:
-        raise next(iter(damage.values()))
+    if errors:
+        raise next(iter(errors.values()))
     tables = [name for name in names if table_number(name) is not None]
     if tables:
-        raise CorruptionError(f"the manifest is missing, though there are tables. {_FIX}", MISSING, 0)
+        raise CorruptionError(f"the manifest is missing, though there are tables. {_ADVICE}", MISSING, 0)
     return 0, []
 
 
-def write_manifest(disk: Disk, number: int, everything: VersionEdit) -> Manifest:
-    """Create manifest ``number`` with ``everything``, an edit that describes the full state.
+def write_manifest(disk: Disk, number: int, state: VersionEdit) -> Manifest:
+    """Create manifest ``number`` with ``state``, an edit that describes the full state.
 
     If a failed attempt has left a file with that number, the file is replaced.
 
@@ -125,7 +125,7 @@ def write_manifest(disk: Disk, number: int, everything: VersionEdit) -> Manifest
     try:
         file.append(encode_header(number))
         manifest = Manifest(file, number)
-        manifest.append(everything)
+        manifest.append(state)
     except BaseException:
         file.close()
         raise
@@ -149,32 +149,32 @@ def other_manifests(disk: Disk, number: int) -> list[str]:
     return [name for name in disk.list() if manifest_number(name) not in (None, number)]
 
 
-def apply_all(edits: Iterable[VersionEdit]) -> VersionEdit:
+def combine_edits(edits: Iterable[VersionEdit]) -> VersionEdit:
     """Combine ``edits`` into one edit that describes the state after applying them in order to an empty engine.
 
     Raises:
         FormatError: An edit removes a table that does not exist.
     """
-    whole = VersionEdit(base=1, flushed_lsn=0, guards=[])
+    state = VersionEdit(base=1, flushed_lsn=0, guards=[])
     tables: dict[int, None] = {}
     for edit in edits:
-        whole.added += edit.added
+        state.added += edit.added
         tables |= dict.fromkeys(added.meta.number for added in edit.added)
         for number in edit.removed:
             if number not in tables:
                 raise FormatError(f"removes table {number}, which is not there")
             del tables[number]
-        whole.hidden += edit.hidden
+        state.deleted_ranges += edit.deleted_ranges
         if edit.guards is not None:
-            whole.guards = edit.guards
-        whole.applied |= edit.applied
+            state.guards = edit.guards
+        state.applied |= edit.applied
         if edit.base is not None:
-            whole.base, whole.flushed_lsn = edit.base, edit.flushed_lsn
+            state.base, state.flushed_lsn = edit.base, edit.flushed_lsn
     # A table that moved to another level appears twice, and the later entry wins.
-    places = {added.meta.number: added for added in whole.added}
-    whole.added = [places[number] for number in places if number in tables]
-    whole.hidden = [hidden for hidden in dict.fromkeys(whole.hidden) if hidden[0] in tables]
-    return whole
+    latest = {added.meta.number: added for added in state.added}
+    state.added = [latest[number] for number in latest if number in tables]
+    state.deleted_ranges = [deletion for deletion in dict.fromkeys(state.deleted_ranges) if deletion[0] in tables]
+    return state
 
 
 def _was_being_created(disk: Disk) -> bool:
@@ -195,7 +195,7 @@ def _read_edits(disk: Disk, number: int) -> list[VersionEdit]:
     try:
         check_header(data, number)
     except FormatError as error:
-        raise CorruptionError(f"the header {error}. {_FIX}", name, 0) from error
+        raise CorruptionError(f"the header {error}. {_ADVICE}", name, 0) from error
     except VersionError as error:
         raise ConfigError(f"{name} {error}: a newer kvbus wrote it; start that version") from error
     offset = HEADER_BYTES
@@ -204,10 +204,10 @@ def _read_edits(disk: Disk, number: int) -> list[VersionEdit]:
         try:
             edits.append(decode_edit(payload))
         except FormatError as error:
-            raise CorruptionError(f"the record {error}. {_FIX}", name, offset) from error
+            raise CorruptionError(f"the record {error}. {_ADVICE}", name, offset) from error
         offset += RECORD_HEAD_BYTES + len(payload)
     if not edits:
-        raise CorruptionError(f"the first record fails its check. {_FIX}", name, offset)
+        raise CorruptionError(f"the first record fails its check. {_ADVICE}", name, offset)
     if offset < len(data):
         _check_tail(data, number, offset)
     return edits
@@ -222,5 +222,5 @@ def _check_tail(data: bytes, number: int, offset: int) -> None:
     name = manifest_name(number)
     for after in range(offset + 1, len(data) - RECORD_HEAD_BYTES):
         if read_record(data, number, after) is not None:
-            raise CorruptionError(f"the record fails its check, and a valid one follows. {_FIX}", name, offset)
+            raise CorruptionError(f"the record fails its check, and a valid one follows. {_ADVICE}", name, offset)
     logger.warning("%s: dropped a torn edit of %d bytes at byte %d", name, len(data) - offset, offset)

@@ -17,16 +17,16 @@ from kvbus_storage.table.writer import TableMeta
 
 VERSION = 1
 _MAGIC = b"KVBUSMAN"
-_FRONT = Struct("<8sI")
+_PREFIX = Struct("<8sI")
 _HEADER = Struct("<IQ")
 _RECORD = Struct("<II")
-_PLACE = Struct("<QQ")
+_POSITION = Struct("<QQ")
 _PAIR = Struct("<QQ")
 _TABLE = Struct("<BQQQQQQQ")
 _NUMBER = Struct("<Q")
 _ADD, _REMOVE, _HIDE, _GUARDS, _LOG, _APPLIED = 1, 2, 3, 4, 5, 6
 
-HEADER_BYTES = _FRONT.size + _HEADER.size
+HEADER_BYTES = _PREFIX.size + _HEADER.size
 RECORD_HEAD_BYTES = _RECORD.size
 
 _NAMES = NumberedNames("manifest")
@@ -46,7 +46,8 @@ class AddedTable:
 class VersionEdit:
     """A version edit, which is an atomic change to the engine's set of live files.
 
-    ``hidden`` lists range deletions as ``(table, start, end)``. The following fields are None if they are unchanged:
+    ``deleted_ranges`` lists range deletions as ``(table, start, end)``. The following fields are None if they are
+    unchanged:
 
     - ``base`` is the oldest live log segment.
     - ``flushed_lsn`` is the newest log sequence number (LSN) in the tables.
@@ -55,7 +56,7 @@ class VersionEdit:
 
     added: list[AddedTable] = field(default_factory=list[AddedTable])
     removed: list[int] = field(default_factory=list[int])
-    hidden: list[tuple[int, bytes, bytes]] = field(default_factory=list[tuple[int, bytes, bytes]])
+    deleted_ranges: list[tuple[int, bytes, bytes]] = field(default_factory=list[tuple[int, bytes, bytes]])
     guards: list[bytes] | None = None
     base: int | None = None
     flushed_lsn: int | None = None
@@ -65,7 +66,7 @@ class VersionEdit:
 def encode_header(number: int) -> bytes:
     """Encode a manifest's header (24 bytes)."""
     body = _HEADER.pack(VERSION, number)
-    return _FRONT.pack(_MAGIC, extend(0, body)) + body
+    return _PREFIX.pack(_MAGIC, extend(0, body)) + body
 
 
 def check_header(data: bytes, number: int) -> None:
@@ -77,15 +78,15 @@ def check_header(data: bytes, number: int) -> None:
     """
     if len(data) < HEADER_BYTES:
         raise FormatError("is cut short")
-    magic, crc = _FRONT.unpack_from(data)
-    body = data[_FRONT.size : HEADER_BYTES]
+    magic, crc = _PREFIX.unpack_from(data)
+    body = data[_PREFIX.size : HEADER_BYTES]
     if magic != _MAGIC or crc != extend(0, body):
         raise FormatError("fails its check")
-    version, found = _HEADER.unpack(body)
+    version, actual_number = _HEADER.unpack(body)
     if version != VERSION:
         raise VersionError(f"has version {version}")
-    if found != number:
-        raise FormatError(f"belongs to manifest {found}")
+    if actual_number != number:
+        raise FormatError(f"belongs to manifest {actual_number}")
 
 
 def encode_record(number: int, offset: int, payload: bytes) -> bytes:
@@ -118,13 +119,13 @@ def encode_edit(edit: VersionEdit) -> bytes:
                 meta.size_bytes,
                 meta.data_bytes,
                 meta.entries,
-                meta.removals,
+                meta.tombstones,
                 meta.lsn,
             ),
             pack_column([meta.first_key, meta.last_key]),
         )
     parts += [bytes((_REMOVE,)) + _NUMBER.pack(number) for number in edit.removed]
-    parts += [bytes((_HIDE,)) + _NUMBER.pack(number) + pack_column([a, b]) for number, a, b in edit.hidden]
+    parts += [bytes((_HIDE,)) + _NUMBER.pack(number) + pack_column([a, b]) for number, a, b in edit.deleted_ranges]
     if edit.guards is not None:
         parts.append(bytes((_GUARDS,)) + pack_column(edit.guards))
     if edit.base is not None and edit.flushed_lsn is not None:
@@ -146,14 +147,14 @@ def decode_edit(payload: bytes) -> VersionEdit:
 
 
 def _decode_added(payload: bytes, at: int, edit: VersionEdit) -> int:
-    level, run, number, size_bytes, data_bytes, entries, removals, lsn = _TABLE.unpack_from(payload, at)
+    level, run, number, size_bytes, data_bytes, entries, tombstones, lsn = _TABLE.unpack_from(payload, at)
     (first_key, last_key), at = unpack_full_column(payload, at + _TABLE.size)
     meta = TableMeta(
         number=number,
         size_bytes=size_bytes,
         data_bytes=data_bytes,
         entries=entries,
-        removals=removals,
+        tombstones=tombstones,
         lsn=lsn,
         first_key=first_key,
         last_key=last_key,
@@ -167,10 +168,10 @@ def _decode_removed(payload: bytes, at: int, edit: VersionEdit) -> int:
     return at + _NUMBER.size
 
 
-def _decode_hidden(payload: bytes, at: int, edit: VersionEdit) -> int:
+def _decode_deleted_range(payload: bytes, at: int, edit: VersionEdit) -> int:
     (number,) = _NUMBER.unpack_from(payload, at)
     (start, end), at = unpack_full_column(payload, at + _NUMBER.size)
-    edit.hidden.append((number, start, end))
+    edit.deleted_ranges.append((number, start, end))
     return at
 
 
@@ -193,7 +194,7 @@ def _decode_applied(payload: bytes, at: int, edit: VersionEdit) -> int:
 _DECODERS = {
     _ADD: _decode_added,
     _REMOVE: _decode_removed,
-    _HIDE: _decode_hidden,
+    _HIDE: _decode_deleted_range,
     _GUARDS: _decode_guards,
     _LOG: _decode_log,
     _APPLIED: _decode_applied,
@@ -201,4 +202,4 @@ _DECODERS = {
 
 
 def _crc(number: int, offset: int, payload: bytes) -> int:
-    return extend(extend(0, _PLACE.pack(number, offset)), payload)
+    return extend(extend(0, _POSITION.pack(number, offset)), payload)

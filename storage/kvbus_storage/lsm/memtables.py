@@ -13,9 +13,9 @@ from itertools import repeat
 
 from kvbus.core.types import Lsn
 from kvbus_storage.memtable import Memtable
-from kvbus_storage.tombstone import REMOVED
+from kvbus_storage.tombstone import TOMBSTONE
 
-_LEAST_FREED, _FREED_SHARE, _MOST_FREED_AT_ONCE, _USUAL_ENTRY_BYTES = 512, 32, 64, 256
+_MIN_FREED, _FREED_DIVISOR, _MAX_FREED_PER_STEP, _TYPICAL_ENTRY_BYTES = 512, 32, 64, 256
 
 
 @dataclass(slots=True, eq=False)
@@ -53,7 +53,7 @@ class Memtables:
     @property
     def memory_bytes(self) -> int:
         """The approximate memory usage of all memtables."""
-        return self.active.memory_bytes + self.waiting_bytes + sum(each.memory_bytes for each in self.to_free)
+        return self.active.memory_bytes + self.immutable_bytes + sum(each.memory_bytes for each in self.to_free)
 
     @property
     def frozen_bytes(self) -> int:
@@ -61,14 +61,14 @@ class Memtables:
         return sum(each.memtable.memory_bytes for each in self.frozen)
 
     @property
-    def waiting_bytes(self) -> int:
+    def immutable_bytes(self) -> int:
         """The memory usage of the frozen memtables and the remainder of the most recently flushed one."""
         return self.frozen_bytes + (self.flushed.memory_bytes if self.flushed is not None else 0)
 
     @property
-    def has_removals(self) -> bool:
+    def has_tombstones(self) -> bool:
         """Whether the active memtable or a frozen one may contain a tombstone."""
-        return self.active.removals > 0 or any(each.memtable.removals for each in self.frozen)
+        return self.active.tombstones > 0 or any(each.memtable.tombstones for each in self.frozen)
 
     @property
     def data_bytes(self) -> int:
@@ -89,10 +89,10 @@ class Memtables:
         """Return the result of :meth:`get` for each of ``keys``."""
         if not self.frozen:
             return self.active.multi_get(keys)
-        below: Iterable[bytes | None] = repeat(None, len(keys))
+        older: Iterable[bytes | None] = repeat(None, len(keys))
         for each in reversed(self.frozen):
-            below = each.memtable.look_up(keys, below)
-        return list(self.active.look_up(keys, below))
+            older = each.memtable.look_up(keys, older)
+        return list(self.active.look_up(keys, older))
 
     def freeze(self, segments: tuple[tuple[int, int], ...], lsn: Lsn, applied: Mapping[int, int]) -> None:
         """Freeze the active memtable and start a new one."""
@@ -106,28 +106,28 @@ class Memtables:
         if not flushed.in_snapshot:
             self.flushed, self._is_flushed_hot = flushed.memtable, flushed.memtable.is_hot
 
-    def drain_flushed(self, most: int) -> dict[bytes, bytes]:
-        """Remove up to ``most`` entries from the most recently flushed memtable, and return the entries worth caching.
+    def drain_flushed(self, limit: int) -> dict[bytes, bytes]:
+        """Remove up to ``limit`` entries from the most recently flushed memtable, and return the entries worth caching.
 
         The result omits records that a newer write has superseded. Nothing is worth caching if the memtable's keys were
         rarely overwritten.
         """
         if self.flushed is None:
             return {}
-        taken = dict[bytes, bytes]()
+        entries = dict[bytes, bytes]()
         if self._is_flushed_hot:
-            taken = self.flushed.pop_entries(most)
+            entries = self.flushed.pop_entries(limit)
         else:
-            self.flushed.free(most)
+            self.flushed.free(limit)
         if not self.flushed:
             self.flushed = None
-        if not taken:
-            return taken
-        newer = self.multi_get(list(taken))
+        if not entries:
+            return entries
+        newer = self.multi_get(list(entries))
         return {
             key: record
-            for (key, record), other in zip(taken.items(), newer, strict=True)
-            if other is None and record is not REMOVED
+            for (key, record), other in zip(entries.items(), newer, strict=True)
+            if other is None and record is not TOMBSTONE
         }
 
     def _free_flushed(self) -> None:
@@ -137,21 +137,21 @@ class Memtables:
 
     def free(self) -> None:
         """Free some entries of the unused memtables. The amount grows with the backlog."""
-        most = max(_LEAST_FREED, sum(map(len, self.to_free)) // _FREED_SHARE)
-        while self.to_free and most > 0:
-            most -= self._free_first(most)
+        limit = max(_MIN_FREED, sum(map(len, self.to_free)) // _FREED_DIVISOR)
+        while self.to_free and limit > 0:
+            limit -= self._free_first(limit)
 
     def free_bytes(self, size_bytes: int) -> None:
         """Free ``size_bytes`` from the unused memtables, so that freeing keeps pace with new allocations."""
         while self.to_free and size_bytes > 0:
             memtable = self.to_free[0]
             before = memtable.memory_bytes
-            self._free_first(min(1 + size_bytes // _USUAL_ENTRY_BYTES, _MOST_FREED_AT_ONCE))
+            self._free_first(min(1 + size_bytes // _TYPICAL_ENTRY_BYTES, _MAX_FREED_PER_STEP))
             size_bytes -= before - memtable.memory_bytes
 
-    def _free_first(self, most: int) -> int:
+    def _free_first(self, limit: int) -> int:
         memtable = self.to_free[0]
-        count = memtable.free(most)
+        count = memtable.free(limit)
         if not memtable:
             self.to_free.popleft()
         return count

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from errno import EIO
 
 from kvbus.ports.disk import Disk
-from kvbus_storage.disk_space import is_lack_of_space
+from kvbus_storage.disk_space import is_out_of_space
 from kvbus_storage.log.commit_log import CommitLog
 from kvbus_storage.log.format import segment_name, segment_number
 from kvbus_storage.log.segment_file import FILL_STEP_BYTES
@@ -19,7 +19,7 @@ from kvbus_storage.lsm.catalog import Catalog, remove_files
 # The size limit of a spare, which is a recycled, zeroed file for the next log segment. The limit exists because a spare
 # uses disk space, and because flushes wait while it is zeroed. When a segment outgrows its spare, the log preallocates
 # further zeros itself.
-_MOST_SPARE_BYTES = 64 << 20
+_MAX_SPARE_BYTES = 64 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,8 +61,8 @@ class Sweeper:
         return SweepTask(
             disk=self._disk,
             names=names,
-            spare=self._log.wanted_spare if segment_number(names[-1]) is not None else None,
-            spare_bytes=min(self.flushed_segment_bytes, _MOST_SPARE_BYTES) + FILL_STEP_BYTES,
+            spare=self._log.next_spare if segment_number(names[-1]) is not None else None,
+            spare_bytes=min(self.flushed_segment_bytes, _MAX_SPARE_BYTES) + FILL_STEP_BYTES,
             one_by_one=one_by_one,
         )
 
@@ -70,10 +70,10 @@ class Sweeper:
         """Queue the task's files for the next sweep."""
         self._catalog.obsolete_files += task.names
 
-    def on_done(self, task: SweepTask, *, makes_spares: bool) -> None:
+    def on_done(self, task: SweepTask, *, recycles_segments: bool) -> None:
         """Handle the result of :func:`sweep`."""
-        if not makes_spares:
-            self._log.makes_spares = False
+        if not recycles_segments:
+            self._log.recycles_segments = False
         elif task.spare is not None:
             self._log.adopt_spare(task.spare)
 
@@ -84,12 +84,12 @@ def sweep(task: SweepTask) -> bool:
     Raises:
         OSError: The disk failed.
     """
-    makes_spares = task.spare is None or _make_spare(task.disk, task.names[-1], task.spare, task.spare_bytes)
+    recycles_segments = task.spare is None or _make_spare(task.disk, task.names[-1], task.spare, task.spare_bytes)
     for name in task.names:
         remove_files(task.disk, [name])
         if task.one_by_one:
             task.disk.sync_folder()
-    return makes_spares
+    return recycles_segments
 
 
 def _make_spare(disk: Disk, name: str, segment: int, size_bytes: int) -> bool:
@@ -102,6 +102,6 @@ def _make_spare(disk: Disk, name: str, segment: int, size_bytes: int) -> bool:
     except OSError as error:
         if error.errno == EIO:
             raise
-        return is_lack_of_space(error)
+        return is_out_of_space(error)
     disk.sync_folder()
     return True

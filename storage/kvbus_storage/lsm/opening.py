@@ -14,14 +14,14 @@ from kvbus_storage.log.format import Kind, LogRecord
 from kvbus_storage.log.payload import decode_applied, decode_batch, decode_keys, decode_range
 from kvbus_storage.log.recovery import read_base, recover_log
 from kvbus_storage.lsm.catalog import open_catalog, remove_files
-from kvbus_storage.lsm.engine import LsmEngine, Recovered
+from kvbus_storage.lsm.engine import LsmEngine, RecoveredState
 from kvbus_storage.lsm.memtables import Memtables
-from kvbus_storage.lsm.range_deletions import RangeTombstone, hidden_by
+from kvbus_storage.lsm.range_deletions import RangeTombstone, ranges_deleted_by
 from kvbus_storage.memtable import Memtable
 from kvbus_storage.options import EngineOptions
 from kvbus_storage.raft_log import RecoveredRaft
 from kvbus_storage.table.cache import BlockCache
-from kvbus_storage.tombstone import REMOVED
+from kvbus_storage.tombstone import TOMBSTONE
 
 logger = logging.getLogger(__name__)
 
@@ -53,16 +53,16 @@ def open_lsm(
     replay = _Replay(RecoveredRaft(catalog.applied), options.memtable_bytes)
     tail = recover_log(disk, catalog.base, replay.apply_record)
     replay.raft.lost_votes = tail.lost_votes
-    catalog.hide(hidden_by(replay.drops, [table.meta for table in catalog.levels.tables()]))
+    catalog.delete_ranges(ranges_deleted_by(replay.range_tombstones, [table.meta for table in catalog.levels.tables()]))
     replay.raft.detect_lost_records()
     remove_files(disk, [BLANK_NAME])
     catalog.begin()
-    recovered = Recovered(
+    recovered = RecoveredState(
         tail=tail,
         segments=replay.assign_segments(tail.segment_sizes),
         memtables=replay.memtables,
         raft=replay.raft,
-        drops=replay.drops,
+        range_tombstones=replay.range_tombstones,
         catalog=catalog,
         cache=cache,
     )
@@ -90,8 +90,8 @@ class _Replay:
         self._segment = 0
         self._lsn = Lsn(0)
         # The number of each memtable's first log segment, except for the oldest memtable.
-        self._cuts: list[int] = []
-        self.drops: list[RangeTombstone] = []
+        self._boundaries: list[int] = []
+        self.range_tombstones: list[RangeTombstone] = []
 
     def apply_record(self, record: LogRecord, segment: int) -> None:
         """Replay one log record.
@@ -106,7 +106,7 @@ class _Replay:
         elif record.kind == Kind.APPLIED:
             self._records.update(zip(*decode_applied(record.payload).batch, strict=True))
         elif record.kind == Kind.PURGE:
-            self._records.update(dict.fromkeys(decode_keys(record.payload), REMOVED))
+            self._records.update(dict.fromkeys(decode_keys(record.payload), TOMBSTONE))
         elif record.kind == Kind.DROP_RANGE:
             self._drop(RangeTombstone(record.lsn, *decode_range(record.payload)))
         self.raft.replay(record, segment)
@@ -118,20 +118,20 @@ class _Replay:
         if memtable.memory_bytes >= self._memtable_bytes:
             self.memtables.active = memtable
             self.memtables.freeze((), self._lsn, self.raft.applied())
-            self._cuts.append(segment)
+            self._boundaries.append(segment)
             self._records = {}
 
-    def _drop(self, drop: RangeTombstone) -> None:
-        self._records = {key: each for key, each in self._records.items() if not drop.start <= key < drop.end}
-        self.memtables.drop(drop.start, drop.end)
-        self.drops.append(drop)
+    def _drop(self, tombstone: RangeTombstone) -> None:
+        self._records = {key: each for key, each in self._records.items() if not tombstone.start <= key < tombstone.end}
+        self.memtables.drop(tombstone.start, tombstone.end)
+        self.range_tombstones.append(tombstone)
 
     def assign_segments(self, sizes: Mapping[int, int]) -> tuple[tuple[int, int], ...]:
         """Finish the replay, assign each frozen memtable its segments, and return the active memtable's segments."""
         self.memtables.active = Memtable(self._records)
-        shares: list[list[tuple[int, int]]] = [[] for _ in range(len(self._cuts) + 1)]
+        assignments: list[list[tuple[int, int]]] = [[] for _ in range(len(self._boundaries) + 1)]
         for segment, end in sorted(sizes.items()):
-            shares[bisect_right(self._cuts, segment)].append((segment, end))
-        for frozen, share in zip(reversed(self.memtables.frozen), shares, strict=False):
-            frozen.segments = tuple(share)
-        return tuple(shares[-1])
+            assignments[bisect_right(self._boundaries, segment)].append((segment, end))
+        for frozen, segments in zip(reversed(self.memtables.frozen), assignments, strict=False):
+            frozen.segments = tuple(segments)
+        return tuple(assignments[-1])

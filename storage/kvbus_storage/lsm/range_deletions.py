@@ -20,11 +20,13 @@ class RangeTombstone:
     end: bytes
 
 
-def hidden_by(drops: Sequence[RangeTombstone], metas: Sequence[TableMeta]) -> list[tuple[int, bytes, bytes]]:
-    """Return ``(table number, start, end)`` for each older table that a range tombstone in ``drops`` overlaps."""
+def ranges_deleted_by(
+    range_tombstones: Sequence[RangeTombstone], metas: Sequence[TableMeta]
+) -> list[tuple[int, bytes, bytes]]:
+    """Return ``(table number, start, end)`` for each older table that one of ``range_tombstones`` overlaps."""
     return [
-        (meta.number, drop.start, drop.end)
-        for drop in drops
+        (meta.number, tombstone.start, tombstone.end)
+        for tombstone in range_tombstones
         for meta in metas
-        if drop.lsn > meta.lsn and drop.start <= meta.last_key and meta.first_key < drop.end
+        if tombstone.lsn > meta.lsn and tombstone.start <= meta.last_key and meta.first_key < tombstone.end
     ]

@@ -1,7 +1,7 @@
 """A wrapper around one RocksDB database, which holds the engine's data and the node's metadata.
 
-The column family ``default`` maps engine keys to records. The column family ``node`` holds the metadata (called notes
-in the code), which consists of the newest LSN and the Raft logs. A write changes both column families atomically.
+The column family ``default`` maps engine keys to records. The column family ``node`` holds the metadata, which
+consists of the newest LSN and the Raft logs. A write changes both column families atomically.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from kvbus_storage.rocks.torn_log import ends_torn
 
 logger = logging.getLogger(__name__)
 
-_NODE = "node"
+_METADATA_FAMILY = "node"
 _BLOOM_BITS = 10
 _WRITE_BUFFERS = 3
 _LOG_FILES = 3
@@ -51,22 +51,24 @@ class Database:
     An error in RocksDB's background threads surfaces only when a later call to this object fails. A call that fails
     writes nothing.
 
-    If ``cuts_log`` is true, recovery truncates the write-ahead log at the first corrupt record.
+    If ``truncates_log`` is true, recovery truncates the write-ahead log at the first corrupt record.
 
     Raises:
         CorruptionError: The database is corrupt.
         OSError: The errno is ENOSPC if the disk is full, and EIO for any other failure.
     """
 
-    def __init__(self, folder: Path, options: EngineOptions, *, cuts_log: bool = False) -> None:
+    def __init__(self, folder: Path, options: EngineOptions, *, truncates_log: bool = False) -> None:
         self.folder = str(folder)
         with translating(self.folder):
-            chosen = _options(options)
-            if cuts_log:
-                chosen.set_wal_recovery_mode(DBRecoveryMode.point_in_time())
-            self._data = Rdict(self.folder, chosen, column_families={"default": chosen, _NODE: chosen})
-            self._node = self._data.get_column_family(_NODE)
-            self._node_handle = self._data.get_column_family_handle(_NODE)
+            rocks_options = _options(options)
+            if truncates_log:
+                rocks_options.set_wal_recovery_mode(DBRecoveryMode.point_in_time())
+            self._data = Rdict(
+                self.folder, rocks_options, column_families={"default": rocks_options, _METADATA_FAMILY: rocks_options}
+            )
+            self._metadata = self._data.get_column_family(_METADATA_FAMILY)
+            self._metadata_handle = self._data.get_column_family_handle(_METADATA_FAMILY)
         self._compaction: Thread | None = None
 
     def get(self, key: bytes) -> bytes | None:
@@ -86,25 +88,25 @@ class Database:
     def rows(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield ``(key, record)`` with ``start <= key < end`` in key order, as of the call."""
         with translating(self.folder):
-            reading = ReadOptions()
-            reading.set_iterate_upper_bound(end)
-            return DatabaseView(self._data.iter(reading), self.folder).rows(start, end)
+            read_options = ReadOptions()
+            read_options.set_iterate_upper_bound(end)
+            return DatabaseView(self._data.iter(read_options), self.folder).rows(start, end)
 
     def rows_backwards(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield ``(key, record)`` with ``start <= key < end`` in descending key order."""
         with translating(self.folder):
             # The binding's set_iterate_lower_bound acts as an upper bound, so the loop checks the bounds itself.
-            place = self._data.iter()
-        place.seek_for_prev(end)
-        while place.valid():
-            key = cast("bytes", place.key())
+            iterator = self._data.iter()
+        iterator.seek_for_prev(end)
+        while iterator.valid():
+            key = cast("bytes", iterator.key())
             if key < start:
                 return
             if key < end:
-                yield key, cast("bytes", place.value())
-            place.prev()
+                yield key, cast("bytes", iterator.value())
+            iterator.prev()
         with translating(self.folder):
-            place.status()
+            iterator.status()
 
     def view(self) -> DatabaseView:
         """Return a point-in-time view of the data."""
@@ -114,29 +116,29 @@ class Database:
     def get_metadata(self, key: bytes) -> bytes | None:
         """Return the metadata value at ``key``, or None."""
         with translating(self.folder):
-            return cast("bytes | None", self._node.get(key))
+            return cast("bytes | None", self._metadata.get(key))
 
     def scan_metadata(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield all metadata entries in key order."""
         with translating(self.folder):
-            return DatabaseView(self._node.iter(), self.folder).rows(b"", None)
+            return DatabaseView(self._metadata.iter(), self.folder).rows(b"", None)
 
-    def write(self, data: Changes, notes: Changes, dropped: tuple[bytes, bytes] | None = None) -> None:
-        """Write one atomic batch. The range ``dropped`` is deleted before the other changes are applied."""
+    def write(self, data: Changes, metadata: Changes, deleted_range: tuple[bytes, bytes] | None = None) -> None:
+        """Write one atomic batch. ``deleted_range`` is deleted before the other changes are applied."""
         with translating_writes(self.folder):
             batch = WriteBatch(raw_mode=True)
-            if dropped is not None and dropped[0] < dropped[1]:
-                batch.delete_range(*dropped)
+            if deleted_range is not None and deleted_range[0] < deleted_range[1]:
+                batch.delete_range(*deleted_range)
             for key, record in data.items():
                 if record is None:
                     batch.delete(key)
                 else:
                     batch.put(key, record)
-            for key, note in notes.items():
-                if note is None:
-                    batch.delete(key, self._node_handle)
+            for key, value in metadata.items():
+                if value is None:
+                    batch.delete(key, self._metadata_handle)
                 else:
-                    batch.put(key, note, self._node_handle)
+                    batch.put(key, value, self._metadata_handle)
             self._data.write(batch)
 
     def sync(self) -> None:
@@ -150,7 +152,7 @@ class Database:
             self._data.flush(wait=False)
             # Flush the metadata too, because RocksDB deletes a log file only after both column families have been
             # flushed.
-            self._node.flush(wait=False)
+            self._metadata.flush(wait=False)
 
     @property
     def is_compacting(self) -> bool:
@@ -165,7 +167,7 @@ class Database:
 
     def total_property(self, name: str) -> int:
         """Return the sum of the property ``rocksdb.NAME`` over both column families."""
-        both = (self._data.property_int_value(f"rocksdb.{name}"), self._node.property_int_value(f"rocksdb.{name}"))
+        both = (self._data.property_int_value(f"rocksdb.{name}"), self._metadata.property_int_value(f"rocksdb.{name}"))
         return sum(value or 0 for value in both)
 
     def data_property(self, name: str) -> int:
@@ -186,7 +188,7 @@ class Database:
         with suppress(Exception):
             # Ignore the error that close() raises because its flush was cancelled. The database is closed all the same.
             self._data.close()
-        del self._node, self._node_handle
+        del self._metadata, self._metadata_handle
 
     def _compact(self) -> None:
         try:
@@ -210,79 +212,79 @@ def open_database(folder: Path, options: EngineOptions) -> Database:
         if not ends_torn(folder):
             raise
     logger.warning("dropped a torn record at the end of the log, probably caused by a power failure")
-    return Database(folder, options, cuts_log=True)
+    return Database(folder, options, truncates_log=True)
 
 
 class DatabaseView:
-    """A view of the data at the time when the iterator ``place`` was created.
+    """A view of the data at the time when ``iterator`` was created.
 
     An ordinary RocksDB iterator does not see later writes, so all reads of the view share this one iterator. A RocksDB
     snapshot would not work, because the iterators that the Python binding creates from a snapshot do see later writes.
     """
 
-    def __init__(self, place: RdictIter, folder: str) -> None:
-        self._place = place
+    def __init__(self, iterator: RdictIter, folder: str) -> None:
+        self._iterator = iterator
         self._folder = folder
         # Identifies the scan that last moved the iterator. Any other scan must seek again.
         self._reader: object = None
 
     def get(self, key: bytes) -> bytes | None:
         """Return the record at ``key``, or None."""
-        found = next(self.rows(key, key + b"\x00"), None)
-        return None if found is None else found[1]
+        row = next(self.rows(key, key + b"\x00"), None)
+        return None if row is None else row[1]
 
     def rows(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """Yield ``(key, record)`` with ``start <= key < end`` in key order. An ``end`` of None means no limit."""
-        place, reader = self._place, object()
+        iterator, reader = self._iterator, object()
         while True:
             if self._reader is not reader:
-                place.seek(start)
+                iterator.seek(start)
                 self._reader = reader
-            if not place.valid():
+            if not iterator.valid():
                 break
-            key = cast("bytes", place.key())
+            key = cast("bytes", iterator.key())
             if end is not None and key >= end:
                 return
-            record = cast("bytes", place.value())
-            place.next()
+            record = cast("bytes", iterator.value())
+            iterator.next()
             start = key + b"\x00"
             yield key, record
         # Check the status, because the binding's iterator stops at a corrupt block as if the data ended there.
         with translating(self._folder):
-            place.status()
+            iterator.status()
 
 
 def _options(options: EngineOptions) -> Options:
-    tables = BlockBasedOptions()
-    tables.set_block_cache(Cache(options.tables_bytes))
-    tables.set_block_size(options.block_bytes)
-    tables.set_bloom_filter(_BLOOM_BITS, False)
-    tables.set_cache_index_and_filter_blocks(True)
-    chosen = Options(raw_mode=True)
-    chosen.create_if_missing(True)
-    chosen.create_missing_column_families(True)
-    chosen.set_block_based_table_factory(tables)
-    chosen.set_compression_type(getattr(DBCompressionType, options.compression)())
-    chosen.set_write_buffer_size(options.memtable_bytes)
-    chosen.set_max_write_buffer_number(_WRITE_BUFFERS)
-    chosen.set_db_write_buffer_size(_WRITE_BUFFERS * options.memtable_bytes)
+    table_options = BlockBasedOptions()
+    table_options.set_block_cache(Cache(options.tables_bytes))
+    table_options.set_block_size(options.block_bytes)
+    table_options.set_bloom_filter(_BLOOM_BITS, False)
+    table_options.set_cache_index_and_filter_blocks(True)
+    rocks_options = Options(raw_mode=True)
+    rocks_options.create_if_missing(True)
+    rocks_options.create_missing_column_families(True)
+    rocks_options.set_block_based_table_factory(table_options)
+    rocks_options.set_compression_type(getattr(DBCompressionType, options.compression)())
+    rocks_options.set_write_buffer_size(options.memtable_bytes)
+    rocks_options.set_max_write_buffer_number(_WRITE_BUFFERS)
+    rocks_options.set_db_write_buffer_size(_WRITE_BUFFERS * options.memtable_bytes)
     # Limit the log's size. RocksDB keeps a log file until both column families have been flushed, and the metadata
     # memtable would take a long time to fill up.
-    chosen.set_max_total_wal_size(_WRITE_BUFFERS * options.memtable_bytes)
-    chosen.set_target_file_size_base(options.table_bytes)
-    chosen.set_max_bytes_for_level_base(options.level1_bytes)
-    chosen.set_max_bytes_for_level_multiplier(float(options.level_ratio))
-    chosen.set_level_zero_file_num_compaction_trigger(options.level0_runs)
+    rocks_options.set_max_total_wal_size(_WRITE_BUFFERS * options.memtable_bytes)
+    rocks_options.set_target_file_size_base(options.table_bytes)
+    rocks_options.set_max_bytes_for_level_base(options.level1_bytes)
+    rocks_options.set_max_bytes_for_level_multiplier(float(options.level_ratio))
+    rocks_options.set_level_zero_file_num_compaction_trigger(options.level0_runs)
     # Compact tables with many tombstones early, because deleted records use disk space until they are compacted.
-    chosen.add_compact_on_deletion_collector_factory(0, 0, _DELETION_RATIO)
-    chosen.set_ratelimiter(options.compaction_bytes_s, _RATE_PERIOD_US, _RATE_FAIRNESS)
-    chosen.set_wal_recovery_mode(
+    rocks_options.add_compact_on_deletion_collector_factory(0, 0, _DELETION_RATIO)
+    rocks_options.set_ratelimiter(options.compaction_bytes_s, _RATE_PERIOD_US, _RATE_FAIRNESS)
+    rocks_options.set_wal_recovery_mode(
         # If every acknowledged batch was fsynced, only the last record can be torn. Otherwise, a power failure can
         # corrupt anything after the last fsync, so recovery stops at the first invalid record.
         DBRecoveryMode.tolerate_corrupted_tail_records() if options.sync == "batch" else DBRecoveryMode.point_in_time()
     )
-    chosen.set_keep_log_file_num(_LOG_FILES)
-    chosen.set_max_log_file_size(_LOG_FILE_BYTES)
-    chosen.set_stats_dump_period_sec(0)
-    chosen.set_stats_persist_period_sec(0)
-    return chosen
+    rocks_options.set_keep_log_file_num(_LOG_FILES)
+    rocks_options.set_max_log_file_size(_LOG_FILE_BYTES)
+    rocks_options.set_stats_dump_period_sec(0)
+    rocks_options.set_stats_persist_period_sec(0)
+    return rocks_options

@@ -38,7 +38,7 @@ class RocksEngine(LoggedEngine[RocksJournal]):
         self._database = database
         self._disk = disk
         self._log = RocksJournal(database, options, clock=clock, on_sync=on_sync)
-        self._raft = SegmentRaftLog(self._log, self._log.raft.recovered, store=self._log.store)
+        self._raft_log = SegmentRaftLog(self._log, self._log.raft.recovered, store=self._log.store)
         self._is_closed = False
 
     def get(self, key: bytes) -> bytes | None:
@@ -92,7 +92,7 @@ class RocksEngine(LoggedEngine[RocksJournal]):
         """Delete ``keys`` and queue the deletion."""
         self._log.check_writable()
         self._log.store(keys, [None] * len(keys))
-        self._log.removals += len(keys)
+        self._log.tombstones += len(keys)
         return self._log.assign_lsn()
 
     def commit(self) -> Lsn:
@@ -166,7 +166,7 @@ class RocksEngine(LoggedEngine[RocksJournal]):
         tables = database.tables()
         memtable_bytes = database.total_property("cur-size-all-mem-tables")
         cache_bytes = database.data_property("block-cache-usage")
-        found = {
+        stats = {
             "keys": database.data_property("estimate-num-keys"),
             "memtable_bytes": memtable_bytes,
             "memory_bytes": memtable_bytes + cache_bytes + database.total_property("estimate-table-readers-mem"),
@@ -186,7 +186,7 @@ class RocksEngine(LoggedEngine[RocksJournal]):
             "running_flushes": database.total_property("num-running-flushes"),
             "running_compactions": database.total_property("num-running-compactions"),
         }
-        return found | self._log.stats()
+        return stats | self._log.stats()
 
     def close(self) -> None:
         """Commit, fsync and close the database. Further calls are rejected, but closing is idempotent."""

@@ -13,8 +13,8 @@ from re import compile as compile_pattern
 from kvbus.errors import CorruptionError
 
 _FULL = "IO error: No space left on device"
-_DAMAGED = "Corruption: "
-_PLACE = compile_pattern(r"(?P<text>.*?) in (?P<path>\S+)(?: offset (?P<offset>\d+))?")
+_CORRUPTION = "Corruption: "
+_LOCATION = compile_pattern(r"(?P<text>.*?) in (?P<path>\S+)(?: offset (?P<offset>\d+))?")
 
 
 def translate_error(error: Exception, folder: str) -> Exception:
@@ -25,12 +25,12 @@ def translate_error(error: Exception, folder: str) -> Exception:
     text = str(error).strip()
     if text.startswith(_FULL):
         return OSError(ENOSPC, text)
-    if text.startswith(_DAMAGED):
-        text = text.removeprefix(_DAMAGED)
-        place = _PLACE.match(text)
-        if place is None:
+    if text.startswith(_CORRUPTION):
+        text = text.removeprefix(_CORRUPTION)
+        location = _LOCATION.match(text)
+        if location is None:
             return CorruptionError(text, folder, 0)
-        return CorruptionError(place["text"].strip(), place["path"], int(place["offset"] or 0))
+        return CorruptionError(location["text"].strip(), location["path"], int(location["offset"] or 0))
     return OSError(EIO, text)
 
 

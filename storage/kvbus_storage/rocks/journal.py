@@ -52,15 +52,15 @@ class RocksJournal(EngineState):
         self.changes: dict[bytes, bytes | None] = {}
         self._undos: list[Callable[[], None]] = []
         # Whether there are Raft records that must be fsynced regardless of the durability setting.
-        self._votes = False
+        self._has_raft_records = False
         self._unflushed_since: float | None = None
         # An upper bound on the number of keys deleted since the last flush.
-        self.removals = 0
+        self.tombstones = 0
 
     def is_old(self) -> bool:
         """Return whether the oldest unflushed write is old enough to trigger a flush."""
         since = self._unflushed_since
-        return since is not None and self._clock() - since >= self._options.age_s(self.removals)
+        return since is not None and self._clock() - since >= self._options.age_s(self.tombstones)
 
     def store(self, keys: Sequence[bytes], records: Iterable[bytes | None]) -> Callable[[], None]:
         """Stage ``records[i]`` at ``keys[i]``. Call :meth:`assign_lsn` or :meth:`add` to complete the batch.
@@ -79,7 +79,7 @@ class RocksJournal(EngineState):
         """Queue the change that a Raft log record describes. ``undo`` reverts that change in memory."""
         self.raft.touch(kind, payload)
         self._undos.append(undo)
-        self._votes |= kind in RAFT_KINDS
+        self._has_raft_records |= kind in RAFT_KINDS
         return self.assign_lsn()
 
     def commit(self) -> Lsn:
@@ -95,7 +95,7 @@ class RocksJournal(EngineState):
             self._write(None)
         else:
             self.probe_free_space(self._has_space)
-        if self.last_lsn > self.synced_lsn and (self._votes or self.is_sync_due()):
+        if self.last_lsn > self.synced_lsn and (self._has_raft_records or self.is_sync_due()):
             self._sync()
         return self.durable_lsn
 
@@ -120,7 +120,7 @@ class RocksJournal(EngineState):
             self.handle_write_error(error)
             return False
         self._unflushed_since = None
-        self.removals = 0
+        self.tombstones = 0
         return True
 
     def close(self) -> None:
@@ -133,11 +133,11 @@ class RocksJournal(EngineState):
             self.running = False
             self._database.close()
 
-    def _write(self, dropped: tuple[bytes, bytes] | None) -> None:
-        notes = self.raft.changes()
-        notes[_LSN_KEY] = self.applied_lsn.to_bytes(8, "little")
+    def _write(self, deleted_range: tuple[bytes, bytes] | None) -> None:
+        metadata = self.raft.changes()
+        metadata[_LSN_KEY] = self.applied_lsn.to_bytes(8, "little")
         try:
-            self._database.write(self.changes, notes, dropped)
+            self._database.write(self.changes, metadata, deleted_range)
         except OSError as error:
             self.handle_write_error(error)
             self._roll_back()
@@ -170,4 +170,4 @@ class RocksJournal(EngineState):
 
     def _sync(self) -> None:
         self.sync_with(self._database.sync)
-        self._votes = False
+        self._has_raft_records = False

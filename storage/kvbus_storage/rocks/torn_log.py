@@ -18,66 +18,66 @@ from kvbus_storage.checksum import extend
 
 _BLOCK_BYTES = 1 << 15
 _HEADER_BYTES = 7
-_LEAST_BATCH_BYTES = 12
-_WHOLE, _FIRST, _LAST = 1, 2, 4
-_BEGINNING = re.compile(rb"[\x01\x02]")
+_MIN_BATCH_BYTES = 12
+_FULL, _FIRST, _LAST = 1, 2, 4
+_RECORD_START = re.compile(rb"[\x01\x02]")
 _MASK_DELTA = 0xA282EAD8
 
 
 def ends_torn(folder: Path) -> bool:
     """Return True if the logs in ``folder`` have a corrupt record, and no other record follows that record."""
     logs = sorted(folder.glob("*.log"), key=lambda path: int(path.stem))
-    is_damaged = False
+    is_corrupt = False
     for log in logs:
         data = log.read_bytes()
         begin = 0
-        if not is_damaged:
-            place = _first_damage(data)
-            if place is None:
+        if not is_corrupt:
+            offset = _first_corruption(data)
+            if offset is None:
                 continue
-            if _is_followed_by_data(data, place):
+            if _is_followed_by_data(data, offset):
                 return False
-            is_damaged, begin = True, place + 1
+            is_corrupt, begin = True, offset + 1
         if _has_record_start(data, begin):
             return False
-    return is_damaged
+    return is_corrupt
 
 
-def _first_damage(data: bytes) -> int | None:
-    place = 0
-    while place + _HEADER_BYTES <= len(data):
-        if _BLOCK_BYTES - place % _BLOCK_BYTES < _HEADER_BYTES:
-            place += _BLOCK_BYTES - place % _BLOCK_BYTES
+def _first_corruption(data: bytes) -> int | None:
+    offset = 0
+    while offset + _HEADER_BYTES <= len(data):
+        if _BLOCK_BYTES - offset % _BLOCK_BYTES < _HEADER_BYTES:
+            offset += _BLOCK_BYTES - offset % _BLOCK_BYTES
             continue
-        if not _is_record(data, place):
-            return place if any(data[place:]) else None
-        place += _HEADER_BYTES + _length(data, place)
+        if not _is_record(data, offset):
+            return offset if any(data[offset:]) else None
+        offset += _HEADER_BYTES + _length(data, offset)
     return None
 
 
-def _is_followed_by_data(data: bytes, place: int) -> bool:
-    """Return whether the corrupt record at ``place`` is followed by more data, judging by its header."""
-    end = place + _HEADER_BYTES + _length(data, place)
-    return data[place + _HEADER_BYTES - 1] in (_WHOLE, _LAST) and any(data[end:])
+def _is_followed_by_data(data: bytes, offset: int) -> bool:
+    """Return whether the corrupt record at ``offset`` is followed by more data, judging by its header."""
+    end = offset + _HEADER_BYTES + _length(data, offset)
+    return data[offset + _HEADER_BYTES - 1] in (_FULL, _LAST) and any(data[end:])
 
 
 def _has_record_start(data: bytes, start: int) -> bool:
     """Return whether a whole record or a first fragment begins at or after ``start``."""
-    for found in _BEGINNING.finditer(data, start + _HEADER_BYTES - 1):
-        place = found.start() - _HEADER_BYTES + 1
-        end = place % _BLOCK_BYTES + _HEADER_BYTES + _length(data, place)
-        is_filled = end == _BLOCK_BYTES if data[found.start()] == _FIRST else end <= _BLOCK_BYTES
-        if is_filled and _length(data, place) >= _LEAST_BATCH_BYTES and _is_record(data, place):
+    for match in _RECORD_START.finditer(data, start + _HEADER_BYTES - 1):
+        offset = match.start() - _HEADER_BYTES + 1
+        end = offset % _BLOCK_BYTES + _HEADER_BYTES + _length(data, offset)
+        fits_block = end == _BLOCK_BYTES if data[match.start()] == _FIRST else end <= _BLOCK_BYTES
+        if fits_block and _length(data, offset) >= _MIN_BATCH_BYTES and _is_record(data, offset):
             return True
     return False
 
 
-def _length(data: bytes, place: int) -> int:
-    return int.from_bytes(data[place + 4 : place + 6], "little")
+def _length(data: bytes, offset: int) -> int:
+    return int.from_bytes(data[offset + 4 : offset + 6], "little")
 
 
-def _is_record(data: bytes, place: int) -> bool:
-    end = place + _HEADER_BYTES + _length(data, place)
-    check = extend(0, data[place + _HEADER_BYTES - 1 : end])
-    masked = ((check >> 15 | check << 17) + _MASK_DELTA) & 0xFFFFFFFF
-    return end <= len(data) and masked == int.from_bytes(data[place : place + 4], "little")
+def _is_record(data: bytes, offset: int) -> bool:
+    end = offset + _HEADER_BYTES + _length(data, offset)
+    crc = extend(0, data[offset + _HEADER_BYTES - 1 : end])
+    masked = ((crc >> 15 | crc << 17) + _MASK_DELTA) & 0xFFFFFFFF
+    return end <= len(data) and masked == int.from_bytes(data[offset : offset + 4], "little")

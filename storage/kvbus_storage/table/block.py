@@ -12,44 +12,44 @@ from itertools import accumulate, pairwise
 from struct import Struct
 from typing import NamedTuple
 
-from kvbus_storage.tombstone import REMOVED
+from kvbus_storage.tombstone import TOMBSTONE
 
 _HEAD = Struct("<IIIII")
 _HEAD_BYTES = _HEAD.size
-_UNEVEN = 0xFFFFFFFF
+_VARIABLE_LENGTH = 0xFFFFFFFF
 _PAIR = Struct("<II")
 _ONE = Struct("<I")
 _END_BYTES = _ONE.size
-_IS_RECORD, _IS_REMOVED = 0, 1
+_IS_RECORD, _IS_TOMBSTONE = 0, 1
 _OBJECT_BYTES = 360
 """The memory overhead of a cached block, for object headers, integers and its entries in the cache's queues."""
 
 
 def encode_block(keys: Sequence[bytes], records: Sequence[bytes]) -> bytes:
-    """Encode ascending ``keys`` and their records, which may be :data:`~kvbus_storage.tombstone.REMOVED`."""
+    """Encode ascending ``keys`` and their records, which may be :data:`~kvbus_storage.tombstone.TOMBSTONE`."""
     count = len(keys)
-    cut = _common_bytes(keys[0], keys[-1])
-    prefix = keys[0][:cut]
-    suffixes = [key[cut:] for key in keys] if cut else keys
-    removals, kinds = 0, b""
-    if REMOVED in records:
-        kinds = bytes([_IS_REMOVED if record is REMOVED else _IS_RECORD for record in records])
-        removals = kinds.count(_IS_REMOVED)
-        records = [b"" if record is REMOVED else record for record in records]
+    prefix_bytes = _common_bytes(keys[0], keys[-1])
+    prefix = keys[0][:prefix_bytes]
+    suffixes = [key[prefix_bytes:] for key in keys] if prefix_bytes else keys
+    tombstones, kinds = 0, b""
+    if TOMBSTONE in records:
+        kinds = bytes([_IS_TOMBSTONE if record is TOMBSTONE else _IS_RECORD for record in records])
+        tombstones = kinds.count(_IS_TOMBSTONE)
+        records = [b"" if record is TOMBSTONE else record for record in records]
     key_bytes, key_ends = _lengths(suffixes)
     value_bytes, value_ends = _lengths(records)
-    head = _HEAD.pack(count, cut, key_bytes, value_bytes, removals)
-    return b"".join((head, key_ends, value_ends, kinds if removals else b"", prefix, *suffixes, *records))
+    head = _HEAD.pack(count, prefix_bytes, key_bytes, value_bytes, tombstones)
+    return b"".join((head, key_ends, value_ends, kinds if tombstones else b"", prefix, *suffixes, *records))
 
 
 class BlockLayout(NamedTuple):
     """The key and record lengths and the section offsets of a block. Most blocks of a table share one layout."""
 
     entries: int
-    cut: int
+    prefix_bytes: int
     key_bytes: int
     value_bytes: int
-    has_removals: bool
+    has_tombstones: bool
     values_at: int
     kinds_at: int
     prefix_at: int
@@ -65,12 +65,12 @@ class DataBlock:
         struct.error: ``data`` is shorter than a block header.
     """
 
-    __slots__ = ("_shape", "data", "uses")
+    __slots__ = ("_layout", "data", "uses")
 
     def __init__(self, data: bytes) -> None:
         self.data = data
         self.uses = 0
-        self._shape = _layout(data[:_HEAD_BYTES])
+        self._layout = _layout(data[:_HEAD_BYTES])
 
     @property
     def memory_bytes(self) -> int:
@@ -79,11 +79,13 @@ class DataBlock:
 
     def find(self, key: bytes) -> bytes | None:
         """Return the record at ``key``, REMOVED for a tombstone, or None."""
-        count, cut, key_bytes, value_bytes, has_removals, values_at, kinds_at, prefix_at, keys_at = self._shape
+        count, prefix_bytes, key_bytes, value_bytes, has_tombstones, values_at, kinds_at, prefix_at, keys_at = (
+            self._layout
+        )
         data = self.data
         if not key.startswith(data[prefix_at:keys_at]):
             return None
-        suffix = key[cut:]
+        suffix = key[prefix_bytes:]
         if len(suffix) == key_bytes:
             records_at = keys_at + count * key_bytes
             at = data.find(suffix, keys_at, records_at) - keys_at
@@ -93,17 +95,17 @@ class DataBlock:
             index, rest = divmod(at, key_bytes) if key_bytes else (0, 0)
             if rest:
                 index = _search(data, keys_at, range(key_bytes, key_bytes * count + 1, key_bytes), suffix)
-        elif key_bytes == _UNEVEN:
+        elif key_bytes == _VARIABLE_LENGTH:
             ends = _ends(count).unpack_from(data, _HEAD_BYTES)
             records_at = keys_at + ends[-1]
-            index = _find_uneven(data, keys_at, ends, suffix)
+            index = _find_variable_length(data, keys_at, ends, suffix)
         else:
             return None
         if index < 0:
             return None
-        if has_removals and data[kinds_at + index] == _IS_REMOVED:
-            return REMOVED
-        if value_bytes != _UNEVEN:
+        if has_tombstones and data[kinds_at + index] == _IS_TOMBSTONE:
+            return TOMBSTONE
+        if value_bytes != _VARIABLE_LENGTH:
             begin = records_at + index * value_bytes
             return data[begin : begin + value_bytes]
         if not index:
@@ -113,31 +115,41 @@ class DataBlock:
 
     def entries(self) -> tuple[list[bytes], list[bytes]]:
         """Return the keys and their records, including tombstones."""
-        data, shape = self.data, self._shape
-        count, keys_at = shape.entries, shape.keys_at
-        keys, records_at = _split_items(data, keys_at, count, shape.key_bytes, _HEAD_BYTES)
-        if shape.cut:
-            prefix = data[shape.prefix_at : keys_at]
+        data, layout = self.data, self._layout
+        count, keys_at = layout.entries, layout.keys_at
+        keys, records_at = _split_items(data, keys_at, count, layout.key_bytes, _HEAD_BYTES)
+        if layout.prefix_bytes:
+            prefix = data[layout.prefix_at : keys_at]
             keys = [prefix + suffix for suffix in keys]
-        records, _ = _split_items(data, records_at, count, shape.value_bytes, shape.values_at)
-        if shape.has_removals:
-            kinds = data[shape.kinds_at : shape.kinds_at + count]
-            records = [REMOVED if kind == _IS_REMOVED else record for kind, record in zip(kinds, records, strict=True)]
+        records, _ = _split_items(data, records_at, count, layout.value_bytes, layout.values_at)
+        if layout.has_tombstones:
+            kinds = data[layout.kinds_at : layout.kinds_at + count]
+            records = [
+                TOMBSTONE if kind == _IS_TOMBSTONE else record for kind, record in zip(kinds, records, strict=True)
+            ]
         return keys, records
 
 
 @lru_cache(maxsize=4096)
 def _layout(head: bytes) -> BlockLayout:
-    count, cut, key_bytes, value_bytes, removals = _HEAD.unpack(head)
-    values_at = _HEAD_BYTES if key_bytes != _UNEVEN else _HEAD_BYTES + _END_BYTES * count
-    kinds_at = values_at if value_bytes != _UNEVEN else values_at + _END_BYTES * count
-    prefix_at = kinds_at + count if removals else kinds_at
+    count, prefix_bytes, key_bytes, value_bytes, tombstones = _HEAD.unpack(head)
+    values_at = _HEAD_BYTES if key_bytes != _VARIABLE_LENGTH else _HEAD_BYTES + _END_BYTES * count
+    kinds_at = values_at if value_bytes != _VARIABLE_LENGTH else values_at + _END_BYTES * count
+    prefix_at = kinds_at + count if tombstones else kinds_at
     return BlockLayout(
-        count, cut, key_bytes, value_bytes, removals > 0, values_at, kinds_at, prefix_at, keys_at=prefix_at + cut
+        count,
+        prefix_bytes,
+        key_bytes,
+        value_bytes,
+        tombstones > 0,
+        values_at,
+        kinds_at,
+        prefix_at,
+        keys_at=prefix_at + prefix_bytes,
     )
 
 
-def _find_uneven(data: bytes, keys_at: int, ends: Sequence[int], suffix: bytes) -> int:
+def _find_variable_length(data: bytes, keys_at: int, ends: Sequence[int], suffix: bytes) -> int:
     """Return the index of the key with ``suffix``, or -1. ``ends`` lists the keys' end offsets from ``keys_at``."""
     at = data.find(suffix, keys_at, keys_at + ends[-1]) - keys_at
     if at < 0:
@@ -157,11 +169,11 @@ def _common_bytes(first: bytes, last: bytes) -> int:
 
 
 def _lengths(items: Sequence[bytes]) -> tuple[int, bytes]:
-    """Return the common length of ``items``, or ``_UNEVEN`` and their encoded end offsets if the lengths differ."""
+    """Return the common length of ``items``. If there is none, return ``_VARIABLE_LENGTH`` and their end offsets."""
     lengths = list(map(len, items))
     if lengths.count(lengths[0]) == len(lengths):
         return lengths[0], b""
-    return _UNEVEN, _ends(len(lengths)).pack(*accumulate(lengths))
+    return _VARIABLE_LENGTH, _ends(len(lengths)).pack(*accumulate(lengths))
 
 
 def _search(data: bytes, keys_at: int, ends: Sequence[int], suffix: bytes) -> int:
@@ -169,10 +181,10 @@ def _search(data: bytes, keys_at: int, ends: Sequence[int], suffix: bytes) -> in
     while low < high:
         middle = (low + high) // 2
         begin = ends[middle - 1] if middle else 0
-        found = data[keys_at + begin : keys_at + ends[middle]]
-        if found == suffix:
+        candidate = data[keys_at + begin : keys_at + ends[middle]]
+        if candidate == suffix:
             return middle
-        if found < suffix:
+        if candidate < suffix:
             low = middle + 1
         else:
             high = middle
@@ -181,7 +193,7 @@ def _search(data: bytes, keys_at: int, ends: Sequence[int], suffix: bytes) -> in
 
 def _split_items(data: bytes, start: int, count: int, length: int, ends_at: int) -> tuple[list[bytes], int]:
     """Return the ``count`` items that begin at offset ``start``, and the offset just past them."""
-    if length != _UNEVEN:
+    if length != _VARIABLE_LENGTH:
         return list(_items(count, length).unpack_from(data, start)), start + count * length
     bounds = [start, *map(start.__add__, _ends(count).unpack_from(data, ends_at))]
     return [data[begin:end] for begin, end in pairwise(bounds)], bounds[-1]

@@ -14,7 +14,7 @@ from mmh3 import hash128
 from rbloom import Bloom
 
 BITS_PER_KEY = 10
-PROBES_BYTES, _MOST_PROBES = 8, 64
+PROBES_BYTES, _MAX_PROBES = 8, 64
 _FALSE_POSITIVE_RATE = 0.0082
 """The optimal false positive rate for ten bits per key, which is ``0.6185 ** 10``."""
 
@@ -53,7 +53,7 @@ class Filter:
             ValueError: The bytes are not a valid filter.
         """
         probes = int.from_bytes(data[:PROBES_BYTES], "little")
-        if len(data) <= PROBES_BYTES or not 0 < probes <= _MOST_PROBES:
+        if len(data) <= PROBES_BYTES or not 0 < probes <= _MAX_PROBES:
             raise ValueError(f"is not a valid filter: {len(data)} bytes, {probes} probes")
         return cls(Bloom.load_bytes(data, int))
 

@@ -15,9 +15,9 @@ from weakref import ref
 
 from kvbus_storage.table.block import DataBlock
 
-_SMALL_SHARE = 10
-_MOST_USES = 3
-_MOST_SPARED = 64
+_SMALL_DIVISOR = 10
+_MAX_USES = 3
+_MAX_REINSERTIONS = 64
 """The maximum number of blocks that are promoted or reinserted per eviction."""
 
 
@@ -27,7 +27,7 @@ class Blocks(list[DataBlock | None]):
     __slots__ = ("__weakref__",)
 
 
-Queued: TypeAlias = "tuple[DataBlock, ref[Blocks], int, int]"
+CacheEntry: TypeAlias = "tuple[DataBlock, ref[Blocks], int, int]"
 """A cache entry, which is a tuple of four values.
 
 - The block.
@@ -44,8 +44,8 @@ class BlockCache:
         self._budget_bytes = budget_bytes
         # Readers increment a block's ``uses`` on each hit. The count is reset when the block moves to the main queue,
         # and reduced when the block is reinserted there.
-        self._small: deque[Queued] = deque()
-        self._main: deque[Queued] = deque()
+        self._small: deque[CacheEntry] = deque()
+        self._main: deque[CacheEntry] = deque()
         self._small_bytes = self._main_bytes = 0
         # The ghost queue, which has the numbers of the blocks evicted from the small queue, oldest first.
         self._ghosts: dict[int, None] = {}
@@ -72,59 +72,59 @@ class BlockCache:
         self.misses += 1
         blocks[index] = block
         size = block.memory_bytes
-        queued = block, ref(blocks), index, number
+        entry = block, ref(blocks), index, number
         if number in self._ghosts:
             del self._ghosts[number]
-            self._main.append(queued)
+            self._main.append(entry)
             self._main_bytes += size
         else:
-            self._small.append(queued)
+            self._small.append(entry)
             self._small_bytes += size
         self._make_room()
 
     def _make_room(self) -> None:
-        spared = 0
+        reinsertions = 0
         while self._small_bytes + self._main_bytes > self._budget_bytes and (self._small or self._main):
             # If many consecutive blocks have had hits, evict one anyway instead of cycling through the whole queue.
-            may_spare = spared < _MOST_SPARED
-            if self._small and (self._small_bytes * _SMALL_SHARE > self._budget_bytes or not self._main):
-                was_evicted = self._evict_from_small(may_spare)
+            may_reinsert = reinsertions < _MAX_REINSERTIONS
+            if self._small and (self._small_bytes * _SMALL_DIVISOR > self._budget_bytes or not self._main):
+                was_evicted = self._evict_from_small(may_reinsert)
             else:
-                was_evicted = self._evict_from_main(may_spare)
-            spared = 0 if was_evicted else spared + 1
+                was_evicted = self._evict_from_main(may_reinsert)
+            reinsertions = 0 if was_evicted else reinsertions + 1
 
-    def _evict_from_small(self, may_spare: bool) -> bool:
+    def _evict_from_small(self, may_reinsert: bool) -> bool:
         """Evict or promote the oldest block of the small queue, and return whether it was evicted."""
-        queued = self._small.popleft()
-        block = queued[0]
+        entry = self._small.popleft()
+        block = entry[0]
         size = block.memory_bytes
         self._small_bytes -= size
-        if block.uses and may_spare:
+        if block.uses and may_reinsert:
             block.uses = 0
-            self._main.append(queued)
+            self._main.append(entry)
             self._main_bytes += size
             return False
-        _uncache(queued)
-        self._ghosts[queued[3]] = None
+        _uncache(entry)
+        self._ghosts[entry[3]] = None
         if len(self._ghosts) > len(self):
             del self._ghosts[next(iter(self._ghosts))]
         return True
 
-    def _evict_from_main(self, may_spare: bool) -> bool:
+    def _evict_from_main(self, may_reinsert: bool) -> bool:
         """Evict or reinsert the oldest block of the main queue, and return whether it was evicted."""
-        queued = self._main.popleft()
-        block = queued[0]
-        if block.uses and may_spare:
-            block.uses = min(block.uses, _MOST_USES) - 1
-            self._main.append(queued)
+        entry = self._main.popleft()
+        block = entry[0]
+        if block.uses and may_reinsert:
+            block.uses = min(block.uses, _MAX_USES) - 1
+            self._main.append(entry)
             return False
         self._main_bytes -= block.memory_bytes
-        _uncache(queued)
+        _uncache(entry)
         return True
 
 
-def _uncache(queued: Queued) -> None:
-    _, table, index, _ = queued
+def _uncache(entry: CacheEntry) -> None:
+    _, table, index, _ = entry
     blocks = table()
     if blocks is not None:
         blocks[index] = None

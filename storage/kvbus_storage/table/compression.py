@@ -15,7 +15,7 @@ from lz4 import block as lz4_block  # type: ignore[import-untyped]
 Compression = Literal["none", "lz4", "zstd"]
 
 _ZSTD_LEVEL = 1
-_WORTH_IT = 7 / 8
+_MAX_COMPRESSED_RATIO = 7 / 8
 
 _compress_lz4 = cast("Callable[[bytes], bytes]", lz4_block.compress)  # pyright: ignore[reportUnknownMemberType]
 _decompress_lz4 = cast("Callable[[bytes], bytes]", lz4_block.decompress)  # pyright: ignore[reportUnknownMemberType]
@@ -40,7 +40,7 @@ def compress(data: bytes, compression: Compression) -> tuple[bytes, StoredAs]:
         stored, stored_as = _compress_lz4(data), StoredAs.LZ4
     else:
         stored, stored_as = _compress_zstd(data), StoredAs.ZSTD
-    return (stored, stored_as) if len(stored) < len(data) * _WORTH_IT else (data, StoredAs.PLAIN)
+    return (stored, stored_as) if len(stored) < len(data) * _MAX_COMPRESSED_RATIO else (data, StoredAs.PLAIN)
 
 
 def decompress(stored: bytes, stored_as: int) -> bytes:

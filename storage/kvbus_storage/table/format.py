@@ -20,14 +20,14 @@ from kvbus_storage.table.compression import Compression, compress, decompress
 
 VERSION = 1
 _MAGIC = b"KVBUSTBL"
-_FRONT = Struct("<8sI")
+_PREFIX = Struct("<8sI")
 _FOOTER = Struct("<IQQQQQQQ")
 _CRC_BYTES = 4
 _TRAILER_BYTES = 1 + _CRC_BYTES
 _RESIDUE = 0x48674BC7
 """The CRC32C of any byte string that ends with its own CRC32C is always this constant."""
 
-FOOTER_BYTES = _FRONT.size + _FOOTER.size
+FOOTER_BYTES = _PREFIX.size + _FOOTER.size
 
 _NAMES = NumberedNames("table")
 table_name, table_number = _NAMES.name, _NAMES.number
@@ -42,7 +42,7 @@ class Footer:
     index_offset: int
     index_end: int
     entries: int
-    removals: int
+    tombstones: int
     lsn: int
 
 
@@ -119,10 +119,10 @@ def encode_footer(footer: Footer) -> bytes:
         footer.index_offset,
         footer.index_end,
         footer.entries,
-        footer.removals,
+        footer.tombstones,
         footer.lsn,
     )
-    return _FRONT.pack(_MAGIC, extend(0, body)) + body
+    return _PREFIX.pack(_MAGIC, extend(0, body)) + body
 
 
 def decode_footer(data: bytes) -> Footer:
@@ -134,11 +134,11 @@ def decode_footer(data: bytes) -> Footer:
     """
     if len(data) != FOOTER_BYTES:
         raise FormatError("is cut short")
-    magic, crc = _FRONT.unpack_from(data)
-    body = data[_FRONT.size :]
+    magic, crc = _PREFIX.unpack_from(data)
+    body = data[_PREFIX.size :]
     if magic != _MAGIC or crc != extend(0, body):
         raise FormatError("fails its check")
-    version, number, filter_offset, index_offset, index_end, entries, removals, lsn = _FOOTER.unpack(body)
+    version, number, filter_offset, index_offset, index_end, entries, tombstones, lsn = _FOOTER.unpack(body)
     if version != VERSION:
         raise VersionError(f"has version {version}")
     return Footer(
@@ -147,7 +147,7 @@ def decode_footer(data: bytes) -> Footer:
         index_offset=index_offset,
         index_end=index_end,
         entries=entries,
-        removals=removals,
+        tombstones=tombstones,
         lsn=lsn,
     )
 

@@ -18,7 +18,7 @@ from kvbus_storage.table.compression import Compression
 from kvbus_storage.table.format import table_name
 from kvbus_storage.table.writer import LONG_SYNC_BYTES, TableMeta, TableWriter
 
-_MOST_REMOVALS = 16_384
+_MAX_TOMBSTONES = 16_384
 """The approximate limit on tombstones per table. A table with more tombstones costs more to compact."""
 
 
@@ -102,13 +102,13 @@ class _Output:
 
     def _is_complete(self, key: bytes) -> bool:
         assert self._writer is not None
-        is_full = self._writer.data_bytes >= self._plan.table_bytes or self._writer.removals >= _MOST_REMOVALS
+        is_full = self._writer.data_bytes >= self._plan.table_bytes or self._writer.tombstones >= _MAX_TOMBSTONES
         return is_full or (self._guard is not None and key >= self._guard)
 
     def _open(self, key: bytes) -> None:
         plan = self._plan
-        following = bisect_right(plan.guards, key)
-        self._guard = plan.guards[following] if following < len(plan.guards) else None
+        next_guard = bisect_right(plan.guards, key)
+        self._guard = plan.guards[next_guard] if next_guard < len(plan.guards) else None
         self._writer = TableWriter(
             self._disk,
             plan.first_number + len(self.tables),

@@ -47,7 +47,7 @@ class Table:
     ``index`` is the encoded index, whose checksum has been verified. It is decoded on first use, because decoding the
     indexes of all of a job's output tables at once would block the event loop.
 
-    ``hidden`` lists the half-open ``(start, end)`` key ranges that were deleted after the table was written.
+    ``deleted_ranges`` lists the half-open ``(start, end)`` key ranges that were deleted after the table was written.
     """
 
     __slots__ = (
@@ -58,9 +58,9 @@ class Table:
         "_first_number",
         "_separators",
         "bloom",
+        "deleted_ranges",
         "file",
         "first_key",
-        "hidden",
         "last_key",
         "memory_bytes",
         "meta",
@@ -74,7 +74,7 @@ class Table:
         self.number = meta.number
         self.first_key = meta.first_key
         self.last_key = meta.last_key
-        self.hidden: tuple[tuple[bytes, bytes], ...] = ()
+        self.deleted_ranges: tuple[tuple[bytes, bytes], ...] = ()
         self.bloom: Container[int] = bloom.bloom
         self.memory_bytes = bloom.size_bytes + _SEPARATOR_BYTES * blocks
         self.file = file
@@ -108,34 +108,34 @@ class Table:
 
     def without(self, start: bytes, end: bytes) -> Table:
         """Return a view of this table in which the keys with ``start <= key < end`` are deleted."""
-        if start >= end or start > self.last_key or self.first_key >= end or (start, end) in self.hidden:
+        if start >= end or start > self.last_key or self.first_key >= end or (start, end) in self.deleted_ranges:
             return self
         clone = copy(self)
-        clone.hidden = (*self.hidden, (start, end))
+        clone.deleted_ranges = (*self.deleted_ranges, (start, end))
         return clone
 
     def visible(self, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
         """Return the parts of the half-open range ``start`` to ``end`` that have not been deleted, in order."""
-        if self.hidden:
+        if self.deleted_ranges:
             # A part outside the table's keys is empty, but reading it would fail if the table is corrupt.
             start, end = max(start, self.first_key), min(end, self.last_key + b"\0")
         parts: list[tuple[bytes, bytes]] = []
-        for hidden_from, hidden_to in sorted(self.hidden):
-            if start < hidden_from:
-                parts.append((start, min(hidden_from, end)))
-            start = max(start, hidden_to)
+        for deleted_from, deleted_to in sorted(self.deleted_ranges):
+            if start < deleted_from:
+                parts.append((start, min(deleted_from, end)))
+            start = max(start, deleted_to)
             if start >= end:
                 return parts
         return [*parts, (start, end)] if start < end else parts
 
     @property
-    def is_hidden(self) -> bool:
+    def is_fully_deleted(self) -> bool:
         """Whether range deletions cover all of the table's keys."""
-        return bool(self.hidden) and not self.visible(self.first_key, self.last_key + b"\0")
+        return bool(self.deleted_ranges) and not self.visible(self.first_key, self.last_key + b"\0")
 
-    def hides(self, key: bytes) -> bool:
+    def is_deleted(self, key: bytes) -> bool:
         """Return whether ``key`` is in a deleted range."""
-        return any(start <= key < end for start, end in self.hidden)
+        return any(start <= key < end for start, end in self.deleted_ranges)
 
     def block_of(self, key: bytes) -> int:
         """Return the first block that may contain ``key`` or a later key, or :attr:`blocks` if there is none."""
@@ -211,19 +211,19 @@ class Table:
         return _decoded(self.file.read(begin, bounds[index + 1] - begin), table_name(self.number), begin)
 
 
-class DamagedTable(Table):
+class CorruptTable(Table):
     """A placeholder for a table that cannot be opened. Every read in its key range raises ``CorruptionError``."""
 
-    def __init__(self, file: ReadFile, meta: TableMeta, cache: BlockCache, damage: CorruptionError) -> None:
+    def __init__(self, file: ReadFile, meta: TableMeta, cache: BlockCache, error: CorruptionError) -> None:
         super().__init__(file, meta, Filter.of_hashes([]), encode_index(b"", b"", [], []), 0, cache)
         self.bloom = _MatchAllFilter()
         # Each read raises a copy of the error, because a raised exception keeps its stack frames and their variables
         # alive.
-        self._damage = copy(damage)
+        self._error = copy(error)
 
     def find(self, key: bytes) -> bytes | None:
         """Raise the error that occurred when the table was opened."""
-        raise copy(self._damage)
+        raise copy(self._error)
 
     def is_cached(self, block: int) -> bool:
         """Return False, because the table has no readable blocks."""
@@ -231,15 +231,15 @@ class DamagedTable(Table):
 
     def entries(self, block: int) -> tuple[list[bytes], list[bytes]]:
         """Raise the error that occurred when the table was opened."""
-        raise copy(self._damage)
+        raise copy(self._error)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[list[bytes], list[bytes]]]:
         """Raise the error that occurred when the table was opened."""
-        raise copy(self._damage)
+        raise copy(self._error)
 
     def scan_backwards(self, start: bytes, end: bytes) -> Iterator[tuple[list[bytes], list[bytes]]]:
         """Raise the error that occurred when the table was opened."""
-        raise copy(self._damage)
+        raise copy(self._error)
 
 
 class _MatchAllFilter:
@@ -281,7 +281,7 @@ def open_table_or_placeholder(disk: Disk, meta: TableMeta, cache: BlockCache) ->
             meta.last_key,
             error,
         )
-        return DamagedTable(file, meta, cache, error)
+        return CorruptTable(file, meta, cache, error)
 
 
 def _open_file(disk: Disk, meta: TableMeta) -> ReadFile:

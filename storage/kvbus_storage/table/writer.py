@@ -25,7 +25,7 @@ from kvbus_storage.table.format import (
     separator,
     table_name,
 )
-from kvbus_storage.tombstone import REMOVED
+from kvbus_storage.tombstone import TOMBSTONE
 
 SHORT_SYNC_BYTES, LONG_SYNC_BYTES = 64 << 10, 1 << 20
 """The two choices for how many bytes of a table are written between fsyncs.
@@ -39,14 +39,14 @@ class TableMeta:
     """The metadata that the manifest stores for a table.
 
     ``size_bytes`` is the file size, and ``data_bytes`` is the total size of the keys and records. ``lsn`` is the LSN of
-    the newest batch that the table may contain. ``removals`` is the number of ``entries`` that are tombstones.
+    the newest batch that the table may contain. ``tombstones`` is the number of ``entries`` that are tombstones.
     """
 
     number: int
     size_bytes: int
     data_bytes: int
     entries: int
-    removals: int
+    tombstones: int
     lsn: int
     first_key: bytes
     last_key: bytes
@@ -79,7 +79,7 @@ class TableWriter:
         self._separators: list[bytes] = []
         self._sizes: list[int] = []
         self._first_key = self._last_key = b""
-        self._entries = self.removals = 0
+        self._entries = self.tombstones = 0
         self.data_bytes = 0
 
     def add(self, keys: Sequence[bytes], records: Sequence[bytes]) -> None:
@@ -91,12 +91,12 @@ class TableWriter:
         self._hashes += hash_keys(keys)
         self._entries += len(keys)
         self._last_key = keys[-1]
-        removals = sum(record is REMOVED for record in records) if REMOVED in records else 0
-        self.removals += removals
+        tombstones = sum(record is TOMBSTONE for record in records) if TOMBSTONE in records else 0
+        self.tombstones += tombstones
         self._keys += keys
         self._records += records
-        self.data_bytes += sum(map(len, keys)) + sum(map(len, records)) - removals * len(REMOVED)
-        self._cut_blocks(keep_rest=True)
+        self.data_bytes += sum(map(len, keys)) + sum(map(len, records)) - tombstones * len(TOMBSTONE)
+        self._write_blocks(keep_rest=True)
 
     def finish(self, lsn: int) -> TableMeta:
         """Write the remaining blocks, the filter, the index and the footer. Then fsync and close the file.
@@ -104,7 +104,7 @@ class TableWriter:
         Raises:
             OSError: The disk is full or has failed. The partial file is left as an orphan.
         """
-        self._cut_blocks(keep_rest=False)
+        self._write_blocks(keep_rest=False)
         filter_offset = sum(self._sizes)
         self._put(encode_stored(Filter.of_hashes(self._hashes).encode(), "none"))
         index_offset = self._file.offset + self._parts_bytes
@@ -115,7 +115,7 @@ class TableWriter:
             index_offset=index_offset,
             index_end=self._file.offset + self._parts_bytes,
             entries=self._entries,
-            removals=self.removals,
+            tombstones=self.tombstones,
             lsn=lsn,
         )
         self._put(encode_footer(footer))
@@ -127,7 +127,7 @@ class TableWriter:
             size_bytes=size_bytes,
             data_bytes=self.data_bytes,
             entries=self._entries,
-            removals=self.removals,
+            tombstones=self.tombstones,
             lsn=lsn,
             first_key=self._first_key,
             last_key=self._last_key,
@@ -137,7 +137,7 @@ class TableWriter:
         """Close the unfinished file without deleting it. The manifest does not list the file."""
         self._file.close()
 
-    def _cut_blocks(self, *, keep_rest: bool) -> None:
+    def _write_blocks(self, *, keep_rest: bool) -> None:
         keys, records = self._keys, self._records
         lengths = map(add, map(len, keys), map(len, records))
         ends = list(accumulate(lengths, initial=0))
@@ -148,13 +148,13 @@ class TableWriter:
                 if keep_rest:
                     break
                 end = count
-            self._cut_block(keys[begin:end], records[begin:end], keys[end] if end < count else None)
+            self._write_block(keys[begin:end], records[begin:end], keys[end] if end < count else None)
             begin = end
         del keys[:begin], records[:begin]
 
-    def _cut_block(self, keys: list[bytes], records: list[bytes], following: bytes | None) -> None:
+    def _write_block(self, keys: list[bytes], records: list[bytes], next_key: bytes | None) -> None:
         stored = encode_stored(encode_block(keys, records), self._compression)
-        self._separators.append(keys[-1] if following is None else separator(keys[-1], following))
+        self._separators.append(keys[-1] if next_key is None else separator(keys[-1], next_key))
         self._sizes.append(len(stored))
         self._put(stored)
 

@@ -19,7 +19,7 @@ from kvbus_storage.tools.segment_scan import SegmentScan
 _KIND = "log"
 
 
-class LogVerification:
+class LogVerifier:
     """Verifies the log segments among the files ``names``.
 
     ``base`` is the number of the first segment that the log still needs. If it is None, the oldest segment is used.
@@ -29,21 +29,21 @@ class LogVerification:
         self._folder = folder
         numbers = sorted(number for name in names if (number := segment_number(name)) is not None)
         self._base = base if base is not None else numbers[0] if numbers else 1
-        self._below = [number for number in numbers if number < self._base]
-        self._there = [number for number in numbers if number >= self._base]
+        self._obsolete = [number for number in numbers if number < self._base]
+        self._live = [number for number in numbers if number >= self._base]
         # The previous segment's end offset and last log sequence number (LSN). It is None if that segment is corrupt or
         # unknown.
-        self._before: tuple[int, int] | None = (0, 0) if self._base == 1 else None
+        self._previous: tuple[int, int] | None = (0, 0) if self._base == 1 else None
 
     def reports(self) -> Iterator[FileReport]:
         """Yield a report for each segment in order, including missing segments."""
-        for number in self._below:
+        for number in self._obsolete:
             yield leftover(self._folder, segment_name(number), _KIND, f"the log starts at segment {self._base}")
-        if not self._there:
+        if not self._live:
             if self._base > 1:
                 yield missing(segment_name(self._base), _KIND, "the log begins there")
             return
-        last = self._there[-1]
+        last = self._live[-1]
         # A crash may have interrupted the creation of the last segment. That cannot apply to the base (the oldest
         # needed segment), whose header was complete before it became the base. Segment 1 is the exception, because it
         # is the base from the start.
@@ -52,9 +52,9 @@ class LogVerification:
         if incomplete is not None:
             last -= 1
         expected = self._base
-        for number in (each for each in self._there if each <= last):
+        for number in (each for each in self._live if each <= last):
             if expected < number:
-                self._before = None
+                self._previous = None
                 yield _gap(expected, number - 1)
             yield self._segment(number, is_last=number == last)
             expected = number + 1
@@ -64,26 +64,26 @@ class LogVerification:
             yield leftover(self._folder, segment_name(incomplete), _KIND, "it was being created: no header, no records")
 
     def _segment(self, number: int, *, is_last: bool) -> FileReport:
-        before, self._before = self._before, None
+        previous, self._previous = self._previous, None
 
         def check(file: ReadFile) -> Findings:
-            following = None if is_last else self._header(number + 1)
-            scan = SegmentScan(file, segment_name(number), None if following is None else following.previous_end)
-            self._check_header(scan, before)
+            next_header = None if is_last else self._header(number + 1)
+            scan = SegmentScan(file, segment_name(number), None if next_header is None else next_header.previous_end)
+            self._check_header(scan, previous)
             for _ in scan.records():
                 pass
             if not scan.damage and scan.last_lsn is not None:
-                self._before = scan.end, scan.last_lsn
+                self._previous = scan.end, scan.last_lsn
             return Findings(_summary(scan), in_order(scan.damage), scan.notes)
 
         return checked(self._folder, segment_name(number), _KIND, check)
 
-    def _check_header(self, scan: SegmentScan, before: tuple[int, int] | None) -> None:
+    def _check_header(self, scan: SegmentScan, previous: tuple[int, int] | None) -> None:
         header = scan.header
-        if header is None or before is None or (header.previous_end, header.last_lsn) == before:
+        if header is None or previous is None or (header.previous_end, header.last_lsn) == previous:
             return
         claimed = f"byte {header.previous_end} and LSN {header.last_lsn}"
-        problem = f"the header continues {claimed}, the log before it ends at byte {before[0]} and LSN {before[1]}"
+        problem = f"the header continues {claimed}, the log before it ends at byte {previous[0]} and LSN {previous[1]}"
         scan.damage.append(Damage(0, problem))
 
     def _header(self, number: int) -> SegmentHeader | None:

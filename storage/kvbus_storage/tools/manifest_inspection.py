@@ -11,7 +11,7 @@ from kvbus.core.key_format import engine_key_text
 from kvbus.ports.disk import ReadFile
 from kvbus.ports.engine_tools import Cell, Inspection, Listing
 from kvbus_storage.lsm.manifest_format import VERSION, AddedTable, VersionEdit
-from kvbus_storage.tools.manifest_scan import ManifestScan, PlacedEdit
+from kvbus_storage.tools.manifest_scan import EditRecord, ManifestScan
 from kvbus_storage.tools.record_contents import range_text
 from kvbus_storage.tools.reports import counted, in_order
 
@@ -30,16 +30,16 @@ def inspect_manifest(file: ReadFile, name: str, *, limit: int) -> Inspection:
     listings = [_changes("changes", scan.edits, limit)]
     if scan.strays:
         listings.append(_changes("changes after the damage", scan.strays, limit))
-    whole = scan.whole
-    if whole is not None:
+    state = scan.state
+    if state is not None:
         fields |= {
-            "tables that count": len(whole.added),
-            "the log counts from segment": whole.base or 0,
-            "in tables up to LSN": whole.flushed_lsn or 0,
-            "guards": len(whole.guards or ()),
+            "tables that count": len(state.added),
+            "the log counts from segment": state.base or 0,
+            "in tables up to LSN": state.flushed_lsn or 0,
+            "guards": len(state.guards or ()),
         }
-        fields |= {f"group {group} is applied up to": index for group, index in sorted(whole.applied.items())}
-        listings += [_tables(whole, limit), *([_hidden(whole, limit)] if whole.hidden else [])]
+        fields |= {f"group {group} is applied up to": index for group, index in sorted(state.applied.items())}
+        listings += [_tables(state, limit), *([_deleted_ranges(state, limit)] if state.deleted_ranges else [])]
     return Inspection(
         kind="manifest",
         version=VERSION,
@@ -58,11 +58,11 @@ def _ending(scan: ManifestScan, size_bytes: int) -> str:
     return f"at byte {scan.end}, at a damaged record"
 
 
-def _changes(of: str, edits: list[PlacedEdit], limit: int) -> Listing:
+def _changes(of: str, edits: list[EditRecord], limit: int) -> Listing:
     listing = Listing(of=of, columns=("edit at", "change"), prose=("change",), limit=limit)
-    for placed in edits:
-        for description in _describe_edit(placed.edit):
-            listing.add(placed.offset, description)
+    for record in edits:
+        for description in _describe_edit(record.edit):
+            listing.add(record.offset, description)
     return listing
 
 
@@ -70,21 +70,21 @@ def _describe_edit(edit: VersionEdit) -> Iterator[str]:
     for added in edit.added:
         meta = added.meta
         entries = counted(meta.entries, "entry", "entries")
-        yield f"{_place(added)}: {entries} in {meta.size_bytes:,} bytes, {_span(added)}"
+        yield f"{_position(added)}: {entries} in {meta.size_bytes:,} bytes, {_span(added)}"
     for number in edit.removed:
         yield f"table {number} is removed"
-    for number, start, end in edit.hidden:
+    for number, start, end in edit.deleted_ranges:
         yield f"table {number} hides {range_text(start, end)}"
     if edit.guards is not None:
-        cuts = ", ".join(engine_key_text(guard, _KEY_CHARACTERS) for guard in edit.guards)
-        yield f"tables are split before {cuts}" if cuts else "there are no guards"
+        guards = ", ".join(engine_key_text(guard, _KEY_CHARACTERS) for guard in edit.guards)
+        yield f"tables are split before {guards}" if guards else "there are no guards"
     if edit.base is not None:
         yield f"the log starts at segment {edit.base}; flushed up to LSN {edit.flushed_lsn}"
     for group, index in edit.applied.items():
         yield f"group {group} is applied up to {index}"
 
 
-def _place(added: AddedTable) -> str:
+def _position(added: AddedTable) -> str:
     run = f", run {added.run}" if added.level == 0 else ""
     return f"table {added.meta.number} is in level {added.level}{run}"
 
@@ -94,18 +94,18 @@ def _span(added: AddedTable) -> str:
     return f"{engine_key_text(first, _KEY_CHARACTERS)} to {engine_key_text(last, _KEY_CHARACTERS)}"
 
 
-def _tables(whole: VersionEdit, limit: int) -> Listing:
+def _tables(state: VersionEdit, limit: int) -> Listing:
     listing = Listing(of="tables that count", columns=_TABLE_COLUMNS, keys=("keys",), limit=limit)
-    for added in sorted(whole.added, key=lambda each: (each.level, -each.run, each.meta.first_key)):
+    for added in sorted(state.added, key=lambda each: (each.level, -each.run, each.meta.first_key)):
         meta = added.meta
         listing.add(
-            added.level, added.run, meta.number, meta.entries, meta.removals, meta.size_bytes, meta.lsn, _span(added)
+            added.level, added.run, meta.number, meta.entries, meta.tombstones, meta.size_bytes, meta.lsn, _span(added)
         )
     return listing
 
 
-def _hidden(whole: VersionEdit, limit: int) -> Listing:
+def _deleted_ranges(state: VersionEdit, limit: int) -> Listing:
     listing = Listing(of="hidden ranges", columns=("table", "keys"), prose=("keys",), limit=limit)
-    for number, start, end in whole.hidden:
+    for number, start, end in state.deleted_ranges:
         listing.add(number, range_text(start, end))
     return listing

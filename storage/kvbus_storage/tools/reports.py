@@ -30,27 +30,27 @@ def checked(folder: Folder, name: str, kind: str, check: Callable[[ReadFile], Fi
         file = folder.open(name)
         size_bytes = file.size
         try:
-            found = check(file)
+            findings = check(file)
         finally:
             file.close()
     except VersionError as error:
-        found = Findings("", [Damage(None, f"the file {error}: a newer kvbus wrote it; check it with that version")])
+        findings = Findings("", [Damage(None, f"the file {error}: a newer kvbus wrote it; check it with that version")])
     except CorruptionError as error:
-        found = Findings("", [Damage(error.offset, error.message)])
+        findings = Findings("", [Damage(error.offset, error.message)])
     except MemoryError:
-        found = Findings("", [Damage(None, "the file is too large to be valid: it does not fit in memory")])
+        findings = Findings("", [Damage(None, "the file is too large to be valid: it does not fit in memory")])
     except PermissionError as error:
         raise ConfigError(f"{name} may not be read; run this command as the node's user") from error
     except OSError as error:
-        found = Findings("", [Damage(None, f"the file cannot be read: {error.strerror or error}")])
+        findings = Findings("", [Damage(None, f"the file cannot be read: {error.strerror or error}")])
     return FileReport(
         name=name,
         kind=kind,
-        state="damaged" if found.damage else "ok",
+        state="damaged" if findings.damage else "ok",
         size_bytes=size_bytes,
-        holds=found.holds,
-        damage=found.damage,
-        notes=found.notes,
+        holds=findings.holds,
+        damage=findings.damage,
+        notes=findings.notes,
     )
 
 

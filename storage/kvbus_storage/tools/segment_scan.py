@@ -80,20 +80,20 @@ class SegmentScan:
         while True:
             record = self._record_at(offset)
             if record is None:
-                found = _find_magic(self._file, offset, self._limit)
-                if found is None:
+                magic_at = _find_magic(self._file, offset, self._limit)
+                if magic_at is None:
                     return
-                record = self._record_at(found)
+                record = self._record_at(magic_at)
                 if record is None:
-                    offset = found + 1
+                    offset = magic_at + 1
                     continue
             yield record
             offset = record.end
 
     def _read_header(self, name: str) -> SegmentHeader | None:
         data = self._file.read(0, HEADER_BYTES)
-        named = segment_number(name)
-        self.number = int.from_bytes(data[_NUMBER], "little") if named is None else named
+        number_in_name = segment_number(name)
+        self.number = int.from_bytes(data[_NUMBER], "little") if number_in_name is None else number_in_name
         try:
             header = decode_header(data)
         except FormatError as error:

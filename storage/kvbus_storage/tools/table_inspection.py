@@ -6,7 +6,7 @@ from kvbus.core.key_format import engine_key_text
 from kvbus.ports.disk import ReadFile
 from kvbus.ports.engine_tools import Cell, Inspection, Listing
 from kvbus_storage.table.format import VERSION
-from kvbus_storage.tombstone import REMOVED
+from kvbus_storage.tombstone import TOMBSTONE
 from kvbus_storage.tools.reports import in_order
 from kvbus_storage.tools.table_scan import Block, TableScan
 
@@ -26,7 +26,7 @@ def inspect_table(file: ReadFile, name: str, *, limit: int, keys: bool) -> Inspe
         blocks.add(*_row(scan, block))
         if keys:
             for key, record in zip(block.keys, block.records, strict=True):
-                size = "removed" if record is REMOVED else len(record)
+                size = "removed" if record is TOMBSTONE else len(record)
                 entries.add(block.number, size, engine_key_text(key))
     return Inspection(
         kind="table",
@@ -40,11 +40,11 @@ def inspect_table(file: ReadFile, name: str, *, limit: int, keys: bool) -> Inspe
 
 def _row(scan: TableScan, block: Block) -> tuple[Cell, ...]:
     assert scan.index is not None
-    counts: tuple[Cell, ...] = (block.block_bytes, len(block.keys), block.removals)
+    counts: tuple[Cell, ...] = (block.block_bytes, len(block.keys), block.tombstones)
     if not block.keys:
         counts = ("", "", "")
     limit = engine_key_text(scan.index.separators[block.number])
-    return (block.offset, block.stored_bytes, block.way, *counts, limit)
+    return (block.offset, block.stored_bytes, block.compression, *counts, limit)
 
 
 def _fields(scan: TableScan) -> dict[str, Cell]:
@@ -54,15 +54,15 @@ def _fields(scan: TableScan) -> dict[str, Cell]:
         fields |= {
             "table": footer.number,
             "entries": footer.entries,
-            "removed keys": footer.removals,
+            "removed keys": footer.tombstones,
             "newest LSN": footer.lsn,
             "filter at byte": footer.filter_offset,
             "index at byte": footer.index_offset,
             "index ends at byte": footer.index_end,
         }
         if scan.bloom is not None:
-            a_key = scan.filter_bits / footer.entries if footer.entries else 0.0
-            fields["filter"] = f"{scan.filter_bits:,} bits, {a_key:.1f} per key, {scan.probes} probes"
+            bits_per_key = scan.filter_bits / footer.entries if footer.entries else 0.0
+            fields["filter"] = f"{scan.filter_bits:,} bits, {bits_per_key:.1f} per key, {scan.probes} probes"
             fields["false positives"] = f"{scan.false_positive_rate:.2%} of absent keys, in theory"
     if index is not None:
         fields["first key"] = engine_key_text(index.first_key)

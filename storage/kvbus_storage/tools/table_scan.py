@@ -30,32 +30,32 @@ from kvbus_storage.table.format import (
     table_number,
 )
 from kvbus_storage.table.writer import TableMeta
-from kvbus_storage.tombstone import REMOVED
+from kvbus_storage.tombstone import TOMBSTONE
 
 _KEY_CHARACTERS = 40
-_COMPRESSION_NAMES = {way.value: way.name.lower() for way in StoredAs}
+_COMPRESSION_NAMES = {kind.value: kind.name.lower() for kind in StoredAs}
 
 Part = TypeVar("Part")
 
 
 class Block(NamedTuple):
-    """A scanned data block. ``way`` names its compression.
+    """A scanned data block.
 
-    If the block is unreadable, ``keys`` and ``records`` are empty and ``way`` is "damaged".
+    If the block is unreadable, ``keys`` and ``records`` are empty and ``compression`` is "damaged".
     """
 
     number: int
     offset: int
     stored_bytes: int
-    way: str
+    compression: str
     block_bytes: int
     keys: Sequence[bytes]
     records: Sequence[bytes]
 
     @property
-    def removals(self) -> int:
+    def tombstones(self) -> int:
         """The number of tombstones in the block."""
-        return sum(record is REMOVED for record in self.records)
+        return sum(record is TOMBSTONE for record in self.records)
 
 
 class TableScan:
@@ -94,25 +94,27 @@ class TableScan:
         """Yield the data blocks in order, including unreadable ones."""
         if self.index is None or self.footer is None:
             return
-        entries = removals = denied = 0
-        is_whole = True
+        entries = tombstones = false_negatives = 0
+        is_intact = True
         low: bytes | None = None
         for number in range(len(self.index.separators)):
             block = self._block(self.index, number)
             yield block
             if not block.keys:
-                is_whole = False
+                is_intact = False
             else:
                 self._check_keys(self.index, block, low)
                 entries += len(block.keys)
-                removals += block.removals
-                denied += self._count_false_negatives(block.keys)
+                tombstones += block.tombstones
+                false_negatives += self._count_false_negatives(block.keys)
             low = self.index.separators[number]
-        if denied:
-            self.damage.append(Damage(self.footer.filter_offset, f"the filter omits {denied} of the table's keys"))
-        if is_whole and (entries, removals) != (self.footer.entries, self.footer.removals):
-            claimed = f"{self.footer.entries} entries with {self.footer.removals} removals"
-            self._at_footer(f"the footer says {claimed}, the blocks have {entries} with {removals}")
+        if false_negatives:
+            self.damage.append(
+                Damage(self.footer.filter_offset, f"the filter omits {false_negatives} of the table's keys")
+            )
+        if is_intact and (entries, tombstones) != (self.footer.entries, self.footer.tombstones):
+            claimed = f"{self.footer.entries} entries with {self.footer.tombstones} removals"
+            self._at_footer(f"the footer says {claimed}, the blocks have {entries} with {tombstones}")
 
     def _read_footer(self, name: str) -> Footer | None:
         meta = self._meta
@@ -126,8 +128,8 @@ class TableScan:
         if table_number(name) not in (None, footer.number):
             self._at_footer(f"the footer belongs to table {footer.number}")
         if meta is not None:
-            claimed = (meta.entries, meta.removals, meta.lsn)
-            if claimed != (footer.entries, footer.removals, footer.lsn):
+            claimed = (meta.entries, meta.tombstones, meta.lsn)
+            if claimed != (footer.entries, footer.tombstones, footer.lsn):
                 self._at_footer("entries, removals and LSN in the footer are not those that the manifest names")
         return footer
 

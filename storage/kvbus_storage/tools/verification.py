@@ -18,7 +18,7 @@ from kvbus_storage.format_error import FormatError
 from kvbus_storage.log.format import BASE_BYTES, BASE_NAME, decode_base, segment_number
 from kvbus_storage.lsm.manifest_format import AddedTable, VersionEdit, manifest_name, manifest_number
 from kvbus_storage.table.format import table_name, table_number
-from kvbus_storage.tools.log_verification import LogVerification
+from kvbus_storage.tools.log_verification import LogVerifier
 from kvbus_storage.tools.manifest_scan import ManifestScan
 from kvbus_storage.tools.reports import Findings, checked, counted, in_order, leftover, missing, size_of
 from kvbus_storage.tools.table_scan import TableScan
@@ -29,25 +29,25 @@ _KEY_CHARACTERS = 40
 
 def verify(folder: Folder) -> Iterator[FileReport]:
     """Verify everything in ``folder`` and yield one report per file."""
-    return _Verification(folder).reports()
+    return _Verifier(folder).reports()
 
 
-class _Verification:
-    """One pass over a directory. ``_whole`` is the result of all edits in the current manifest, if there is one."""
+class _Verifier:
+    """One pass over a directory. ``_state`` is the result of all edits in the current manifest, if there is one."""
 
     def __init__(self, folder: Folder) -> None:
         self._folder = folder
         self._names = folder.list()
         self._manifests = sorted(self._numbers(manifest_number), reverse=True)
         self._scan: ManifestScan | None = None
-        self._whole: VersionEdit | None = None
+        self._state: VersionEdit | None = None
         self._base: int | None = None
 
     def reports(self) -> Iterator[FileReport]:
         yield from self._manifest_reports()
         yield from self._table_reports()
         yield from self._base_reports()
-        yield from LogVerification(self._folder, self._names, self._base).reports()
+        yield from LogVerifier(self._folder, self._names, self._base).reports()
         for name in self._names:
             if name.endswith(".tmp"):
                 yield leftover(self._folder, name, "temporary", "from an interrupted write; will be overwritten")
@@ -60,42 +60,42 @@ class _Verification:
 
     def _manifest_reports(self) -> Iterator[FileReport]:
         """Report on all manifests, newest first. The newest intact manifest is the current one."""
-        damaged: list[FileReport] = []
-        counting: str | None = None
+        corrupt: list[FileReport] = []
+        current: str | None = None
         for name in map(manifest_name, self._manifests):
-            if counting is not None:
-                yield leftover(self._folder, name, _MANIFEST, f"{counting} is current")
+            if current is not None:
+                yield leftover(self._folder, name, _MANIFEST, f"{current} is current")
                 continue
             report = checked(self._folder, name, _MANIFEST, partial(self._check_manifest, name))
             if self._scan is None:
                 # The manifest is unreadable or from a newer version, so it is unknown whether it is current.
                 yield report
                 continue
-            if not self._scan.is_whole:
-                damaged.append(report)
+            if not self._scan.is_intact:
+                corrupt.append(report)
                 continue
-            counting, self._whole = name, self._scan.whole
+            current, self._state = name, self._scan.state
             # The engine deletes a manifest only after a newer one is durable. This intact manifest still exists, so any
             # newer, corrupt manifest was never completed and is not reported as damage.
-            for each in damaged:
+            for each in corrupt:
                 yield leftover(self._folder, each.name, _MANIFEST, f"it was being written; {name} is current")
             yield report
-        if counting is None:
-            if self._is_first_start(damaged):
-                name = damaged.pop().name
+        if current is None:
+            if self._is_first_start(corrupt):
+                name = corrupt.pop().name
                 yield leftover(self._folder, name, _MANIFEST, "from an interrupted first start; no live tables")
-            yield from damaged
+            yield from corrupt
         if not self._manifests and self._numbers(table_number):
             yield missing("manifest", _MANIFEST, "there are tables, but no record of which are live")
-        self._base = None if self._whole is None else self._whole.base
+        self._base = None if self._state is None else self._state.base
 
-    def _is_first_start(self, damaged: Sequence[FileReport]) -> bool:
+    def _is_first_start(self, corrupt: Sequence[FileReport]) -> bool:
         """Return whether the directory looks like an interrupted first start.
 
         That is the case if it has no tables, and its only manifest has the number 1 and contains no complete edit.
         """
         first = manifest_name(1)
-        if [report.name for report in damaged] != [first] or self._numbers(table_number):
+        if [report.name for report in corrupt] != [first] or self._numbers(table_number):
             return False
         return self._scan is not None and not self._scan.edits
 
@@ -103,19 +103,19 @@ class _Verification:
         self._scan = None
         scan = self._scan = ManifestScan(file.read(0, file.size), name)
         holds = counted(len(scan.edits), "edit")
-        if scan.whole is None:
+        if scan.state is None:
             return Findings(holds, scan.damage, scan.notes)
-        holds += f": {counted(len(scan.whole.added), 'table')}, log from segment {scan.whole.base}"
-        return Findings(holds, [*scan.damage, *_overlaps(scan.whole.added)], scan.notes)
+        holds += f": {counted(len(scan.state.added), 'table')}, log from segment {scan.state.base}"
+        return Findings(holds, [*scan.damage, *_overlaps(scan.state.added)], scan.notes)
 
     def _table_reports(self) -> Iterator[FileReport]:
-        named = {} if self._whole is None else {added.meta.number: added for added in self._whole.added}
+        listed = {} if self._state is None else {added.meta.number: added for added in self._state.added}
         on_disk = self._numbers(table_number)
-        for number in sorted({*named, *on_disk}):
-            name, added = table_name(number), named.get(number)
+        for number in sorted({*listed, *on_disk}):
+            name, added = table_name(number), listed.get(number)
             if number not in on_disk:
                 yield missing(name, _TABLE, "the manifest names it")
-            elif added is None and self._whole is not None:
+            elif added is None and self._state is not None:
                 yield leftover(self._folder, name, _TABLE, "no manifest names it")
             else:
                 yield checked(self._folder, name, _TABLE, partial(_check_table, name, added))
@@ -155,15 +155,15 @@ def _overlaps(added: list[AddedTable]) -> list[Damage]:
     runs: dict[tuple[int, int], list[AddedTable]] = {}
     for each in added:
         runs.setdefault((each.level, each.run), []).append(each)
-    found: list[Damage] = []
+    overlaps: list[Damage] = []
     for (level, _), tables in runs.items():
         tables.sort(key=lambda each: each.meta.first_key)
         for one, other in pairwise(tables):
             if other.meta.first_key <= one.meta.last_key:
                 key = engine_key_text(other.meta.first_key, _KEY_CHARACTERS)
                 problem = f"tables {one.meta.number} and {other.meta.number} of level {level} overlap at {key}"
-                found.append(Damage(None, problem))
-    return found
+                overlaps.append(Damage(None, problem))
+    return overlaps
 
 
 def _is_engine_file(name: str) -> bool:

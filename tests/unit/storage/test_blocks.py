@@ -15,24 +15,24 @@ from kvbus_storage.table.bloom import BITS_PER_KEY, Filter, hash_key
 from kvbus_storage.table.cache import BlockCache, Blocks
 from kvbus_storage.table.compression import Compression
 from kvbus_storage.table.format import decode_stored, encode_stored
-from kvbus_storage.tombstone import REMOVED
+from kvbus_storage.tombstone import TOMBSTONE
 
 LIKE_THE_MARK = b"\0kvbus removed\0"
 
 # A small alphabet and few lengths make keys contain each other and share prefixes and suffixes.
 keys_of_a_block = st.lists(st.text("ab", max_size=5).map(str.encode), min_size=1, max_size=12, unique=True).map(sorted)
-states = st.one_of(st.just(REMOVED), st.binary(max_size=3), st.sampled_from((LIKE_THE_MARK, b"", b"ab", b"x" * 300)))
+states = st.one_of(st.just(TOMBSTONE), st.binary(max_size=3), st.sampled_from((LIKE_THE_MARK, b"", b"ab", b"x" * 300)))
 
 
 def check_block(keys: list[bytes], records: list[bytes], absent: list[bytes]) -> None:
     block = DataBlock(encode_block(keys, records))
     found_keys, found_records = block.entries()
     assert (found_keys, found_records) == (keys, records)
-    assert [record is REMOVED for record in found_records] == [record is REMOVED for record in records]
+    assert [record is TOMBSTONE for record in found_records] == [record is TOMBSTONE for record in records]
     for key, record in zip(keys, records, strict=True):
         found = block.find(key)
         assert found == record
-        assert (found is REMOVED) == (record is REMOVED)
+        assert (found is TOMBSTONE) == (record is TOMBSTONE)
     for key in absent:
         if key not in keys:
             assert block.find(key) is None
@@ -46,7 +46,9 @@ def test_block_holds_its_keys_and_no_others(keys: list[bytes], data: st.DataObje
 
 
 @given(
-    st.integers(0, 4), st.sets(st.text("ab", min_size=3, max_size=3), min_size=1), st.sampled_from((b"", b"r", REMOVED))
+    st.integers(0, 4),
+    st.sets(st.text("ab", min_size=3, max_size=3), min_size=1),
+    st.sampled_from((b"", b"r", TOMBSTONE)),
 )
 def test_block_of_equal_lengths_holds_its_keys_and_no_others(cut: int, suffixes: set[str], record: bytes) -> None:
     keys = [b"prefix"[:cut] + suffix.encode() for suffix in sorted(suffixes)]
@@ -66,13 +68,13 @@ def test_block_of_equal_lengths_holds_its_keys_and_no_others(cut: int, suffixes:
         [b"p/", b"p/a", b"p/ab", b"p/b"],
     ],
 )
-@pytest.mark.parametrize("record", [b"", b"r", REMOVED, LIKE_THE_MARK])
+@pytest.mark.parametrize("record", [b"", b"r", TOMBSTONE, LIKE_THE_MARK])
 def test_nested_keys_and_empty_suffixes_are_distinguished(keys: list[bytes], record: bytes) -> None:
     absent = [b"", b"a", b"ab", b"ba", b"ke", b"key1111", b"\0\0\0\0", b"p", b"p/abb", b"q"]
     check_block(keys, [record] * len(keys), absent)
     uneven = [b"r" * number for number in range(len(keys))]
     check_block(keys, uneven, absent)
-    check_block(keys, [REMOVED, *uneven][: len(keys)], absent)
+    check_block(keys, [TOMBSTONE, *uneven][: len(keys)], absent)
 
 
 @pytest.mark.parametrize("keys", [[b"a", b"bb", b"ccc"], [b"aa", b"bb", b"cc"]])

@@ -16,16 +16,16 @@ from hypothesis import strategies as st
 
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import EngineOptions
-from kvbus_storage.lsm.compaction import CompactionTask, Input, compact, table_chunks
+from kvbus_storage.lsm.compaction import CompactionTask, InputTable, compact, table_chunks
 from kvbus_storage.lsm.compaction_picker import Compaction, CompactionPicker, ManualCompaction, choose_guards
 from kvbus_storage.lsm.levels import FilterStats, Levels
-from kvbus_storage.lsm.range_deletions import RangeTombstone, hidden_by
+from kvbus_storage.lsm.range_deletions import RangeTombstone, ranges_deleted_by
 from kvbus_storage.merge import Chunk, merge
 from kvbus_storage.table.cache import BlockCache
 from kvbus_storage.table.format import table_name
 from kvbus_storage.table.output import OutputPlan, write_tables
 from kvbus_storage.table.table import Table, open_table, read_footer, read_index
-from kvbus_storage.tombstone import REMOVED
+from kvbus_storage.tombstone import TOMBSTONE
 
 OPTIONS = EngineOptions(level0_runs=2, level1_bytes=4096, level_ratio=2, guard_bytes=2048, table_bytes=1024)
 LOWEST, HIGHEST = b"", b"\xff" * 8
@@ -33,7 +33,7 @@ LOWEST, HIGHEST = b"", b"\xff" * 8
 Entries = dict[bytes, bytes]
 
 small_runs = st.lists(
-    st.dictionaries(st.text("ab", max_size=3).map(str.encode), st.sampled_from((b"1", b"2", REMOVED))), max_size=5
+    st.dictionaries(st.text("ab", max_size=3).map(str.encode), st.sampled_from((b"1", b"2", TOMBSTONE))), max_size=5
 )
 
 
@@ -45,7 +45,7 @@ def test_merge_keeps_the_newest_state_of_each_key_in_order(runs: list[Entries], 
     parts = [[*run_chunks(run, size)] for run in runs]
     merged = [pair for keys, records in merge(parts) for pair in zip(keys, records, strict=True)]
     assert merged == sorted(expected.items())
-    assert [record is REMOVED for _, record in merged] == [expected[key] is REMOVED for key, _ in merged]
+    assert [record is TOMBSTONE for _, record in merged] == [expected[key] is TOMBSTONE for key, _ in merged]
 
 
 @given(small_runs)
@@ -93,28 +93,34 @@ class Tables:
         self.levels = self.levels.changed([(level, run, table) for table in self.write(entries)], ())
 
     def compact(self, picked: Compaction) -> None:
-        if picked.moves:
-            self.levels = self.levels.changed([(picked.to, 0, picked.tables[0])], ())
+        if picked.is_trivial_move:
+            self.levels = self.levels.changed([(picked.output_level, 0, picked.tables[0])], ())
         else:
-            runs = [[Input(number=table.number, hidden=table.hidden) for table in run] for run in picked.runs]
+            runs = [
+                [InputTable(number=table.number, deleted_ranges=table.deleted_ranges) for table in run]
+                for run in picked.runs
+            ]
             metas = compact(
                 CompactionTask(
-                    disk=self.disk, runs=runs, drops_removals=picked.drops_removals, output=self._plan(picked.to)
+                    disk=self.disk,
+                    runs=runs,
+                    drops_tombstones=picked.drops_tombstones,
+                    output=self._plan(picked.output_level),
                 )
             )
             self._next += len(metas) + 1
-            added = [(picked.to, 0, open_table(self.disk, meta, self._cache)) for meta in metas]
+            added = [(picked.output_level, 0, open_table(self.disk, meta, self._cache)) for meta in metas]
             self.levels = self.levels.changed(added, [table.number for table in picked.tables])
         self.levels = self.levels.changed((), (), choose_guards(self.levels, OPTIONS))
 
     def state(self) -> Entries:
         chunks = merge(self.levels.scan(LOWEST, HIGHEST))
         pairs = [pair for keys, records in chunks for pair in zip(keys, records, strict=True)]
-        return {key: record for key, record in pairs if record is not REMOVED}
+        return {key: record for key, record in pairs if record is not TOMBSTONE}
 
     def find(self, key: bytes) -> bytes | None:
         found = self.levels.find(key, FilterStats())
-        return None if found is REMOVED else found
+        return None if found is TOMBSTONE else found
 
     def _plan(self, level: int) -> OutputPlan:
         return OutputPlan(
@@ -139,7 +145,7 @@ def test_random_compactions_preserve_all_data_and_terminate(seed: int) -> None:
     random, tables, picker, expected = Random(seed), Tables(), CompactionPicker(OPTIONS), Entries()
     for step in range(40):
         entries = {
-            b"%04d" % random.randrange(2000): random.choice((REMOVED, random.randbytes(30), random.randbytes(30)))
+            b"%04d" % random.randrange(2000): random.choice((TOMBSTONE, random.randbytes(30), random.randbytes(30)))
             for _ in range(random.randint(1, 60))
         }
         tables.add(0, entries)
@@ -147,14 +153,14 @@ def test_random_compactions_preserve_all_data_and_terminate(seed: int) -> None:
         while (picked := picker.pick(tables.levels)) is not None:
             tables.compact(picked)
             check_levels(tables.levels)
-        shown = {key: record for key, record in expected.items() if record is not REMOVED}
+        shown = {key: record for key, record in expected.items() if record is not TOMBSTONE}
         if step % 8 == 7:
             assert tables.state() == shown
     for key in expected:
         assert tables.find(key) == shown.get(key)
     assert max(run.level for run in tables.levels.runs) >= 3
-    order = ManualCompaction()
-    while (picked := picker.pick(tables.levels, order=order)) is not None:
+    manual = ManualCompaction()
+    while (picked := picker.pick(tables.levels, manual=manual)) is not None:
         tables.compact(picked)
     assert tables.state() == shown
     assert len(tables.levels.runs) == 1
@@ -209,16 +215,16 @@ def test_oldest_overlapping_runs_are_compacted_first() -> None:
 def test_tombstone_is_kept_only_if_it_shadows_an_older_state() -> None:
     tables, picker = Tables(), CompactionPicker(OPTIONS)
     tables.add(2, {b"a": b"old", b"c": b"old"})
-    tables.add(0, {b"a": REMOVED, b"b": b"1"})
-    tables.add(0, {b"b": REMOVED})
+    tables.add(0, {b"a": TOMBSTONE, b"b": b"1"})
+    tables.add(0, {b"b": TOMBSTONE})
     picked = picker.pick(tables.levels)
     assert picked is not None
-    assert not picked.drops_removals
+    assert not picked.drops_tombstones
     tables.compact(picked)
     assert tables.state() == {b"c": b"old"}
-    order = ManualCompaction()
-    while (picked := picker.pick(tables.levels, order=order)) is not None:
-        assert not picked.moves, "a table with removals is rewritten on its way down"
+    manual = ManualCompaction()
+    while (picked := picker.pick(tables.levels, manual=manual)) is not None:
+        assert not picked.is_trivial_move, "a table with removals is rewritten on its way down"
         tables.compact(picked)
     assert tables.state() == {b"c": b"old"}
     assert sum(table.meta.entries for table in tables.levels.tables()) == 1
@@ -227,20 +233,20 @@ def test_tombstone_is_kept_only_if_it_shadows_an_older_state() -> None:
 def test_tombstones_between_keys_of_deeper_levels_are_dropped() -> None:
     tables, picker = Tables(), CompactionPicker(OPTIONS)
     tables.add(3, {b"x": b"old"})
-    tables.add(0, {b"a": REMOVED, b"b": b"1"})
-    tables.add(0, {b"a": REMOVED})
+    tables.add(0, {b"a": TOMBSTONE, b"b": b"1"})
+    tables.add(0, {b"a": TOMBSTONE})
     picked = picker.pick(tables.levels)
     assert picked is not None
-    assert picked.drops_removals
+    assert picked.drops_tombstones
 
 
 def test_many_tombstones_trigger_a_compaction_that_drops_them_and_their_data() -> None:
     tables, picker = Tables(), CompactionPicker(OPTIONS)
     tables.add(4, {b"%04d" % key: bytes(30) for key in range(400)})
-    tables.add(0, {b"%04d" % key: REMOVED for key in range(0, 400, 8)})
+    tables.add(0, {b"%04d" % key: TOMBSTONE for key in range(0, 400, 8)})
     levels, rewritten = list[int](), 0
     while (picked := picker.pick(tables.levels)) is not None:
-        levels.append(picked.to)
+        levels.append(picked.output_level)
         rewritten += sum(table.meta.entries for table in picked.tables)
         tables.compact(picked)
     assert (levels[:3], set(levels[3:])) == ([1, 2, 3], {4})
@@ -251,16 +257,16 @@ def test_many_tombstones_trigger_a_compaction_that_drops_them_and_their_data() -
 def test_few_tombstones_trigger_no_compaction() -> None:
     tables, picker = Tables(), CompactionPicker(OPTIONS)
     tables.add(1, {b"%04d" % key: bytes(8) for key in range(200)})
-    tables.add(0, {b"%04d" % key: REMOVED for key in range(0, 200, 20)})
+    tables.add(0, {b"%04d" % key: TOMBSTONE for key in range(0, 200, 20)})
     assert picker.pick(tables.levels) is None
 
 
 def test_waiting_tombstones_do_not_make_each_new_one_trigger_a_compaction() -> None:
     tables, picker = Tables(), CompactionPicker(replace(OPTIONS, level1_bytes=1 << 20))
     tables.add(2, {b"%04d" % key: b"" for key in range(1100)})
-    tables.add(1, {b"%04d" % key: REMOVED if key % 2 else b"new" for key in range(0, 1100, 11)})
+    tables.add(1, {b"%04d" % key: TOMBSTONE if key % 2 else b"new" for key in range(0, 1100, 11)})
     assert picker.pick(tables.levels) is None
-    tables.add(0, {b"0500": REMOVED})
+    tables.add(0, {b"0500": TOMBSTONE})
     assert picker.pick(tables.levels) is None
 
 
@@ -268,11 +274,11 @@ def test_tombstones_above_a_corrupt_table_are_not_picked_again() -> None:
     tables, picker = Tables(), CompactionPicker(OPTIONS)
     tables.add(3, {b"%04d" % key: bytes(30) for key in range(10)})
     damaged = [table.number for table in tables.levels.tables()]
-    tables.add(0, {b"%04d" % key: REMOVED for key in range(10)})
+    tables.add(0, {b"%04d" % key: TOMBSTONE for key in range(10)})
     for level in (1, 2):
         picked = picker.pick(tables.levels, damaged)
         assert picked is not None
-        assert (picked.to, picked.drops_removals) == (level, False)
+        assert (picked.output_level, picked.drops_tombstones) == (level, False)
         tables.compact(picked)
     assert picker.pick(tables.levels, damaged) is None
     assert tables.state() == {}
@@ -281,8 +287,8 @@ def test_tombstones_above_a_corrupt_table_are_not_picked_again() -> None:
 def test_tombstone_tables_are_split_to_bound_their_overlap_with_deeper_levels() -> None:
     tables = Tables()
     plan = OutputPlan(first_number=1, lsn=1, guards=(), table_bytes=1 << 23, block_bytes=4096, compression="none")
-    metas = write_tables(tables.disk, run_chunks({b"%06d" % key: REMOVED for key in range(60_000)}, 4096), plan)
-    assert [meta.removals for meta in metas] == [16_384, 16_384, 16_384, 60_000 - 3 * 16_384]
+    metas = write_tables(tables.disk, run_chunks({b"%06d" % key: TOMBSTONE for key in range(60_000)}, 4096), plan)
+    assert [meta.tombstones for meta in metas] == [16_384, 16_384, 16_384, 60_000 - 3 * 16_384]
 
 
 def test_table_chunk_uses_little_memory_at_any_compression_ratio() -> None:
@@ -299,23 +305,23 @@ def test_table_chunk_uses_little_memory_at_any_compression_ratio() -> None:
 def test_table_without_overlap_moves_down_without_being_read() -> None:
     tables, picker = Tables(), CompactionPicker(OPTIONS)
     tables.add(0, {b"a": b"1"})
-    before, order = tables.disk.list(), ManualCompaction()
-    picked = picker.pick(tables.levels, order=order)
+    before, manual = tables.disk.list(), ManualCompaction()
+    picked = picker.pick(tables.levels, manual=manual)
     assert picked is not None
-    assert (picked.moves, picked.to) == (True, 1)
+    assert (picked.is_trivial_move, picked.output_level) == (True, 1)
     tables.compact(picked)
     assert (tables.disk.list(), [run.level for run in tables.levels.runs]) == (before, [1])
-    assert picker.pick(tables.levels, order=order) is None
+    assert picker.pick(tables.levels, manual=manual) is None
 
 
 def test_manual_compaction_finishes_under_continuous_writes() -> None:
-    tables, picker, random, order = Tables(), CompactionPicker(OPTIONS), Random(1), ManualCompaction()
+    tables, picker, random, manual = Tables(), CompactionPicker(OPTIONS), Random(1), ManualCompaction()
     for level in (0, 1, 2, 3):
         tables.add(level, {b"%04d" % key: bytes(30) for key in range(level, 2000, 20)})
-    removed = {b"%04d" % key: REMOVED for key in range(3, 2000, 20)}
+    removed = {b"%04d" % key: TOMBSTONE for key in range(3, 2000, 20)}
     tables.add(0, removed)
     compactions = 0
-    while (picked := picker.pick(tables.levels, order=order)) is not None:
+    while (picked := picker.pick(tables.levels, manual=manual)) is not None:
         tables.compact(picked)
         compactions += 1
         assert compactions < 200
@@ -378,4 +384,4 @@ def test_drops_that_do_not_overlap_a_table_are_not_recorded_for_it() -> None:
     tables.add(1, {b"c": b"1", b"d": b"2"})
     (meta,) = [table.meta for table in tables.levels.tables()]
     drops = [RangeTombstone(meta.lsn + 1, start, end) for start, end in ((b"a", b"c"), (b"d", b"e"), (b"d0", b"e"))]
-    assert hidden_by(drops, [meta]) == [(meta.number, b"d", b"e")]
+    assert ranges_deleted_by(drops, [meta]) == [(meta.number, b"d", b"e")]

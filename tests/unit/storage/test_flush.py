@@ -18,7 +18,7 @@ from kvbus_storage.lsm.flush import FlushTask, LatestRecords, flush
 from kvbus_storage.memory_engine import open_engine
 from kvbus_storage.memtable import Memtable
 from kvbus_storage.table.output import OutputPlan
-from kvbus_storage.tombstone import REMOVED
+from kvbus_storage.tombstone import TOMBSTONE
 from tests.unit.storage.lsm_workload import drain, opened, state_of
 from tests.unit.storage.test_lsm_maintenance import PLAIN as LSM
 from tests.unit.storage.test_lsm_maintenance import flushed, put
@@ -118,9 +118,9 @@ def test_corruption_is_reported_at_its_location(number: int) -> None:
 def test_flush_handles_a_rewritten_removed_key_and_a_dropped_removed_key() -> None:
     history = [("put", [b"1", b"2"], b"x"), ("purge", [b"1", b"2"], b""), ("put", [b"1"], b"y")]
     disk, end, expected = written([*history, ("drop", [b"2", b"3"], b""), ("purge", [b"4"], b"")])
-    assert expected == {b"1": b"y0", b"4": REMOVED}
+    assert expected == {b"1": b"y0", b"4": TOMBSTONE}
     (meta,) = flush(FlushTask(disk=disk, segments=[(1, end)], output=PLAN))
-    assert (meta.entries, meta.removals) == (2, 1)
+    assert (meta.entries, meta.tombstones) == (2, 1)
 
 
 def test_many_small_batches_are_flushed_before_replay_would_be_slow() -> None:

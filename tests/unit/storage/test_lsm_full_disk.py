@@ -268,7 +268,7 @@ def test_job_that_runs_out_of_file_descriptors_is_retried(number: int) -> None:
 
 
 def test_writes_are_rejected_while_unflushed_data_fill_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvbus_storage.options._LEAST_WAITING_BYTES", 0)
+    monkeypatch.setattr("kvbus_storage.options._MIN_FROZEN_BYTES", 0)
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
     rests: list[float] = []
@@ -292,7 +292,7 @@ def test_writes_are_rejected_while_unflushed_data_fill_the_memory(monkeypatch: p
 
 
 def test_stalled_engine_with_raft_groups_resumes_when_the_worker_does(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvbus_storage.options._LEAST_WAITING_BYTES", 0)
+    monkeypatch.setattr("kvbus_storage.options._MIN_FROZEN_BYTES", 0)
     engine, worker = opened(MemoryDisk(), OPTIONS)
     engine.raft_log.save_hard_state(7, HardState(3, 2))
     for number in range(200):

@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from kvbus.errors import ReadOnly
 from kvbus.sim.disk import MemoryDisk
-from kvbus_storage.lsm.view import View
+from kvbus_storage.lsm.snapshot import LsmSnapshot
 from tests.unit.storage.lsm_workload import (
     HIGHEST,
     KEYS,
@@ -42,7 +42,7 @@ class EngineMachine(RuleBasedStateMachine):
         self.engine, self.worker = opened(self.disk, TINY, self.clock)
         self.shown: State = {}
         self.safe: State = {}
-        self.snapshots: list[tuple[View, State]] = []
+        self.snapshots: list[tuple[LsmSnapshot, State]] = []
 
     @rule(pairs=st.lists(st.tuples(keys, records), max_size=6), knows=st.booleans())
     def put(self, pairs: list[tuple[bytes, bytes]], knows: bool) -> None:

@@ -50,7 +50,7 @@ def test_an_idle_engine_flushes_when_there_is_room_for_a_segment_again() -> None
 
 
 def test_stalled_engine_accepts_writes_once_there_is_space_for_a_segment(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvbus_storage.options._LEAST_WAITING_BYTES", 0)
+    monkeypatch.setattr("kvbus_storage.options._MIN_FROZEN_BYTES", 0)
     keys, records = [b"k%d" % number for number in range(11)], [bytes(100_000)] * 11
     for room in range(1_100_100, 1_100_600, 10):
         disk, clock = MemoryDisk(), Clock()

@@ -318,8 +318,8 @@ def test_nonblank_file_is_not_reused_as_a_segment() -> None:
     assert bytes(disk.files["log-00000001"].data) == b"what is this"
 
 
-@pytest.mark.parametrize("is_gentle", [False, True])
-def test_link_from_an_interrupted_attempt_is_made_durable_before_use(is_gentle: bool) -> None:
+@pytest.mark.parametrize("is_low_impact", [False, True])
+def test_link_from_an_interrupted_attempt_is_made_durable_before_use(is_low_impact: bool) -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
 
@@ -334,7 +334,7 @@ def test_link_from_an_interrupted_attempt_is_made_durable_before_use(is_gentle: 
     worker.do()
     disk.on_step = lambda: None
     worker.tell()
-    engine._maintenance.pace.is_gentle = is_gentle
+    engine._maintenance.throttle.is_low_impact = is_low_impact
     engine.compact_due()
     worker.work()
     put(engine, b"b")

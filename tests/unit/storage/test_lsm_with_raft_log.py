@@ -233,7 +233,7 @@ class Trial:
 def test_data_and_groups_are_those_of_an_acknowledged_prefix(
     seed: int, sync: SyncPolicy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(raft_log, "_CARRIED_BYTES", 1500 * (seed % 3))
+    monkeypatch.setattr(raft_log, "_CARRY_OVER_BYTES", 1500 * (seed % 3))
     trial = Trial(seed, sync)
     for _ in range(STEPS):
         trial.step()

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from kvbus.errors import CorruptionError
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage.format_error import FormatError
-from kvbus_storage.lsm.manifest import Manifest, apply_all, make_current, read_manifest, write_manifest
+from kvbus_storage.lsm.manifest import Manifest, combine_edits, make_current, read_manifest, write_manifest
 from kvbus_storage.lsm.manifest_format import (
     HEADER_BYTES,
     AddedTable,
@@ -34,7 +34,7 @@ metas = st.builds(
     size_bytes=u64,
     data_bytes=u64,
     entries=u64,
-    removals=u64,
+    tombstones=u64,
     lsn=u64,
     first_key=keys,
     last_key=keys,
@@ -43,7 +43,7 @@ edits = st.builds(
     VersionEdit,
     added=st.lists(st.builds(AddedTable, level=st.integers(0, 255), run=u64, meta=metas), max_size=3),
     removed=st.lists(u64, max_size=3),
-    hidden=st.lists(st.tuples(u64, keys, keys), max_size=3),
+    deleted_ranges=st.lists(st.tuples(u64, keys, keys), max_size=3),
     guards=st.none() | st.lists(keys, max_size=3),
     base=u64,
     flushed_lsn=u64,
@@ -53,7 +53,7 @@ edits = st.builds(
 
 def table(number: int, level: int = 0, run: int = 1) -> AddedTable:
     meta = TableMeta(
-        number=number, size_bytes=1, data_bytes=1, entries=1, removals=0, lsn=1, first_key=b"a", last_key=b"b"
+        number=number, size_bytes=1, data_bytes=1, entries=1, tombstones=0, lsn=1, first_key=b"a", last_key=b"b"
     )
     return AddedTable(level, run, meta)
 
@@ -69,7 +69,7 @@ def test_edit_round_trips(edit: VersionEdit) -> None:
 
 def test_parts_of_an_edit_are_the_documented_ones() -> None:
     edit = VersionEdit(
-        added=[table(7, 1, 2)], removed=[3], hidden=[(7, b"s", b"e")], guards=[b"g"], base=4, flushed_lsn=5
+        added=[table(7, 1, 2)], removed=[3], deleted_ranges=[(7, b"s", b"e")], guards=[b"g"], base=4, flushed_lsn=5
     )
     edit.applied[6] = 8
 
@@ -99,26 +99,26 @@ def test_malformed_edit_is_rejected(edit: VersionEdit, data: st.DataObject) -> N
 
 
 def test_edits_accumulate() -> None:
-    whole = apply_all(
+    whole = combine_edits(
         [
             VersionEdit(base=3, flushed_lsn=9),
             VersionEdit(added=[table(1), table(2)], guards=[b"m"], base=4, flushed_lsn=12),
-            VersionEdit(hidden=[(1, b"a", b"b"), (2, b"a", b"b")], applied={5: 1}),
-            VersionEdit(added=[table(3, 1, 0)], removed=[1], hidden=[(3, b"x", b"y")], guards=[b"c"]),
+            VersionEdit(deleted_ranges=[(1, b"a", b"b"), (2, b"a", b"b")], applied={5: 1}),
+            VersionEdit(added=[table(3, 1, 0)], removed=[1], deleted_ranges=[(3, b"x", b"y")], guards=[b"c"]),
             VersionEdit(added=[table(2, 1, 0)], applied={5: 2}),
         ]
     )
     assert [(added.meta.number, added.level) for added in whole.added] == [(2, 1), (3, 1)]
-    assert whole.hidden == [(2, b"a", b"b"), (3, b"x", b"y")]
+    assert whole.deleted_ranges == [(2, b"a", b"b"), (3, b"x", b"y")]
     assert (whole.guards, whole.base, whole.flushed_lsn, whole.applied) == ([b"c"], 4, 12, {5: 2})
-    assert apply_all([whole]) == whole
+    assert combine_edits([whole]) == whole
 
 
 def test_edit_that_removes_an_unknown_table_is_rejected() -> None:
     with pytest.raises(FormatError, match="table 2"):
-        apply_all([VersionEdit(added=[table(1)]), VersionEdit(removed=[1]), VersionEdit(removed=[2])])
+        combine_edits([VersionEdit(added=[table(1)]), VersionEdit(removed=[1]), VersionEdit(removed=[2])])
     with pytest.raises(FormatError, match="table 1"):
-        apply_all([VersionEdit(added=[table(1)]), VersionEdit(removed=[1]), VersionEdit(removed=[1])])
+        combine_edits([VersionEdit(added=[table(1)]), VersionEdit(removed=[1]), VersionEdit(removed=[1])])
 
 
 def start_manifest(disk: MemoryDisk, number: int, everything: VersionEdit) -> Manifest:
@@ -143,7 +143,7 @@ def test_each_edit_is_durable_once_appended() -> None:
     disk, _ = with_edits(3)
     for seed in range(20):
         number, found = read_manifest(disk.crash(Random(seed)))
-        assert (number, numbers(apply_all(found))) == (1, [1, 2, 3])
+        assert (number, numbers(combine_edits(found))) == (1, [1, 2, 3])
 
 
 def test_truncated_edit_is_ignored() -> None:
@@ -152,7 +152,7 @@ def test_truncated_edit_is_ignored() -> None:
     for length in range(begins[0], len(data)):
         disk.files[manifest_name(1)].data[:] = data[:length]
         whole = sum(begin <= length for begin in begins[1:])
-        assert numbers(apply_all(read_manifest(disk)[1])) == list(range(1, whole + 1))
+        assert numbers(combine_edits(read_manifest(disk)[1])) == list(range(1, whole + 1))
 
 
 def test_corrupt_edit_before_a_valid_one_is_reported() -> None:
@@ -175,25 +175,25 @@ def test_edit_is_valid_only_at_its_own_position_and_in_its_own_manifest() -> Non
     whole = bytes(file.data)
     for number, offset in ((1, begins[-1] - 1), (1, 0), (2, begins[-1])):
         file.data[:] = whole + encode_record(number, offset, payload)
-        assert numbers(apply_all(read_manifest(disk)[1])) == [1, 2]
+        assert numbers(combine_edits(read_manifest(disk)[1])) == [1, 2]
     file.data[:] = whole + encode_record(1, begins[-1], payload)
-    assert numbers(apply_all(read_manifest(disk)[1])) == [2]
+    assert numbers(combine_edits(read_manifest(disk)[1])) == [2]
 
 
 def test_new_manifest_replaces_all_others_atomically() -> None:
     disk, _ = with_edits(2)
     images: list[MemoryDisk] = []
     disk.on_step = lambda: images.extend(disk.crash(Random(seed)) for seed in range(20))
-    start_manifest(disk, 2, apply_all(read_manifest(disk)[1]))
+    start_manifest(disk, 2, combine_edits(read_manifest(disk)[1]))
     for image in images:
-        assert numbers(apply_all(read_manifest(image)[1])) == [1, 2]
+        assert numbers(combine_edits(read_manifest(image)[1])) == [1, 2]
     assert disk.list() == [manifest_name(2)]
     assert {read_manifest(image)[0] for image in images} == {1, 2}
 
 
 def test_old_manifest_is_durably_deleted_before_the_new_one_gets_an_edit() -> None:
     disk, _ = with_edits(2)
-    start_manifest(disk, 2, apply_all(read_manifest(disk)[1]))
+    start_manifest(disk, 2, combine_edits(read_manifest(disk)[1]))
     for seed in range(20):
         assert disk.crash(Random(seed)).list() == [manifest_name(2)], "it would be believed if the new one were damaged"
 
@@ -206,7 +206,7 @@ def test_leftover_of_the_same_number_is_overwritten(caplog: pytest.LogCaptureFix
     assert caplog.messages == ["using manifest-00000001; the process exited while writing manifest-00000002"]
     start_manifest(disk, 2, VersionEdit(base=5, flushed_lsn=9))
     assert disk.list() == [manifest_name(2)]
-    assert apply_all(read_manifest(disk)[1]).base == 5
+    assert combine_edits(read_manifest(disk)[1]).base == 5
 
 
 @pytest.mark.parametrize("length", [0, 1, HEADER_BYTES - 1, HEADER_BYTES, HEADER_BYTES + 10])
@@ -251,4 +251,4 @@ def test_interrupted_first_manifest_is_rewritten_until_complete() -> None:
         first.on_step = partial(lambda image: seconds.append(image.crash(Random(len(seconds)))), first)
         start_manifest(first, read_manifest(first)[0] + 1, VersionEdit(base=1, flushed_lsn=0))
     for image in (*firsts, *seconds):
-        assert apply_all(read_manifest(image)[1]) == VersionEdit(base=1, flushed_lsn=0, guards=[])
+        assert combine_edits(read_manifest(image)[1]) == VersionEdit(base=1, flushed_lsn=0, guards=[])

@@ -239,7 +239,7 @@ def test_group_with_a_missing_log_prefix_is_emptied_and_reported(monkeypatch: py
     disk, worker = MemoryDisk(), HandWorker()
     engine = open_lsm(disk, SMALL, worker)
     with monkeypatch.context() as patched:
-        patched.setattr(SegmentRaftLog, "leave_segments_before", lambda self, base: False)
+        patched.setattr(SegmentRaftLog, "carry_over_before", lambda self, base: False)
         engine.raft_log.append(2, 1, [1, 1], [b"a", b"b"])
         fill(engine, worker, 2)
         engine.raft_log.append(2, 3, [1], [b"c"])

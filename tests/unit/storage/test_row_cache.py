@@ -285,10 +285,10 @@ def test_flushed_records_move_to_the_row_cache_incrementally() -> None:
 
 def test_records_written_once_are_freed_instead_of_cached() -> None:
     engine, keys = with_a_flushed_memtable(3000, writes=1)
-    left = [engine._memtables.waiting_bytes]
+    left = [engine._memtables.immutable_bytes]
     while engine._memtables.flushed is not None:
         put(engine, b"new")
-        left.append(engine._memtables.waiting_bytes)
+        left.append(engine._memtables.immutable_bytes)
     assert all(before > after for before, after in pairwise(left))
     assert left[-1] == 0 < left[-2]
     assert not list(engine._row_cache.items())

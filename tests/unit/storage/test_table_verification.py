@@ -22,7 +22,7 @@ def table(
     ends: tuple[bytes, bytes] | None = None,
     filtered: Sequence[bytes] = KEYS,
     entries: int | None = None,
-    removals: int = 0,
+    tombstones: int = 0,
     last_size: int = 0,
 ) -> bytes:
     """Write a table from these blocks of keys. The other arguments set the table's metadata."""
@@ -39,7 +39,7 @@ def table(
         index_offset=len(body) + len(bloom),
         index_end=len(body) + len(bloom) + len(index),
         entries=sum(map(len, blocks)) if entries is None else entries,
-        removals=removals,
+        tombstones=tombstones,
         lsn=1,
     )
     return body + bloom + index + encode_footer(footer)
@@ -61,7 +61,7 @@ def test_valid_table_passes_verification() -> None:
     [
         (table([KEYS[:3], KEYS[3:]], filtered=KEYS[:1]), "the filter omits"),
         (table([KEYS], entries=5), "the footer says 5 entries with 0 removals, the blocks have 6 with 0"),
-        (table([KEYS], removals=1), "the footer says 6 entries with 1 removals, the blocks have 6 with 0"),
+        (table([KEYS], tombstones=1), "the footer says 6 entries with 1 removals, the blocks have 6 with 0"),
         (table([[KEYS[0], KEYS[2], KEYS[1], KEYS[3]]]), "block 0: the keys do not ascend at 00000001/2/b"),
         (table([KEYS[:3], KEYS[2:]]), "block 1: it holds keys outside its range in the index"),
         (table([KEYS[3:], KEYS[:3]]), "the index's separators do not ascend"),
@@ -77,7 +77,7 @@ def test_each_defect_is_reported(data: bytes, what: str) -> None:
 
 def test_offsets_that_are_out_of_order_are_reported() -> None:
     data = table([KEYS])
-    footer = Footer(number=1, filter_offset=9, index_offset=5, index_end=7, entries=6, removals=0, lsn=1)
+    footer = Footer(number=1, filter_offset=9, index_offset=5, index_end=7, entries=6, tombstones=0, lsn=1)
     assert damage(data[:-72] + encode_footer(footer)) == ["the footer's offsets are not in order"]
 
 

@@ -30,7 +30,7 @@ from kvbus_storage.table.format import (
 )
 from kvbus_storage.table.output import OutputPlan, write_tables
 from kvbus_storage.table.table import Table, open_table
-from kvbus_storage.tombstone import REMOVED
+from kvbus_storage.tombstone import TOMBSTONE
 
 LOWEST, HIGHEST = b"", b"\xff" * 8
 
@@ -58,7 +58,7 @@ def scanned(table: Table, start: bytes = LOWEST, end: bytes = HIGHEST) -> list[t
 def sample(count: int, seed: int = 1) -> dict[bytes, bytes]:
     random = Random(seed)
     return {
-        b"k/%d" % random.randrange(10 * count): random.choice((REMOVED, b"", random.randbytes(random.randrange(60))))
+        b"k/%d" % random.randrange(10 * count): random.choice((TOMBSTONE, b"", random.randbytes(random.randrange(60))))
         for _ in range(count)
     }
 
@@ -73,12 +73,12 @@ def test_table_holds_exactly_the_written_entries(how: Compression, block_bytes: 
         key = b"k/%d" % number
         if table.first_key <= key <= table.last_key:
             found, expected = table.find(key), entries.get(key)
-            assert (found, found is REMOVED) == (expected, expected is REMOVED)
+            assert (found, found is TOMBSTONE) == (expected, expected is TOMBSTONE)
         if key in entries:
             assert hash_key(key) in table.bloom
     assert (table.first_key, table.last_key) == (min(entries), max(entries))
     assert table.meta.entries == len(entries)
-    assert table.meta.removals == sum(record is REMOVED for record in entries.values())
+    assert table.meta.tombstones == sum(record is TOMBSTONE for record in entries.values())
 
 
 @given(st.lists(st.text("abc", max_size=4).map(str.encode), min_size=1, max_size=40, unique=True), st.data())
@@ -137,7 +137,7 @@ def test_index_and_footer_round_trip() -> None:
     index = decode_index(encode_index(b"a", b"z", [b"c", b"", b"z"], [10, 0, 5]))
     assert (index.first_key, index.last_key, index.separators) == (b"a", b"z", [b"c", b"", b"z"])
     assert list(index.bounds) == [0, 10, 10, 15]
-    footer = Footer(number=1, filter_offset=2, index_offset=3, index_end=4, entries=5, removals=6, lsn=(1 << 64) - 1)
+    footer = Footer(number=1, filter_offset=2, index_offset=3, index_end=4, entries=5, tombstones=6, lsn=(1 << 64) - 1)
     assert decode_footer(encode_footer(footer)) == footer
     assert len(encode_footer(footer)) == FOOTER_BYTES == 72
 
@@ -165,8 +165,8 @@ def test_hidden_ranges_are_half_open_and_must_overlap_the_table() -> None:
     for start, end in ((b"a", b"b"), (b"g", b"z"), (b"f1", b"z")):
         assert table.without(start, end) is table
     hidden = table.without(b"b", b"d").without(b"b", b"d")
-    assert (table.hidden, hidden.hidden) == ((), ((b"b", b"d"),))
-    assert [hidden.hides(key) for key in (b"a", b"b", b"c", b"d", b"f")] == [False, True, True, False, False]
+    assert (table.deleted_ranges, hidden.deleted_ranges) == ((), ((b"b", b"d"),))
+    assert [hidden.is_deleted(key) for key in (b"a", b"b", b"c", b"d", b"f")] == [False, True, True, False, False]
 
 
 def test_names_of_tables_round_trip() -> None:

@@ -57,7 +57,7 @@ def manifest(number: int, *edits: VersionEdit) -> bytes:
 
 def whole_edit() -> VersionEdit:
     """Return a single edit that is equivalent to the stored manifest."""
-    found = ManifestScan(stored_files().contents[MANIFEST], MANIFEST).whole
+    found = ManifestScan(stored_files().contents[MANIFEST], MANIFEST).state
     assert found is not None
     return found
 

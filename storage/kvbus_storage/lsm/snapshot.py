@@ -10,27 +10,27 @@ from kvbus.core.types import Lsn
 from kvbus_storage.lsm.levels import FilterStats, Levels
 from kvbus_storage.memtable import Memtable
 from kvbus_storage.merge import Chunk, merge
-from kvbus_storage.tombstone import REMOVED
+from kvbus_storage.tombstone import TOMBSTONE
 
 
-class View:
+class LsmSnapshot:
     """A :class:`~kvbus.ports.engine.Snapshot` over immutable memtables, newest first, and a set of levels.
 
-    ``probes`` collects the Bloom filter statistics of its reads.
+    ``filter_stats`` collects the Bloom filter statistics of its reads.
     """
 
-    def __init__(self, lsn: Lsn, memtables: Sequence[Memtable], levels: Levels, probes: FilterStats) -> None:
+    def __init__(self, lsn: Lsn, memtables: Sequence[Memtable], levels: Levels, filter_stats: FilterStats) -> None:
         self.lsn = lsn
         self._memtables = tuple(memtables)
         self._levels = levels
-        self._probes = probes
+        self._filter_stats = filter_stats
 
     def get(self, key: bytes) -> bytes | None:
         """Return the record at ``key``, or None."""
-        record = next((found for table in self._memtables if (found := table.get(key)) is not None), None)
+        record = next((entry for table in self._memtables if (entry := table.get(key)) is not None), None)
         if record is None:
-            record = self._levels.find(key, self._probes)
-        return None if record is REMOVED else record
+            record = self._levels.find(key, self._filter_stats)
+        return None if record is TOMBSTONE else record
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield ``(key, record)`` with ``start <= key < end`` in key order."""
@@ -44,7 +44,7 @@ class View:
 def scan_all(memtables: Sequence[Memtable], levels: Levels, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield a merged, point-in-time scan of a key range over ``memtables`` (newest first) and ``levels``."""
     ranges = [table.range(start, end) for table in memtables]
-    return _pairs([*(iter([found]) for found in ranges if found[0]), *levels.scan(start, end)])
+    return _pairs([*(iter([chunk]) for chunk in ranges if chunk[0]), *levels.scan(start, end)])
 
 
 def iterate_all(
@@ -61,7 +61,7 @@ def _pairs_backwards(runs: list[Iterator[Chunk]]) -> Iterator[tuple[bytes, bytes
     last: bytes | None = None
     # For equal keys, the merge yields the entry of the newest run first.
     for key, record in heapq.merge(*map(_descending, runs), key=itemgetter(0), reverse=True):
-        if key != last and record is not REMOVED:
+        if key != last and record is not TOMBSTONE:
             yield key, record
         last = key
 
@@ -74,5 +74,5 @@ def _descending(chunks: Iterator[Chunk]) -> Iterator[tuple[bytes, bytes]]:
 def _pairs(runs: list[Iterator[Chunk]]) -> Iterator[tuple[bytes, bytes]]:
     for keys, records in merge(runs):
         for pair in zip(keys, records, strict=True):
-            if pair[1] is not REMOVED:
+            if pair[1] is not TOMBSTONE:
                 yield pair
