@@ -49,7 +49,11 @@ class StopOnError:
 
 
 class EngineState:
-    """The write state that all engines share. ``running`` is False after the engine is closed or has stopped."""
+    """The write state that all engines share. ``running`` is False after the engine is closed or has stopped.
+
+    Invariant: ``recovered_lsn <= synced_lsn <= durable_lsn <= last_lsn <= applied_lsn``. Only ``applied_lsn`` ever
+    decreases, when a rollback resets it to ``last_lsn``.
+    """
 
     __slots__ = (
         "_clock",
@@ -203,6 +207,7 @@ class EngineState:
 
     def record_sync(self, started_at: float) -> None:
         """Record that an fsync has made all written batches durable. ``started_at`` is the fsync's start time."""
+        assert self.synced_lsn <= self.last_lsn, "only written batches are synced"
         self.synced_lsn = self.last_lsn
         self._synced_at = self._clock()
         self._last_sync_s = self._synced_at - started_at

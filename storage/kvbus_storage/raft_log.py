@@ -68,6 +68,12 @@ class GroupLog:
         """Return whether the group has no state to keep."""
         return not self.entries and self.state == (0, 0) and self.offset == self.applied == 0
 
+    def check_invariants(self) -> None:
+        """Assert that the fields are consistent. The check takes constant time."""
+        assert len(self.terms) == len(self.entries), "every entry has a term"
+        assert self.memory_only_index <= self.last, "the memory-only entries are a prefix of the log"
+        assert self.memory_only_index <= max(self.offset, self.applied), "every unapplied entry is in the commit log"
+
 
 class RecoveredRaft:
     """The Raft groups that are rebuilt by replaying the log."""
@@ -232,6 +238,7 @@ class SegmentRaftLog:
             lowest = max(log.offset, log.applied) + 1
             raise IndexError(f"group {group} can append at indexes {lowest} to {log.last + 1}, not at {first}")
         writable = self._get_for_write(group)
+        assert first > writable.memory_only_index, "an append never replaces a memory-only entry"
         old_terms, old_entries = writable.terms[retained:], writable.entries[retained:]
 
         def undo() -> None:
@@ -275,6 +282,7 @@ class SegmentRaftLog:
         rollback, before = self._store(keys, records), writable.applied
 
         def undo() -> None:
+            assert writable.applied == index, "batches are rolled back newest first"
             rollback()
             writable.applied = before
 
@@ -295,6 +303,7 @@ class SegmentRaftLog:
             for number, group in self._groups.items()
             if group.oldest_segment is not None and group.oldest_segment < base
         }
+        assert not affected or base <= self._journal.segment, "the copies go to a segment that is retained"
         for number, group in affected.items():
             memory_only_index = _carry_over_start(group, _CARRY_OVER_BYTES // len(affected))
             # Queue the copies even if the engine is read-only. On a full disk, only a flush can free space, and the
@@ -365,6 +374,7 @@ def _records(number: int, group: GroupLog) -> Iterator[tuple[Kind, bytes]]:
 
 
 def _encode_state(number: int, group: GroupLog) -> bytes:
+    group.check_invariants()
     skipped = group.memory_only_index - group.offset
     offset, term = (
         (group.memory_only_index, group.terms[skipped - 1]) if skipped > 0 else (group.offset, group.offset_term)

@@ -172,6 +172,8 @@ class CommitLog(EngineState):
         if not self._payloads:
             self.probe_free_space(self._has_space)
             return 0
+        assert self.synced_lsn == self.last_lsn, "no fsync of the log is in flight"
+        assert not self.is_rotating, "no batch is written during a rotation"
         if self._file is None:
             if not self._open_next_in_background():
                 self._roll_back(is_too_large=False)
@@ -191,6 +193,7 @@ class CommitLog(EngineState):
 
     def _write_queued(self) -> int:
         """Write all queued records and return the number of bytes written."""
+        assert self.applied_lsn - self.last_lsn == len(self._payloads), "the queue has every unwritten batch"
         before = self.segment_bytes
         try:
             self.append(self._kinds, self._payloads)
@@ -200,6 +203,7 @@ class CommitLog(EngineState):
             raise self.read_only_error() from error
         if not before:
             self._opened_at = self._clock()
+        assert self.last_lsn == self.applied_lsn, "each batch is written with the LSN that it was given"
         self._commit_count += 1
         self._clear_queue()
         return self._end - before
@@ -226,6 +230,8 @@ class CommitLog(EngineState):
     def _roll_back(self, *, is_too_large: bool) -> None:
         """Roll back the queued batches, and truncate any partial write after the last valid record."""
         self._truncate()
+        assert self.synced_lsn == self.last_lsn, "the batches that survive a rollback are durable"
+        assert self.applied_lsn - self.last_lsn == len(self._undos), "every unwritten batch is rolled back"
         for undo in reversed(self._undos):
             undo()
         self._failed_batches += len(self._payloads)
@@ -326,6 +332,8 @@ class CommitLog(EngineState):
 
         ``is_rotating`` is true until those fsyncs have finished.
         """
+        assert not self._payloads, "a rotation begins with an empty queue"
+        assert not self.is_rotating, "only one rotation is in progress"
         closed = self.segment, self._end
         self._carried_over_bytes, self._first_lsn, self._opened_at = 0, self.last_lsn, self._clock()
         self.is_rotating = True
@@ -339,7 +347,7 @@ class CommitLog(EngineState):
 
     def _open_next_in_background(self) -> bool:
         """Create the next segment and start its fsync. Return False if the disk is full."""
-        header = SegmentHeader(self.segment + 1, self._end, self.last_lsn)
+        header = self._next_header()
         has_spare, self._has_spare, self.is_rotating = self._has_spare, False, False
         try:
             file, sync = create_segment(self._disk, header, has_spare=has_spare, fill_step_bytes=FILL_STEP_BYTES)
@@ -366,6 +374,7 @@ class CommitLog(EngineState):
         Raises:
             OSError: A write or an fsync failed. This is fatal.
         """
+        assert not self._payloads, "a rotation begins with an empty queue"
         self._sync_to_end()
         self.release(keeps_fill=True)
         self._carried_over_bytes, self._first_lsn = 0, self.last_lsn
@@ -391,8 +400,14 @@ class CommitLog(EngineState):
             return False
         return True
 
+    def _next_header(self) -> SegmentHeader:
+        """Return the header of the next segment. Recovery treats the log up to that header as durable."""
+        assert self._file is None, "only one segment is open"
+        assert (self._synced_end, self.synced_lsn) == (self._end, self.last_lsn), "the previous segment is durable"
+        return SegmentHeader(self.segment + 1, self._end, self.last_lsn)
+
     def _begin_segment(self) -> AppendFile:
-        header = SegmentHeader(self.segment + 1, self._end, self.last_lsn)
+        header = self._next_header()
         has_spare, self._has_spare = self._has_spare, False
         fill_step_bytes = FILL_STEP_BYTES if self._options.sync == "batch" else 0
         self._file = begin_segment(self._disk, header, has_spare=has_spare, fill_step_bytes=fill_step_bytes)
@@ -444,6 +459,7 @@ class CommitLog(EngineState):
 
     def forget_segments_before(self, base: int) -> None:
         """Stop tracking the segments before ``base``."""
+        assert base <= self.segment, "the newest segment is never deleted"
         self._closed_sizes = {segment: size for segment, size in self._closed_sizes.items() if segment >= base}
 
     @property

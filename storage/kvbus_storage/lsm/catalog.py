@@ -100,6 +100,9 @@ class Catalog:
             OSError: The disk is full or has failed. Nothing has changed.
         """
         tables = {table.number: table for table in self.levels.tables()}
+        assert tables.keys() >= set(edit.removed), "an edit removes only live tables"
+        assert not any(each.meta.number in self._pinned_tables for each in edit.added), "a removed table never returns"
+        assert edit.base is None or edit.base >= self.base, "the log base never moves backwards"
         added = [
             (each.level, each.run, tables.get(each.meta.number) or open_table(self._disk, each.meta, self._cache))
             for each in edit.added
@@ -180,6 +183,7 @@ class Catalog:
             self._roll()
         manifest = self._manifest
         assert manifest is not None
+        assert not self.is_syncing, "the previous edit is durable"
         size_bytes = manifest.size_bytes
         try:
             if self.sync_queue is None:

@@ -395,6 +395,20 @@ class LsmEngine(LoggedEngine[CommitLog]):
         }
         return stats | self._log.stats()
 
+    def check_invariants(self) -> None:
+        """Assert the invariants that span the log, the memtables and the tables. This is costly and meant for tests."""
+        log, catalog = self._log, self._catalog
+        catalog.levels.check_invariants()
+        frozen = self._memtables.frozen[::-1]
+        lsns = [catalog.flushed_lsn, *(each.lsn for each in frozen), log.last_lsn, log.applied_lsn]
+        assert lsns == sorted(lsns), "tables, frozen memtables, the log and the queue hold ever newer batches"
+        assert catalog.flushed_lsn <= log.synced_lsn <= log.durable_lsn <= log.last_lsn, "flushed batches are durable"
+        for table in catalog.levels.tables():
+            assert table.meta.lsn <= log.synced_lsn, "no table is ahead of the durable log"
+            assert table.number < catalog.next_number, "table numbers are never reused"
+        segments = [number for each in frozen for number, _ in each.segments] + [number for number, _ in self._segments]
+        assert segments == list(range(catalog.base, catalog.base + len(segments))), "no unflushed segment is skipped"
+
     def close(self) -> None:
         """Commit, seal the log and close all files. Further calls are rejected, but closing is idempotent."""
         try:
@@ -404,6 +418,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
 
     def _freeze(self, rotate: Callable[[], tuple[int, int]]) -> None:
         """Rotate the log segment and switch to a new memtable. No batches may be queued."""
+        assert self._log.applied_lsn == self._log.last_lsn, "a frozen memtable has no batch that can be rolled back"
         self._is_freeze_due = False
         if self._log.has_records:
             self._segments = (*self._segments, rotate())

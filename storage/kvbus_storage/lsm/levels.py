@@ -9,6 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from itertools import pairwise
 
 from kvbus.ports.engine import ReadPath, ReadTable
 from kvbus_storage.merge import Chunk
@@ -85,6 +86,15 @@ class Levels:
     def tables(self) -> Iterator[Table]:
         for run in self.runs:
             yield from run.tables
+
+    def check_invariants(self) -> None:
+        """Assert the order of the runs, tables and guards. The check visits every table."""
+        for newer, older in pairwise(self.runs):
+            assert (newer.level, -newer.number) < (older.level, -older.number), "runs are in lookup order"
+            assert older.level == 0 or newer.level < older.level, "only level 0 has several runs"
+        for run in self.runs:
+            assert all(a.last_key < b.first_key for a, b in pairwise(run.tables)), "the tables of a run do not overlap"
+        assert list(self.guards) == sorted(self.guards), "guards are in key order"
 
     def sizes(self) -> dict[int, int]:
         """Return the total file size of each level."""

@@ -53,8 +53,7 @@ Outcome = list[TableMeta] | Exception
 class Maintenance:
     """Submits background jobs and installs their results, to bound memory use and the depth of level 0.
 
-    ``throttle`` throttles writers and jobs. ``range_tombstones`` lists the range deletions that have not been flushed
-    yet.
+    ``range_tombstones`` lists the range deletions that have not been flushed yet.
     """
 
     def __init__(
@@ -273,6 +272,7 @@ class Maintenance:
 
     def drop(self, tombstone: RangeTombstone) -> None:
         """Apply a logged range deletion, and remove the tables that it covers completely."""
+        assert tombstone.lsn <= self._log.synced_lsn, "the manifest is never ahead of the log"
         self.range_tombstones.append(tombstone)
         self._memtables.drop(tombstone.start, tombstone.end)
         self._catalog.delete_ranges(
@@ -311,6 +311,8 @@ class Maintenance:
     def _submit(
         self, job: Callable[[Argument], Result], task: Argument, done: Callable[[Result | Exception], None]
     ) -> None:
+        assert not self._installer.is_busy, "the worker runs one job at a time"
+        assert not self._catalog.is_syncing, "a job starts only when the last edit is durable"
         self._submitted_at = self._clock()
         self._worker.submit(job, task, partial(self._on_job_done, done))
         self._installer.is_busy = True
@@ -319,6 +321,7 @@ class Maintenance:
         if self.begin_commit is None or not self._log.running:
             done(outcome)
         else:
+            assert self._deferred is None, "the previous job's result has been installed"
             self._deferred = partial(done, outcome)
             self.begin_commit()
 
@@ -454,6 +457,8 @@ class Maintenance:
         self._advance_table_number(metas)
         run = catalog.allocate_number()
         base = frozen.segments[-1][0] + 1
+        assert frozen.lsn <= self._log.synced_lsn, "the manifest is never ahead of the log"
+        assert base <= self._log.segment, "the segment that the manifest names as the base exists"
         if self._raft_log.carry_over_before(base):
             self._log.commit_carried_over()
         edit = VersionEdit(

@@ -96,12 +96,14 @@ class Memtables:
 
     def freeze(self, segments: tuple[tuple[int, int], ...], lsn: Lsn, applied: Mapping[int, int]) -> None:
         """Freeze the active memtable and start a new one."""
+        assert not self.frozen or self.frozen[0].lsn <= lsn, "memtables are frozen in LSN order"
         self.frozen = (FrozenMemtable(self.active, segments, lsn, applied), *self.frozen)
         self.active = Memtable()
 
     def remove_flushed(self, flushed: FrozenMemtable) -> None:
         """Retire a frozen memtable that has been written to tables."""
-        self.frozen = tuple(each for each in self.frozen if each is not flushed)
+        assert flushed is self.frozen[-1], "memtables are flushed oldest first"
+        self.frozen = self.frozen[:-1]
         self._free_flushed()
         if not flushed.in_snapshot:
             self.flushed, self._is_flushed_hot = flushed.memtable, flushed.memtable.is_hot

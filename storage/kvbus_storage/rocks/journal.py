@@ -134,6 +134,7 @@ class RocksJournal(EngineState):
             self._database.close()
 
     def _write(self, deleted_range: tuple[bytes, bytes] | None) -> None:
+        assert self.synced_lsn <= self.last_lsn < self.applied_lsn, "a write has at least one new batch"
         metadata = self.raft.changes()
         metadata[_LSN_KEY] = self.applied_lsn.to_bytes(8, "little")
         try:
@@ -146,7 +147,7 @@ class RocksJournal(EngineState):
         self.changes.clear()
         self._undos.clear()
         self.last_lsn = self.applied_lsn
-        self._commits += 1
+        self._commit_count += 1
         if self._unflushed_since is None:
             self._unflushed_since = self._clock()
 

@@ -202,6 +202,7 @@ class Workload:
             acts += [self.flush] * 2 + [self.tend] * 3 + [self.engine.compact]
             acts += [self.worker.work] * 8 + [self.worker.do]
         self.random.choice(acts)()
+        self.engine.check_invariants()
 
     def restart(self, disk: MemoryDisk) -> None:
         """Continue from ``disk``, which must hold a valid post-crash state of this workload."""
@@ -252,6 +253,7 @@ class Witness:
         assert workload.acknowledged <= lsn < len(workload.states)
         state = workload.states[lsn]
         assert state_of(engine) == state
+        engine.check_invariants()
         check_tidy(image, engine)
         self._go_on(image, engine, worker, state)
         return lsn
