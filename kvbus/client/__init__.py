@@ -46,7 +46,7 @@ __all__ = [
     "lock_value",
 ]
 
-_HOMES = {
+_MODULES = {
     "AsyncClient": "kvbus.client.aio.client",
     "Client": "kvbus.client.sync.client",
     "GetReply": "kvbus.client.replies",
@@ -70,9 +70,9 @@ _HOMES = {
 
 def __getattr__(name: str) -> object:
     """Import a public name on first use."""
-    if name not in _HOMES:
+    if name not in _MODULES:
         raise AttributeError(f"module 'kvbus.client' has no attribute {name!r}")
-    value: object = getattr(import_module(_HOMES[name]), name)
+    value: object = getattr(import_module(_MODULES[name]), name)
     globals()[name] = value
     return value
 

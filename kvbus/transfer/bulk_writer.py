@@ -218,7 +218,7 @@ class BulkWriter:
                 continue
             errors = self._put_with_retries(remaining)
             failed |= errors
-            is_unreachable = _found_no_node(remaining, errors)
+            is_unreachable = _reached_no_node(remaining, errors)
         return failed
 
     def _put_with_retries(self, puts: Sequence[_Put]) -> dict[int, ClientError]:
@@ -241,7 +241,7 @@ class BulkWriter:
             for put in unknown:
                 if put.record_index not in errors:
                     del failed[put.record_index]
-            if _found_no_node(unknown, errors):
+            if _reached_no_node(unknown, errors):
                 break
         return failed
 
@@ -264,7 +264,7 @@ class BulkWriter:
         return failed
 
 
-def _found_no_node(puts: Sequence[_Put], errors: Mapping[int, ClientError]) -> bool:
+def _reached_no_node(puts: Sequence[_Put], errors: Mapping[int, ClientError]) -> bool:
     return 0 < len(puts) == len(errors) and all(error.code == "unreachable" for error in errors.values())
 
 

@@ -36,7 +36,7 @@ def start(shell, prefix=b"", keyspace="default", *, initial=True, holds=False):
 
 
 def read(watch):
-    return [(change.key, change.value) for change in iter(watch.take, None) if change.key is not None]
+    return [(change.key, change.value) for change in iter(watch.pop_change, None) if change.key is not None]
 
 
 @pytest.mark.parametrize("keyspace", KEYSPACES)

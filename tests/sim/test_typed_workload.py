@@ -46,7 +46,7 @@ def test_the_cart_of_the_demo_merges():
     world, printed = World(3, seed=1, partitions=4, keyspaces=keyspaces), StringIO()
     world.settle()
     lone, majority = (world.client(name) for name in ("n1", "n2"))
-    cart.fill(lone)
+    cart.create(lone)
     world.partition("n1 | n2,n3")
     world.timeline.run(3)
     cart.change_on_both_sides(lone, majority)

@@ -25,7 +25,7 @@ class AvailabilityTable:
     def __init__(self) -> None:
         self._outcomes: dict[tuple[str, str], list[str]] = {}
 
-    def ask(self, mode: str, situation: str, request: Request) -> str:
+    def record(self, mode: str, situation: str, request: Request) -> str:
         """Run a request, record its outcome and return the outcome as text."""
         text = describe_outcome(request)
         self._outcomes.setdefault((mode, situation), []).append(text)

@@ -150,8 +150,8 @@ def _probe_with_node_down(cluster: TemporaryCluster, availability: AvailabilityT
     elected = perf_counter() - started_at
     for mode, keyspace in KEYSPACES.items():
         with cluster.cluster_client(keyspace=keyspace) as client:
-            availability.ask(mode, "one node down", partial(client.put, b"n3-is-dead", b"yes"))
-            availability.ask(mode, "one node down", partial(client.get, b"n3-is-dead"))
+            availability.record(mode, "one node down", partial(client.put, b"n3-is-dead", b"yes"))
+            availability.record(mode, "one node down", partial(client.get, b"n3-is-dead"))
     return elected
 
 

@@ -12,7 +12,7 @@ SETTINGS = {"mode": "ap", "typed": True}
 _KEY = "cart/anna"
 
 
-def fill(client: Client) -> None:
+def create(client: Client) -> None:
     """Store the cart on all replicas, before the network partition."""
     client.add(_KEY, "beer", "crisps", cl="all", keyspace=KEYSPACE)
 

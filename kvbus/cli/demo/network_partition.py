@@ -33,7 +33,7 @@ def run(cluster: TemporaryCluster, console: Console, availability: AvailabilityT
     """
     console.print(f"[bold]5  Partition the network[/]  {_SIDES}\n")
     with cluster.client("n1") as client:
-        cart.fill(client)
+        cart.create(client)
     started_at = perf_counter()
     cluster.cut(parse_partition(_SIDES, list(cluster.nodes)))
     with ExitStack() as clients:
@@ -86,7 +86,7 @@ def _probe_both_sides(
             for mode, client in clients.items():
                 request = partial(client.put, _KEY, value) if what == "put" else partial(client.get, _KEY)
                 started_at = perf_counter()
-                cells += [_coloured(availability.ask(mode, situation, request)), _spent(started_at)]
+                cells += [_coloured(availability.record(mode, situation, request)), _spent(started_at)]
             table.add_row(side, what, *cells)
         started_at, w = perf_counter(), len(clients) if clients is minority else 3
         text = describe_outcome(partial(clients["AP"].put, _KEY, b"?", w=w))

@@ -57,11 +57,11 @@ def names(all_names: Sequence[str]) -> str:
     return " and ".join(filter(None, (", ".join(shown[:-1]), shown[-1])))
 
 
-def absence(node: NodeView, answers: bool) -> str:
+def absence(node: NodeView, responds: bool) -> str:
     """Describe how a member is unavailable, or return "" if it is available."""
     if node.status == "up":
-        return "" if answers else f"{node.name} does not answer"
-    how = "answers here, but" if answers else "does not answer, and"
+        return "" if responds else f"{node.name} does not answer"
+    how = "answers here, but" if responds else "does not answer, and"
     return f"{node.name} is {node.status}: it {how} {names(node.witnesses or ['others'])} cannot reach it"
 
 

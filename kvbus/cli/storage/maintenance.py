@@ -50,7 +50,7 @@ class JobProgress:
     unreached: Sequence[str] = ()
 
     @property
-    def damaged_tables(self) -> int:
+    def corrupt_tables(self) -> int:
         """The number of corrupt tables that the node reported in the latest poll."""
         return 0 if self.after is None else _engine_stat(self.after, "damaged_tables")
 
@@ -164,7 +164,7 @@ def _run_job(
         if failed:
             print_stderr(f"\nkvbus: {'; '.join(each['message'] for each in failed)}")
     if failed or any(
-        each.state == "goes on" or each.failures or each.damaged_tables or each.unreached for each in jobs
+        each.state == "goes on" or each.failures or each.corrupt_tables or each.unreached for each in jobs
     ):
         raise typer.Exit(EXIT_ERROR)
 
@@ -240,8 +240,8 @@ def _change(progress: JobProgress, name: str) -> str:
 def _state_text(progress: JobProgress) -> str:
     after = f" after {progress.seconds:.1f} s" if progress.after is not None else ""
     problems = f"; jobs that failed: {progress.failures}, see its log" if progress.failures else ""
-    if progress.damaged_tables:
-        problems += f"; corrupt tables skipped: {progress.damaged_tables}, see kvbus verify"
+    if progress.corrupt_tables:
+        problems += f"; corrupt tables skipped: {progress.corrupt_tables}, see kvbus verify"
     if progress.unreached:
         problems += f"; not compared with {', '.join(progress.unreached)}, which this node cannot reach"
     return f"{progress.state}{after}{problems}"

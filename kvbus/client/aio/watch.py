@@ -32,7 +32,7 @@ class AsyncChanges(AsyncGenerator[Change, None]):
     async def asend(self, value: None, /) -> Change:
         """Wait for the next change and return it, as ``anext`` does."""
         watch = self._watch
-        while (change := watch.take()) is None:
+        while (change := watch.pop_change()) is None:
             if watch.is_over:
                 raise StopAsyncIteration
             await self._wait_until(watch.is_readable)

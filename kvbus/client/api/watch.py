@@ -146,7 +146,7 @@ class Watch:
         """Return whether the watch has either started or stopped."""
         return self.has_started or self.is_over
 
-    def take(self) -> Change | None:
+    def pop_change(self) -> Change | None:
         """Remove and return the oldest unread change, or return None if there is none.
 
         Raises:

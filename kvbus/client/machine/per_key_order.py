@@ -89,7 +89,7 @@ class KeyOrders:
                 ready.append(order.begin(key))
         return ready
 
-    def fill(self, frame: Frame, batch_keys: int) -> None:
+    def add_queued_puts(self, frame: Frame, batch_keys: int) -> None:
         """Add to ``frame`` the queued puts that directly follow its own puts on the same keys, until it is full."""
         first = frame.operations[0]
         order = self._orders.get(first.params.keyspace)

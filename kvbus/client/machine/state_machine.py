@@ -235,7 +235,7 @@ class ClientMachine:
             if address is None or len(self._in_flight) >= MAX_FRAMES_IN_FLIGHT:
                 unsent += frame.operations
                 continue
-            self._key_orders.fill(frame, batch_keys)
+            self._key_orders.add_queued_puts(frame, batch_keys)
             self._next_id += 1
             body = frame.encode(self._next_id, now)
             if len(body) > REQUEST_BYTES:

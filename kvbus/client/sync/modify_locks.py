@@ -3,12 +3,40 @@
 from __future__ import annotations
 
 import os
+from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from threading import Lock, get_ident
 
 from kvbus.client.api.procedures import Turn
-from kvbus.client.sync.modify_queues import KeyQueues
+
+
+class _KeyQueues:
+    """FIFO queues of active calls, by keyspace and key. Each call waits on its own lock, and only the first may run."""
+
+    def __init__(self) -> None:
+        self._queues: dict[tuple[str, bytes], deque[Lock]] = {}
+
+    def join(self, key_id: tuple[str, bytes], call: Lock) -> bool:
+        """Append a call and return whether it may run immediately."""
+        queue = self._queues.get(key_id)
+        if queue is None:
+            self._queues[key_id] = deque([call])
+            return True
+        queue.append(call)
+        return False
+
+    def leave(self, key_id: tuple[str, bytes], call: Lock) -> Lock | None:
+        """Remove a call from any position in its queue, if present. Return the call that this unblocks, if any."""
+        queue = self._queues.get(key_id)
+        if queue is None or call not in queue:
+            return None
+        had_turn = queue[0] is call
+        queue.remove(call)
+        if not queue:
+            del self._queues[key_id]
+            return None
+        return queue[0] if had_turn else None
 
 
 class ModifyLocks:
@@ -21,7 +49,7 @@ class ModifyLocks:
     def __init__(self) -> None:
         self._process = os.getpid()
         self._guard = Lock()
-        self._queues: KeyQueues[Lock] = KeyQueues()
+        self._queues = _KeyQueues()
         self._threads: set[int] = set()
 
     @contextmanager

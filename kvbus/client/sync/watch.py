@@ -22,7 +22,7 @@ class Changes(Generator[Change, None, None]):
     def send(self, value: None, /) -> Change:
         """Wait for the next change and return it, as ``next`` does."""
         watch = self._watch
-        while (change := watch.take()) is None:
+        while (change := watch.pop_change()) is None:
             if watch.is_over:
                 raise StopIteration
             self._wait_until(watch.is_readable)

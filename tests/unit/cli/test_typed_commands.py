@@ -232,7 +232,7 @@ def test_watch_delivers_every_type_also_through_a_relay(world, mode, capsys):
         for key in names:
             write(key)
         world.timeline.run(1)
-        changes = [change for change in iter(watched.take, None) if change.key]
+        changes = [change for change in iter(watched.pop_change, None) if change.key]
         assert {change.key: change.typed_value for change in changes} == dict.fromkeys(names, expected)
         watch._show(changes[0], Output.TABLE)
         assert capsys.readouterr().out.endswith(f"  {shown}\n")
