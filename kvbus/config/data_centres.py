@@ -72,12 +72,17 @@ class Sites:
 
 def cross_dc_links(dcs: Mapping[str, str]) -> list[LinkDirection]:
     """Return all directed links between nodes in different data centres. ``dcs`` maps nodes to data centres."""
-    return [(near, far) for near, here in dcs.items() for far, there in dcs.items() if here != there]
+    return [
+        (sender, receiver)
+        for sender, sender_dc in dcs.items()
+        for receiver, receiver_dc in dcs.items()
+        if sender_dc != receiver_dc
+    ]
 
 
 def expand_dc_names(sides: str, dcs: Mapping[str, str]) -> str:
     """Replace the data centre names in a network partition, such as ``"east | west"``, with their nodes."""
-    nodes = {dc: ",".join(name for name, place in dcs.items() if place == dc) for dc in dcs.values()}
+    nodes = {dc: ",".join(name for name, node_dc in dcs.items() if node_dc == dc) for dc in dcs.values()}
     return "".join(nodes.get(part.strip(), part) for part in re.split(r"(->|[|,])", sides))
 
 
@@ -86,10 +91,10 @@ def critical_dcs(votes: Counter[str]) -> list[str]:
     return sorted(dc for dc, share in votes.items() if 2 * share >= votes.total())
 
 
-def least_populated_dc(dcs: Iterable[str], copies: Mapping[str, int]) -> str:
+def least_populated_dc(dcs: Iterable[str], replicas: Mapping[str, int]) -> str:
     """Choose the next node's data centre: the data centre with the fewest nodes relative to its replication factor.
 
-    ``dcs`` lists the data centre of each node that stores data. ``copies`` is the replication factor per data centre.
+    ``dcs`` lists the data centre of each node that stores data. ``replicas`` is the replication factor per data centre.
     """
     nodes = Counter(dcs)
-    return min(copies, key=lambda dc: nodes[dc] / copies[dc])
+    return min(replicas, key=lambda dc: nodes[dc] / replicas[dc])

@@ -38,10 +38,10 @@ def load_config(path: Path, environ: Mapping[str, str]) -> NodeConfig:
         ConfigError: The configuration is invalid. The message names the key, its source and the fix.
     """
     settings, origin = read_settings(path, environ)
-    return _Checker(settings, origin).config()
+    return _Validator(settings, origin).config()
 
 
-class _Checker:
+class _Validator:
     """Validates the constraints between keys, which pydantic does not check."""
 
     def __init__(self, settings: Settings, origin: Origin) -> None:
@@ -101,15 +101,16 @@ class _Checker:
 
     def _listen(self) -> Listen:
         section = self._settings.listen
-        given = {"client": section.client, "peer": section.peer, "gossip": section.gossip, "http": section.http}
-        taken: dict[tuple[str, int], str] = {}
-        for key, address in given.items():
+        addresses = {"client": section.client, "peer": section.peer, "gossip": section.gossip, "http": section.http}
+        used_by: dict[tuple[str, int], str] = {}
+        for key, address in addresses.items():
             host, port = self._address(("listen", key), address)
-            if (host, port) in taken:
+            if (host, port) in used_by:
                 raise self._origin.error(
-                    ("listen", key), f"{address!r} is also used for {taken[host, port]}; use a different port for each"
+                    ("listen", key),
+                    f"{address!r} is also used for {used_by[host, port]}; use a different port for each",
                 )
-            taken[host, port] = key
+            used_by[host, port] = key
             security = self._settings.security
             if not _is_loopback(host) and not (security.keys or security.insecure):
                 raise self._origin.error(
@@ -117,7 +118,7 @@ class _Checker:
                     f"{address!r} is open to other machines in plain text; listen on 127.0.0.1, create credentials "
                     "(kvbus keygen) and set [security] keys to their directory, or set [security] insecure = true",
                 )
-        return Listen(**given)
+        return Listen(**addresses)
 
     def _members(self, listen: Listen) -> tuple[Member, ...]:
         node = self._settings.node
@@ -142,17 +143,17 @@ class _Checker:
                         location, f"{value!r} appears twice; use a different value for each member"
                     )
                 seen[value] = None
-        mine = next((entry for entry in entries if entry.name == node.name), None)
-        if mine is None:
+        this_node = next((entry for entry in entries if entry.name == node.name), None)
+        if this_node is None:
             raise self._origin.error(
                 ("cluster", "initial_members"),
                 f"[node] name {node.name!r} is not among {', '.join(entry.name for entry in entries)}; add it",
             )
         for key in ("dc", "rack", "weight"):
-            if getattr(node, key) not in (None, getattr(mine, key)):
+            if getattr(node, key) not in (None, getattr(this_node, key)):
                 raise self._origin.error(
                     ("node", key),
-                    f"{getattr(node, key)!r} is not {getattr(mine, key)!r} as in initial_members; make them equal",
+                    f"{getattr(node, key)!r} is not {getattr(this_node, key)!r} as in initial_members; make them equal",
                 )
         return tuple(Member(**entry.model_dump()) for entry in entries)
 
@@ -175,14 +176,14 @@ class _Checker:
                 ("cluster", "initial_members"), "all members are witnesses; add one that stores data"
             )
         if isinstance(cluster.replicas, dict):
-            places = sorted({member.dc for member in members})
+            dcs = sorted({member.dc for member in members})
             if cluster.join is not None:
                 # A joining node cannot validate ``replicas``. Only the cluster knows the other members' data centres,
                 # and whether this node is a returning witness.
                 return cluster.replicas
             for dc in cluster.replicas:
-                if dc not in places:
-                    problem = f"no member is in {dc!r}, only in {', '.join(places)}; correct this or the members' dc"
+                if dc not in dcs:
+                    problem = f"no member is in {dc!r}, only in {', '.join(dcs)}; correct this or the members' dc"
                     raise self._origin.error(("cluster", "replicas"), problem)
         try:
             load_bounds(members, partitions=cluster.partitions, replicas=cluster.replicas)
@@ -196,11 +197,11 @@ class _Checker:
 
         A joining node does not know the members yet, so it does not check that the data centre exists.
         """
-        wanted, places = self._settings.cluster.leader_dc, sorted({member.dc for member in members})
-        if wanted is not None and wanted not in places and self._settings.cluster.join is None:
-            problem = f"no member is in {wanted!r}, only in {', '.join(places)}; correct this or the members' dc"
+        leader_dc, dcs = self._settings.cluster.leader_dc, sorted({member.dc for member in members})
+        if leader_dc is not None and leader_dc not in dcs and self._settings.cluster.join is None:
+            problem = f"no member is in {leader_dc!r}, only in {', '.join(dcs)}; correct this or the members' dc"
             raise self._origin.error(("cluster", "leader_dc"), problem)
-        return wanted or ""
+        return leader_dc or ""
 
     def _raft_groups(self) -> int | None:
         """Return the number of Raft groups, or None for the maximum of one group per partition."""
@@ -213,25 +214,25 @@ class _Checker:
         return groups if groups < self._settings.cluster.partitions else None
 
     def _keyspaces(self, replicas: int | dict[str, int], n: int) -> dict[str, Keyspace]:
-        asked = total_replicas(replicas)
+        total = total_replicas(replicas)
         keyspaces: dict[str, Keyspace] = {}
         numbers: dict[int, str] = {}
         for name, section in self._settings.keyspaces.items():
             self._check_mode(name, section, keyspaces)
             for key, size in (("r", section.r), ("w", section.w)):
-                if isinstance(size, int) and size > asked:
-                    problem = f"a quorum of {size} exceeds N = {asked}; use 1 to {asked}, or raise [cluster] replicas"
+                if isinstance(size, int) and size > total:
+                    problem = f"a quorum of {size} exceeds N = {total}; use 1 to {total}, or raise [cluster] replicas"
                     raise self._origin.error(("keyspaces", name, key), problem)
-            twin = numbers.setdefault(space_of(name), name)
-            if twin != name:
-                problem = f"its name has the same hash as that of {twin!r}; rename one of the two"
+            same_hash = numbers.setdefault(space_of(name), name)
+            if same_hash != name:
+                problem = f"its name has the same hash as that of {same_hash!r}; rename one of the two"
                 raise self._origin.error(("keyspaces", name), problem)
             keyspaces[name] = Keyspace(
                 name=name,
                 mode=section.mode,
                 n=n,
-                r=section.r or min(_DEFAULT_QUORUM, asked),
-                w=section.w or min(_DEFAULT_QUORUM, asked),
+                r=section.r or min(_DEFAULT_QUORUM, total),
+                w=section.w or min(_DEFAULT_QUORUM, total),
                 availability=section.availability,
                 conflicts=section.conflicts,
                 placement=section.placement,

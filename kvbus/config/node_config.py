@@ -112,7 +112,7 @@ class NodeConfig:
         """
         founders, keyspaces = self.founders or self.members, self.configured or self.keyspaces
         replicas = self.founding_replicas or self.replicas
-        agreed = {
+        shared = {
             "members": sorted(
                 [m.name, m.client, m.peer, m.gossip, m.dc, m.rack, m.weight, *["witness"] * m.witness] for m in founders
             ),
@@ -125,7 +125,7 @@ class NodeConfig:
             **({"raft_groups": self.raft_groups} if self.raft_groups else {}),
             **({"copysets": True} if self.copysets else {}),
         }
-        return sha256(json.dumps(agreed, sort_keys=True).encode()).hexdigest()
+        return sha256(json.dumps(shared, sort_keys=True).encode()).hexdigest()
 
     def effective(self) -> dict[str, object]:
         """Return the configuration in the file's own sections and keys, defaults filled in."""
@@ -153,12 +153,12 @@ class NodeConfig:
             },
             "keyspaces": {
                 name: {
-                    "mode": space.mode,
-                    "placement": space.placement,
-                    "typed": space.typed,
-                    **{key: getattr(space, key) for key in mode_capabilities(space.mode).settings},
+                    "mode": keyspace.mode,
+                    "placement": keyspace.placement,
+                    "typed": keyspace.typed,
+                    **{key: getattr(keyspace, key) for key in mode_capabilities(keyspace.mode).settings},
                 }
-                for name, space in self.keyspaces.items()
+                for name, keyspace in self.keyspaces.items()
             },
             "durability": {"sync": self.storage.sync, "interval_ms": self.storage.interval_ms},
             "storage": {
@@ -183,10 +183,10 @@ class NodeConfig:
 
 def replication_factor(replicas: int | Mapping[str, int], members: Sequence[Member]) -> int:
     """Return the effective replication factor. A member holds at most one replica of each key."""
-    holders = [member for member in members if not member.witness]
+    data_members = [member for member in members if not member.witness]
     if isinstance(replicas, int):
-        return min(replicas, len(holders))
-    return sum(min(count, sum(member.dc == dc for member in holders)) for dc, count in replicas.items())
+        return min(replicas, len(data_members))
+    return sum(min(count, sum(member.dc == dc for member in data_members)) for dc, count in replicas.items())
 
 
 def _entry(member: Member) -> dict[str, object]:

@@ -30,12 +30,12 @@ Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_.-]{1,64}$")]
 _Replicas = Annotated[int, Field(ge=1, le=255)]
 Replicas = Annotated[
     Annotated[_Replicas, Tag("number")] | Annotated[dict[Name, _Replicas], Tag("table")],
-    Discriminator(lambda given: "table" if isinstance(given, dict) else "number"),
+    Discriminator(lambda value: "table" if isinstance(value, dict) else "number"),
 ]
 Level = Literal["one", "quorum", "all", "local_one", "local_quorum", "each_quorum"]
 Quorum = Annotated[
     Annotated[_Replicas, Tag("number")] | Annotated[Level, Tag("level")],
-    Discriminator(lambda given: "level" if isinstance(given, str) else "number"),
+    Discriminator(lambda value: "level" if isinstance(value, str) else "number"),
 ]
 Weight = Annotated[float, Field(gt=0, allow_inf_nan=False)]
 Size = Annotated[ByteSize, Field(ge=1 << 20, le=1 << 50)]
@@ -330,7 +330,7 @@ def _first_problem(error: ValidationError, origin: Origin) -> ConfigError:
     )
 
 
-def _problem(kind: str, message: str, location: Location, given: object) -> str:
+def _problem(kind: str, message: str, location: Location, value: object) -> str:
     name = str(location[-1])
     if kind == "extra_forbidden":
         known = list(_section_at(location[:-1]).model_fields)
@@ -338,15 +338,15 @@ def _problem(kind: str, message: str, location: Location, given: object) -> str:
         fix = f"did you mean {close[0]}?" if close else f"known here: {', '.join(known)}"
         return f"unknown {'section' if len(location) == 1 else 'key'} {name}; {fix}"
     if kind == "string_pattern_mismatch":
-        return f"{given!r} is not a valid name; use 1 to 64 of A-Z a-z 0-9 _ . -"
+        return f"{value!r} is not a valid name; use 1 to 64 of A-Z a-z 0-9 _ . -"
     if kind == "model_type":
-        return f"{given!r} is wrong: it should be a table of settings"
+        return f"{value!r} is wrong: it should be a table of settings"
     if kind == "byte_size":
-        return f"{given!r} is not a valid size; write a number and a unit, such as 256MiB"
+        return f"{value!r} is not a valid size; write a number and a unit, such as 256MiB"
     if kind == "literal_error" and name in ("r", "w"):
         message = message.replace(" be ", " be a number, written without quotes, or ", 1)
     reason = message.removeprefix("Input").removeprefix("String").removeprefix("Value error,")
-    return f"{given!r} is wrong: it {reason.lstrip()}"
+    return f"{value!r} is wrong: it {reason.lstrip()}"
 
 
 def _section_at(location: Location) -> type[BaseModel]:

@@ -14,7 +14,7 @@ from kvbus.core.topology import Topology
 from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.plugins import mode_capabilities
 
-_PURPOSES = ("client", "peer", "gossip")
+_PORTS = ("client", "peer", "gossip")
 
 
 def config_warnings(config: NodeConfig) -> list[str]:
@@ -32,18 +32,18 @@ def config_warnings(config: NodeConfig) -> list[str]:
 def address_warnings(config: NodeConfig) -> list[str]:
     """Warn if this node's listen addresses differ from its advertised addresses in ``initial_members``."""
     me = next(member for member in config.members if member.name == config.name)
-    pairs = [(key, str(getattr(config.listen, key)), str(getattr(me, key))) for key in _PURPOSES]
+    pairs = [(key, str(getattr(config.listen, key)), str(getattr(me, key))) for key in _PORTS]
     return [
-        f"{me.name} listens at [listen] {key} = {listens!r}, but initial_members advertises {advertised!r}; "
+        f"{me.name} listens at [listen] {key} = {bound!r}, but initial_members advertises {advertised!r}; "
         "make them equal, unless that address is forwarded to this node"
-        for key, listens, advertised in pairs
-        if not is_wildcard(advertised) and _differ(listens, advertised)
+        for key, bound, advertised in pairs
+        if not is_wildcard(advertised) and _differ(bound, advertised)
     ]
 
 
 def _unusable_addresses(config: NodeConfig) -> list[str]:
     """Warn about wildcard addresses in ``initial_members``. They are harmless in a single-node cluster."""
-    addresses = [(member.name, key, str(getattr(member, key))) for member in config.members for key in _PURPOSES]
+    addresses = [(member.name, key, str(getattr(member, key))) for member in config.members for key in _PORTS]
     return [
         f"initial_members advertises the wildcard address {address!r} for {name}'s {key} port; "
         "use an address that other nodes can reach"
@@ -52,15 +52,15 @@ def _unusable_addresses(config: NodeConfig) -> list[str]:
     ]
 
 
-def _differ(listens: str, advertised: str) -> bool:
-    """Return whether traffic to the address ``advertised`` needs forwarding to reach ``listens``.
+def _differ(bound: str, advertised: str) -> bool:
+    """Return whether traffic to the address ``advertised`` needs forwarding to reach ``bound``.
 
     Host names are not resolved.
     """
-    (host, _, port), (told_host, _, told_port) = (each.rpartition(":") for each in (listens, advertised))
-    if port != told_port:
+    (host, _, port), (advertised_host, _, advertised_port) = (each.rpartition(":") for each in (bound, advertised))
+    if port != advertised_port:
         return True
-    return not is_wildcard(listens) and _is_numeric(host) and _is_numeric(told_host) and host != told_host
+    return not is_wildcard(bound) and _is_numeric(host) and _is_numeric(advertised_host) and host != advertised_host
 
 
 def _is_numeric(host: str) -> bool:
@@ -72,13 +72,13 @@ def _is_numeric(host: str) -> bool:
 
 
 def _replicas(config: NodeConfig) -> list[str]:
-    asked = total_replicas(config.replicas)
-    there, members = replication_factor(config.replicas, config.members), len(config.members)
+    configured = total_replicas(config.replicas)
+    effective, members = replication_factor(config.replicas, config.members), len(config.members)
     # Most users start with a single node, which should not warn about the default replication factor.
-    if there == asked or (members == 1 and config.replicas == ClusterSection().replicas):
+    if effective == configured or (members == 1 and config.replicas == ClusterSection().replicas):
         return []
     return [
-        f"[cluster] replicas asks for {asked} replicas of each key, but the members can hold only {there}; "
+        f"[cluster] replicas asks for {configured} replicas of each key, but the members can hold only {effective}; "
         "add members, or lower the replication factor"
     ]
 
@@ -108,17 +108,18 @@ def _empty_data_centres(config: NodeConfig) -> list[str]:
 
 def _critical_data_centres(config: NodeConfig) -> list[str]:
     """Warn about data centres whose loss would leave CP keyspaces without a majority."""
-    named = sorted(
+    cp_keyspaces = sorted(
         name for name, keyspace in config.keyspaces.items() if mode_capabilities(keyspace.mode).uses_raft_groups
     )
-    if isinstance(config.replicas, int) or len(config.replicas) == 1 or config.join or not named:
+    if isinstance(config.replicas, int) or len(config.replicas) == 1 or config.join or not cp_keyspaces:
         return []
     votes = Counter(config.replicas) + Counter(member.dc for member in config.members if member.witness)
-    needed = critical_dcs(votes)
-    if not needed:
+    critical = critical_dcs(votes)
+    if not critical:
         return []
-    way_out = "" if len(votes) > 2 else "; a member with witness = true in a third data centre can break the tie"
+    advice = "" if len(votes) > 2 else "; a member with witness = true in a third data centre can break the tie"
     return [
-        f"without {' or without '.join(needed)} no majority is left for the CP keyspace{'s' * (len(named) > 1)} "
-        f"{', '.join(named)}: reads and writes there are rejected until the data centre recovers{way_out}"
+        f"without {' or without '.join(critical)} no majority is left for the "
+        f"CP keyspace{'s' * (len(cp_keyspaces) > 1)} {', '.join(cp_keyspaces)}: "
+        f"reads and writes there are rejected until the data centre recovers{advice}"
     ]

@@ -22,16 +22,16 @@ class CpuYield:
     quarter of its time yielding, measured from the first call.
     """
 
-    __slots__ = ("_begun", "_given")
+    __slots__ = ("_first_call_at", "_yielded_seconds")
 
     def __init__(self) -> None:
-        self._begun = self._given = 0.0
+        self._first_call_at = self._yielded_seconds = 0.0
 
     def __call__(self) -> None:
         """Yield the CPU, unless this job has used up its budget for yielding."""
-        begun = perf_counter()
-        if not self._begun:
-            self._begun = begun
-        if self._given * _YIELD_BUDGET_DIVISOR <= begun - self._begun:
+        started_at = perf_counter()
+        if not self._first_call_at:
+            self._first_call_at = started_at
+        if self._yielded_seconds * _YIELD_BUDGET_DIVISOR <= started_at - self._first_call_at:
             _yield()
-            self._given += perf_counter() - begun
+            self._yielded_seconds += perf_counter() - started_at

@@ -23,8 +23,8 @@ from kvbus.runtime.disk.sync_thread import SyncThread
 from kvbus.runtime.memory import process_reclaimer
 from kvbus.runtime.transport.zmq_transport import ZmqTransport
 
-_WATCH_SECONDS = 0.1
-_IDLE_WATCH_SECONDS, _IDLE_AFTER_SECONDS = 1.0, 2.0
+_POLL_SECONDS = 0.1
+_IDLE_POLL_SECONDS, _IDLE_AFTER_SECONDS = 1.0, 2.0
 _TURN_SECONDS = 0.01
 _TIMER_SECONDS = 0.001
 """Seconds added to each timer's delay.
@@ -55,7 +55,7 @@ class Driver:
         self._transport = transport
         self._engine = engine
         self._syncer = SyncThread()
-        self._commits = GroupCommit(engine, node.modes, self._syncer)
+        self._group_commit = GroupCommit(engine, node.modes, self._syncer)
         self._trace = trace
         self._fatal = fatal
         self._loop = asyncio.get_running_loop()
@@ -97,7 +97,7 @@ class Driver:
                 handle.cancel()
         self._loop.remove_reader(self._syncer.descriptor)
         try:
-            self._commits.close()
+            self._group_commit.close()
         except OSError as error:
             self._fatal(error)
         self._syncer.close()
@@ -122,13 +122,13 @@ class Driver:
         if self._stopped or self._turn_scheduled:
             return
         now = monotonic()
-        turn_ends = now + _TURN_SECONDS
+        turn_deadline = now + _TURN_SECONDS
         try:
-            while now < turn_ends:
+            while now < turn_deadline:
                 tick = Tick(now, int(time() * 1000))
                 self._transport.receive(tick)
                 if tick:
-                    self._step(tick, turn_ends)
+                    self._step(tick, turn_deadline)
                 elif not self._transport.has_pending_input:
                     return
                 now = monotonic()
@@ -148,43 +148,43 @@ class Driver:
         self._turn_scheduled = False
         self._turn()
 
-    def _step(self, tick: Tick, turn_ends: float = 0.0) -> None:
+    def _step(self, tick: Tick, turn_deadline: float = 0.0) -> None:
         """Step the node, and start the commit that the node requests. If the commit finishes quickly, step again.
 
-        ``turn_ends`` is a monotonic time. Before that time, input that arrives during a commit is added to the next
+        ``turn_deadline`` is a monotonic time. Before that time, input that arrives during a commit is added to the next
         step.
         """
         self._turns += 1
-        commits = self._commits
+        group_commit = self._group_commit
         while True:
-            if reason := commits.report(tick):
+            if reason := group_commit.report(tick):
                 self._trace("read_only", {"reason": reason})
             out = Effects()
             self._node.step(tick, out)
             self._perform(out)
-            if out.commit and commits.must_block:
-                commits.commit()
+            if out.commit and group_commit.must_block:
+                group_commit.commit()
             elif out.commit or tick.persisted is not None:
-                commits.begin(is_requested=out.commit)
+                group_commit.begin(is_requested=out.commit)
             else:
                 return
             if out.commit:
                 self._throttle_seconds = self._engine.rest_seconds
-            if not (commits.has_result() or self._syncer.wait_briefly()):
+            if not (group_commit.has_result() or self._syncer.wait_briefly()):
                 return
             tick = Tick(monotonic(), int(time() * 1000))
-            if tick.now < turn_ends and not self._throttle_seconds:
+            if tick.now < turn_deadline and not self._throttle_seconds:
                 self._transport.receive(tick)
 
     def _on_sync_end(self) -> None:
         """Report a finished fsync to the node, unless a step has already done so."""
         self._syncer.clear_signal()
         try:
-            if not self._commits.has_result():
+            if not self._group_commit.has_result():
                 # A maintenance job may already have consumed the fsync's result. Batches that were queued during that
                 # fsync still need a commit, so start one.
-                self._commits.begin(is_requested=False)
-                if not self._commits.has_result():
+                self._group_commit.begin(is_requested=False)
+                if not self._group_commit.has_result():
                     return
             self._step(Tick(monotonic(), int(time() * 1000)))
         except Exception as error:
@@ -243,7 +243,7 @@ class Driver:
         if self._stopped:
             return
         self._note_work()
-        if self._transport.watch(monotonic()):
+        if self._transport.poll(monotonic()):
             self._turn()
 
     def _note_work(self) -> None:
@@ -262,7 +262,7 @@ class Driver:
             return
         now, self._is_idle = monotonic(), False
         self._sync_when_due()
-        self._transport.watch(now)
+        self._transport.poll(now)
         self._turn()
         self._reclaimer.poll(now, self._turns)
         if self._had_work or not self._transport.is_settled():
@@ -271,8 +271,8 @@ class Driver:
         self._schedule_poll(now)
 
     def _schedule_poll(self, now: float) -> None:
-        planned = next_period(now, _IDLE_WATCH_SECONDS if self._is_idle else _WATCH_SECONDS)
-        self._poll_timer = self._loop.call_later(planned - monotonic(), self._on_poll_timer, planned)
+        due_at = next_period(now, _IDLE_POLL_SECONDS if self._is_idle else _POLL_SECONDS)
+        self._poll_timer = self._loop.call_later(due_at - monotonic(), self._on_poll_timer, due_at)
 
     def _sync_when_due(self) -> None:
         """Let the engine fsync earlier writes if their fsync is due.
@@ -281,10 +281,10 @@ class Driver:
         write arrives.
         """
         try:
-            self._commits.poll()
+            self._group_commit.poll()
         except Exception as error:
             self._fatal(error)
 
-    def _on_poll_timer(self, planned: float) -> None:
-        self.lag_seconds = max(0.0, monotonic() - planned)
+    def _on_poll_timer(self, due_at: float) -> None:
+        self.lag_seconds = max(0.0, monotonic() - due_at)
         self._periodic_poll()

@@ -16,7 +16,7 @@ from kvbus.core.membership.features import FEATURES, mode_features
 from kvbus.core.topology.document import Document, decode_document
 from kvbus.errors import ClientError, ConfigError, error_from_map
 from kvbus.plugins import installed_modes
-from kvbus.runtime.transport.authentication import Keys
+from kvbus.runtime.transport.authentication import ClusterKeys
 from kvbus.runtime.transport.sockets import Log, SocketSettings, open_context, open_socket
 from kvbus.wire.cbor import CborError, decode_map, dumps
 
@@ -48,7 +48,7 @@ def join_cluster(
         "features": [*FEATURES, *mode_features(installed_modes())],
     }  # fmt: skip
     logged_at = dict[str, float]()
-    keys = Keys(Path(config.keys)) if config.keys else None
+    keys = ClusterKeys(Path(config.keys)) if config.keys else None
     attempt = 0
     while True:
         for address in members:
@@ -69,18 +69,22 @@ def join_cluster(
         attempt += 1
 
 
-def _request_join(address: str, request: dict[str, object], keys: Keys | None, attempt: int) -> dict[str, object]:
+def _request_join(
+    address: str, request: dict[str, object], keys: ClusterKeys | None, attempt: int
+) -> dict[str, object]:
     """Send ``admin.join``, and repeat it without ``features`` if the member is too old to know that field."""
     try:
-        return ask(address, dumps(request), keys, attempt, _JOIN_TIMEOUT_SECONDS)
+        return request_member(address, dumps(request), keys, attempt, _JOIN_TIMEOUT_SECONDS)
     except ClientError as error:
         if not _NO_FEATURES_FIELD.search(str(error)):
             raise
     older = {name: value for name, value in request.items() if name != "features"}
-    return ask(address, dumps(older), keys, attempt, _JOIN_TIMEOUT_SECONDS)
+    return request_member(address, dumps(older), keys, attempt, _JOIN_TIMEOUT_SECONDS)
 
 
-def ask(address: str, request: bytes, keys: Keys | None, attempt: int, timeout_seconds: float) -> dict[str, object]:
+def request_member(
+    address: str, request: bytes, keys: ClusterKeys | None, attempt: int, timeout_seconds: float
+) -> dict[str, object]:
     """Send one request to a member and return its reply.
 
     Raises:

@@ -21,17 +21,17 @@ def configure_logs(node: str, file: str | None = None) -> None:
         file: The file that standard error is redirected to, if that file should be rotated.
     """
     detach_standard_error(file)
-    described: list[structlog.typing.Processor] = [
+    processors: list[structlog.typing.Processor] = [
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso"),
         structlog.processors.format_exc_info,
     ]
 
-    def name_node(logger: object, method: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
+    def add_node_name(logger: object, method: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
         return {"node": node, **event}
 
     structlog.configure(
-        processors=[name_node, *described, _render],
+        processors=[add_node_name, *processors, _render],
         logger_factory=structlog.WriteLoggerFactory(sys.stderr),
         cache_logger_on_first_use=True,
     )
@@ -39,7 +39,7 @@ def configure_logs(node: str, file: str | None = None) -> None:
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
             processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, _render],
-            foreign_pre_chain=[name_node, structlog.stdlib.add_logger_name, *described],
+            foreign_pre_chain=[add_node_name, structlog.stdlib.add_logger_name, *processors],
         )
     )
     logging.basicConfig(level=logging.INFO, handlers=[handler])

@@ -35,9 +35,9 @@ class Reclaimer:
     tries once per minute.
     """
 
-    def __init__(self, resident_bytes: Callable[[], int], give_back: Callable[[], object]) -> None:
+    def __init__(self, resident_bytes: Callable[[], int], release: Callable[[], object]) -> None:
         self._resident_bytes = resident_bytes
-        self._release = give_back
+        self._release = release
         self._lowest_resident = inf
         self._resident_after_release = 0
         self._checked_at = self._eager_until = self._retry_at = 0.0

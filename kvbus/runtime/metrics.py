@@ -28,10 +28,10 @@ class NodeCollector(Collector):
     """Converts one node's counters into metric families, with the prefix ``kvbus_`` and in base units."""
 
     def __init__(
-        self, node: Node, world: Gauges, clock: Callable[[], float], refused: Callable[[], Refused] = dict
+        self, node: Node, runtime_stats: Gauges, clock: Callable[[], float], refused: Callable[[], Refused] = dict
     ) -> None:
         self._node = node
-        self._runtime_stats = world
+        self._runtime_stats = runtime_stats
         self._refused = refused
         self._clock = clock
 
@@ -84,7 +84,7 @@ class NodeCollector(Collector):
             for each in ("up", "silent", "down"):
                 members.add_metric([node.topology.members[index].name, each], float(each == state))
         yield members
-        thought = GaugeMetricFamily(
+        gossip_status = GaugeMetricFamily(
             "kvbus_gossip_status",
             "Gossip status of each member: 1 for the current status label (up, suspect or down).",
             labels=["member", "status"],
@@ -93,8 +93,8 @@ class NodeCollector(Collector):
             if index not in living:
                 continue
             for each in ("up", "suspect", "down"):
-                thought.add_metric([node.topology.members[index].name, each], float(each == verdict.status))
-        yield thought
+                gossip_status.add_metric([node.topology.members[index].name, each], float(each == verdict.status))
+        yield gossip_status
         yield CounterMetricFamily(
             "kvbus_gossip_rounds", "Gossip rounds that this node has run.", value=node.gossip.rounds_total
         )
@@ -203,13 +203,13 @@ def _raft(status: Mapping[str, int]) -> Iterable[Metric]:
 
 def _group_leader_metric(topology: Topology, me: NodeIndex, leaders: Mapping[int, NodeIndex]) -> Metric:
     """Report each Raft group separately, so that a query across its members can detect a leaderless group."""
-    led = GaugeMetricFamily(
+    has_leader = GaugeMetricFamily(
         "kvbus_raft_group_has_leader", "Whether this member of a Raft group knows its leader.", labels=["group"]
     )
     for group in dict.fromkeys(topology.raft_group_of):
         if me in topology.raft_voters[group]:
-            led.add_metric([str(group)], float(group in leaders))
-    return led
+            has_leader.add_metric([str(group)], float(group in leaders))
+    return has_leader
 
 
 def _resources(used: Mapping[str, int]) -> Iterable[Metric]:

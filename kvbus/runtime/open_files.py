@@ -14,10 +14,10 @@ _MIN_READ_FILES, _MAX_READ_FILES = 8, 1 << 15
 
 def max_read_files() -> int:
     """Return how many files may be open for reading while leaving descriptors for sockets, logs and other uses."""
-    allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if allowed < 0:
+    soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft_limit < 0:
         return _MAX_READ_FILES
-    return min(max((allowed - _OTHER_FILES) // 2, _MIN_READ_FILES), _MAX_READ_FILES)
+    return min(max((soft_limit - _OTHER_FILES) // 2, _MIN_READ_FILES), _MAX_READ_FILES)
 
 
 def raise_open_files_limit() -> None:
@@ -26,13 +26,13 @@ def raise_open_files_limit() -> None:
     Raises:
         ConfigError: The limit is so low that ZeroMQ would abort the process.
     """
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     # macOS reports the hard limit as unlimited but rejects that value.
     with suppress(ValueError, OSError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if 0 <= allowed < MIN_OPEN_FILES:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if 0 <= soft_limit < MIN_OPEN_FILES:
         raise ConfigError(
-            f"a node may have only {allowed} files open, too few for its sockets and tables; allow at least "
+            f"a node may have only {soft_limit} files open, too few for its sockets and tables; allow at least "
             f"{MIN_OPEN_FILES}, preferably 4096 (ulimit -n, LimitNOFILE)"
         )

@@ -22,7 +22,7 @@ from kvbus.system.child_process import exit_with_parent
 
 _STDERR = 2
 _NICE = 5
-_YOUNG_OBJECTS = 50_000
+_GC_THRESHOLD = 50_000
 
 
 def init_worker_process() -> None:
@@ -33,7 +33,7 @@ def init_worker_process() -> None:
     # Jobs create many objects but no reference cycles. With the default threshold, garbage collection takes a sixth of
     # a job's time.
     gc.freeze()
-    gc.set_threshold(_YOUNG_OBJECTS)
+    gc.set_threshold(_GC_THRESHOLD)
 
 
 def run_off_disk_cpus(folder: str, job: Callable[[Argument], Result], argument: Argument) -> Result:
@@ -50,14 +50,14 @@ def _silence_tracker() -> None:
     """
     if sys.stderr is None:
         return
-    with Path(os.devnull).open("wb") as nowhere:
-        own = os.dup(_STDERR)
+    with Path(os.devnull).open("wb") as devnull:
+        saved_stderr = os.dup(_STDERR)
         try:
-            os.dup2(nowhere.fileno(), _STDERR)
+            os.dup2(devnull.fileno(), _STDERR)
             resource_tracker.ensure_running()
         finally:
-            os.dup2(own, _STDERR)
-            os.close(own)
+            os.dup2(saved_stderr, _STDERR)
+            os.close(saved_stderr)
 
 
 class ProcessWorker:

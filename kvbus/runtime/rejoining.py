@@ -18,8 +18,8 @@ from kvbus.errors import ClientError
 from kvbus.node.identity import IdentityFile, NodeIdentity
 from kvbus.node.topology_file import TopologyFile
 from kvbus.runtime.disk.os_disk import OsDisk
-from kvbus.runtime.joining import ask
-from kvbus.runtime.transport.authentication import Keys
+from kvbus.runtime.joining import request_member
+from kvbus.runtime.transport.authentication import ClusterKeys
 from kvbus.runtime.transport.sockets import Log
 from kvbus.wire.cbor import dumps
 
@@ -28,7 +28,7 @@ _MARKER = "DISCARDING"
 
 If the node crashes meanwhile, it finds this file at its next start and finishes emptying the directory.
 """
-_KEPT = (_MARKER, "LOCK", "lost+found")
+_PRESERVED = (_MARKER, "LOCK", "lost+found")
 _TIMEOUT_SECONDS = 2.0
 
 
@@ -47,7 +47,7 @@ def discard_former_member(disk: OsDisk, config: NodeConfig, log: Log) -> None:
     Path(disk.root, "node.json").unlink(missing_ok=True)
     disk.sync_folder()
     for path in Path(disk.root).iterdir():
-        if path.name in _KEPT:
+        if path.name in _PRESERVED:
             continue
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)
@@ -79,10 +79,10 @@ def _current_nodes(config: NodeConfig, log: Log) -> Sequence[Mapping[str, object
     A node's position in the result is its short id, the permanent number of a member. The result is empty if no member
     responds.
     """
-    keys = Keys(Path(config.keys)) if config.keys else None
+    keys = ClusterKeys(Path(config.keys)) if config.keys else None
     for attempt, address in enumerate(config.join):
         try:
-            reply = ask(address, dumps({"id": 1, "op": "topology"}), keys, attempt, _TIMEOUT_SECONDS)
+            reply = request_member(address, dumps({"id": 1, "op": "topology"}), keys, attempt, _TIMEOUT_SECONDS)
         except ClientError as error:
             log("membership_not_checked", {"asked": address, "reason": str(error)})
         else:
@@ -96,5 +96,5 @@ def _is_same_cluster(identity: NodeIdentity, nodes: Sequence[Mapping[str, object
     Comparing cluster names is not enough, because two clusters may have the same name. The result is also True if the
     directory has recorded no peer, because such a directory holds no data.
     """
-    met = {known.node_id for known in identity.known.values()}
-    return not met or any(node.get("node_id") in met for node in nodes)
+    known_ids = {known.node_id for known in identity.known.values()}
+    return not known_ids or any(node.get("node_id") in known_ids for node in nodes)

@@ -11,9 +11,9 @@ def resources(data_dir: str) -> dict[str, int]:
 
     The units keep both values below 2^32, because JavaScript clients decode larger integers to a different type.
     """
-    found = {"loop_busy_ms_total": thread_time_ns() // 1_000_000}
+    usage = {"loop_busy_ms_total": thread_time_ns() // 1_000_000}
     try:
         disk = os.statvfs(data_dir)
     except OSError:
-        return found
-    return found | {"disk_free_mib": disk.f_bavail * disk.f_frsize >> 20}
+        return usage
+    return usage | {"disk_free_mib": disk.f_bavail * disk.f_frsize >> 20}

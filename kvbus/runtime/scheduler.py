@@ -85,22 +85,22 @@ class Scheduler:
         self._scheduler.add_listener(self._on_job_error, EVENT_JOB_ERROR)
         self._scheduler.add_listener(self._count_missed, EVENT_JOB_SUBMITTED)
         self._is_stopped = False
-        self._every: dict[str, timedelta] = {}
+        self._intervals: dict[str, timedelta] = {}
         now = clock()
         # Align the jobs to whole seconds. The node wakes up at those times anyway, so the jobs cause no extra wake-ups.
-        self._begun = self._time.now() - timedelta(seconds=now % 1)
+        self._origin = self._time.now() - timedelta(seconds=now % 1)
         for job in jobs:
             self.add(job)
 
     def add(self, job: Job) -> None:
-        every = self._every[job.name] = timedelta(seconds=job.every_seconds)
-        past = max(0, (self._time.now() - self._begun) // every)
+        interval = self._intervals[job.name] = timedelta(seconds=job.every_seconds)
+        elapsed_runs = max(0, (self._time.now() - self._origin) // interval)
         self._scheduler.add_job(
             _on_loop(job.run),
             Every(job.every_seconds),
             id=job.name,
             name=job.name,
-            next_run_time=self._begun + (past + 1) * every,
+            next_run_time=self._origin + (elapsed_runs + 1) * interval,
         )
 
     def start(self) -> None:
@@ -127,7 +127,7 @@ class Scheduler:
     def _count_missed(self, event: Any) -> None:
         """Count missed runs. APScheduler coalesces them into one late run and does not report them as missed."""
         late = self._time.now() - event.scheduled_run_times[-1]
-        self.missed_total += late // self._every[event.job_id]
+        self.missed_total += late // self._intervals[event.job_id]
 
 
 def _on_loop(run: Callable[[], object]) -> Callable[[], Awaitable[None]]:

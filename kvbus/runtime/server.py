@@ -38,7 +38,7 @@ from kvbus.runtime.rejoining import discard_former_member
 from kvbus.runtime.resources import resources
 from kvbus.runtime.scheduler import Scheduler
 from kvbus.runtime.systemd import notify_ready
-from kvbus.runtime.transport.authentication import Keys
+from kvbus.runtime.transport.authentication import ClusterKeys
 from kvbus.runtime.transport.sockets import check_addresses
 from kvbus.runtime.transport.zmq_transport import Addresses, ClientSide, NetworkSettings, PeerSide, ZmqTransport
 from kvbus.system.shell_quoting import shell_word
@@ -50,7 +50,7 @@ _DRAIN_STEP_SECONDS = 0.01
 _LAST_REQUESTS_SECONDS = 0.1
 # Each step of the node creates and frees a few thousand objects without reference cycles. The default threshold of 700
 # would trigger a useless garbage collection in every step.
-_YOUNG_OBJECTS = 50_000
+_GC_THRESHOLD = 50_000
 
 logger = structlog.get_logger(__name__)
 
@@ -97,11 +97,11 @@ class Server:
         self._metrics = Metrics(partial(resources, config.data_dir))
         self._disk = OsDisk(config.data_dir)
         if config.rejoin:
-            discard_former_member(self._disk, config, self._event)
+            discard_former_member(self._disk, config, self._log_event)
         self._directory = DataDirectory(
             self._disk,
             config,
-            self._event,
+            self._log_event,
             wall_ms=int(time() * 1000),
             wait=sleep,
             join=self._join,
@@ -114,13 +114,13 @@ class Server:
     def _join(self, members: Sequence[str], voter: str) -> tuple[Document, str]:
         """Join the cluster, after checking that this node can bind the ports that it needs as a member."""
         self._listen().close()
-        return join_cluster(self._config, self._event, members, voter)
+        return join_cluster(self._config, self._log_event, members, voter)
 
     def _listen(self) -> socket:
         """Check that all ports are free, and return the bound HTTP socket."""
         listen, keys = self._config.listen, self._config.keys
-        guards = [Keys(Path(keys)).guard] if keys else []
-        check_addresses({"client": listen.client, "peer": listen.peer, "gossip": listen.gossip}, *guards)
+        configurators = [ClusterKeys(Path(keys)).configure_server] if keys else []
+        check_addresses({"client": listen.client, "peer": listen.peer, "gossip": listen.gossip}, *configurators)
         return listen_http(listen.http)
 
     async def run(self) -> int:
@@ -149,36 +149,36 @@ class Server:
             save=directory.save_topology,
         )
         node, transport = assembly.node, self._open_transport(assembly, listen)
-        driver = Driver(node, transport, engine, trace=self._event, fatal=self._fatal)
+        driver = Driver(node, transport, engine, trace=self._log_event, fatal=self._fatal)
         step_jobs = [
             Job(name=name, every_seconds=every, run=partial(driver.run_job, name))
             for name, every in assembly.step_jobs.items()
         ]
         watch = Job(name="watch_directory", every_seconds=_WATCH_SECONDS, run=self._watch_directory)
-        scheduler = Scheduler([*assembly.jobs, *step_jobs, watch], self._event)
+        scheduler = Scheduler([*assembly.jobs, *step_jobs, watch], self._log_event)
         driver.on_new_job = lambda name, every: scheduler.add(
             Job(name=name, every_seconds=every, run=partial(driver.run_job, name))
         )
         engine.when_full(lambda: scheduler.run_now(FLUSH_JOB))
 
-        def world() -> dict[str, float]:
+        def runtime_stats() -> dict[str, float]:
             counters: dict[str, float] = dict(transport.counters())
             counters["loop_lag_seconds"] = driver.lag_seconds
             counters["job_errors_total"] = scheduler.errors_total
             counters["jobs_missed_total"] = scheduler.missed_total
             return counters
 
-        registry = registry_for(NodeCollector(node, world, monotonic, transport.refused_connections))
+        registry = registry_for(NodeCollector(node, runtime_stats, monotonic, transport.refused_connections))
         ready = partial(_readiness, config, node, transport)
         http = HttpServer(http_app(registry, ready, node=config.name, cluster=config.cluster))
         serving = asyncio.create_task(http.serve(sockets=[listener]))
         self._watch_signals()
         gc.collect()
         gc.freeze()
-        gc.set_threshold(_YOUNG_OBJECTS)
+        gc.set_threshold(_GC_THRESHOLD)
         driver.start()
         scheduler.start()
-        self._event("serving", {"client": listen.client, "incarnation": directory.identity.incarnation})
+        self._log_event("serving", {"client": listen.client, "incarnation": directory.identity.incarnation})
         notify_ready()
         await self._stop.wait()
         await self._drain(node, driver, transport)
@@ -204,18 +204,18 @@ class Server:
                 me=assembly.node.identity.me,
                 topology=directory.topology,
                 handshake=handshake,
-                on_known=lambda: directory.remember_peers(handshake),
+                remember_peers=lambda: directory.remember_peers(handshake),
             ),
             metrics=self._metrics,
-            log=self._event,
+            log=self._log_event,
         )
 
     def _check_modes(self, engine: Engine) -> None:
         """Check that each keyspace still has the mode (AP or CP) in which its data was written."""
-        spaces, partitions = self._config.keyspaces, self._config.partitions
-        modes = {name: keyspace.mode for name, keyspace in spaces.items()}
+        keyspaces, partitions = self._config.keyspaces, self._config.partitions
+        modes = {name: keyspace.mode for name, keyspace in keyspaces.items()}
         has_data = partial(has_keys, engine, partitions=partitions)
-        self._directory.record_modes(modes, lambda name: has_data(spaces[name]))
+        self._directory.record_modes(modes, lambda name: has_data(keyspaces[name]))
 
     def _watch_directory(self) -> None:
         """Exit if the data directory was moved or deleted, because writes acknowledged from then on would be lost."""
@@ -229,7 +229,7 @@ class Server:
 
     async def _drain(self, node: Node, driver: Driver, transport: ZmqTransport) -> None:
         """Finish the requests in flight, up to a time limit. New requests are redirected to other nodes."""
-        self._event("stopping", {"pending": node.pending()})
+        self._log_event("stopping", {"pending": node.pending()})
         node.stopping = True
         driver.run_job(STOP_JOB)
         # Wait briefly, because requests that were sent just before the stop signal are still in transit and need a
@@ -245,9 +245,9 @@ class Server:
         """
         self._directory.shut_down(assembly)
         self._disk.close()
-        self._event("stopped", {})
+        self._log_event("stopped", {})
 
-    def _event(self, event: str, fields: dict[str, object]) -> None:
+    def _log_event(self, event: str, fields: dict[str, object]) -> None:
         if event in _WARNING_EVENTS:
             logger.warning(event, **fields)
         else:
@@ -264,16 +264,16 @@ class Server:
 
 async def _wait_until_idle(node: Node, transport: ZmqTransport, seconds: float) -> None:
     """Wait at most ``seconds`` for the node to have no request in flight and no unread input."""
-    give_up = monotonic() + seconds
-    while (node.pending() or transport.has_pending_input) and monotonic() < give_up:
+    deadline = monotonic() + seconds
+    while (node.pending() or transport.has_pending_input) and monotonic() < deadline:
         await asyncio.sleep(_DRAIN_STEP_SECONDS)
 
 
 def _readiness(config: NodeConfig, node: Node, transport: ZmqTransport) -> tuple[bool, dict[str, object]]:
     states = node.links.states(monotonic())
     names = {node.topology.members[index].name: states[index] for index in node.topology.state.living()}
-    standing = {name: reason for name, reason in transport.refusals().items() if names.get(name, "up") != "up"}
-    details: dict[str, object] = {"members": names, **({"refusals": standing} if standing else {})}
+    refusals = {name: reason for name, reason in transport.refusals().items() if names.get(name, "up") != "up"}
+    details: dict[str, object] = {"members": names, **({"refusals": refusals} if refusals else {})}
     if node.lacks_data():
         details["lacks_data"] = True
     if not_reached_by := transport.not_reached_by():

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
 _STDERR = 2
 _MAX_QUEUED_WRITES = 4096
-_LAST_WORDS_SECONDS = 1.0
-_MOST_FILE_BYTES = 8 << 20
+_DRAIN_SECONDS = 1.0
+_MAX_FILE_BYTES = 8 << 20
 
 
 def detach_standard_error(file: str | None = None) -> None:
@@ -47,7 +47,7 @@ class BackgroundWriter(RawIOBase):
         self._target = os.dup(descriptor)
         # Unlike other queues, SimpleQueue is reentrant. A put may be interrupted by another put, for example when a
         # destructor issues a warning.
-        self._waiting: SimpleQueue[bytes | Event] = SimpleQueue()
+        self._queue: SimpleQueue[bytes | Event] = SimpleQueue()
         Thread(target=self._write_loop, name="standard error", daemon=True).start()
 
     def writable(self) -> bool:
@@ -64,16 +64,16 @@ class BackgroundWriter(RawIOBase):
 
     def write(self, data: ReadableBuffer, /) -> int:
         """Queue ``data``, or drop it if the queue is full."""
-        taken = bytes(data)
-        if self._waiting.qsize() < _MAX_QUEUED_WRITES:
-            self._waiting.put(taken)
-        return len(taken)
+        item = bytes(data)
+        if self._queue.qsize() < _MAX_QUEUED_WRITES:
+            self._queue.put(item)
+        return len(item)
 
     def drain(self) -> None:
         """Wait up to one second for the queued data to be written."""
-        has_left = Event()
-        self._waiting.put(has_left)
-        has_left.wait(_LAST_WORDS_SECONDS)
+        drained = Event()
+        self._queue.put(drained)
+        drained.wait(_DRAIN_SECONDS)
 
     def close(self) -> None:
         """Close the stream after waiting briefly for the queued data to be written."""
@@ -82,31 +82,31 @@ class BackgroundWriter(RawIOBase):
         super().close()
 
     def _write_loop(self) -> None:
-        is_cut = False
+        is_mid_line = False
         while True:
-            taken = self._waiting.get()
-            if isinstance(taken, Event):
-                taken.set()
+            item = self._queue.get()
+            if isinstance(item, Event):
+                item.set()
                 continue
             # If the disk filled up in the middle of a line, start the next write on a new line.
-            data, written = b"\n" * is_cut + taken, 0
+            data, written = b"\n" * is_mid_line + item, 0
             with suppress(OSError):
                 while written < len(data):
                     written += os.write(self._target, data[written:])
-                if self._file is not None and os.fstat(self._target).st_size >= _MOST_FILE_BYTES:
+                if self._file is not None and os.fstat(self._target).st_size >= _MAX_FILE_BYTES:
                     self._rotate(self._file)
-            is_cut = written < len(data) and (is_cut or written > 0)
+            is_mid_line = written < len(data) and (is_mid_line or written > 0)
 
     def _rotate(self, file: str) -> None:
         """Rotate the log file. It is renamed rather than copied, because the disk may have no space for a copy."""
         if not os.path.samestat(os.stat(file), os.fstat(self._target)):
             # The directory was moved, so this path may now be another process's file.
             return
-        fresh = os.open(f"{file}.new", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
+        new_file = os.open(f"{file}.new", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
         try:
             os.replace(file, f"{file}.old")
             os.replace(f"{file}.new", file)
-            os.dup2(fresh, self._target, inheritable=False)
-            os.dup2(fresh, self._descriptor)
+            os.dup2(new_file, self._target, inheritable=False)
+            os.dup2(new_file, self._descriptor)
         finally:
-            os.close(fresh)
+            os.close(new_file)

@@ -17,7 +17,7 @@ import pytest
 
 from kvbus.errors import CorruptionError, KvbusError, WorkerDied
 from kvbus.ports.worker import Worker
-from kvbus.runtime.disk.interrupt_affinity import disk_processors
+from kvbus.runtime.disk.interrupt_affinity import disk_cpus
 from kvbus.runtime.process_worker import ProcessWorker
 from kvbus.sim.timeline import Timeline
 from kvbus.sim.worker import InlineWorker
@@ -134,7 +134,7 @@ def test_worker_process_avoids_the_cpu_that_serves_the_disk(tmp_path: Path) -> N
 
     asyncio.run(ask())
     allowed = os.sched_getaffinity(0)
-    assert found == [allowed - disk_processors(str(tmp_path)) or allowed]
+    assert found == [allowed - disk_cpus(str(tmp_path)) or allowed]
 
 
 def test_no_result_is_reported_after_close(bench: tuple[Worker, Pass]) -> None:

@@ -49,7 +49,7 @@ class Node:
     def turn(self) -> None:
         """Process the pending events."""
         tick = Tick(monotonic(), 0)
-        self.transport.watch(tick.now)
+        self.transport.poll(tick.now)
         self.gossip += self.transport.gossip()
         self.transport.receive(tick)
         for peer, is_up in tick.links:

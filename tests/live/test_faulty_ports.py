@@ -62,7 +62,7 @@ class End:
         """Process the pending events. The clock for link monitoring is ahead by ``ahead_seconds``."""
         now = monotonic()
         tick = Tick(now, 0)
-        self.transport.watch(now + self.ahead_seconds)
+        self.transport.poll(now + self.ahead_seconds)
         self.gossip += self.transport.gossip()
         self.transport.receive(tick)
         for peer, is_up in tick.links:

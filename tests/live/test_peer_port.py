@@ -24,7 +24,7 @@ def test_peer_bytes_per_tick_are_bounded_and_later_ticks_read_the_rest() -> None
         give_up = monotonic() + _PATIENCE_SECONDS
         while sum(sizes) < 40 and monotonic() < give_up:
             for transport in (sender, receiver):
-                transport.watch(monotonic())
+                transport.poll(monotonic())
             sender.receive(Tick(monotonic(), 0))
             while sent < 40 and sender.send_peer(NodeIndex(1), [b"\x10" + bytes(100 * _KIB)]):
                 sent += 1

@@ -40,7 +40,7 @@ class Port:
         socket.connect(self._address)
         # The node reads no request during the handshake.
         while not socket.poll(5, zmq.POLLOUT):
-            self.transport.watch(monotonic())
+            self.transport.poll(monotonic())
         return socket
 
     def receive(self):

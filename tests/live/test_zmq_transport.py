@@ -64,7 +64,7 @@ def _wait_for_subscriptions(transports: Mapping[str, ZmqTransport]) -> None:
 
 
 def _taken(transport: ZmqTransport) -> list[bytes]:
-    transport.watch(monotonic())
+    transport.poll(monotonic())
     return transport.gossip()
 
 
@@ -168,7 +168,7 @@ def test_node_reports_peers_that_never_connect_to_it() -> None:
         while not astray.not_reached_by():
             assert monotonic() < give_up
             for transport in (astray, found):
-                transport.watch(monotonic())
+                transport.poll(monotonic())
                 transport.receive(Tick(monotonic(), 0))
             sleep(0.01)
         assert (astray.not_reached_by(), found.not_reached_by()) == (["n2"], [])
@@ -190,7 +190,7 @@ def test_link_is_used_only_if_the_peer_is_in_the_same_cluster(cluster: str, is_u
             assert monotonic() < give_up
             if router.poll(10):
                 router.send_multipart([router.recv_multipart()[0], encode_welcome(other)])
-            transport.watch(monotonic())
+            transport.poll(monotonic())
             transport.receive(tick)
         assert (bool(tick.links), "'other'" in transport.refusals().get("n2", "")) == (is_up, not is_up)
     finally:
@@ -199,8 +199,8 @@ def test_link_is_used_only_if_the_peer_is_in_the_same_cluster(cluster: str, is_u
 
 
 def test_shed_and_invalid_requests_are_counted_separately(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvbus.runtime.transport.held_requests.ROOM_REQUESTS", 10)
-    monkeypatch.setattr("kvbus.runtime.transport.client_port._MESSAGES_A_TICK", 1)
+    monkeypatch.setattr("kvbus.runtime.transport.request_queue.MAX_REQUESTS", 10)
+    monkeypatch.setattr("kvbus.runtime.transport.client_port._MESSAGES_PER_TICK", 1)
     topology, metrics = loopback_topology(("n1",)), Metrics()
     transport = open_transport(topology, 0, metrics)
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()

@@ -58,7 +58,7 @@ def open_transport(
     return ZmqTransport(
         NetworkSettings(listen=listen, keys=keys, faults_enabled=faults_enabled, resolve=resolve),
         ClientSide(intake=Intake({}, Limits()), request_bytes=1 << 20, reply_bytes=1 << 20),
-        PeerSide(me=NodeIndex(me), topology=topology, handshake=handshake, on_known=lambda: None),
+        PeerSide(me=NodeIndex(me), topology=topology, handshake=handshake, remember_peers=lambda: None),
         metrics=metrics,
         log=lambda event, fields: None,
     )

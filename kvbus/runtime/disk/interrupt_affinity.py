@@ -11,14 +11,14 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-_RARE = 100
-"""An interrupt is ignored if its count is at most ``1 / _RARE`` of the count of the disk's busiest interrupt.
+_RARE_DIVISOR = 100
+"""An interrupt is ignored if its count is at most ``1 / _RARE_DIVISOR`` of the count of the disk's busiest interrupt.
 
 Such an interrupt signals configuration changes rather than completed I/O.
 """
 
 
-def disk_processors(folder: str, system: Path = Path("/")) -> set[int]:
+def disk_cpus(folder: str, system: Path = Path("/")) -> set[int]:
     """Return the numbers of the CPUs that handle interrupts for the disk that holds ``folder``.
 
     The result is empty if Linux does not provide this information. It is also empty for a multi-queue disk, whose
@@ -26,8 +26,8 @@ def disk_processors(folder: str, system: Path = Path("/")) -> set[int]:
     """
     try:
         device = os.stat(folder).st_dev
-        found = (system / "sys/dev/block" / f"{os.major(device)}:{os.minor(device)}").resolve()
-        disk = found if (found / "mq").is_dir() else found.parent
+        block_device = (system / "sys/dev/block" / f"{os.major(device)}:{os.minor(device)}").resolve()
+        disk = block_device if (block_device / "mq").is_dir() else block_device.parent
         if len(os.listdir(disk / "mq")) > 1:
             return set()
         controller = next(parent for parent in disk.parents if (parent / "subsystem").resolve().name == "pci")
@@ -35,9 +35,9 @@ def disk_processors(folder: str, system: Path = Path("/")) -> set[int]:
             irq.name: sum(map(int, (system / "sys/kernel/irq" / irq.name / "per_cpu_count").read_text().split(",")))
             for irq in (controller / "msi_irqs").iterdir()
         }
-        busy = [irq for irq, count in counts.items() if count * _RARE > max(counts.values())]
+        busy = [irq for irq, count in counts.items() if count * _RARE_DIVISOR > max(counts.values())]
         lists = [(system / "proc/irq" / irq / "effective_affinity_list").read_text() for irq in busy]
-        return {number for processors in lists for number in _parse_cpu_list(processors)}
+        return {number for cpu_list in lists for number in _parse_cpu_list(cpu_list)}
     except (StopIteration, OSError, ValueError):
         return set()
 
@@ -52,13 +52,13 @@ def avoid_disk_cpus(folder: str) -> None:
     if hasattr(os, "sched_setaffinity"):
         with suppress(OSError):
             allowed = os.sched_getaffinity(os.getppid())
-            os.sched_setaffinity(0, allowed - disk_processors(folder) or allowed)
+            os.sched_setaffinity(0, allowed - disk_cpus(folder) or allowed)
 
 
-def _parse_cpu_list(processors: str) -> set[int]:
+def _parse_cpu_list(cpu_list: str) -> set[int]:
     """Parse a CPU list such as ``0-3,8``."""
-    found = set[int]()
-    for part in processors.split(","):
+    cpus = set[int]()
+    for part in cpu_list.split(","):
         first, _, last = part.strip().partition("-")
-        found |= set(range(int(first), int(last or first) + 1))
-    return found
+        cpus |= set(range(int(first), int(last or first) + 1))
+    return cpus

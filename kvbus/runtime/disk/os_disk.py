@@ -19,7 +19,7 @@ from kvbus.runtime.open_files import max_read_files
 from kvbus.system.folders import make_folder, sync_folder
 
 _LOCK_NAME = "LOCK"
-_LOCK_TRIES, _LOCK_PAUSE_SECONDS = 10, 0.05
+_LOCK_ATTEMPTS, _LOCK_PAUSE_SECONDS = 10, 0.05
 _TEMPORARY_SUFFIX = ".tmp"
 _BLANK_STEP_BYTES = 64 << 10
 _TRUNCATE_STEP_BYTES = 256 << 10
@@ -89,7 +89,7 @@ class OsFolder:
     def reuse(self, path: str, *, fill_step_bytes: int) -> OsAppendFile:
         """Open a zero-filled file for appending. See :meth:`kvbus.ports.disk.Disk.reuse`."""
         descriptor = os.open(self._path(path), os.O_WRONLY | os.O_CLOEXEC)
-        return OsAppendFile(descriptor, fill_step_bytes, filled=os.fstat(descriptor).st_size)
+        return OsAppendFile(descriptor, fill_step_bytes, preallocated_bytes=os.fstat(descriptor).st_size)
 
     def replace(self, path: str, data: bytes) -> None:
         """Replace ``path`` atomically and durably: write a temporary file, fsync, rename, and fsync the directory."""
@@ -155,7 +155,7 @@ class OsDisk(OsFolder):
         self._stamp_path = str(self._root / STAMP_NAME)
         self._lock = os.open(self._root / _LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
-            _take_lock(self._lock)
+            _acquire_lock(self._lock)
         except BlockingIOError as error:
             os.close(self._lock)
             raise ConfigError(
@@ -171,8 +171,8 @@ class OsDisk(OsFolder):
             return stamp_of(self._stamp_path)
         except FileNotFoundError:
             # Older releases created no stamp file. They used the inode number and ctime of the lock file.
-            found = os.fstat(self._lock)
-            return f"{found.st_ino:x}-{found.st_ctime_ns:x}"
+            status = os.fstat(self._lock)
+            return f"{status.st_ino:x}-{status.st_ctime_ns:x}"
 
     def is_in_place(self) -> bool:
         """Return whether the directory is still at the path where it was opened."""
@@ -229,14 +229,14 @@ class OfflineFolder(OsFolder):
 class OsAppendFile:
     """A :class:`~kvbus.ports.disk.AppendFile` over a file descriptor that it owns."""
 
-    def __init__(self, descriptor: int, fill_step_bytes: int, *, filled: int = 0) -> None:
+    def __init__(self, descriptor: int, fill_step_bytes: int, *, preallocated_bytes: int = 0) -> None:
         self._descriptor = descriptor
         self._offset = 0
         # Writeback has been started for all bytes before this offset.
-        self._begun = 0
+        self._writeback_end = 0
         # The offset at which the preallocated zeros end. The zeros follow the appended data.
-        self._filled = filled
-        self._fill = bytes(fill_step_bytes)
+        self._preallocated_end = preallocated_bytes
+        self._zeros = bytes(fill_step_bytes)
 
     @property
     def offset(self) -> int:
@@ -246,15 +246,15 @@ class OsAppendFile:
     def append(self, data: bytes) -> None:
         """Write all of ``data`` at the end of the file, continuing after a short write."""
         end = self._offset + len(data)
-        if self._fill and end > self._filled:
-            self._fill_ahead(end)
+        if self._zeros and end > self._preallocated_end:
+            self._preallocate(end)
         _write_all(self._descriptor, data, self._offset)
         self._offset = end
 
     def begin_sync(self) -> None:
         """Start writeback of the appended bytes without waiting for it. See :class:`~kvbus.ports.disk.AppendFile`."""
-        start_writeback(self._descriptor, self._begun, self._offset - self._begun)
-        self._begun = self._offset
+        start_writeback(self._descriptor, self._writeback_end, self._offset - self._writeback_end)
+        self._writeback_end = self._offset
 
     def sync(self) -> None:
         """Make all appended bytes durable (fdatasync)."""
@@ -264,36 +264,36 @@ class OsAppendFile:
         """Truncate the file to ``offset`` and fsync it."""
         os.ftruncate(self._descriptor, offset)
         _sync_data(self._descriptor)
-        self._offset = self._filled = self._begun = offset
+        self._offset = self._preallocated_end = self._writeback_end = offset
 
     def close(self, *, keeps_fill: bool = False) -> None:
         """Close the file without an fsync. See :class:`~kvbus.ports.disk.AppendFile`."""
         try:
-            if self._filled > self._offset and not keeps_fill:
+            if self._preallocated_end > self._offset and not keeps_fill:
                 os.ftruncate(self._descriptor, self._offset)
         finally:
             os.close(self._descriptor)
 
-    def _fill_ahead(self, end: int) -> None:
+    def _preallocate(self, end: int) -> None:
         """Preallocate the next block of zeros. ``end`` is the offset at which the upcoming write will end."""
-        start = max(self._filled, end)
+        start = max(self._preallocated_end, end)
         try:
-            _write_all(self._descriptor, self._fill, start)
+            _write_all(self._descriptor, self._zeros, start)
         except OSError:
             # Preallocation is only an optimisation. The data may still fit. If not, writing the data reports the error.
-            os.ftruncate(self._descriptor, max(self._filled, self._offset))
-            self._fill = b""
+            os.ftruncate(self._descriptor, max(self._preallocated_end, self._offset))
+            self._zeros = b""
             return
-        self._filled = start + len(self._fill)
+        self._preallocated_end = start + len(self._zeros)
 
 
-def _take_lock(descriptor: int) -> None:
+def _acquire_lock(descriptor: int) -> None:
     """Lock the file, or raise BlockingIOError.
 
     The call retries briefly. If a process is killed while it starts a child, the child keeps the lock for a few
     milliseconds.
     """
-    for _ in range(_LOCK_TRIES):
+    for _ in range(_LOCK_ATTEMPTS):
         with suppress(BlockingIOError):
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return
@@ -310,11 +310,11 @@ def _write_all(descriptor: int, data: bytes, offset: int) -> None:
 def _fill_with_zeros(path: Path, size_bytes: int) -> None:
     descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
     try:
-        found = os.fstat(descriptor)
-        if found.st_nlink != 1:
+        status = os.fstat(descriptor)
+        if status.st_nlink != 1:
             raise FileExistsError(EEXIST, "The file has another hard link", str(path))
-        _truncate_in_steps(descriptor, found.st_size, size_bytes)
-        size = min(found.st_size, size_bytes)
+        _truncate_in_steps(descriptor, status.st_size, size_bytes)
+        size = min(status.st_size, size_bytes)
         for offset in range(0, size, _BLANK_STEP_BYTES):
             # Use small steps, because larger ones would delay the fsyncs of other files.
             _write_all(descriptor, bytes(min(_BLANK_STEP_BYTES, size - offset)), offset)
@@ -325,18 +325,18 @@ def _fill_with_zeros(path: Path, size_bytes: int) -> None:
 
 def _free_space(path: Path) -> None:
     """Free a large file's space, unless the file has another hard link, which may be in use."""
-    found = path.lstat()
-    if found.st_size > _TRUNCATE_STEP_BYTES and found.st_nlink == 1:
+    status = path.lstat()
+    if status.st_size > _TRUNCATE_STEP_BYTES and status.st_nlink == 1:
         descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
         try:
-            _truncate_in_steps(descriptor, found.st_size, 0)
+            _truncate_in_steps(descriptor, status.st_size, 0)
         finally:
             os.close(descriptor)
 
 
-def _truncate_in_steps(descriptor: int, size_bytes: int, wanted_bytes: int) -> None:
+def _truncate_in_steps(descriptor: int, size_bytes: int, target_bytes: int) -> None:
     """Truncate a file in steps, because freeing a lot of space at once delays the fsyncs of other files."""
-    while size_bytes > wanted_bytes:
+    while size_bytes > target_bytes:
         # Align to whole steps, because a partially truncated block would have to be rewritten.
-        size_bytes = max((size_bytes - 1) // _TRUNCATE_STEP_BYTES * _TRUNCATE_STEP_BYTES, wanted_bytes)
+        size_bytes = max((size_bytes - 1) // _TRUNCATE_STEP_BYTES * _TRUNCATE_STEP_BYTES, target_bytes)
         os.ftruncate(descriptor, size_bytes)

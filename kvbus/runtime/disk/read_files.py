@@ -17,7 +17,7 @@ from kvbus.errors import CorruptionError
 from kvbus.runtime.disk.private_descriptors import PrivateDescriptorThread
 
 _OUT_OF_DESCRIPTORS = (EMFILE, ENFILE)
-_TRIES = 8
+_MAX_ATTEMPTS = 8
 
 
 class Handle:
@@ -30,13 +30,13 @@ class Handle:
 
 
 class ReadFiles:
-    """A cache of at most ``most`` open files, which evicts them in the order in which they were opened."""
+    """A cache of at most ``capacity`` open files, which evicts them in the order in which they were opened."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, capacity: int) -> None:
+        self._capacity = capacity
         # Keyed by descriptor, oldest first.
         self._open: OrderedDict[int, Handle] = OrderedDict()
-        self._separate: PrivateDescriptorThread | None = None
+        self._private_thread: PrivateDescriptorThread | None = None
 
     def __len__(self) -> int:
         return len(self._open)
@@ -64,17 +64,17 @@ class ReadFiles:
                 raise
             # Closing another file first would not help, because a new client connection could take the free slot.
             return None
-        while len(self._open) >= self._most:
+        while len(self._open) >= self._capacity:
             self._close_oldest()
         handle = self._open[descriptor] = Handle(descriptor)
         return handle
 
     def read_in_private_thread(self, path: Path, offset: int, size: int) -> bytes:
         """Read ``size`` bytes at ``offset``, or fewer at the end of the file, when no descriptor is available."""
-        if self._separate is None:
-            self._separate = PrivateDescriptorThread()
+        if self._private_thread is None:
+            self._private_thread = PrivateDescriptorThread()
         try:
-            return self._separate.run(_read_once, path, offset, size)
+            return self._private_thread.run(_read_once, path, offset, size)
         except OSError as error:
             if error.errno not in _OUT_OF_DESCRIPTORS:
                 raise
@@ -82,7 +82,7 @@ class ReadFiles:
 
     def _evict_and_read(self, path: Path, offset: int, size: int, reason: OSError) -> bytes:
         """Close cached files to free a descriptor, then read. Raise ``reason`` if no descriptor becomes available."""
-        for _ in range(_TRIES):
+        for _ in range(_MAX_ATTEMPTS):
             self._close_oldest()
             handle = self.acquire(path)
             if handle is not None:
@@ -113,10 +113,10 @@ class OsReadFile:
         self._files = files
         self._path: Path | None = path
         self._handle: Handle | None = None
-        found = path.stat()
-        if not stat.S_ISREG(found.st_mode):
+        status = path.stat()
+        if not stat.S_ISREG(status.st_mode):
             raise OSError(EINVAL, "Not a regular file", str(path))
-        self.size = found.st_size
+        self.size = status.st_size
         self._handle = files.acquire(path)
 
     def read(self, offset: int, size: int) -> bytes:

@@ -35,9 +35,9 @@ def stamp_of(path: str) -> str:
     """
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        found = os.fstat(descriptor)
-        made_ns = _birth_time_ns(descriptor) or found.st_ctime_ns
-        return f"{found.st_ino:x}-{made_ns:x}-{found.st_mtime_ns:x}"
+        status = os.fstat(descriptor)
+        created_ns = _birth_time_ns(descriptor) or status.st_ctime_ns
+        return f"{status.st_ino:x}-{created_ns:x}-{status.st_mtime_ns:x}"
     finally:
         os.close(descriptor)
 
@@ -61,7 +61,7 @@ def _load_statx() -> Callable[[int], int | None]:
     if statx is None:
         return lambda descriptor: None
 
-    def made_ns(descriptor: int) -> int | None:
+    def created_ns(descriptor: int) -> int | None:
         buffer = ctypes.create_string_buffer(_STATX_BYTES)
         if statx(descriptor, b"", _AT_EMPTY_PATH, _STATX_BTIME, buffer) != 0:
             return None
@@ -69,7 +69,7 @@ def _load_statx() -> Callable[[int], int | None]:
         seconds, nanoseconds = _BTIME.unpack_from(buffer, _BTIME_OFFSET)
         return seconds * 1_000_000_000 + nanoseconds if mask & _STATX_BTIME else None
 
-    return made_ns
+    return created_ns
 
 
 _birth_time_ns = _load_statx()

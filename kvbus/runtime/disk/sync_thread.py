@@ -27,9 +27,9 @@ class SyncThread:
         os.set_blocking(self.descriptor, False)
         os.set_blocking(self._signal, False)
         self._requests = SimpleQueue[Callable[[], None] | None]()
-        self._ends = SimpleQueue[None]()
+        self._completions = SimpleQueue[None]()
         self._thread: Thread | None = None
-        # The thread writes these two fields before it adds to ``_ends``.
+        # The thread writes these two fields before it adds to ``_completions``.
         self._error: Exception | None = None
         self._last_seconds = 0.0
         self._is_worth_waiting = self._is_awaited = False
@@ -45,11 +45,11 @@ class SyncThread:
     @property
     def has_ended(self) -> bool:
         """Whether :meth:`wait` would return immediately."""
-        return not self._ends.empty()
+        return not self._completions.empty()
 
     def wait(self) -> None:
         """Block until the fsync has ended, and raise its error if it failed."""
-        self._ends.get()
+        self._completions.get()
         self._is_worth_waiting = False
         if self._error is not None:
             raise self._error
@@ -64,9 +64,9 @@ class SyncThread:
             return False
         self._is_worth_waiting, self._is_awaited = False, True
         with suppress(Empty):
-            self._ends.put(self._ends.get(timeout=_FAST_SECONDS))
-        # No completion can be missed, because the thread reads this flag after it has added to ``_ends``. Either the
-        # thread sees False and writes to the pipe, or ``has_ended`` is already true below.
+            self._completions.put(self._completions.get(timeout=_FAST_SECONDS))
+        # No completion can be missed, because the thread reads this flag after it has added to ``_completions``. Either
+        # the thread sees False and writes to the pipe, or ``has_ended`` is already true below.
         self._is_awaited = False
         return self.has_ended
 
@@ -85,13 +85,13 @@ class SyncThread:
 
     def _run(self) -> None:
         while (sync := self._requests.get()) is not None:
-            begun = monotonic()
+            started_at = monotonic()
             try:
                 sync()
             except Exception as error:
                 self._error = error
-            self._last_seconds = monotonic() - begun
-            self._ends.put(None)
+            self._last_seconds = monotonic() - started_at
+            self._completions.put(None)
             if not self._is_awaited:
                 # A write to a full pipe may be skipped, because that pipe is already readable.
                 with suppress(BlockingIOError):

@@ -36,7 +36,7 @@ _MAX_LOGS_PER_SECOND = 10
 _RELOAD_SECONDS = 0.95
 """The minimum time between checks for changed key files. It is just below the poll interval of an idle node."""
 _NODE_GRANT = Grant("a node", "admin")
-_WITHDRAWN = RevokedGrant()
+_REVOKED = RevokedGrant()
 
 
 def handshake_serial(user_id: str) -> int:
@@ -44,7 +44,7 @@ def handshake_serial(user_id: str) -> int:
     return int(user_id[_KEY_CHARACTERS:])
 
 
-class Keys:
+class ClusterKeys:
     """The cluster's CURVE key pairs, which a node presents to other nodes and accepts from them.
 
     Raises:
@@ -54,16 +54,16 @@ class Keys:
     def __init__(self, folder: Path) -> None:
         self.pairs = cluster_keys(folder)
         # A bound socket cannot change its key, so this node uses the same key until it restarts.
-        self._own = self.pairs[0]
+        self._local_pair = self.pairs[0]
 
     def update(self, pairs: tuple[KeyPair, ...]) -> None:
         """Adopt the key pairs that are now in the file. This node's own key stays the same until it restarts."""
-        self.pairs = (self._own, *(pair for pair in pairs if pair != self._own))
+        self.pairs = (self._local_pair, *(pair for pair in pairs if pair != self._local_pair))
 
-    def guard(self, socket: zmq.Socket[bytes], port: str) -> None:
+    def configure_server(self, socket: zmq.Socket[bytes], port: str) -> None:
         """Make ``socket`` a CURVE server that accepts only connections that the ZAP handler approves for ``port``."""
         socket.setsockopt(zmq.CURVE_SERVER, 1)
-        socket.setsockopt(zmq.CURVE_SECRETKEY, self._own.secret)
+        socket.setsockopt(zmq.CURVE_SECRETKEY, self._local_pair.secret)
         socket.setsockopt(zmq.ZAP_DOMAIN, port.encode())
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
 
@@ -72,8 +72,8 @@ class Keys:
 
         During key rotation the server may use any of the cluster's keys, so each ``attempt`` tries the next one.
         """
-        socket.setsockopt(zmq.CURVE_PUBLICKEY, self._own.public)
-        socket.setsockopt(zmq.CURVE_SECRETKEY, self._own.secret)
+        socket.setsockopt(zmq.CURVE_PUBLICKEY, self._local_pair.public)
+        socket.setsockopt(zmq.CURVE_SECRETKEY, self._local_pair.secret)
         socket.setsockopt(zmq.CURVE_SERVERKEY, self.pairs[attempt % len(self.pairs)].public)
 
 
@@ -84,29 +84,29 @@ class Authenticator:
     """
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], folder: Path, log: Log) -> None:
-        self.keys = Keys(folder)
+        self.keys = ClusterKeys(folder)
         self._context = context
         self._folder = folder
         self._log = log
         self._grants = client_grants(folder)
         self._loaded_signatures = self._file_signatures()
         self._monitors: dict[str, zmq.Socket[bytes]] = {}
-        self._looked_at = 0.0
-        self._to_log = _MAX_LOGS_PER_SECOND
+        self._checked_at = 0.0
+        self._log_budget = _MAX_LOGS_PER_SECOND
         self.refused: Counter[tuple[str, str]] = Counter()
         """Maps (name of a listening port, reason for the rejection) to the number of rejected connections."""
         self._handler = context.socket(zmq.ROUTER)
         self._handler.setsockopt(zmq.LINGER, 0)
         self._handler.bind(_ZAP_ENDPOINT)
 
-    def guard(self, socket: zmq.Socket[bytes], port: str) -> None:
+    def require_authentication(self, socket: zmq.Socket[bytes], port: str) -> None:
         """Require authentication on ``socket``.
 
         The port named "client" accepts both clients and nodes. The other ports accept only nodes. This class does not
         monitor the client socket. ``ClientConnections`` does, and reports failed handshakes to
         :meth:`handshake_failed`.
         """
-        self.keys.guard(socket, port)
+        self.keys.configure_server(socket, port)
         # Initialise the counters to zero, because Prometheus cannot compute a rate from the first sample of a series.
         self.refused.update(dict.fromkeys([(port, reason) for reason in (*_REASONS.values(), _OTHER, _UNKNOWN)], 0))
         if port != "client":
@@ -114,19 +114,19 @@ class Authenticator:
 
     def grant(self, user_id: str) -> Grant:
         """Return the current permissions of the connection with this ZAP user id."""
-        return self._grant(user_id[:_KEY_CHARACTERS].encode()) or _WITHDRAWN
+        return self._grant(user_id[:_KEY_CHARACTERS].encode()) or _REVOKED
 
     def descriptors(self) -> list[int]:
         """Return the edge-triggered descriptors that become readable when a connection arrives or is rejected."""
         return [int(socket.getsockopt(zmq.FD)) for socket in (self._handler, *self._monitors.values())]
 
-    def watch(self, now: float, next_serial: Callable[[], int]) -> None:
+    def poll(self, now: float, next_serial: Callable[[], int]) -> None:
         """Answer pending handshakes, count rejected ones, and reload changed key files.
 
         ``next_serial`` numbers each handshake that is accepted.
         """
-        if now - self._looked_at >= _RELOAD_SECONDS:
-            self._looked_at, self._to_log = now, _MAX_LOGS_PER_SECOND
+        if now - self._checked_at >= _RELOAD_SECONDS:
+            self._checked_at, self._log_budget = now, _MAX_LOGS_PER_SECOND
             self._reload_if_changed()
         while has_message(self._handler):
             self._answer(self._handler.recv_multipart(zmq.NOBLOCK), next_serial)
@@ -159,28 +159,30 @@ class Authenticator:
         user = b"%b%d" % (key, next_serial()) if is_known else b""
         self._handler.send_multipart([route, delimiter, version, number, status, text, user, b""], zmq.NOBLOCK)
         if not is_known:
-            who = {"address": address.decode(errors="replace").removeprefix("::ffff:"), "key": key.decode()}
-            self._refuse(port, _UNKNOWN, who)
+            client_fields = {"address": address.decode(errors="replace").removeprefix("::ffff:"), "key": key.decode()}
+            self._refuse(port, _UNKNOWN, client_fields)
 
-    def _refuse(self, port: str, reason: str, who: Mapping[str, str] | None = None) -> None:
+    def _refuse(self, port: str, reason: str, client_fields: Mapping[str, str] | None = None) -> None:
         self.refused[port, reason] += 1
-        if self._to_log:
-            self._to_log -= 1
-            self._log("connection_refused", {"port": port, "reason": reason, **(who or {})})
+        if self._log_budget:
+            self._log_budget -= 1
+            self._log("connection_refused", {"port": port, "reason": reason, **(client_fields or {})})
 
     def _file_signatures(self) -> list[tuple[int, ...]]:
         try:
-            found = [(self._folder / name).stat() for name in (CLUSTER_FILE, CLIENTS_FILE)]
+            statuses = [(self._folder / name).stat() for name in (CLUSTER_FILE, CLIENTS_FILE)]
         except OSError:
             return []
         # Include the mode and owner, because correcting a file's permissions does not change its mtime.
-        return [(each.st_mtime_ns, each.st_ino, each.st_size, each.st_mode, each.st_uid, each.st_gid) for each in found]
+        return [
+            (each.st_mtime_ns, each.st_ino, each.st_size, each.st_mode, each.st_uid, each.st_gid) for each in statuses
+        ]
 
     def _reload_if_changed(self) -> None:
-        stamps = self._file_signatures()
-        if stamps == self._loaded_signatures:
+        signatures = self._file_signatures()
+        if signatures == self._loaded_signatures:
             return
-        self._loaded_signatures = stamps
+        self._loaded_signatures = signatures
         try:
             pairs, grants = cluster_keys(self._folder), client_grants(self._folder)
         except ConfigError as error:

@@ -25,7 +25,7 @@ PAUSE_SECONDS = 0.45
 TCP retransmits after 0.2, 0.6 and 1.4 s. The pause must be over before the second retransmission, or the connection's
 heartbeat times out.
 """
-_LONGEST_SECONDS = 2.0
+_THROTTLE_SECONDS = 2.0
 _POLL_SECONDS = 0.02
 _SENDING_MS = 40
 _MAX_CLIENTS = 32
@@ -46,7 +46,7 @@ _INSTRUCTIONS = (
     (0x06, 0, 0, 0),  # drop the packet
 )
 _CODE = create_string_buffer(b"".join(pack("=HBBI", *each) for each in _INSTRUCTIONS))
-_NO_DATA = pack("@HP", len(_INSTRUCTIONS), addressof(_CODE))
+_DROP_DATA_FILTER = pack("@HP", len(_INSTRUCTIONS), addressof(_CODE))
 
 
 class BackPressure:
@@ -83,11 +83,11 @@ class BackPressure:
         self._caught_up.set()
 
     def _throttle_loop(self, connection: socket) -> None:
-        ends = monotonic() + _LONGEST_SECONDS
+        deadline = monotonic() + _THROTTLE_SECONDS
         with connection, suppress(OSError):
-            while monotonic() < ends and not self._caught_up.is_set():
+            while monotonic() < deadline and not self._caught_up.is_set():
                 if _silent_ms(connection) < _SENDING_MS:
-                    connection.setsockopt(SOL_SOCKET, _SO_ATTACH_FILTER, _NO_DATA)
+                    connection.setsockopt(SOL_SOCKET, _SO_ATTACH_FILTER, _DROP_DATA_FILTER)
                     self._caught_up.wait(PAUSE_SECONDS)
                     connection.setsockopt(SOL_SOCKET, _SO_DETACH_FILTER, 0)
                 self._caught_up.wait(_POLL_SECONDS)

@@ -18,22 +18,22 @@ from kvbus.core.request import Call, ClientOrigin
 from kvbus.errors import Overloaded
 from kvbus.runtime.transport.back_pressure import PAUSE_SECONDS, BackPressure
 from kvbus.runtime.transport.client_connections import ClientConnections
-from kvbus.runtime.transport.held_requests import HeldRequest, HeldRequests
+from kvbus.runtime.transport.request_queue import QueuedRequest, RequestQueue
 from kvbus.runtime.transport.sockets import plain_send
 from kvbus.runtime.transport.unread_replies import TRACKED_BYTES, UNREAD_BYTES, UnreadReplies
 from kvbus.wire.client_replies import Refusal, encode_reply
 from kvbus.wire.client_requests import RETRY_AFTER_MS, Intake
 from kvbus.wire.request_fields import leading_id
 
-_MESSAGES_A_TICK = 512
+_MESSAGES_PER_TICK = 512
 # The limits of one tick. A tick's writes go to each peer as one frame, and a frame over 32 MiB would close the link.
 # Small ticks let this node, its peers and the client work in parallel. Much smaller ticks than these would cause too
 # many fsyncs.
-_OPERATIONS_A_TICK = 256
-_BYTES_A_TICK = 8 << 20
+_OPERATIONS_PER_TICK = 256
+_BYTES_PER_TICK = 8 << 20
 # ZeroMQ's receive queue is unbounded (see sockets.py), so requests that do not fit into a tick are moved to a bounded
 # queue. After each tick, moving them gets a time budget between these two values.
-_HOLDING_SECONDS, _LONGEST_HOLDING_SECONDS = 0.004, 0.25
+_MIN_QUEUEING_SECONDS, _MAX_QUEUEING_SECONDS = 0.004, 0.25
 # The number of requests that are queued between two clock reads. The next request is then taken as a sample, and its
 # client is throttled if that client sends too fast. Every 37th request is therefore a sample. The interval is prime
 # because ZeroMQ serves clients round-robin, and the samples must not all come from the same client.
@@ -84,19 +84,19 @@ class ClientPort:
         self._connections = connections
         self._routes = connections.routes
         self._metrics = metrics
-        self._unread = UnreadReplies()
-        self._held = HeldRequests()
+        self._unread_replies = UnreadReplies()
+        self._queue = RequestQueue()
         self._back_pressure = BackPressure()
-        self._holding_at = self._held_at = 0.0
+        self._queueing_now = self._queueing_ended_at = 0.0
         self.dropped_replies_total = 0
 
     def receive(self) -> bool:
         """Pass a bounded number of pending requests to the intake, and return whether more may be pending."""
-        has_held = len(self._held) > 0
-        drained = self._queue_pending() if has_held else self._receive_pending()
+        has_queued = len(self._queue) > 0
+        drained = self._queue_pending() if has_queued else self._receive_pending()
         has_closed = self._connections.poll(is_drained=drained)
-        has_sent = has_held and self._dispatch_queued()
-        return len(self._held) > 0 or has_sent or has_closed or not drained
+        has_sent = has_queued and self._dispatch_queued()
+        return len(self._queue) > 0 or has_sent or has_closed or not drained
 
     def _receive_pending(self) -> bool:
         """Pass one tick's requests to the intake and queue the rest. Return whether the socket is drained."""
@@ -104,11 +104,15 @@ class ClientPort:
         if not int(socket.getsockopt(zmq.EVENTS)) & _READABLE:
             return True
         intake = self._intake
-        receive, more, add = socket.recv, socket.getsockopt, self._add if self._unread.behind else intake.add
+        receive, get_option, add = (
+            socket.recv,
+            socket.getsockopt,
+            self._add if self._unread_replies.slow_readers else intake.add,
+        )
         origin_of = self._connections.origin
         size = 0
         try:
-            for number in range(_MESSAGES_A_TICK):
+            for number in range(_MESSAGES_PER_TICK):
                 routing_id = receive(_NOBLOCK)
                 # A ROUTER always delivers a frame after the routing id. ``frame.more`` is cheaper than getsockopt.
                 frame = receive(_NOBLOCK, copy=False)
@@ -118,11 +122,11 @@ class ClientPort:
                 else:
                     add(origin, body)
                     size += len(body)
-                if intake.operations >= _OPERATIONS_A_TICK or size >= _BYTES_A_TICK:
+                if intake.operations >= _OPERATIONS_PER_TICK or size >= _BYTES_PER_TICK:
                     break
                 # Check whether a second message is pending. Usually there is none, and catching ``zmq.Again`` would
                 # cost three times as much as this check.
-                if number == 0 and not int(more(zmq.EVENTS)) & _READABLE:
+                if number == 0 and not int(get_option(zmq.EVENTS)) & _READABLE:
                     return True
         except zmq.Again:
             return True
@@ -130,74 +134,76 @@ class ClientPort:
 
     def _queue_pending(self) -> bool:
         """Move requests from ZeroMQ to the queue for a bounded time. Return whether the socket is drained."""
-        socket, hold, receive, origin_of = self._socket, self._hold, self._socket.recv, self._connections.origin
+        socket, enqueue, receive, origin_of = self._socket, self._enqueue, self._socket.recv, self._connections.origin
         if not int(socket.getsockopt(zmq.EVENTS)) & _READABLE:
             return True
-        self._holding_at = begun = monotonic()
+        self._queueing_now = started_at = monotonic()
         # Allow three times as long as the node has worked since it last queued requests. With a fixed budget, a flood
         # of requests could outpace a node whose ticks are slow.
-        ends = begun + min(max(_HOLDING_SECONDS, 3 * (begun - self._held_at)), _LONGEST_HOLDING_SECONDS)
+        deadline = started_at + min(
+            max(_MIN_QUEUEING_SECONDS, 3 * (started_at - self._queueing_ended_at)), _MAX_QUEUEING_SECONDS
+        )
         try:
-            while self._holding_at < ends:
+            while self._queueing_now < deadline:
                 for _ in range(_REQUESTS_PER_CLOCK_READ):
                     routing_id = receive(_NOBLOCK)
                     frame = receive(_NOBLOCK, copy=False)
                     if frame.more:
-                        self._receive_multipart(origin_of(routing_id, frame), frame.bytes, hold)
+                        self._receive_multipart(origin_of(routing_id, frame), frame.bytes, enqueue)
                     else:
-                        hold(origin_of(routing_id, frame), frame.bytes)
+                        enqueue(origin_of(routing_id, frame), frame.bytes)
                 self._queue_next_and_throttle()
-                self._holding_at = monotonic()
+                self._queueing_now = monotonic()
         except zmq.Again:
             self._back_pressure.release_all()
             return True
         finally:
-            self._held_at = monotonic()
+            self._queueing_ended_at = monotonic()
         return False
 
     def _queue_next_and_throttle(self) -> None:
         """Queue one more request, and throttle its client if that client sends faster than the node can serve it."""
-        socket, held, count = self._socket, self._held, len(self._held)
+        socket, queue, count = self._socket, self._queue, len(self._queue)
         routing_id = socket.recv(_NOBLOCK)
         frame = socket.recv(_NOBLOCK, copy=False)
         origin = self._connections.origin(routing_id, frame)
         client = origin.routing_id
         if frame.more:
-            self._receive_multipart(origin, frame.bytes, self._hold)
+            self._receive_multipart(origin, frame.bytes, self._enqueue)
         else:
-            self._hold(origin, frame.bytes)
+            self._enqueue(origin, frame.bytes)
         # Throttle the client if its request was not queued, or if its oldest queued request has waited longer than a
         # pause lasts. In the second case, the pause does not delay the client any further.
-        too_many = len(held) == count or held.oldest(client) < self._holding_at - PAUSE_SECONDS
+        too_many = len(queue) == count or queue.oldest(client) < self._queueing_now - PAUSE_SECONDS
         # Throttle only open connections, because the descriptor of a closed connection may belong to another client by
         # now.
-        if too_many and client in self._routes and self._unread.is_connected(client):
+        if too_many and client in self._routes and self._unread_replies.is_connected(client):
             self._back_pressure.throttle(client, frame)
 
     def _add(self, origin: ClientOrigin, body: bytes) -> None:
         if not self._reject_if_not_reading(origin, body, monotonic()):
             self._intake.add(origin, body)
 
-    def _hold(self, origin: ClientOrigin, body: bytes) -> None:
-        if self._unread.behind and self._reject_if_not_reading(origin, body, self._holding_at):
+    def _enqueue(self, origin: ClientOrigin, body: bytes) -> None:
+        if self._unread_replies.slow_readers and self._reject_if_not_reading(origin, body, self._queueing_now):
             return
-        if not self._held.hold(HeldRequest(origin, body, self._holding_at)):
-            self._refuse(origin, body, _QUEUE_FULL, self._holding_at)
+        if not self._queue.push(QueuedRequest(origin, body, self._queueing_now)):
+            self._refuse(origin, body, _QUEUE_FULL, self._queueing_now)
 
     def _dispatch_queued(self) -> bool:
         """Pass at most one tick's queued requests to the intake. Return True if any request was rejected instead."""
-        held, intake, now = self._held, self._intake, monotonic()
+        queue, intake, now = self._queue, self._intake, monotonic()
         size = 0
         has_sent = False
-        for _ in range(min(len(held), _MESSAGES_A_TICK)):
-            if intake.operations >= _OPERATIONS_A_TICK or size >= _BYTES_A_TICK:
+        for _ in range(min(len(queue), _MESSAGES_PER_TICK)):
+            if intake.operations >= _OPERATIONS_PER_TICK or size >= _BYTES_PER_TICK:
                 break
-            request = held.take()
-            if self._unread.behind and self._reject_if_not_reading(request.origin, request.body, now):
+            request = queue.pop()
+            if self._unread_replies.slow_readers and self._reject_if_not_reading(request.origin, request.body, now):
                 has_sent = True
                 continue
             size += len(request.body)
-            intake.add(request.origin, request.body, round((now - request.since) * 1000))
+            intake.add(request.origin, request.body, round((now - request.received_at) * 1000))
         return has_sent
 
     def _reject_if_not_reading(self, origin: ClientOrigin, body: bytes, now: float) -> bool:
@@ -205,14 +211,14 @@ class ClientPort:
 
         Return True if the request was rejected or dropped.
         """
-        lost_at = self._unread.behind.get(origin.routing_id)
-        if lost_at is None or not _READ.search(body, 0, _OP_WITHIN_BYTES):
+        dropped_at = self._unread_replies.slow_readers.get(origin.routing_id)
+        if dropped_at is None or not _READ.search(body, 0, _OP_WITHIN_BYTES):
             return False
-        if lost_at and now - lost_at < _HOLDING_SECONDS:
+        if dropped_at and now - dropped_at < _MIN_QUEUEING_SECONDS:
             # The send queue is still full. ZeroMQ frees space only after thousands of replies have been read.
             self.dropped_replies_total += 1
             return True
-        if not lost_at and self._unread.has_caught_up(origin.routing_id):
+        if not dropped_at and self._unread_replies.has_caught_up(origin.routing_id):
             return False
         self._refuse(origin, body, _READ_FIRST, now)
         return True
@@ -224,9 +230,9 @@ class ClientPort:
             self._intake.shed(origin, body)
             return
         self._metrics.shed_total += 1
-        if not self._unread.of(origin.routing_id).should_send_rejection(now):
+        if not self._unread_replies.of(origin.routing_id).should_send_rejection(now):
             self.dropped_replies_total += 1
-            self._unread.record_dropped_reply(origin.routing_id, now, is_gone=False)
+            self._unread_replies.record_dropped_reply(origin.routing_id, now, is_gone=False)
         elif self._send_envelope(origin):
             self._socket.send(refusal.reply_to(request_id), _NOBLOCK)
 
@@ -237,19 +243,19 @@ class ClientPort:
         if not self._send_envelope(origin):
             return
         body = encode_reply(call, self._reply_bytes)
-        backlog = self._unread.of(origin.routing_id)
-        fresh_bytes = backlog.fresh_bytes + len(body)
-        if fresh_bytes < TRACKED_BYTES:
+        backlog = self._unread_replies.of(origin.routing_id)
+        untracked_bytes = backlog.untracked_bytes + len(body)
+        if untracked_bytes < TRACKED_BYTES:
             self._send(body, _NOBLOCK)
-            backlog.fresh_bytes = fresh_bytes
+            backlog.untracked_bytes = untracked_bytes
         elif call.kind in READS and not backlog.has_room(len(body)):
-            self._unread.behind[origin.routing_id] = 0.0
+            self._unread_replies.slow_readers[origin.routing_id] = 0.0
             call.fail(_UNREAD)
             self._socket.send(encode_reply(call, self._reply_bytes), _NOBLOCK)
         else:
             tracker = self._socket.send(body, _NOBLOCK, copy=False, track=True)
-            backlog.tracked.append((tracker, fresh_bytes, monotonic()))
-            backlog.fresh_bytes = 0
+            backlog.tracked.append((tracker, untracked_bytes, monotonic()))
+            backlog.untracked_bytes = 0
 
     def _send_envelope(self, origin: ClientOrigin) -> bool:
         """Send a reply's envelope. Return False if the client has disconnected or its send queue is full.
@@ -267,16 +273,16 @@ class ClientPort:
             return False
         if origin.delimited:
             self._send(b"", _NOBLOCK_SNDMORE)
-        if self._unread.behind.get(origin.routing_id):
-            self._unread.behind[origin.routing_id] = 0.0
+        if self._unread_replies.slow_readers.get(origin.routing_id):
+            self._unread_replies.slow_readers[origin.routing_id] = 0.0
         return True
 
     def _drop_reply(self, origin: ClientOrigin, *, is_gone: bool) -> None:
         self.dropped_replies_total += 1
-        self._unread.record_dropped_reply(origin.routing_id, monotonic(), is_gone=is_gone)
+        self._unread_replies.record_dropped_reply(origin.routing_id, monotonic(), is_gone=is_gone)
 
     def _receive_multipart(
-        self, origin: ClientOrigin, first: bytes, take: Callable[[ClientOrigin, bytes], None]
+        self, origin: ClientOrigin, first: bytes, accept: Callable[[ClientOrigin, bytes], None]
     ) -> int:
         """Receive a multipart message and return its size in bytes. It is rejected unless it has REQ framing."""
         rest: list[bytes] = []
@@ -288,7 +294,7 @@ class ClientPort:
             if not rest:
                 rest.append(frame)
         if first == b"" and count == 2:
-            take(origin._replace(delimited=True), rest[0])
+            accept(origin._replace(delimited=True), rest[0])
         else:
             self._intake.refuse_frames(origin._replace(delimited=first == b"" and count > 1), count)
         return size

@@ -19,9 +19,9 @@ from kvbus.system.dns import Resolver
 # The time to wait for a connection before the next attempt, which dials the host's next address if it has several. The
 # wait doubles each time that all addresses have been tried.
 _FIRST_PAUSE_SECONDS = 2.0
-_FIRST_PAUSE_OF_MANY_SECONDS = 0.5
-_LONGEST_PAUSE_SECONDS = 4.0
-_MOST_DOUBLINGS = 3
+_FIRST_MULTI_ADDRESS_PAUSE_SECONDS = 0.5
+_MAX_PAUSE_SECONDS = 4.0
+_MAX_DOUBLINGS = 3
 # Connection attempts are monitored too. A disconnect event does not say which connection closed, but the next event
 # shows whether the socket is still connected.
 _EVENTS = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_DELAYED
@@ -30,7 +30,7 @@ SetKeys = Callable[[zmq.Socket[bytes], int], object]
 """A function that sets a socket's CURVE keys. Its second argument is the number of the connection attempt."""
 
 
-def no_key(socket: zmq.Socket[bytes], attempt: int) -> None:
+def no_keys(socket: zmq.Socket[bytes], attempt: int) -> None:
     """Set no keys, so that the socket connects in plain text."""
 
 
@@ -43,18 +43,18 @@ class Dialer:
     """
 
     def __init__(
-        self, names: Resolver, log: Log, socket: zmq.Socket[bytes], address: str, show_key: SetKeys = no_key
+        self, resolver: Resolver, log: Log, socket: zmq.Socket[bytes], address: str, set_keys: SetKeys = no_keys
     ) -> None:
-        self._names = names
-        self._show_key = show_key
+        self._resolver = resolver
+        self._set_keys = set_keys
         self._dials = 0
         self._log = log
         self._socket = socket
         self._monitor = socket.get_monitor_socket(_EVENTS)
         self._address = address
         host, _, self._port = address.removeprefix("tcp://").rpartition(":")
-        self._name = "" if _is_numeric(host.strip("[]")) else host
-        self._endpoints = [] if self._name else [address]
+        self._host_name = "" if _is_numeric(host.strip("[]")) else host
+        self._endpoints = [] if self._host_name else [address]
         self._connected_to = ""
         self._is_connected = False
         # The time of the last change of the connection state, or of the last attempt.
@@ -71,23 +71,23 @@ class Dialer:
 
     def events(self) -> list[bool]:
         """Return the pending connection events: True for an established connection, False for no connection."""
-        happened: list[bool] = []
+        events: list[bool] = []
         while has_message(self._monitor):
             event = parse_monitor_message(self._monitor.recv_multipart(zmq.NOBLOCK))
-            happened.append(event["event"] == zmq.EVENT_HANDSHAKE_SUCCEEDED)
-        return happened
+            events.append(event["event"] == zmq.EVENT_HANDSHAKE_SUCCEEDED)
+        return events
 
-    def watch(self, now: float, *, is_connected: bool, is_welcome: bool) -> bool:
+    def poll(self, now: float, *, is_connected: bool, is_accepted: bool) -> bool:
         """Dial if an attempt is due, and return whether one was made. Dialling closes any existing connection.
 
-        ``is_welcome`` is true once the expected peer has accepted the connection. Until then, a host name is resolved
+        ``is_accepted`` is true once the expected peer has accepted the connection. Until then, a host name is resolved
         repeatedly, because the IP address from the last lookup may now belong to another node.
         """
         if self._is_suspended:
             return False
         if is_connected != self._is_connected or self._since == -inf:
             self._is_connected, self._since, self._attempts = is_connected, now, 0
-        if self._name and self._has_moved(now, is_welcome):
+        if self._host_name and self._has_moved(now, is_accepted):
             self._since, self._attempts = now, 0
             self._dial(self._endpoints[0])
             return True
@@ -108,7 +108,7 @@ class Dialer:
         """
         if self._is_connected or self._is_suspended:
             return
-        self._names.may_have_changed(self._name)
+        self._resolver.may_have_changed(self._host_name)
         if self._connected_to:
             # Dial now, because libzmq's own next attempt may be two seconds away.
             self._dial(self._connected_to)
@@ -116,7 +116,7 @@ class Dialer:
     def suspend(self) -> None:
         """Disconnect, and do not reconnect until :meth:`resume` is called."""
         self._is_suspended = True
-        self._hang_up()
+        self._disconnect()
 
     def resume(self) -> None:
         """Connect again after :meth:`suspend`."""
@@ -131,27 +131,27 @@ class Dialer:
         self._monitor.close(0)
         self._socket.close(0)
 
-    def _has_moved(self, now: float, is_welcome: bool) -> bool:
+    def _has_moved(self, now: float, is_accepted: bool) -> bool:
         """Refresh the host name's endpoints, and return whether the current endpoint is no longer among them."""
-        if not is_welcome:
-            self._names.look_up(self._name, now)
-        self._endpoints = self._names.endpoints(self._name, self._port)
+        if not is_accepted:
+            self._resolver.look_up(self._host_name, now)
+        self._endpoints = self._resolver.endpoints(self._host_name, self._port)
         return bool(self._endpoints) and self._connected_to not in self._endpoints
 
     def _pause(self) -> float:
         count = len(self._endpoints)
-        first = _FIRST_PAUSE_OF_MANY_SECONDS if count > 1 else _FIRST_PAUSE_SECONDS
-        doublings = min(self._attempts // max(1, count), _MOST_DOUBLINGS)
-        return min(first * 2.0**doublings, _LONGEST_PAUSE_SECONDS)
+        first = _FIRST_MULTI_ADDRESS_PAUSE_SECONDS if count > 1 else _FIRST_PAUSE_SECONDS
+        doublings = min(self._attempts // max(1, count), _MAX_DOUBLINGS)
+        return min(first * 2.0**doublings, _MAX_PAUSE_SECONDS)
 
     def _dial(self, endpoint: str) -> None:
-        self._hang_up()
-        self._show_key(self._socket, self._dials)
+        self._disconnect()
+        self._set_keys(self._socket, self._dials)
         self._dials += 1
         self._socket.connect(endpoint)
         self._connected_to = endpoint
 
-    def _hang_up(self) -> None:
+    def _disconnect(self) -> None:
         if self._connected_to:
             self._socket.disconnect(self._connected_to)
             self._connected_to = ""

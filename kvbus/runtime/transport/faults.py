@@ -25,12 +25,12 @@ def _discard(peer: NodeIndex, frames: list[bytes]) -> None:
 class Stream:
     """One kind of traffic, such as outgoing peer frames.
 
-    ``ways`` maps each peer to the fault rules for this traffic. ``deliver`` is called with delayed frames when they are
-    due.
+    ``directions`` maps each peer to the fault rules for this traffic. ``deliver`` is called with delayed frames when
+    they are due.
     """
 
     def __init__(self) -> None:
-        self.ways: dict[NodeIndex, FaultyDirection] = {}
+        self.directions: dict[NodeIndex, FaultyDirection] = {}
         self.deliver: Deliver = _discard
 
 
@@ -45,22 +45,22 @@ class LinkFaults:
         incoming: The rules for peer frames that this node receives.
         published: The rules for gossip that this node publishes.
         is_active: Whether there are any rules. A node without rules checks only this flag.
-        cut_since: Maps each peer that is partitioned from this node, in either direction, to the time at which the
-            first such network partition began.
-        alarm: A callback that receives the time at which :meth:`release` must next be called.
+        partitioned_since: Maps each peer that is partitioned from this node, in either direction, to the time at
+            which the first such network partition began.
+        wake_at: A callback that receives the time at which :meth:`release` must next be called.
     """
 
     def __init__(self, me: str, names: Sequence[str], random: Random) -> None:
         self.outgoing, self.incoming, self.published = Stream(), Stream(), Stream()
         self.is_active = False
-        self.cut_since: dict[NodeIndex, float] = {}
-        self.alarm: Callable[[float], None] = lambda at: None
+        self.partitioned_since: dict[NodeIndex, float] = {}
+        self.wake_at: Callable[[float], None] = lambda at: None
         self._me = me
         self._names = names
         self.peers: dict[str, NodeIndex] = {}
         self.refresh_peers()
         self._random = random
-        self._lost_before = 0
+        self._lost_by_cleared_rules = 0
 
     def refresh_peers(self) -> None:
         """Rebuild ``peers`` from the current contents of ``names``."""
@@ -84,33 +84,33 @@ class LinkFaults:
         Each also lists the frames dropped and the bytes delayed in its link direction.
         """
         sides: tuple[tuple[End, Stream], ...] = (("sender", self.outgoing), ("receiver", self.incoming))
-        found: list[dict[str, object]] = []
+        rules: list[dict[str, object]] = []
         for end, stream in sides:
-            for peer, way in stream.ways.items():
+            for peer, direction in stream.directions.items():
                 other = self._names[peer]
                 ends = (self._me, other) if end == "sender" else (other, self._me)
-                found += [
-                    rule_map(ends, rule, at=end, lost=way.lost, held_bytes=way.held_bytes)
-                    for rule in way.rules.values()
+                rules += [
+                    rule_map(ends, rule, at=end, lost=direction.lost, held_bytes=direction.held_bytes)
+                    for rule in direction.rules.values()
                 ]
-        return found
+        return rules
 
     def counters(self) -> dict[str, int]:
         """Return the number of rules in force and the number of peer frames that rules have dropped."""
-        ways = [*self.outgoing.ways.values(), *self.incoming.ways.values()]
+        directions = [*self.outgoing.directions.values(), *self.incoming.directions.values()]
         return {
-            "fault_rules": sum(len(way.rules) for way in ways),
-            "fault_lost_frames_total": self._lost_before + sum(way.lost for way in ways),
+            "fault_rules": sum(len(direction.rules) for direction in directions),
+            "fault_lost_frames_total": self._lost_by_cleared_rules + sum(direction.lost for direction in directions),
         }
 
     def apply_rules(self, stream: Stream, peer: NodeIndex, frames: Sequence[bytes], now: float) -> list[bytes]:
         """Apply the stream's rules for ``peer``, if any, and return the frames to deliver immediately."""
-        way = stream.ways.get(peer)
-        if way is None:
+        direction = stream.directions.get(peer)
+        if direction is None:
             return [*frames]
-        passing = [each for frame in frames for each in way.transmit(frame, now)]
-        if way.due_at is not None:
-            self.alarm(way.due_at)
+        passing = [each for frame in frames for each in direction.transmit(frame, now)]
+        if direction.due_at is not None:
+            self.wake_at(direction.due_at)
         return passing
 
     def release(self, now: float) -> None:
@@ -119,38 +119,41 @@ class LinkFaults:
         Also discard the state of each link direction whose faults were cleared and that has no delayed frames left.
         """
         for stream in (self.outgoing, self.incoming, self.published):
-            for peer, way in list(stream.ways.items()):
-                late = way.pop_due(now)
-                if late:
-                    stream.deliver(peer, late)
-                if way.due_at is not None:
-                    self.alarm(way.due_at)
-                if way.is_idle:
-                    del stream.ways[peer]
-                    self._lost_before += way.lost if stream is not self.published else 0
-        self.is_active = any(stream.ways for stream in (self.outgoing, self.incoming, self.published))
+            for peer, direction in list(stream.directions.items()):
+                due = direction.pop_due(now)
+                if due:
+                    stream.deliver(peer, due)
+                if direction.due_at is not None:
+                    self.wake_at(direction.due_at)
+                if direction.is_idle:
+                    del stream.directions[peer]
+                    self._lost_by_cleared_rules += direction.lost if stream is not self.published else 0
+        self.is_active = any(stream.directions for stream in (self.outgoing, self.incoming, self.published))
 
-    def _add(self, order: FaultRequest, now: float) -> None:
-        for (sender, receiver), rule in order.rules:
-            if sender == self._me and "sender" in order.ends:
+    def _add(self, request: FaultRequest, now: float) -> None:
+        for (sender, receiver), rule in request.rules:
+            if sender == self._me and "sender" in request.ends:
                 peer, streams = self.peers[receiver], [self.outgoing, self.published]
-            elif receiver == self._me and "receiver" in order.ends:
+            elif receiver == self._me and "receiver" in request.ends:
                 peer, streams = self.peers[sender], [self.incoming]
             else:
                 continue
             for stream in streams:
-                way = stream.ways.setdefault(peer, FaultyDirection(self._random))
-                way.add(rule)
-            if any(peer in stream.ways and stream.ways[peer].is_cut for stream in (self.outgoing, self.incoming)):
-                self.cut_since.setdefault(peer, now)
+                direction = stream.directions.setdefault(peer, FaultyDirection(self._random))
+                direction.add(rule)
+            if any(
+                peer in stream.directions and stream.directions[peer].is_cut
+                for stream in (self.outgoing, self.incoming)
+            ):
+                self.partitioned_since.setdefault(peer, now)
             else:
-                self.cut_since.pop(peer, None)
+                self.partitioned_since.pop(peer, None)
             self.is_active = True
 
     def _heal(self, now: float) -> None:
-        self.cut_since = {}
+        self.partitioned_since = {}
         for stream in (self.outgoing, self.incoming, self.published):
-            for way in stream.ways.values():
-                way.heal()
+            for direction in stream.directions.values():
+                direction.heal()
         if self.is_active:
-            self.alarm(now)
+            self.wake_at(now)

@@ -28,7 +28,7 @@ from kvbus.wire.peer_frames import MAX_FRAMES, encode_refusal
 _REASON = "the link is down because of an injected network partition; run kvbus heal to restore it"
 # The interval between hellos after a network partition. The hello is repeated because the peer may clear its fault
 # slightly later than this node does. The value matches ZeroMQ's reconnect interval.
-_REHELLO_SECONDS = 0.1
+_HELLO_RETRY_SECONDS = 0.1
 
 
 class FaultyPeerPort(PeerPort):
@@ -45,7 +45,7 @@ class FaultyPeerPort(PeerPort):
         dialer: Callable[[zmq.Socket[bytes], str], Dialer],
         handshake: Handshake,
         log: Log,
-        on_known: Callable[[], None],
+        remember_peers: Callable[[], None],
     ) -> None:
         super().__init__(
             context,
@@ -55,18 +55,18 @@ class FaultyPeerPort(PeerPort):
             dialer=dialer,
             handshake=handshake,
             log=log,
-            on_known=on_known,
+            remember_peers=remember_peers,
         )
         self._faults = faults
-        self._silence_seconds = settings.heartbeat_timeout_ms / 1000
-        self._watched_at = 0.0
-        self._late: list[tuple[NodeIndex, bytes]] = []
+        self._heartbeat_timeout_seconds = settings.heartbeat_timeout_ms / 1000
+        self._polled_at = 0.0
+        self._delayed: list[tuple[NodeIndex, bytes]] = []
         # Peers whose link was taken down by a network partition. A peer stays in ``_awaiting_welcome`` until it accepts
         # this node's hello, and in ``_awaiting_hello`` until this node accepts the peer's hello.
         self._awaiting_welcome: dict[NodeIndex, None] = {}
         self._awaiting_hello: dict[NodeIndex, None] = {}
         faults.outgoing.deliver = self._send_parts
-        faults.incoming.deliver = self._receive_late
+        faults.incoming.deliver = self._receive_delayed
 
     def receive(self, tick: Tick) -> bool:
         """Move link changes and pending frames into ``tick``, the input of the node's next step.
@@ -75,8 +75,8 @@ class FaultyPeerPort(PeerPort):
         """
         if self._faults.is_active:
             self._faults.release(tick.now)
-            tick.frames += self._late
-            self._late = []
+            tick.frames += self._delayed
+            self._delayed = []
         return PeerPort.receive(self, tick)
 
     def send(self, peer: NodeIndex, frames: Sequence[bytes]) -> bool:
@@ -87,73 +87,75 @@ class FaultyPeerPort(PeerPort):
         # Name the base class explicitly. On this hot path, super() would cost more than the flag check.
         return PeerPort.send(self, peer, frames)
 
-    def watch(self, now: float) -> bool:
+    def poll(self, now: float) -> bool:
         """Process connection events, handshakes and partitions. Return whether a link has changed."""
-        self._watched_at = now
-        for peer, since in self._faults.cut_since.items():
+        self._polled_at = now
+        for peer, since in self._faults.partitioned_since.items():
             if peer not in self.sockets:
                 continue
-            if now - since >= self._silence_seconds and (self.sockets[peer].up or peer not in self._awaiting_welcome):
+            if now - since >= self._heartbeat_timeout_seconds and (
+                self.sockets[peer].up or peer not in self._awaiting_welcome
+            ):
                 self._take_link_down(peer)
         for peer in list(self._awaiting_welcome):
             link = self.sockets.get(peer)
             if link is None or link.up:
                 del self._awaiting_welcome[peer]
-            elif link.connected and now - link.hello_at >= _REHELLO_SECONDS:
+            elif link.connected and now - link.hello_at >= _HELLO_RETRY_SECONDS:
                 self._send_hello(peer, link, now)
-        return super().watch(now)
+        return super().poll(now)
 
     def _take_link_down(self, peer: NodeIndex) -> None:
         self._awaiting_welcome[peer] = None
         self._awaiting_hello[peer] = None
         self._mark_down(peer, "injected network partition")
-        for routing_id in [known for known, member in self._senders.items() if member == peer]:
+        for routing_id in [known_id for known_id, member in self._senders.items() if member == peer]:
             self._answer(routing_id, encode_refusal(_REASON))
 
     def _drain(self, frames: list[tuple[NodeIndex, bytes]]) -> bool:
         if not (self._faults.is_active or self._awaiting_hello):
             return PeerPort._drain(self, frames)
         arrived: list[tuple[NodeIndex, bytes]] = []
-        more_waits = super()._drain(arrived)
+        has_more = super()._drain(arrived)
         now = monotonic()
         for peer, frame in arrived:
             if peer not in self._awaiting_hello:
                 frames += [(peer, each) for each in self._faults.apply_rules(self._faults.incoming, peer, [frame], now)]
-        return more_waits
+        return has_more
 
     def _send_hello(self, peer: NodeIndex, link: PeerSocket, now: float) -> None:
-        if peer in self._faults.cut_since:
+        if peer in self._faults.partitioned_since:
             link.hello_at = now
         else:
             super()._send_hello(peer, link, now)
 
-    def _admit(self, routing_id: bytes, sender: NodeIndex, fills: bool) -> None:
-        if sender in self._faults.cut_since:
+    def _admit(self, routing_id: bytes, sender: NodeIndex, needs_rebuild: bool) -> None:
+        if sender in self._faults.partitioned_since:
             return
         self._awaiting_hello.pop(sender, None)
-        self._drop_delayed_frames(sender, self._faults.incoming.ways)
-        super()._admit(routing_id, sender, fills)
+        self._drop_delayed_frames(sender, self._faults.incoming.directions)
+        super()._admit(routing_id, sender, needs_rebuild)
         link = self.sockets[sender]
-        if link.connected and not link.up and self._watched_at - link.hello_at >= _REHELLO_SECONDS:
+        if link.connected and not link.up and self._polled_at - link.hello_at >= _HELLO_RETRY_SECONDS:
             # The peer has cleared its fault. If the fault was never configured on this node, the peer's hello is the
             # only sign that the network partition is over.
-            self._send_hello(sender, link, self._watched_at)
+            self._send_hello(sender, link, self._polled_at)
 
     def _mark_down(self, peer: NodeIndex, reason: str) -> None:
-        self._drop_delayed_frames(peer, self._faults.outgoing.ways)
+        self._drop_delayed_frames(peer, self._faults.outgoing.directions)
         super()._mark_down(peer, reason)
 
-    def _drop_delayed_frames(self, peer: NodeIndex, ways: dict[NodeIndex, FaultyDirection]) -> None:
-        way = ways.get(peer)
-        if way is not None:
-            way.drop_held()
+    def _drop_delayed_frames(self, peer: NodeIndex, directions: dict[NodeIndex, FaultyDirection]) -> None:
+        direction = directions.get(peer)
+        if direction is not None:
+            direction.drop_held()
 
     def _send_parts(self, peer: NodeIndex, frames: list[bytes]) -> bool:
         parts = [frames[start : start + MAX_FRAMES] for start in range(0, len(frames), MAX_FRAMES)]
         return all(super(FaultyPeerPort, self).send(peer, part) for part in parts)
 
-    def _receive_late(self, peer: NodeIndex, frames: list[bytes]) -> None:
-        self._late += [(peer, frame) for frame in frames]
+    def _receive_delayed(self, peer: NodeIndex, frames: list[bytes]) -> None:
+        self._delayed += [(peer, frame) for frame in frames]
 
 
 class FaultyGossipPort(GossipPort):
@@ -173,7 +175,7 @@ class FaultyGossipPort(GossipPort):
         super().__init__(publisher, topic=topic)
         self._faults = faults
         self._suspended: dict[NodeIndex, None] = {}
-        faults.published.deliver = self._publish_late
+        faults.published.deliver = self._publish_delayed
 
     def publish(self, topic: bytes, frame: bytes) -> None:
         """Publish ``frame``, subject to the fault rules for the node that ``topic`` names."""
@@ -191,17 +193,17 @@ class FaultyGossipPort(GossipPort):
         super().receive(frames)
 
     def _apply_partitions(self) -> None:
-        ways = self._faults.incoming.ways
+        directions = self._faults.incoming.directions
         for peer, subscription in self.subscriptions.items():
-            is_cut = peer in ways and ways[peer].is_cut
-            if is_cut and peer not in self._suspended:
+            is_partitioned = peer in directions and directions[peer].is_cut
+            if is_partitioned and peer not in self._suspended:
                 self._suspended[peer] = None
                 subscription.dialer.suspend()
-            elif not is_cut and peer in self._suspended:
+            elif not is_partitioned and peer in self._suspended:
                 del self._suspended[peer]
                 subscription.dialer.resume()
 
-    def _publish_late(self, peer: NodeIndex, frames: list[bytes]) -> None:
+    def _publish_delayed(self, peer: NodeIndex, frames: list[bytes]) -> None:
         topic = next(name for name, index in self._faults.peers.items() if index == peer)
         for frame in frames:
             super().publish(topic.encode(), frame)

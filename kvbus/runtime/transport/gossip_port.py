@@ -54,12 +54,12 @@ class GossipPort:
         for subscription in self.subscriptions.values():
             self._receive_from(subscription.socket, frames)
 
-    def watch(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Process connection events, and reconnect where necessary."""
         for link in self.subscriptions.values():
             for is_connected in link.dialer.events():
                 link.connected = is_connected
-            if link.dialer.watch(now, is_connected=link.connected, is_welcome=link.connected):
+            if link.dialer.poll(now, is_connected=link.connected, is_accepted=link.connected):
                 link.connected = False
 
     def close(self) -> None:

@@ -39,16 +39,16 @@ from kvbus.wire.peer_frames import (
     encode_welcome,
 )
 
-_MESSAGES_A_TICK = 512
+_MESSAGES_PER_TICK = 512
 # The number of bytes of peer data after which a tick (the input of one step of the node) takes no more, so that clients
 # are not starved. A larger message is therefore the last one in its tick.
-_BYTES_A_TICK = 256 << 10
+_BYTES_PER_TICK = 256 << 10
 _HELLO_BYTE = bytes([HELLO])
 _DOCUMENT_BYTE = bytes([DOCUMENT])
 # These are plain integers, because combining pyzmq's flag enums costs more than sending a frame.
 _NOBLOCK = int(zmq.NOBLOCK)
 _NOBLOCK_SNDMORE = int(zmq.NOBLOCK | zmq.SNDMORE)
-_REHELLO_SECONDS = 2.0
+_HELLO_RETRY_SECONDS = 2.0
 _MAX_CONNECTIONS = 1024
 # Any process that can reach the port can cause refusals, so the logging of refusals is rate-limited.
 _MAX_REFUSAL_LOGS_PER_SECOND = 10
@@ -83,7 +83,7 @@ class PeerPort:
         dialer: Callable[[zmq.Socket[bytes], str], Dialer],
         handshake: Handshake,
         log: Log,
-        on_known: Callable[[], None],
+        remember_peers: Callable[[], None],
     ) -> None:
         self._context = context
         self._settings = settings
@@ -92,21 +92,21 @@ class PeerPort:
         self._handshake = handshake
         self._names = names
         self._log = log
-        self._on_known = on_known
+        self._remember_peers = remember_peers
         self._senders: dict[bytes, NodeIndex] = {}
         # Maps a peer's name to the reason why the link to that peer was refused. The reason is removed when the
         # connection closes.
         self.refusals: dict[str, str] = {}
         # Maps (refusing node, refused node) to the reason that was logged last.
         self._logged_refusals: dict[tuple[str, str], str] = {}
-        self._refusals_to_log = _MAX_REFUSAL_LOGS_PER_SECOND
+        self._log_budget = _MAX_REFUSAL_LOGS_PER_SECOND
         self._refilled_at = 0.0
         self._changes: list[tuple[NodeIndex, bool]] = []
         self._peer_epochs: list[tuple[NodeIndex, int]] = []
         self._reached_by: list[NodeIndex] = []
         self._fences: list[str] = []
         # The refused connections that were asked for their topology document, and the latest document that one sent.
-        self._asked: set[bytes] = set()
+        self._document_requests: set[bytes] = set()
         self._offer = b""
         # True if this node must be rebuilt because it has lost data, according to a handshake since the last tick.
         self.is_filling = False
@@ -126,7 +126,7 @@ class PeerPort:
         self._mark_down(peer, "it has left or moved")
         self.sockets.pop(peer).dialer.close()
         self.refusals.pop(self._names[peer], None)
-        for routing_id in [known for known, member in self._senders.items() if member == peer]:
+        for routing_id in [known_id for known_id, member in self._senders.items() if member == peer]:
             del self._senders[routing_id]
 
     def receive(self, tick: Tick) -> bool:
@@ -138,21 +138,21 @@ class PeerPort:
         tick.has_left, self.has_left = self.has_left, False
         if self._fences:
             tick.fences, self._fences = self._fences, []
-        more_waits = False
+        has_more = False
         if has_message(self._router):
-            more_waits = self._drain(tick.frames)
+            has_more = self._drain(tick.frames)
             tick.offer, self._offer = self._offer, b""
         if self._reached_by:
             tick.reached_by, self._reached_by = self._reached_by, []
         if self._changes:
             tick.links += self._changes
             self._changes = []
-        return more_waits
+        return has_more
 
     def _drain(self, frames: list[tuple[NodeIndex, bytes]]) -> bool:
         receive, senders = self._router.recv, self._senders
         size = 0
-        for _ in range(_MESSAGES_A_TICK):
+        for _ in range(_MESSAGES_PER_TICK):
             routing_id = receive(_NOBLOCK)
             # A ROUTER always delivers a frame after the routing id. ``part.more`` is cheaper than getsockopt.
             part = receive(_NOBLOCK, copy=False)
@@ -169,7 +169,7 @@ class PeerPort:
                 for frame in message:
                     frames.append((sender, frame))
                     size += len(frame)
-                if size >= _BYTES_A_TICK:
+                if size >= _BYTES_PER_TICK:
                     break
             if not has_message(self._router):
                 return False
@@ -202,19 +202,19 @@ class PeerPort:
         """Return the names of the peers that this node can reach, but that have never connected back to this
         process.
         """
-        came = self._senders.values()
-        return [self._names[peer] for peer, link in self.sockets.items() if link.up and peer not in came]
+        connected = self._senders.values()
+        return [self._names[peer] for peer, link in self.sockets.items() if link.up and peer not in connected]
 
-    def watch(self, now: float) -> bool:
+    def poll(self, now: float) -> bool:
         """Process connection events and handshakes. Return whether a link has changed."""
         if now - self._refilled_at >= 1.0:
-            self._refilled_at, self._refusals_to_log = now, _MAX_REFUSAL_LOGS_PER_SECOND
+            self._refilled_at, self._log_budget = now, _MAX_REFUSAL_LOGS_PER_SECOND
         for peer, link in self.sockets.items():
             self._poll_connection(peer, link, now)
             self._poll_handshake(peer, link)
-            if link.connected and not link.up and now - link.hello_at >= _REHELLO_SECONDS:
+            if link.connected and not link.up and now - link.hello_at >= _HELLO_RETRY_SECONDS:
                 self._send_hello(peer, link, now)
-            if link.dialer.watch(now, is_connected=link.connected, is_welcome=link.up):
+            if link.dialer.poll(now, is_connected=link.connected, is_accepted=link.up):
                 self._disconnected(peer, link)
         return bool(self._changes or self._fences or self.has_left)
 
@@ -225,11 +225,11 @@ class PeerPort:
         self._router.close(0)
 
     def _drop_oversized(self, peer: NodeIndex, frames: Sequence[bytes]) -> list[bytes]:
-        kept = [frame for frame in frames if len(frame) <= MAX_FRAME_BYTES]
-        self.dropped_messages_total += len(frames) - len(kept)
+        sendable = [frame for frame in frames if len(frame) <= MAX_FRAME_BYTES]
+        self.dropped_messages_total += len(frames) - len(sendable)
         largest = max(map(len, frames))
         self._log("frame_too_large", {"peer": self._names[peer], "bytes": largest, "limit_bytes": MAX_FRAME_BYTES})
-        return kept
+        return sendable
 
     def _poll_connection(self, peer: NodeIndex, link: PeerSocket, now: float) -> None:
         for is_connected in link.dialer.events():
@@ -260,7 +260,7 @@ class PeerPort:
             elif frame[:1] == bytes([MIN_INCARNATION]) and self._handshake.handle_min_incarnation(
                 int.from_bytes(frame[1:5], "little")
             ):
-                self._on_known()
+                self._remember_peers()
 
     def _send_offer(self, link: PeerSocket) -> None:
         try:
@@ -272,11 +272,11 @@ class PeerPort:
         """Process a peer's welcome, and mark the link as up if this node also accepts the peer."""
         name = self._names[peer]
         try:
-            fills, hello = decode_welcome(frame)
+            needs_rebuild, hello = decode_welcome(frame)
             refusal = None if hello is None else self._check_hello(hello)
             reason = None if refusal is None else refusal.reason
         except PeerProtocolError as error:
-            fills, hello, reason = False, None, str(error)
+            needs_rebuild, hello, reason = False, None, str(error)
         if reason is not None:
             self.refusals[name] = reason
             self._log_refusal(_THIS_NODE, name, reason)
@@ -286,7 +286,7 @@ class PeerPort:
         if hello is not None:
             self._peer_epochs.append((peer, hello.epoch))
         self._log("link_up", {"peer": name})
-        self._on_accepted(name, fills)
+        self._on_accepted(name, needs_rebuild)
 
     def _check_hello(self, hello: Hello) -> Refusal | None:
         """Return the reason for refusing a peer, or None if the peer is accepted.
@@ -296,22 +296,22 @@ class PeerPort:
         before = self._handshake.known.get(hello.name)
         refusal = self._handshake.check_hello(hello)
         if refusal is None and self._handshake.known[hello.name] != before:
-            self._on_known()
+            self._remember_peers()
         return refusal
 
-    def _on_accepted(self, name: str, fills: bool) -> None:
-        """Record that a peer has accepted this node. ``fills`` means that this node's data must be rebuilt."""
+    def _on_accepted(self, name: str, needs_rebuild: bool) -> None:
+        """Record that a peer has accepted this node. ``needs_rebuild`` means that this node's data must be rebuilt."""
         self.refusals.pop(name, None)
         self._logged_refusals.pop((name, _THIS_NODE), None)
-        if self._handshake.handle_welcome(fills):
-            self._on_known()
+        if self._handshake.handle_welcome(needs_rebuild):
+            self._remember_peers()
         self.is_filling = self._handshake.filling
 
     def rebuild_finished(self) -> None:
         """Record that this node's rebuild is complete."""
         self.is_filling = False
         self._handshake.mark_rebuilt()
-        self._on_known()
+        self._remember_peers()
 
     def _on_refusal(self, name: str, kind: int, reason: str) -> None:
         self.refusals[name] = reason
@@ -340,8 +340,8 @@ class PeerPort:
         This also handles any other message on a connection whose hello has not been accepted. Such a message is
         refused, unless it is a topology document that this node has asked for.
         """
-        if first[:1] == _DOCUMENT_BYTE and routing_id in self._asked:
-            self._asked.remove(routing_id)
+        if first[:1] == _DOCUMENT_BYTE and routing_id in self._document_requests:
+            self._document_requests.remove(routing_id)
             self._offer = first[1:]
             return
         if first[:1] != _HELLO_BYTE:
@@ -361,17 +361,17 @@ class PeerPort:
         self._logged_refusals.pop((_THIS_NODE, hello.name), None)
         self._admit(routing_id, self._handshake.member(hello.name), self._handshake.needs_rebuild(hello))
 
-    def _admit(self, routing_id: bytes, sender: NodeIndex, fills: bool) -> None:
+    def _admit(self, routing_id: bytes, sender: NodeIndex, needs_rebuild: bool) -> None:
         """Accept data from this connection, and ignore further data from older connections of the same member."""
         if len(self._senders) >= _MAX_CONNECTIONS:
             self._senders.clear()
-        for old in [known for known, member in self._senders.items() if member == sender]:
+        for old in [known_id for known_id, member in self._senders.items() if member == sender]:
             del self._senders[old]
         self._senders[routing_id] = sender
         self._reached_by.append(sender)
         if not self.sockets[sender].connected:
             self.sockets[sender].dialer.dial_now()
-        self._answer(routing_id, encode_welcome(self._handshake.hello_to(self._names[sender]), fills=fills))
+        self._answer(routing_id, encode_welcome(self._handshake.hello_to(self._names[sender]), fills=needs_rebuild))
 
     def _refuse(self, routing_id: bytes, name: str, refusal: Refusal) -> None:
         self.refusals_total += 1
@@ -380,9 +380,9 @@ class PeerPort:
         if refusal.min_incarnation:
             self._answer(routing_id, bytes([MIN_INCARNATION]) + refusal.min_incarnation.to_bytes(4, "little"))
         if refusal.is_outdated:
-            if len(self._asked) >= _MAX_CONNECTIONS:
-                self._asked.clear()
-            self._asked.add(routing_id)
+            if len(self._document_requests) >= _MAX_CONNECTIONS:
+                self._document_requests.clear()
+            self._document_requests.add(routing_id)
             self._answer(routing_id, bytes([OUTDATED]))
 
     def _answer(self, routing_id: bytes, frame: bytes) -> None:
@@ -391,9 +391,9 @@ class PeerPort:
         except zmq.ZMQError:
             self.dropped_messages_total += 1
 
-    def _log_refusal(self, by: str, of: str, reason: str) -> None:
+    def _log_refusal(self, refuser: str, refused: str, reason: str) -> None:
         """Log why a hello was refused, unless the same reason was logged last time."""
-        if self._logged_refusals.get((by, of)) != reason and self._refusals_to_log:
-            self._refusals_to_log -= 1
-            self._logged_refusals[by, of] = reason
-            self._log("link_refused", {"peer": of if by == _THIS_NODE else by, "reason": reason})
+        if self._logged_refusals.get((refuser, refused)) != reason and self._log_budget:
+            self._log_budget -= 1
+            self._logged_refusals[refuser, refused] = reason
+            self._log("link_refused", {"peer": refused if refuser == _THIS_NODE else refuser, "reason": reason})

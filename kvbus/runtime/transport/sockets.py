@@ -131,13 +131,14 @@ def bind(socket: zmq.Socket[bytes], address: str, setting: str) -> None:
 
 
 def check_addresses(
-    addresses: Mapping[str, str], guard: Callable[[zmq.Socket[bytes], str], object] = lambda socket, port: None
+    addresses: Mapping[str, str],
+    configure_server: Callable[[zmq.Socket[bytes], str], object] = lambda socket, port: None,
 ) -> None:
     """Check that every address can be bound. ``addresses`` maps the names of settings to addresses.
 
-    The check binds a temporary socket to each address. ``guard`` is a function that gives this socket the security
-    settings of the real socket. That is needed because a peer may connect during the check. If the peer found a
-    different key there, its libzmq would stop reconnecting to that address.
+    The check binds a temporary socket to each address. ``configure_server`` is a function that gives this socket the
+    security settings of the real socket. That is needed because a peer may connect during the check. If the peer found
+    a different key there, its libzmq would stop reconnecting to that address.
 
     Raises:
         ConfigError: An address cannot be bound. The message names its setting.
@@ -147,5 +148,5 @@ def check_addresses(
         for setting, address in addresses.items():
             # Keep all sockets open until the last one is bound, so that duplicate addresses are detected.
             socket = opened.enter_context(open_socket(context, zmq.ROUTER, SocketSettings()))
-            guard(socket, setting)
+            configure_server(socket, setting)
             bind(socket, address, setting)

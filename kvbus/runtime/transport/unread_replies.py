@@ -19,7 +19,7 @@ A single reply of any size is always allowed.
 """
 _MAX_CLIENTS = 1024
 _STUCK_SECONDS = 1.0
-_REFUSALS = 1024
+_MAX_REJECTIONS = 1024
 """The maximum number of rejections that are sent to a stuck client. Its further requests are dropped silently.
 
 A client is stuck if it has read nothing for ``_STUCK_SECONDS``.
@@ -30,30 +30,30 @@ class Backlog:
     """The replies to one client that may not have been sent yet.
 
     Attributes:
-        fresh_bytes: The size of the replies that follow the last tracked reply.
+        untracked_bytes: The size of the replies that follow the last tracked reply.
         tracked: One tuple for each tracked reply. It holds the reply's ZeroMQ tracker, the number of bytes that are
             known to be sent once the tracker is done, and the time at which the reply was queued (monotonic seconds).
     """
 
-    __slots__ = ("_refusals", "fresh_bytes", "tracked")
+    __slots__ = ("_rejections", "tracked", "untracked_bytes")
 
     def __init__(self) -> None:
-        self.fresh_bytes = 0
+        self.untracked_bytes = 0
         self.tracked: deque[tuple[zmq.MessageTracker, int, float]] = deque()
-        self._refusals = 0
+        self._rejections = 0
 
     def unread_bytes(self) -> int:
         """Return the number of bytes that are not known to have been sent."""
         tracked = self.tracked
         while tracked and tracked[0][0].done:
             tracked.popleft()
-            self._refusals = 0
-        return self.fresh_bytes + sum(waiting for _, waiting, _ in tracked)
+            self._rejections = 0
+        return self.untracked_bytes + sum(size for _, size, _ in tracked)
 
     def should_send_rejection(self, now: float) -> bool:
         """Count a rejected request, and return whether sending the rejection to the client is worthwhile."""
-        self._refusals += 1
-        if self._refusals <= _REFUSALS or not self.tracked or now - self.tracked[0][2] < _STUCK_SECONDS:
+        self._rejections += 1
+        if self._rejections <= _MAX_REJECTIONS or not self.tracked or now - self.tracked[0][2] < _STUCK_SECONDS:
             return True
         return self.tracked[0][0].done
 
@@ -67,14 +67,14 @@ class UnreadReplies:
     """The reply backlogs of all clients.
 
     Attributes:
-        behind: Has an entry for each client that must read its replies before it is served again. If the client's
+        slow_readers: Has an entry for each client that must read its replies before it is served again. If the client's
             latest reply was dropped, the value is the time of the drop (monotonic seconds). If that reply was queued,
             the value is 0.
     """
 
     def __init__(self) -> None:
         self._backlogs: dict[bytes, Backlog] = {}
-        self.behind: dict[bytes, float] = {}
+        self.slow_readers: dict[bytes, float] = {}
 
     def of(self, client: bytes) -> Backlog:
         """Return the client's backlog, creating it if necessary."""
@@ -83,8 +83,8 @@ class UnreadReplies:
             if len(self._backlogs) >= _MAX_CLIENTS:
                 # Make room by dropping the backlogs that have no tracked reply pending. They would otherwise
                 # accumulate, because this class is not notified of disconnects.
-                known = self._backlogs.items()
-                self._backlogs = {name: each for name, each in known if each.unread_bytes() and each.tracked}
+                backlogs = self._backlogs.items()
+                self._backlogs = {name: each for name, each in backlogs if each.unread_bytes() and each.tracked}
             backlog = self._backlogs[client] = Backlog()
         return backlog
 
@@ -99,13 +99,13 @@ class UnreadReplies:
         """Record that a reply was dropped because the client has disconnected or its send queue is full."""
         if is_gone:
             self._backlogs.pop(client, None)
-        if len(self.behind) >= _MAX_CLIENTS:
-            self.behind.clear()
-        self.behind[client] = now
+        if len(self.slow_readers) >= _MAX_CLIENTS:
+            self.slow_readers.clear()
+        self.slow_readers[client] = now
 
     def has_caught_up(self, client: bytes) -> bool:
         """Resume serving a client if its unread replies are down to half the limit. Return True in that case."""
         if self.of(client).unread_bytes() > UNREAD_BYTES // 2:
             return False
-        del self.behind[client]
+        del self.slow_readers[client]
         return True

@@ -21,7 +21,7 @@ from kvbus.errors import ClientError, ConfigError, Overloaded, Unauthorized, Uns
 from kvbus.runtime.transport.authentication import Authenticator
 from kvbus.runtime.transport.client_connections import ClientConnections
 from kvbus.runtime.transport.client_port import ClientPort
-from kvbus.runtime.transport.dialing import Dialer, no_key
+from kvbus.runtime.transport.dialing import Dialer, no_keys
 from kvbus.runtime.transport.faults import LinkFaults
 from kvbus.runtime.transport.faulty_ports import FaultyGossipPort, FaultyPeerPort
 from kvbus.runtime.transport.gossip_port import GossipPort, Subscription
@@ -33,8 +33,8 @@ from kvbus.wire.handshake import Handshake
 from kvbus.wire.peer_frames import MAX_FRAME_BYTES
 
 # The maximum number of queued replies per client. Further replies are dropped. PROTOCOL.md documents this number.
-_WAITING_REPLIES = 16_384
-_LAST_REPLIES_MS = 300
+_MAX_QUEUED_REPLIES = 16_384
+_LINGER_MS = 300
 # A request that exceeds the size limit by at most this much gets an error reply. A larger request is not read, and
 # ZeroMQ closes its connection.
 _OVERSIZE_MARGIN_BYTES = 1 << 20
@@ -84,13 +84,13 @@ class ClientSide:
 class PeerSide:
     """The members to connect to, and the handshake that verifies them.
 
-    ``on_known`` is a callback that saves what the handshake has learnt about the members.
+    ``remember_peers`` is a callback that saves what the handshake has learnt about the members.
     """
 
     me: NodeIndex
     topology: Topology
     handshake: Handshake
-    on_known: Callable[[], None]
+    remember_peers: Callable[[], None]
 
 
 class ZmqTransport:
@@ -115,19 +115,19 @@ class ZmqTransport:
         self._metrics = metrics
         self._log = log
         self.has_pending_input = False
-        clients = SocketSettings(
-            message_bytes=client_side.request_bytes + _OVERSIZE_MARGIN_BYTES, high_water=_WAITING_REPLIES
+        client_settings = SocketSettings(
+            message_bytes=client_side.request_bytes + _OVERSIZE_MARGIN_BYTES, high_water=_MAX_QUEUED_REPLIES
         )
-        peers = SocketSettings(message_bytes=MAX_FRAME_BYTES)
-        self._client_socket = open_socket(self._context, zmq.ROUTER, clients)
-        self._peer_socket = open_socket(self._context, zmq.ROUTER, peers)
+        peer_settings = SocketSettings(message_bytes=MAX_FRAME_BYTES)
+        self._client_socket = open_socket(self._context, zmq.ROUTER, client_settings)
+        self._peer_socket = open_socket(self._context, zmq.ROUTER, peer_settings)
         publisher = open_socket(self._context, zmq.PUB, _GOSSIP)
         try:
             self._authenticator = None if keys is None else Authenticator(self._context, keys, log)
             if self._authenticator is not None:
-                self._authenticator.guard(self._client_socket, "client")
-                self._authenticator.guard(self._peer_socket, "peer")
-                self._authenticator.guard(publisher, "gossip")
+                self._authenticator.require_authentication(self._client_socket, "client")
+                self._authenticator.require_authentication(self._peer_socket, "peer")
+                self._authenticator.require_authentication(publisher, "gossip")
             self._connections = ClientConnections(self._context, self._client_socket, self._authenticator)
             bind(self._client_socket, listen.client, "client")
             bind(self._peer_socket, listen.peer, "peer")
@@ -143,26 +143,26 @@ class ZmqTransport:
         self._faults = LinkFaults(names[me], names, Random()) if network.faults_enabled else None
         peer_port = PeerPort if self._faults is None else partial(FaultyPeerPort, self._faults)
         gossip_port = GossipPort if self._faults is None else partial(FaultyGossipPort, self._faults)
-        show_key = no_key if self._authenticator is None else self._authenticator.keys.configure_client
-        self._dialer = partial(Dialer, Resolver(network.resolve), log, show_key=show_key)
-        self._clients = ClientPort(self._client_socket, intake, client_side.reply_bytes, metrics, self._connections)
-        self._peers = peer_port(
+        set_keys = no_keys if self._authenticator is None else self._authenticator.keys.configure_client
+        self._dialer = partial(Dialer, Resolver(network.resolve), log, set_keys=set_keys)
+        self._client_port = ClientPort(self._client_socket, intake, client_side.reply_bytes, metrics, self._connections)
+        self._peer_port = peer_port(
             self._context,
             self._peer_socket,
-            peers,
+            peer_settings,
             names=names,
             dialer=self._dialer,
             handshake=handshake,
             log=log,
-            on_known=peer_side.on_known,
+            remember_peers=peer_side.remember_peers,
         )
-        self._gossip = gossip_port(publisher, topic=names[me].encode())
+        self._gossip_port = gossip_port(publisher, topic=names[me].encode())
         self.sync_links(lambda descriptor: None)
 
-    def sync_links(self, forget: Callable[[int], object]) -> None:
+    def sync_links(self, on_close: Callable[[int], object]) -> None:
         """Open and close links to match the current topology.
 
-        ``forget`` is called with each file descriptor before that descriptor is closed.
+        ``on_close`` is called with each file descriptor before that descriptor is closed.
 
         Raises:
             ConfigError: The process's limit on open files is too low for the required sockets.
@@ -173,7 +173,7 @@ class ZmqTransport:
             self._faults.refresh_peers()
         try:
             for peer, member in enumerate(self._topology.members):
-                self._sync_link(NodeIndex(peer), member, forget)
+                self._sync_link(NodeIndex(peer), member, on_close)
         except zmq.ZMQError as error:
             if error.errno != EMFILE:
                 raise
@@ -182,29 +182,29 @@ class ZmqTransport:
                 "(ulimit -n, LimitNOFILE)"
             ) from error
 
-    def _sync_link(self, peer: NodeIndex, member: Member, forget: Callable[[int], object]) -> None:
-        is_there = self._topology.living >> peer & 1 and peer != self._me
-        addresses = (member.peer, member.gossip) if is_there else None
+    def _sync_link(self, peer: NodeIndex, member: Member, on_close: Callable[[int], object]) -> None:
+        is_peer = self._topology.living >> peer & 1 and peer != self._me
+        addresses = (member.peer, member.gossip) if is_peer else None
         if self._addresses.get(peer) == addresses:
             return
         if self._addresses.pop(peer, None) is not None:
-            for link in (self._peers.sockets[peer], self._gossip.subscriptions[peer]):
-                forget(int(link.socket.getsockopt(zmq.FD)))
-                forget(link.dialer.descriptor)
-            self._peers.close_peer(peer)
-            self._gossip.close_peer(peer)
+            for link in (self._peer_port.sockets[peer], self._gossip_port.subscriptions[peer]):
+                on_close(int(link.socket.getsockopt(zmq.FD)))
+                on_close(link.dialer.descriptor)
+            self._peer_port.close_peer(peer)
+            self._gossip_port.close_peer(peer)
         if addresses is not None:
             self._addresses[peer] = addresses
-            self._peers.open(peer, member.peer)
+            self._peer_port.open(peer, member.peer)
             socket = open_socket(self._context, zmq.SUB, _GOSSIP)
-            self._gossip.open(peer, Subscription(socket, self._dialer(socket, member.gossip)))
+            self._gossip_port.open(peer, Subscription(socket, self._dialer(socket, member.gossip)))
 
     def receive(self, tick: Tick) -> None:
         """Move a bounded amount of pending input into ``tick``, the input of the node's next step."""
         # Read from clients first and from peers second. If a peer sent a write before a client did, both writes are
         # then in the same tick, and the node stores the peer's write first.
-        more_requests = self._clients.receive()
-        self.has_pending_input = self._peers.receive(tick) or more_requests
+        more_requests = self._client_port.receive()
+        self.has_pending_input = self._peer_port.receive(tick) or more_requests
         for call in self._intake.drain_into(tick):
             # Ask for another receive. This reply is sent after the socket's last poll, and a send can consume the
             # edge-triggered notification of new input.
@@ -215,7 +215,7 @@ class ZmqTransport:
                 self._unauthorized_total += 1
             else:
                 self._metrics.bad_requests_total += 1
-            self._clients.reply(call)
+            self._client_port.reply(call)
         self._connections.report_disconnects(tick)
         if self._authenticator is not None and tick.node_requests:
             self._log_admin_requests(tick.node_requests)
@@ -229,15 +229,15 @@ class ZmqTransport:
 
     def reply(self, call: Call) -> None:
         """Send a reply to a client."""
-        self._clients.reply(call)
+        self._client_port.reply(call)
 
     def send_peer(self, peer: NodeIndex, frames: Sequence[bytes]) -> bool:
         """Send one multipart message. Return False if the link is down or its queue is full."""
-        return self._peers.send(peer, frames)
+        return self._peer_port.send(peer, frames)
 
     def publish(self, topic: bytes, frame: bytes) -> None:
         """Publish ``frame`` under ``topic``."""
-        self._gossip.publish(topic, frame)
+        self._gossip_port.publish(topic, frame)
 
     def handle_fault_request(self, request: NodeRequest) -> None:
         """Inject or clear link faults as a client requests, and send the reply."""
@@ -253,20 +253,20 @@ class ZmqTransport:
                 self._log("faults_changed", {"op": call.op, "rules": len(self._faults.rules())})
         self.reply(call)
 
-    def set_wake_callback(self, alarm: Callable[[float], None]) -> None:
+    def set_wake_callback(self, wake_at: Callable[[float], None]) -> None:
         """Register the callback that requests a :meth:`receive` when frames delayed by fault injection are due.
 
         The callback's argument is the monotonic time at which to receive.
         """
         if self._faults is not None:
-            self._faults.alarm = alarm
+            self._faults.wake_at = wake_at
 
-    def watch(self, now: float) -> bool:
+    def poll(self, now: float) -> bool:
         """Process connection events and handshakes. Return whether a link has changed."""
         if self._authenticator is not None:
-            self._authenticator.watch(now, self._connections.next_serial)
-        self._gossip.watch(now)
-        return self._peers.watch(now)
+            self._authenticator.poll(now, self._connections.next_serial)
+        self._gossip_port.poll(now)
+        return self._peer_port.poll(now)
 
     def is_settled(self) -> bool:
         """Return whether all links are up and no fault is active.
@@ -275,14 +275,14 @@ class ZmqTransport:
         """
         return (
             (self._faults is None or not self._faults.is_active)
-            and all(link.up for link in self._peers.sockets.values())
-            and all(link.connected for link in self._gossip.subscriptions.values())
+            and all(link.up for link in self._peer_port.sockets.values())
+            and all(link.connected for link in self._gossip_port.subscriptions.values())
         )
 
     def gossip(self) -> list[bytes]:
         """Return the gossip frames that have arrived since the last call."""
         frames: list[bytes] = []
-        self._gossip.receive(frames)
+        self._gossip_port.receive(frames)
         return frames
 
     def data_descriptors(self) -> list[int]:
@@ -292,17 +292,20 @@ class ZmqTransport:
 
     def control_descriptors(self) -> list[int]:
         """Return the descriptors of handshakes and connection monitors. Gossip messages never wake the event loop."""
-        links: list[Subscription | PeerSocket] = [*self._gossip.subscriptions.values(), *self._peers.sockets.values()]
-        handshakes = [int(link.socket.getsockopt(zmq.FD)) for link in self._peers.sockets.values()]
-        own = [] if self._authenticator is None else self._authenticator.descriptors()
-        return own + handshakes + [link.dialer.descriptor for link in links]
+        links: list[Subscription | PeerSocket] = [
+            *self._gossip_port.subscriptions.values(),
+            *self._peer_port.sockets.values(),
+        ]
+        handshakes = [int(link.socket.getsockopt(zmq.FD)) for link in self._peer_port.sockets.values()]
+        authentication = [] if self._authenticator is None else self._authenticator.descriptors()
+        return authentication + handshakes + [link.dialer.descriptor for link in links]
 
     def counters(self) -> dict[str, int]:
         """Return the counters of dropped messages, rejections and injected faults."""
         return {
-            "dropped_replies_total": self._clients.dropped_replies_total,
-            "dropped_peer_messages_total": self._peers.dropped_messages_total,
-            "peer_refusals_total": self._peers.refusals_total,
+            "dropped_replies_total": self._client_port.dropped_replies_total,
+            "dropped_peer_messages_total": self._peer_port.dropped_messages_total,
+            "peer_refusals_total": self._peer_port.refusals_total,
             "unauthorized_total": self._unauthorized_total,
             **(self._faults.counters() if self._faults is not None else {}),
         }
@@ -313,17 +316,17 @@ class ZmqTransport:
 
     def rebuild_finished(self) -> None:
         """Record that this node's rebuild is complete."""
-        self._peers.rebuild_finished()
+        self._peer_port.rebuild_finished()
 
     def refusals(self) -> dict[str, str]:
         """Map the name of each peer whose link was refused to the reason for the refusal."""
-        return dict(self._peers.refusals)
+        return dict(self._peer_port.refusals)
 
     def not_reached_by(self) -> list[str]:
         """Return the names of the peers that this node can reach, but that have never connected back to this
         process.
         """
-        return self._peers.not_reached_by()
+        return self._peer_port.not_reached_by()
 
     def close(self) -> None:
         """Close every socket. Queued replies get a short time to be sent, and all other unsent data is dropped.
@@ -331,10 +334,10 @@ class ZmqTransport:
         The client port stays bound during that time, because unbinding it would close the connections that await
         replies.
         """
-        self._peers.close()
-        self._gossip.close()
+        self._peer_port.close()
+        self._gossip_port.close()
         self._connections.close()
         if self._authenticator is not None:
             self._authenticator.close()
-        self._client_socket.close(_LAST_REPLIES_MS)
+        self._client_socket.close(_LINGER_MS)
         self._context.destroy()

@@ -19,7 +19,7 @@ NO_TRANSPORT = SimpleNamespace(
     control_descriptors=list,
     receive=lambda tick: None,
     set_wake_callback=lambda callback: None,
-    watch=lambda now: False,
+    poll=lambda now: False,
     is_settled=lambda: True,
 )
 

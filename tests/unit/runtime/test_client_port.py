@@ -248,15 +248,15 @@ def test_flood_after_an_idle_period_does_not_starve_the_node(monkeypatch: pytest
 def test_requests_beyond_the_queue_limit_are_rejected_and_none_is_lost(
     monkeypatch: pytest.MonkeyPatch, delimited: bool
 ) -> None:
-    monkeypatch.setattr("kvbus.runtime.transport.client_port._HOLDING_SECONDS", 60.0)
+    monkeypatch.setattr("kvbus.runtime.transport.client_port._MIN_QUEUEING_SECONDS", 60.0)
     assert outcomes_of_a_burst(5000, {"op": "ping"}, delimited=delimited) == ["taken"] * 5000
-    monkeypatch.setattr("kvbus.runtime.transport.held_requests.ROOM_REQUESTS", 100)
+    monkeypatch.setattr("kvbus.runtime.transport.request_queue.MAX_REQUESTS", 100)
     outcomes = outcomes_of_a_burst(1000, {"op": "ping"}, delimited=delimited)
     assert outcomes == ["taken"] * 612 + ["overloaded"] * 388
 
 
 def test_few_large_requests_also_fill_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvbus.runtime.transport.client_port._HOLDING_SECONDS", 60.0)
-    monkeypatch.setattr("kvbus.runtime.transport.held_requests.ROOM_BYTES", 3 * MIB)
+    monkeypatch.setattr("kvbus.runtime.transport.client_port._MIN_QUEUEING_SECONDS", 60.0)
+    monkeypatch.setattr("kvbus.runtime.transport.request_queue.MAX_BYTES", 3 * MIB)
     outcomes = outcomes_of_a_burst(20, {"op": "ping", "client": bytes(MIB - 100)})
     assert outcomes == ["bad_request"] * 12 + ["overloaded"] * 8

@@ -52,7 +52,7 @@ def dialer(socket: FakeSocket, address: str, names: FakeNames | None = None, log
 
 def dial_times(made: Dialer, seconds: int) -> list[float]:
     """Poll a disconnected socket ten times per second and return the times at which it was redialled."""
-    return [t / 10 for t in range(seconds * 10) if made.watch(t / 10, is_connected=False, is_welcome=False)]
+    return [t / 10 for t in range(seconds * 10) if made.poll(t / 10, is_connected=False, is_accepted=False)]
 
 
 @pytest.mark.parametrize("address", ["tcp://10.0.0.1:7401", "tcp://[::1]:7401"])
@@ -71,19 +71,19 @@ def test_connected_socket_is_not_redialled_and_backoff_resets() -> None:
     socket = FakeSocket()
     made = dialer(socket, "tcp://10.0.0.1:7401")
     dial_times(made, 20)
-    assert not any(made.watch(20.0 + t, is_connected=True, is_welcome=False) for t in range(100))
-    assert not made.watch(120.0, is_connected=False, is_welcome=False)
-    assert not made.watch(121.9, is_connected=False, is_welcome=False)
-    assert made.watch(122.0, is_connected=False, is_welcome=False)
+    assert not any(made.poll(20.0 + t, is_connected=True, is_accepted=False) for t in range(100))
+    assert not made.poll(120.0, is_connected=False, is_accepted=False)
+    assert not made.poll(121.9, is_connected=False, is_accepted=False)
+    assert made.poll(122.0, is_connected=False, is_accepted=False)
 
 
 def test_hello_from_a_disconnected_peer_triggers_an_immediate_dial() -> None:
     socket = FakeSocket()
     made = dialer(socket, "tcp://10.0.0.1:7401")
-    made.watch(0.0, is_connected=False, is_welcome=False)
+    made.poll(0.0, is_connected=False, is_accepted=False)
     made.dial_now()
     assert (len(socket.dialled), len(socket.ends)) == (2, 1)
-    made.watch(0.1, is_connected=True, is_welcome=False)
+    made.poll(0.1, is_connected=True, is_accepted=False)
     made.dial_now()
     assert len(socket.dialled) == 2
 
@@ -99,16 +99,16 @@ def test_all_addresses_of_a_name_are_tried_in_turn() -> None:
 def test_name_is_resolved_until_the_handshake_and_a_new_address_is_dialled() -> None:
     socket, names = FakeSocket(), FakeNames()
     made = dialer(socket, "tcp://n1:7401", names)
-    assert not made.watch(0.0, is_connected=False, is_welcome=False)
+    assert not made.poll(0.0, is_connected=False, is_accepted=False)
     names.found = ["10.0.0.1"]
-    assert made.watch(0.1, is_connected=False, is_welcome=False)
+    assert made.poll(0.1, is_connected=False, is_accepted=False)
     lookups = names.lookups
-    assert not made.watch(0.2, is_connected=True, is_welcome=True)
+    assert not made.poll(0.2, is_connected=True, is_accepted=True)
     assert names.lookups == lookups
-    assert not made.watch(0.3, is_connected=True, is_welcome=False)
+    assert not made.poll(0.3, is_connected=True, is_accepted=False)
     assert names.lookups == lookups + 1, "another node may have this address"
     names.found = ["10.0.0.2"]
-    assert made.watch(0.4, is_connected=True, is_welcome=False)
+    assert made.poll(0.4, is_connected=True, is_accepted=False)
     assert socket.ends == ["tcp://10.0.0.2:7401"]
 
 

@@ -36,7 +36,7 @@ class EndlessTransport:
     def set_wake_callback(self, alarm: Callable[[float], None]) -> None:
         pass
 
-    def watch(self, now: float) -> bool:
+    def poll(self, now: float) -> bool:
         return False
 
     def is_settled(self) -> bool:

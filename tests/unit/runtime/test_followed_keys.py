@@ -23,10 +23,10 @@ def test_key_file_is_reloaded_once_its_permissions_are_fixed(tmp_path: Path) -> 
         try:
             replace_cluster_key(keys)
             (keys / "cluster.key").chmod(0o644)
-            node.watch(10, lambda: 1)
+            node.poll(10, lambda: 1)
             assert logged == ["keys_not_read"]
             (keys / "cluster.key").chmod(0o600)
-            node.watch(20, lambda: 1)
+            node.poll(20, lambda: 1)
             assert logged == ["keys_not_read", "keys_read"]
             assert len(node.keys.pairs) == 2
         finally:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvbus.runtime.disk import interrupt_affinity as module
-from kvbus.runtime.disk.interrupt_affinity import avoid_disk_cpus, disk_processors
+from kvbus.runtime.disk.interrupt_affinity import avoid_disk_cpus, disk_cpus
 
 
 class System:
@@ -43,7 +43,7 @@ class System:
             path.write_text(text + "\n")
 
     def processors(self) -> set[int]:
-        return disk_processors(str(self.root), self.root)
+        return disk_cpus(str(self.root), self.root)
 
 
 @pytest.fixture
@@ -79,8 +79,8 @@ def test_interrupts_of_the_parent_pci_port_are_ignored(system: System) -> None:
 
 def test_unknown_disk_gives_no_cpus(system: System) -> None:
     assert system.processors() == set()
-    assert disk_processors(str(system.root), system.root / "elsewhere") == set()
-    assert disk_processors(str(system.root / "gone"), system.root) == set()
+    assert disk_cpus(str(system.root), system.root / "elsewhere") == set()
+    assert disk_cpus(str(system.root / "gone"), system.root) == set()
 
 
 @pytest.mark.parametrize(("serve", "left"), [({1}, {0, 2}), (set(), {0, 1, 2}), ({0, 1, 2, 3}, {0, 1, 2})])
@@ -88,7 +88,7 @@ def test_process_avoids_disk_cpus_unless_no_others_remain(
     serve: set[int], left: set[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     chosen = list[set[int]]()
-    monkeypatch.setattr(module, "disk_processors", lambda folder: serve)
+    monkeypatch.setattr(module, "disk_cpus", lambda folder: serve)
     monkeypatch.setattr(os, "sched_getaffinity", lambda process: {0, 1, 2}, raising=False)
     monkeypatch.setattr(os, "sched_setaffinity", lambda process, wanted: chosen.append(wanted), raising=False)
     avoid_disk_cpus(".")
@@ -99,7 +99,7 @@ def test_permission_error_when_setting_affinity_is_ignored(monkeypatch: pytest.M
     def forbid(process: int, wanted: set[int]) -> None:
         raise PermissionError(1, "Operation not permitted")
 
-    monkeypatch.setattr(module, "disk_processors", lambda folder: {1})
+    monkeypatch.setattr(module, "disk_cpus", lambda folder: {1})
     monkeypatch.setattr(os, "sched_getaffinity", lambda process: {0, 1}, raising=False)
     monkeypatch.setattr(os, "sched_setaffinity", forbid, raising=False)
     avoid_disk_cpus(".")

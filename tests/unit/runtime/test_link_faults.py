@@ -25,7 +25,7 @@ class Node(LinkFaults):
         super().__init__(me, NAMES, Random(1))
         self.arrived: list[tuple[str, int, bytes]] = []
         self.alarms: list[float] = []
-        self.alarm = self.alarms.append
+        self.wake_at = self.alarms.append
         for name, stream in (("out", self.outgoing), ("in", self.incoming), ("gossip", self.published)):
             stream.deliver = partial(self._arrive, name)
 
@@ -122,7 +122,7 @@ def test_heal_releases_held_frames_and_removes_all_rules() -> None:
     assert node.alarms == [7.0]
     node.release(7.0)
     assert node.arrived == [("out", N2, b"a"), ("out", N2, b"b")]
-    assert (node.is_active, node.cut_since) == (False, {})
+    assert (node.is_active, node.partitioned_since) == (False, {})
     assert node.counters() == {"fault_rules": 0, "fault_lost_frames_total": 1}, "what is counted stays counted"
 
 
@@ -136,23 +136,23 @@ def test_link_is_cut_from_the_first_time_either_direction_is_cut() -> None:
     node = Node("n1")
     node.ask("fault", 1.0, kind="drop", sides="n1 -> n2")
     node.ask("partition", 2.0, ways=[["n2", "n1"], ["n3", "n1"]])
-    assert node.cut_since == {N2: 1.0, N3: 2.0}
+    assert node.partitioned_since == {N2: 1.0, N3: 2.0}
     node.ask("fault", 3.0, kind="drop", chance=0.5, sides="n1 -> n2")
-    assert node.cut_since == {N2: 1.0, N3: 2.0}, "the other direction is still cut"
+    assert node.partitioned_since == {N2: 1.0, N3: 2.0}, "the other direction is still cut"
 
 
 def test_partial_drop_no_longer_cuts_the_link() -> None:
     node = Node("n1")
     node.ask("fault", 1.0, kind="drop", sides="n1 -> n2")
     node.ask("fault", 2.0, kind="drop", chance=0.5, sides="n1 -> n2")
-    assert node.cut_since == {}
+    assert node.partitioned_since == {}
 
 
 @pytest.mark.parametrize("kind", ["clog", "delay", "duplicate"])
 def test_other_faults_leave_the_link_up(kind: str) -> None:
     node = Node("n1")
     node.ask("fault", kind=kind, sides="n1 | n2", **({"ms": 5} if kind == "delay" else {}))
-    assert node.cut_since == {}
+    assert node.partitioned_since == {}
 
 
 @pytest.mark.parametrize(

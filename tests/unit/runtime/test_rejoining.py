@@ -64,7 +64,7 @@ def start(tmp_path, monkeypatch):
     """Return a function that opens the data directory as a starting node does; b answers with ``document``."""
 
     def run(document, id_of_a="id of a", **others):
-        def ask(address, *arguments):
+        def request_member(address, *arguments):
             if document is None or address != "tcp://b:7400":
                 raise ClientError("nobody answers")
             topology = first()
@@ -73,7 +73,7 @@ def start(tmp_path, monkeypatch):
             return topology.document({}, verdicts, {"a": id_of_a})
 
         with closing(OsDisk(tmp_path)) as disk:
-            monkeypatch.setattr(rejoining, "ask", ask)
+            monkeypatch.setattr(rejoining, "request_member", request_member)
             monkeypatch.setattr(server, "OsDisk", lambda root: disk)
             monkeypatch.setattr(
                 server.Server, "_join", lambda *_: (changes.add_member(LEFT, member("d"), "new"), "new")

@@ -26,7 +26,7 @@ try:
     configure_logs("n1")
     server = Server.__new__(Server)
     for number in range(200):
-        server._event("serving", {"number": number, "unknown": {("a", 1): object()}})
+        server._log_event("serving", {"number": number, "unknown": {("a", 1): object()}})
         logging.getLogger("uvicorn.error").error("%d requests", "many")
         warnings.warn(f"warning {number}")
     print("goes on", flush=True)
@@ -53,7 +53,7 @@ if __name__ == "__main__":
 @pytest.fixture
 def pipe(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[int, int]]:
     """Yield both ends of a small pipe, and disable the writer's grace period for its final output."""
-    monkeypatch.setattr(standard_error, "_LAST_WORDS_SECONDS", 0.0)
+    monkeypatch.setattr(standard_error, "_DRAIN_SECONDS", 0.0)
     reading, writing = os.pipe()
     fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     yield reading, writing
@@ -69,7 +69,7 @@ def test_unread_pipe_does_not_block_the_writer(pipe: tuple[int, int]) -> None:
 
 
 def test_line_after_a_truncated_one_is_complete(pipe: tuple[int, int], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(standard_error, "_LAST_WORDS_SECONDS", 60.0)
+    monkeypatch.setattr(standard_error, "_DRAIN_SECONDS", 60.0)
     reading, writing = pipe
     # A non-blocking pipe rejects the excess bytes, as a full disk does.
     os.set_blocking(writing, False)
@@ -119,7 +119,7 @@ def test_worker_with_unread_stderr_completes_its_job(tmp_path: Path) -> None:
 
 
 def test_a_log_file_stays_small_and_keeps_its_newest_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(standard_error, "_MOST_FILE_BYTES", 1000)
+    monkeypatch.setattr(standard_error, "_MAX_FILE_BYTES", 1000)
     file, older = tmp_path / "log", tmp_path / "log.old"
     with file.open("ab") as log:
         writer = BackgroundWriter(log.fileno(), str(file))
@@ -135,7 +135,7 @@ def test_a_log_file_stays_small_and_keeps_its_newest_lines(tmp_path: Path, monke
 
 
 def test_file_that_replaced_the_log_is_not_rotated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(standard_error, "_MOST_FILE_BYTES", 10)
+    monkeypatch.setattr(standard_error, "_MAX_FILE_BYTES", 10)
     file = tmp_path / "log"
     with file.open("ab") as log:
         file.rename(tmp_path / "moved")

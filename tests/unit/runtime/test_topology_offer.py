@@ -35,7 +35,14 @@ class Socket:
 def open_port(name, known, router):
     handshake = Handshake(replace(OWN, name=name), known.index, {}, joined=True, topology=known)
     return PeerPort(
-        Mock(), router, Mock(), names=list(known.index), dialer=Mock(), handshake=handshake, log=Mock(), on_known=Mock()
+        Mock(),
+        router,
+        Mock(),
+        names=list(known.index),
+        dialer=Mock(),
+        handshake=handshake,
+        log=Mock(),
+        remember_peers=Mock(),
     )
 
 
@@ -53,12 +60,10 @@ def test_a_document_is_taken_only_from_a_connection_that_was_asked_for_it(monkey
     newer = topology("n1", "n2")
     newer.renew(add_member(newer.state, replace(newer.members[0], name="n3"), "v3"))
     outdated, newcomer = open_port("n1", topology("n1", "n2"), router), open_port("n3", newer, Socket())
-    newcomer.sockets[0] = PeerSocket(
-        dealer, Mock(events=Mock(side_effect=[[True], []]), watch=Mock(return_value=False))
-    )
-    newcomer.watch(0.0)
+    newcomer.sockets[0] = PeerSocket(dealer, Mock(events=Mock(side_effect=[[True], []]), poll=Mock(return_value=False)))
+    newcomer.poll(0.0)
     assert offer_at(outdated) == b""
-    newcomer.watch(0.1)
+    newcomer.poll(0.1)
     unasked = list(router.inbox)
     assert offer_at(outdated) == newer.state.encode()
     router.inbox += unasked

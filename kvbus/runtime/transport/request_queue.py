@@ -12,28 +12,28 @@ from typing import NamedTuple
 
 from kvbus.core.request import ClientOrigin
 
-ROOM_REQUESTS = 16_384
-ROOM_BYTES = 64 << 20
-OWN_REQUESTS = 8
-OWN_BYTES = 1 << 20
+MAX_REQUESTS = 16_384
+MAX_BYTES = 64 << 20
+RESERVED_REQUESTS = 8
+RESERVED_BYTES = 1 << 20
 
 
-class HeldRequest(NamedTuple):
+class QueuedRequest(NamedTuple):
     """A queued request: the connection that sent it, its body and its arrival time in monotonic seconds."""
 
     origin: ClientOrigin
     body: bytes
-    since: float
+    received_at: float
 
 
-class HeldRequests:
+class RequestQueue:
     """The requests that have been received but not yet started.
 
     Each client with a non-empty queue appears exactly once in the round-robin order.
     """
 
     def __init__(self) -> None:
-        self._queues: dict[bytes, deque[HeldRequest]] = {}
+        self._queues: dict[bytes, deque[QueuedRequest]] = {}
         self._turns: deque[bytes] = deque()
         self._count = 0
         self._bytes = 0
@@ -41,15 +41,15 @@ class HeldRequests:
     def __len__(self) -> int:
         return self._count
 
-    def hold(self, request: HeldRequest) -> bool:
+    def push(self, request: QueuedRequest) -> bool:
         """Queue a request. Return False if there is no room for it."""
         client, size = request.origin.routing_id, len(request.body)
         queue = self._queues.get(client)
-        if self._count >= ROOM_REQUESTS or self._bytes + size > ROOM_BYTES:
-            if self._count >= 2 * ROOM_REQUESTS or self._bytes + size > 2 * ROOM_BYTES:
+        if self._count >= MAX_REQUESTS or self._bytes + size > MAX_BYTES:
+            if self._count >= 2 * MAX_REQUESTS or self._bytes + size > 2 * MAX_BYTES:
                 return False
             waiting = queue or ()
-            if len(waiting) >= OWN_REQUESTS or sum(len(each.body) for each in waiting) + size > OWN_BYTES:
+            if len(waiting) >= RESERVED_REQUESTS or sum(len(each.body) for each in waiting) + size > RESERVED_BYTES:
                 return False
         if queue is None:
             queue = self._queues[client] = deque()
@@ -61,9 +61,9 @@ class HeldRequests:
 
     def oldest(self, client: bytes) -> float:
         """Return the arrival time of the client's oldest request. The client must have a queued request."""
-        return self._queues[client][0].since
+        return self._queues[client][0].received_at
 
-    def take(self) -> HeldRequest:
+    def pop(self) -> QueuedRequest:
         """Remove and return the oldest request of the next client in turn. The queue must not be empty."""
         client = self._turns.popleft()
         queue = self._queues[client]
