@@ -162,9 +162,8 @@ def _refused(
 def _is_met(target: int | str, row: Sequence[int], report: NodeReport) -> bool:
     nodes = cast("Sequence[Mapping[str, object]]", report.topology["nodes"])
     linked = mask_of([NodeIndex(number) for number, node in enumerate(nodes) if node["status"] == "up"])
-                reason += "restart the witness with an empty data directory"
-            elif 2 * len(reports) <= len(survey.members):
-                reason += f"; {SALVAGE_ADVICE}"
+    (dc,) = (str(node["dc"]) for node in nodes if node["name"] == report.hello["node"] and node["status"] != "gone")
+    return Requirement(target_clauses(target, replica_set(row, nodes), dc), is_strict=True).met_by(linked)
 
 
 def replica_set(row: Sequence[int], nodes: Sequence[Mapping[str, object]]) -> ReplicaSet:
