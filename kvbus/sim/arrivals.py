@@ -39,13 +39,13 @@ class Arrivals:
             self.links or self.reached_by or self.fences or self.offer or self.frames or self._has_requests or self.jobs
         )
 
-    def take_requests(self, routing_id: bytes, bodies: list[bytes]) -> None:
+    def receive_requests(self, routing_id: bytes, bodies: list[bytes]) -> None:
         """Buffer a batch of requests from one client."""
         for body in bodies:
             self._intake.add(ClientOrigin(routing_id, False), body)
         self._has_requests = True
 
-    def hand_over(self, tick: Tick) -> list[Call]:
+    def drain_into(self, tick: Tick) -> list[Call]:
         """Move all buffered input into ``tick``, and return the requests that are rejected immediately."""
         tick.links, tick.frames, tick.fences, tick.offer = self.links, self.frames, self.fences, self.offer
         tick.jobs, tick.gossip, tick.peer_epochs = self.jobs, self.gossip, self.peer_epochs

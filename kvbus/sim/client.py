@@ -24,11 +24,11 @@ class Port(Protocol):
         """Return the network endpoint of the node at ``address``."""
         ...
 
-    def deliver(self, node: int, client: int, life: int, body: bytes) -> None:
+    def deliver(self, node: int, client: int, session_number: int, body: bytes) -> None:
         """Deliver one request to a node.
 
-        ``life`` is the session number of the client's connection, which increases with each reconnect. The reply is
-        passed to :meth:`ClientShell.take_reply` together with that number.
+        ``session_number`` identifies the client's current connection, and increases with each reconnect. The
+        reply is passed to :meth:`ClientShell.deliver_reply` together with that number.
         """
         ...
 
@@ -58,9 +58,9 @@ class ClientShell:
         self._network = network
         self._port = port
         self._connections: dict[str, SimConnection] = {}
-        self._flush_planned = self._sweep_planned = False
-        network.seat(end, beside)
-        network.appear(end)
+        self._flush_scheduled = self._sweep_scheduled = False
+        network.colocate(end, beside)
+        network.attach(end)
         self._sync_connections()
 
     def submit(self, operation: Operation) -> None:
@@ -68,13 +68,13 @@ class ClientShell:
         self.machine.submit(operation)
         self._schedule()
 
-    def take_reply(self, address: str, life: int, body: bytes) -> None:
+    def deliver_reply(self, address: str, session_number: int, body: bytes) -> None:
         """Send a node's reply to this client. Drop the reply if the request's connection has been replaced."""
         connection = self._connections.get(address)
-        if connection is not None and connection.lives == life:
+        if connection is not None and connection.session_number == session_number:
             self._network.send(connection, False, partial(self._received, address, body))
 
-    def look_up_again(self, address: str) -> None:
+    def reconnect(self, address: str) -> None:
         """Resolve ``address`` again and reconnect, because another node may have taken over the address."""
         if address in self._connections:
             self._network.disconnect(self._connections.pop(address))
@@ -88,7 +88,7 @@ class ClientShell:
         for connection in self._connections.values():
             self._network.disconnect(connection)
         self._connections.clear()
-        self._network.vanish(self.end, says_goodbye=True)
+        self._network.detach(self.end, notifies_peers=True)
 
     def _sync_connections(self) -> None:
         links = self.machine.links
@@ -116,25 +116,25 @@ class ClientShell:
         self._schedule()
 
     def _schedule(self) -> None:
-        if self.machine.sendable and not self._flush_planned:
-            self._flush_planned = True
+        if self.machine.sendable and not self._flush_scheduled:
+            self._flush_scheduled = True
             self.timeline.at(self.timeline.now, self._flush)
-        if self.machine.busy and not self._sweep_planned:
-            self._sweep_planned = True
+        if self.machine.busy and not self._sweep_scheduled:
+            self._sweep_scheduled = True
             self.timeline.at(self.timeline.now + SWEEP_SECONDS, self._sweep)
 
     def _flush(self) -> None:
-        self._flush_planned = False
+        self._flush_scheduled = False
         now = self.timeline.now
         for address, request_id, body in self.machine.flush(now):
             connection = self._connections[address]
-            arrive = partial(self._port.deliver, connection.far, self.end, connection.lives, body)
+            arrive = partial(self._port.deliver, connection.acceptor, self.end, connection.session_number, body)
             if not self._network.send(connection, True, arrive):
                 self.machine.not_sent(request_id, now)
         self._schedule()
 
     def _sweep(self) -> None:
-        self._sweep_planned = False
+        self._sweep_scheduled = False
         self.machine.sweep(self.timeline.now)
         self._schedule()
 
@@ -162,7 +162,7 @@ class SimClient(BlockingOperations):
         super().__init__(
             RequestParams(keyspace, deadline_ms, NO_OPTIONS),
             lambda: shell.timeline.now,
-            self._rest,
+            self._sleep,
             Random(shell.end).random,
         )
         self._shell = shell
@@ -180,7 +180,7 @@ class SimClient(BlockingOperations):
         """The number of this client's writes that were acknowledged by fewer replicas than the keyspace's W."""
         return self._shell.machine.degraded_writes
 
-    def _rest(self, seconds: float) -> None:
+    def _sleep(self, seconds: float) -> None:
         timeline = self._shell.timeline
         end = timeline.now + seconds
         timeline.at(end, lambda: None)

@@ -24,13 +24,13 @@ class NodeClock:
     def __init__(self, timeline: Timeline, begins_at: float = 0.0) -> None:
         self._timeline = timeline
         self._since = 0.0
-        self._shown = begins_at
+        self._reading = begins_at
         self._rate = 1.0
         self._wall_ahead_ms = WALL_EPOCH_MS - begins_at * 1000
 
     def monotonic(self) -> float:
         """Return the monotonic clock, in seconds."""
-        return self._shown + (self._timeline.now - self._since) * self._rate
+        return self._reading + (self._timeline.now - self._since) * self._rate
 
     def wall_ms(self) -> int:
         """Return the wall clock, in milliseconds since the Unix epoch."""
@@ -38,21 +38,21 @@ class NodeClock:
 
     def read(self) -> tuple[float, int]:
         """Return the monotonic clock in seconds and the wall clock in ms."""
-        shown = self._shown + (self._timeline.now - self._since) * self._rate
-        return shown, int(shown * 1000 + self._wall_ahead_ms)
+        reading = self._reading + (self._timeline.now - self._since) * self._rate
+        return reading, int(reading * 1000 + self._wall_ahead_ms)
 
     def instant_of(self, shown: float) -> float:
         """Return the virtual time at which the monotonic clock will read ``shown``."""
-        return self._since + (shown - self._shown) / self._rate
+        return self._since + (shown - self._reading) / self._rate
 
     def reboot(self, begins_at: float) -> None:
         """Reset the monotonic clock to ``begins_at``, as a reboot does. The wall clock is not affected."""
         self._wall_ahead_ms += (self.monotonic() - begins_at) * 1000
-        self._shown, self._since = begins_at, self._timeline.now
+        self._reading, self._since = begins_at, self._timeline.now
 
     def run_at(self, rate: float) -> None:
         """Set the number of clock seconds per virtual second from now on. The monotonic clock does not jump."""
-        self._shown, self._since = self.monotonic(), self._timeline.now
+        self._reading, self._since = self.monotonic(), self._timeline.now
         self._rate = rate
 
     def jump_ms(self, by_ms: int) -> None:

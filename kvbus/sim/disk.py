@@ -107,11 +107,11 @@ class MemoryDisk:
     def replace(self, path: str, data: bytes) -> None:
         """Atomically and durably replace the contents of ``path`` with ``data``."""
         self.check(self.fail_write or self.fail_sync)
-        kept = self.room_for(len(data))
+        written = self.room_for(len(data))
         temporary = self.files[path + ".tmp"] = MemoryFile(self, 0)
-        temporary.data[:] = data[:kept]
+        temporary.data[:] = data[:written]
         self.on_step()
-        if kept < len(data):
+        if written < len(data):
             raise OSError(ENOSPC, _FULL)
         temporary.synced = len(data)
         self.on_step()
@@ -161,13 +161,13 @@ class MemoryDisk:
         Only synced data and directory entries are sure to survive.
         """
         names = {**self._durable_files, **self.files}
-        kept: dict[str, MemoryFile] = {}
+        survivors: dict[str, MemoryFile] = {}
         for path in names:
             before, now = self._durable_files.get(path), self.files.get(path)
             file = now if before is now else rng.choice((before, now))
             if file is not None:
-                kept[path] = file
-        return self._clone({path: file.crash(rng) for path, file in kept.items()})
+                survivors[path] = file
+        return self._clone({path: file.crash(rng) for path, file in survivors.items()})
 
     def images(self) -> Iterator[MemoryDisk]:
         """Yield the possible disk images after a power failure.
@@ -178,19 +178,19 @@ class MemoryDisk:
         for path in {**self._durable_files, **self.files}:
             before, now = self._durable_files.get(path), self.files.get(path)
             files = [now] if before is now else [before, now]
-            contents = [left for file in files for left in ([None] if file is None else file.remains())]
-            choices.append([(path, left) for left in contents])
-        for mixture in product(*choices):
-            yield self._clone({path: left for path, left in mixture if left is not None})
+            contents = [content for file in files for content in ([None] if file is None else file.remains())]
+            choices.append([(path, content) for content in contents])
+        for combination in product(*choices):
+            yield self._clone({path: content for path, content in combination if content is not None})
 
     def break_off(self, steps: int, act: Callable[[], object]) -> bool:
         """Run ``act``, and simulate a crash after ``steps`` disk changes. Return True if ``act`` was interrupted."""
-        left = steps
+        remaining = steps
 
         def count_down() -> None:
-            nonlocal left
-            left -= 1
-            if left == 0:
+            nonlocal remaining
+            remaining -= 1
+            if remaining == 0:
                 raise PowerCut
 
         if steps:
@@ -198,7 +198,7 @@ class MemoryDisk:
             with suppress(PowerCut, OSError, ReadOnly, CorruptionError):
                 act()
             self.on_step = lambda: None
-        return steps > 0 and left <= 0
+        return steps > 0 and remaining <= 0
 
     def kill(self) -> MemoryDisk:
         """Return the disk image after a process crash. All writes survive, but unsynced data are still not durable."""

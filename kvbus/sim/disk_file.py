@@ -12,7 +12,7 @@ from kvbus.errors import CorruptionError
 _SECTOR_BYTES = 512
 
 
-class Platter(Protocol):
+class FileHost(Protocol):
     """The interface that a file needs from its disk."""
 
     fail_sync: bool
@@ -39,7 +39,7 @@ class MemoryFile:
     Bytes after the offset ``synced`` may be lost in a power failure. Reads that overlap the range ``unreadable`` fail.
     """
 
-    def __init__(self, disk: Platter, fill_step_bytes: int) -> None:
+    def __init__(self, disk: FileHost, fill_step_bytes: int) -> None:
         self._disk = disk
         self._fill_step_bytes = fill_step_bytes
         self.data = bytearray()
@@ -58,11 +58,11 @@ class MemoryFile:
     def append(self, data: bytes) -> None:
         """Append ``data``. If the disk is full, append the part that fits and raise ENOSPC."""
         self._disk.check(self._disk.fail_write)
-        kept = self._disk.room_for(len(data))
-        self.data += data[:kept]
+        written = self._disk.room_for(len(data))
+        self.data += data[:written]
         self._disk.writes += 1
         self._disk.on_step()
-        if kept < len(data):
+        if written < len(data):
             raise OSError(ENOSPC, "No space left on device")
 
     def begin_sync(self) -> None:
@@ -115,7 +115,7 @@ class MemoryFile:
     def close(self, *, keeps_fill: bool = False) -> None:
         """Release the file without syncing."""
 
-    def copy_to(self, disk: Platter) -> MemoryFile:
+    def copy_to(self, disk: FileHost) -> MemoryFile:
         """Return a copy of the file that belongs to ``disk``."""
         copy = MemoryFile(disk, self._fill_step_bytes)
         copy.data[:] = self.data
@@ -125,11 +125,11 @@ class MemoryFile:
 
     def read(self, path: str, offset: int, size: int) -> bytes:
         """Read up to ``size`` bytes at ``offset``. ``path`` is used only in error messages."""
-        found = bytes(self.data[offset : offset + size])
-        bad = self.unreadable
-        if found and offset < bad.stop and bad.start < offset + len(found):
+        data = bytes(self.data[offset : offset + size])
+        unreadable = self.unreadable
+        if data and offset < unreadable.stop and unreadable.start < offset + len(data):
             raise CorruptionError("the disk cannot read it: Input/output error", path, offset)
-        return found
+        return data
 
     def crash(self, rng: Random) -> bytes:
         """Return random contents that the file could have after a power failure."""
@@ -158,28 +158,28 @@ class MemoryFile:
         if self._overwritten:
             yield self._overwritten
         synced, unsynced = bytes(self.data[: self.synced]), bytes(self.data[self.synced :])
-        found = dict.fromkeys(unsynced[:length] for length in range(len(unsynced) + 1))
-        found[bytes(len(unsynced))] = None
+        tails = dict.fromkeys(unsynced[:length] for length in range(len(unsynced) + 1))
+        tails[bytes(len(unsynced))] = None
         for start in range(0, len(unsynced), _SECTOR_BYTES):
             lost = unsynced[start : start + _SECTOR_BYTES]
-            found[unsynced[:start] + bytes(len(lost)) + unsynced[start + len(lost) :]] = None
-        for left in found:
-            yield synced + left
+            tails[unsynced[:start] + bytes(len(lost)) + unsynced[start + len(lost) :]] = None
+        for tail in tails:
+            yield synced + tail
 
     def _half_blank(self, rng: Random) -> bytes:
-        kept = bytearray(self._overwritten)
-        for start in range(0, len(kept), _SECTOR_BYTES):
+        content = bytearray(self._overwritten)
+        for start in range(0, len(content), _SECTOR_BYTES):
             if rng.random() < 0.5:
-                kept[start : start + _SECTOR_BYTES] = bytes(len(kept[start : start + _SECTOR_BYTES]))
-        return bytes(kept)
+                content[start : start + _SECTOR_BYTES] = bytes(len(content[start : start + _SECTOR_BYTES]))
+        return bytes(content)
 
     def _some_sectors(self, rng: Random, unsynced: bytes) -> bytes:
-        kept = bytearray(unsynced)
+        content = bytearray(unsynced)
         for start in range(self.synced // _SECTOR_BYTES * _SECTOR_BYTES, len(self.data), _SECTOR_BYTES):
             if rng.random() < 0.5:
-                begin, end = max(start - self.synced, 0), min(start + _SECTOR_BYTES - self.synced, len(kept))
-                kept[begin:end] = bytes(end - begin)
-        return bytes(kept)
+                begin, end = max(start - self.synced, 0), min(start + _SECTOR_BYTES - self.synced, len(content))
+                content[begin:end] = bytes(end - begin)
+        return bytes(content)
 
 
 class MemoryReadFile:

@@ -10,8 +10,8 @@ initiator of a lost connection keeps reconnecting while both endpoints exist.
 
 *Rules* add faults that TCP would hide: lost, duplicated and reordered messages.
 
-Endpoints are integers, and a *way* is a directed pair of endpoints. A client can be *seated* beside a node, which puts
-it on that node's side of every network partition.
+Endpoints are integers, and a *direction* is an ordered pair of endpoints. A client can be *colocated* with a node,
+which puts it on that node's side of every network partition.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from typing import TypeVar
 
 from kvbus.sim.timeline import Timeline
 
-Way = tuple[int, int]
+Direction = tuple[int, int]
 Payload = TypeVar("Payload")
 
 SILENCE_SECONDS = 1.5
 """The heartbeat timeout after which a connection is lost. It matches the real sockets."""
 _SILENCE_JITTER_SECONDS = 0.5
-_GOODBYE_SECONDS = 0.001
+_CLOSE_SECONDS = 0.001
 _RECONNECT_SECONDS = (0.02, 0.3)
 _RETRANSMIT_SECONDS = (0.2, 0.7)
 _DUPLICATE_DELAY_SECONDS = (0.01, 2.0)
@@ -65,36 +65,38 @@ class BadLine:
 
 
 class SimConnection:
-    """A connection from the initiator ``near`` to ``far``. :meth:`Network.connect` creates it."""
+    """A connection from ``initiator`` to ``acceptor``. :meth:`Network.connect` creates it."""
 
     __slots__ = (
-        "far",
+        "acceptor",
         "greet",
+        "heartbeat_timeout",
         "held",
+        "initiator",
+        "is_connecting",
         "is_up",
-        "latest",
-        "life",
-        "lives",
-        "near",
+        "last_arrival_at",
         "on_change",
-        "silent_since",
-        "trying",
+        "session",
+        "session_number",
     )
 
-    def __init__(self, near: int, far: int, greet: Callable[[], bool], on_change: Callable[[bool], object]) -> None:
-        self.near = near
-        self.far = far
+    def __init__(
+        self, initiator: int, acceptor: int, greet: Callable[[], bool], on_change: Callable[[bool], object]
+    ) -> None:
+        self.initiator = initiator
+        self.acceptor = acceptor
         self.greet = greet
         self.on_change = on_change
         # ``is_up`` is True if the initiator may send. A session lasts from one connect to the next loss of the
-        # connection. ``life`` identifies the current session, and ``lives`` counts the sessions. Messages of the
-        # current session still arrive after their sender has exited.
+        # connection. ``session`` identifies the current session, and ``session_number`` counts the sessions. Messages
+        # of the current session still arrive after their sender has exited.
         self.is_up = False
-        self.life: object | None = None
-        self.lives = 0
-        self.trying = False
-        self.silent_since: object | None = None
-        self.latest = [0.0, 0.0]
+        self.session: object | None = None
+        self.session_number = 0
+        self.is_connecting = False
+        self.heartbeat_timeout: object | None = None
+        self.last_arrival_at = [0.0, 0.0]
         self.held: list[tuple[bool, Callable[[], object]]] = []
 
 
@@ -108,89 +110,89 @@ class Network:
     def __init__(self, timeline: Timeline, rng: Random) -> None:
         self._timeline = timeline
         self._rng = rng
-        self._connections: dict[Way, SimConnection] = {}
-        self._present: dict[int, None] = {}
+        self._connections: dict[Direction, SimConnection] = {}
+        self._attached: dict[int, None] = {}
         self._paused: dict[int, None] = {}
-        self._seats: dict[int, int | None] = {}
-        self._cut: dict[Way, None] = {}
-        self._rules: dict[Way, BadLine] = {}
-        self._distances: dict[Way, float] = {}
+        self._colocated_with: dict[int, int | None] = {}
+        self._blocked: dict[Direction, None] = {}
+        self._rules: dict[Direction, BadLine] = {}
+        self._latencies: dict[Direction, float] = {}
         self.lost_messages = 0
 
     def connect(
-        self, near: int, far: int, *, greet: Callable[[], bool], on_change: Callable[[bool], object]
+        self, initiator: int, acceptor: int, *, greet: Callable[[], bool], on_change: Callable[[bool], object]
     ) -> SimConnection:
-        """Open a connection from ``near`` to ``far`` that reconnects automatically.
+        """Open a connection from ``initiator`` to ``acceptor`` that reconnects automatically.
 
-        ``greet`` is called on each attempt and returns whether the far endpoint accepts the connection. ``on_change``
+        ``greet`` is called on each attempt and returns whether ``acceptor`` accepts the connection. ``on_change``
         is called with True when the connection is established and with False when it is lost.
         """
-        connection = self._connections[near, far] = SimConnection(near, far, greet, on_change)
+        connection = self._connections[initiator, acceptor] = SimConnection(initiator, acceptor, greet, on_change)
         self._schedule_connect(connection)
         return connection
 
     def disconnect(self, connection: SimConnection) -> None:
         """Close a connection permanently and drop its messages in flight."""
-        connection.is_up, connection.life = False, None
-        self._connections.pop((connection.near, connection.far), None)
+        connection.is_up, connection.session = False, None
+        self._connections.pop((connection.initiator, connection.acceptor), None)
 
-    def separate(self, ways: Iterable[Way], seconds: float) -> None:
-        """Add a permanent latency of ``seconds`` to ``ways``, to model the distance between their endpoints."""
-        self._distances.update(dict.fromkeys(ways, seconds))
+    def separate(self, directions: Iterable[Direction], seconds: float) -> None:
+        """Add a permanent latency of ``seconds`` to ``directions``, to model the distance between their endpoints."""
+        self._latencies.update(dict.fromkeys(directions, seconds))
 
-    def seat(self, end: int, beside: int | None) -> None:
+    def colocate(self, end: int, beside: int | None) -> None:
         """Keep the endpoint ``end`` on the same side as the node ``beside`` during any network partition.
 
         If ``beside`` is None, network partitions do not affect the endpoint.
         """
-        self._seats[end] = beside
+        self._colocated_with[end] = beside
 
-    def send(self, connection: SimConnection, forth: bool, arrive: Callable[[], object]) -> bool:
-        """Send a message from ``near`` to ``far`` if ``forth`` is true, and from ``far`` to ``near`` otherwise.
+    def send(self, connection: SimConnection, is_forward: bool, arrive: Callable[[], object]) -> bool:
+        """Send a message from the initiator to the acceptor if ``is_forward`` is true, and the other way otherwise.
 
         Return False if the connection is down. True does not guarantee delivery.
         """
         if not connection.is_up:
             return False
-        life = connection.life
+        session = connection.session
         delay = _DELAY_SECONDS + self._rng.random() * _DELAY_SPREAD_SECONDS
-        if self._distances:
-            delay += self._distances.get(self._way(connection, forth), 0.0)
+        if self._latencies:
+            delay += self._latencies.get(self._direction(connection, is_forward), 0.0)
         if self._rules:
-            rule = self._rules.get(self._way(connection, forth))
+            rule = self._rules.get(self._direction(connection, is_forward))
             if rule is not None:
-                return self._send_with_faults(connection, forth, arrive, delay, rule)
-        at = max(self._timeline.now + delay, connection.latest[forth])
-        connection.latest[forth] = at
-        self._timeline.at(at, partial(self._arrive, connection, life, forth, arrive))
+                return self._send_with_faults(connection, is_forward, arrive, delay, rule)
+        at = max(self._timeline.now + delay, connection.last_arrival_at[is_forward])
+        connection.last_arrival_at[is_forward] = at
+        self._timeline.at(at, partial(self._arrive, connection, session, is_forward, arrive))
         return True
 
-    def appear(self, end: int) -> None:
+    def attach(self, end: int) -> None:
         """Register a new process at the endpoint ``end``.
 
         Connections to that endpoint are re-established, and the messages that were in flight on them are dropped.
         """
-        self._present[end] = None
+        self._attached[end] = None
         for connection in self._connections_of(end):
-            if connection.far == end:
-                connection.life, connection.silent_since = None, None
+            if connection.acceptor == end:
+                connection.session, connection.heartbeat_timeout = None, None
                 if connection.is_up:
-                    self._lose_soon(connection, _GOODBYE_SECONDS)
+                    self._lose_soon(connection, _CLOSE_SECONDS)
             self._schedule_connect(connection)
 
-    def vanish(self, end: int, *, says_goodbye: bool) -> None:
+    def detach(self, end: int, *, notifies_peers: bool) -> None:
         """Remove the process at the endpoint ``end``.
 
-        If ``says_goodbye`` is false, the peers are not notified and detect the loss only through missed heartbeats.
+        If ``notifies_peers`` is false, the peers are not notified and detect the loss only through missed heartbeats.
         """
-        self._present.pop(end, None)
+        self._attached.pop(end, None)
         self._paused.pop(end, None)
         for connection in self._connections_of(end):
-            if connection.near == end:
-                connection.is_up = connection.trying = False
+            if connection.initiator == end:
+                connection.is_up = connection.is_connecting = False
             elif connection.is_up:
-                if says_goodbye and not self._is_blocked(connection):
-                    self._lose_soon(connection, _GOODBYE_SECONDS)
+                if notifies_peers and not self._is_blocked(connection):
+                    self._lose_soon(connection, _CLOSE_SECONDS)
                 else:
                     self._start_heartbeat_timeout(connection)
 
@@ -205,111 +207,113 @@ class Network:
         self._paused.pop(end, None)
         self._recover(self._connections_of(end))
 
-    def cut(self, ways: Iterable[Way]) -> None:
-        """Block all messages along ``ways``."""
-        self._cut.update(dict.fromkeys(ways))
+    def cut(self, directions: Iterable[Direction]) -> None:
+        """Block all messages along ``directions``."""
+        self._blocked.update(dict.fromkeys(directions))
         for connection in list(self._connections.values()):
             if self._is_blocked(connection):
                 self._start_heartbeat_timeout(connection)
 
     def heal(self) -> None:
         """Remove all network partitions and message faults."""
-        self._cut.clear()
+        self._blocked.clear()
         self._rules.clear()
         self._recover(list(self._connections.values()))
 
-    def rule(self, ways: Iterable[Way], rule: BadLine) -> None:
-        """Apply the faults in ``rule`` to the messages along ``ways``."""
-        self._rules.update(dict.fromkeys(ways, rule))
+    def rule(self, directions: Iterable[Direction], rule: BadLine) -> None:
+        """Apply the faults in ``rule`` to the messages along ``directions``."""
+        self._rules.update(dict.fromkeys(directions, rule))
 
     def _connections_of(self, end: int) -> list[SimConnection]:
-        return [each for each in self._connections.values() if end in (each.near, each.far)]
+        return [each for each in self._connections.values() if end in (each.initiator, each.acceptor)]
 
-    def _way(self, connection: SimConnection, forth: bool) -> Way:
-        near = self._seats.get(connection.near, connection.near)
-        if near is None:
+    def _direction(self, connection: SimConnection, is_forward: bool) -> Direction:
+        initiator = self._colocated_with.get(connection.initiator, connection.initiator)
+        if initiator is None:
             return (-1, -1)
-        return (near, connection.far) if forth else (connection.far, near)
+        return (initiator, connection.acceptor) if is_forward else (connection.acceptor, initiator)
 
-    def _is_cut(self, connection: SimConnection, forth: bool) -> bool:
-        return bool(self._cut) and self._way(connection, forth) in self._cut
+    def _is_cut(self, connection: SimConnection, is_forward: bool) -> bool:
+        return bool(self._blocked) and self._direction(connection, is_forward) in self._blocked
 
     def _is_blocked(self, connection: SimConnection) -> bool:
-        return bool(self._cut) and (self._is_cut(connection, True) or self._is_cut(connection, False))
+        return bool(self._blocked) and (self._is_cut(connection, True) or self._is_cut(connection, False))
 
     def _is_broken(self, connection: SimConnection) -> bool:
-        ends = (connection.near, connection.far)
-        return any(end not in self._present or end in self._paused for end in ends) or self._is_blocked(connection)
+        ends = (connection.initiator, connection.acceptor)
+        return any(end not in self._attached or end in self._paused for end in ends) or self._is_blocked(connection)
 
     def _send_with_faults(
-        self, connection: SimConnection, forth: bool, arrive: Callable[[], object], delay: float, rule: BadLine
+        self, connection: SimConnection, is_forward: bool, arrive: Callable[[], object], delay: float, rule: BadLine
     ) -> bool:
         if rule.clog:
-            connection.held.append((forth, arrive))
+            connection.held.append((is_forward, arrive))
             return True
-        rng, life = self._rng, connection.life
+        rng, session = self._rng, connection.session
         delay += rule.delay + rng.random() * rule.jitter
         if rng.random() < rule.loss:
             self.lost_messages += 1
             return True
-        at = max(self._timeline.now + delay, connection.latest[forth])
+        at = max(self._timeline.now + delay, connection.last_arrival_at[is_forward])
         if rng.random() < rule.overtake:
             at += rng.random() * 0.02
         else:
-            connection.latest[forth] = at
+            connection.last_arrival_at[is_forward] = at
         for _ in range(2 if rng.random() < rule.duplicate else 1):
-            self._timeline.at(at, partial(self._arrive, connection, life, forth, arrive))
+            self._timeline.at(at, partial(self._arrive, connection, session, is_forward, arrive))
             at += rng.random() * rng.choice(_DUPLICATE_DELAY_SECONDS)
         return True
 
-    def _arrive(self, connection: SimConnection, life: object, forth: bool, arrive: Callable[[], object]) -> None:
-        if connection.life is not life or life is None:
+    def _arrive(
+        self, connection: SimConnection, session: object, is_forward: bool, arrive: Callable[[], object]
+    ) -> None:
+        if connection.session is not session or session is None:
             self.lost_messages += 1
-        elif self._cut and self._is_cut(connection, forth):
-            connection.held.append((forth, arrive))
+        elif self._blocked and self._is_cut(connection, is_forward):
+            connection.held.append((is_forward, arrive))
         else:
             arrive()
 
     def _schedule_connect(self, connection: SimConnection) -> None:
         """Schedule a connection attempt if the connection is down and can be established now."""
-        if not connection.is_up and not connection.trying and not self._is_broken(connection):
-            connection.trying = True
+        if not connection.is_up and not connection.is_connecting and not self._is_broken(connection):
+            connection.is_connecting = True
             self._timeline.at(
                 self._timeline.now + self._rng.uniform(*_RECONNECT_SECONDS), partial(self._establish, connection)
             )
 
     def _establish(self, connection: SimConnection) -> None:
-        connection.trying = False
-        is_kept = self._connections.get((connection.near, connection.far)) is connection
-        if not is_kept or connection.is_up or self._is_broken(connection):
+        connection.is_connecting = False
+        is_current = self._connections.get((connection.initiator, connection.acceptor)) is connection
+        if not is_current or connection.is_up or self._is_broken(connection):
             return
-        if not connection.greet() or connection.far not in self._present:
+        if not connection.greet() or connection.acceptor not in self._attached:
             self._schedule_connect(connection)
             return
-        connection.is_up, connection.life, connection.silent_since = True, object(), None
-        connection.lives += 1
+        connection.is_up, connection.session, connection.heartbeat_timeout = True, object(), None
+        connection.session_number += 1
         connection.held.clear()
         connection.on_change(True)
 
     def _start_heartbeat_timeout(self, connection: SimConnection) -> None:
-        if not connection.is_up or connection.silent_since is not None:
+        if not connection.is_up or connection.heartbeat_timeout is not None:
             return
-        mark = connection.silent_since = object()
+        timeout = connection.heartbeat_timeout = object()
         wait = SILENCE_SECONDS + self._rng.random() * _SILENCE_JITTER_SECONDS
-        life = connection.life
-        self._timeline.at(self._timeline.now + wait, partial(self._miss_heartbeats, connection, life, mark))
+        session = connection.session
+        self._timeline.at(self._timeline.now + wait, partial(self._on_heartbeat_timeout, connection, session, timeout))
 
-    def _miss_heartbeats(self, connection: SimConnection, life: object, mark: object) -> None:
-        if connection.silent_since is mark:
-            self._lose(connection, life)
+    def _on_heartbeat_timeout(self, connection: SimConnection, session: object, timeout: object) -> None:
+        if connection.heartbeat_timeout is timeout:
+            self._lose(connection, session)
 
     def _lose_soon(self, connection: SimConnection, seconds: float) -> None:
-        self._timeline.at(self._timeline.now + seconds, partial(self._lose, connection, connection.life))
+        self._timeline.at(self._timeline.now + seconds, partial(self._lose, connection, connection.session))
 
-    def _lose(self, connection: SimConnection, life: object) -> None:
-        if connection.life is not life or not connection.is_up:
+    def _lose(self, connection: SimConnection, session: object) -> None:
+        if connection.session is not session or not connection.is_up:
             return
-        connection.is_up, connection.life, connection.silent_since = False, None, None
+        connection.is_up, connection.session, connection.heartbeat_timeout = False, None, None
         self.lost_messages += len(connection.held)
         connection.held.clear()
         connection.on_change(False)
@@ -319,11 +323,11 @@ class Network:
         for connection in connections:
             if self._is_broken(connection):
                 continue
-            connection.silent_since = None
+            connection.heartbeat_timeout = None
             if connection.held:
                 held, connection.held = connection.held, []
                 at = self._timeline.now + self._rng.uniform(*_RETRANSMIT_SECONDS)
-                for forth, arrive in held:
-                    connection.latest[forth] = max(connection.latest[forth], at)
-                    self._timeline.at(at, partial(self._arrive, connection, connection.life, forth, arrive))
+                for is_forward, arrive in held:
+                    connection.last_arrival_at[is_forward] = max(connection.last_arrival_at[is_forward], at)
+                    self._timeline.at(at, partial(self._arrive, connection, connection.session, is_forward, arrive))
             self._schedule_connect(connection)

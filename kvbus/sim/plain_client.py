@@ -33,8 +33,8 @@ class PlainClient:
         self._port = port
         self._ids = count(1)
         self._in_flight: dict[int, Then] = {}
-        network.seat(end, node)
-        network.appear(end)
+        network.colocate(end, node)
+        network.attach(end)
         self._connection = network.connect(end, node, greet=lambda: True, on_change=self._link_changed)
         self.node = node
 
@@ -42,7 +42,7 @@ class PlainClient:
         """Reconnect to another node. From now on, a network partition never separates the client from the new node."""
         self._network.disconnect(self._connection)
         self._link_changed(False)
-        self._network.seat(self.end, node)
+        self._network.colocate(self.end, node)
         self._connection = self._network.connect(self.end, node, greet=lambda: True, on_change=self._link_changed)
         self.node = node
 
@@ -50,25 +50,25 @@ class PlainClient:
         """Send a request. The callback ``then`` is called exactly once, after at most ``patience`` seconds."""
         number, connection = next(self._ids), self._connection
         body = dumps({"id": number, **fields})
-        arrive = partial(self._port.deliver, connection.far, self.end, connection.lives, body)
+        arrive = partial(self._port.deliver, connection.acceptor, self.end, connection.session_number, body)
         if not self._network.send(connection, True, arrive):
             then(_UNSENT)
             return
         self._in_flight[number] = then
-        self._timeline.at(self._timeline.now + patience, partial(self._settle, number, None))
+        self._timeline.at(self._timeline.now + patience, partial(self._complete, number, None))
 
-    def take_reply(self, address: str, life: int, body: bytes) -> None:
+    def deliver_reply(self, address: str, session_number: int, body: bytes) -> None:
         """Send a node's reply to this client. Drop the reply if the request's connection has been replaced."""
-        if self._connection.lives == life:
+        if self._connection.session_number == session_number:
             self._network.send(self._connection, False, partial(self._received, body))
 
     def _received(self, body: bytes) -> None:
         reply = decode_map(body)
         number = reply["id"]
         assert isinstance(number, int), "a reply has its request's id"
-        self._settle(number, reply)
+        self._complete(number, reply)
 
-    def _settle(self, number: int, reply: Fields | None) -> None:
+    def _complete(self, number: int, reply: Fields | None) -> None:
         then = self._in_flight.pop(number, None)
         if then is not None:
             then(reply)
@@ -76,4 +76,4 @@ class PlainClient:
     def _link_changed(self, is_up: bool) -> None:
         if not is_up:
             for number in list(self._in_flight):
-                self._settle(number, None)
+                self._complete(number, None)

@@ -1,377 +1,5 @@
 """The simulated process of one node, which starts from its disk, runs ticks and commits, pauses, stops and crashes.
 
-==========  ===============================  ==================================================================
-state       left by                          meaning
-==========  ===============================  ==================================================================
-down        ``start``                        No process exists. The disk holds the surviving data.
-up          ``stop``, ``kill``, an error     Input triggers ticks. A blocking commit buffers the input.
-paused      ``resume``, ``kill``             As after SIGSTOP, input is buffered and the clocks keep running.
-stopping    the last reply, or 5 s           Drains requests, then closes the engine and saves the epoch lease.
-==========  ===============================  ==================================================================
-
-A *tick* holds the time and the input for one step of the node. A *commit* writes and fsyncs the commit log. As in a
-real node, the fsync normally runs in the background (see :mod:`kvbus.node.group_commit`). The *epoch lease* is version
-numbering state that a clean shutdown saves for the next start (see :mod:`kvbus.node.identity`).
-"""
-
-from __future__ import annotations
-
-from collections.abc import Callable
-from functools import partial
-from math import inf
-from random import Random
-
-from kvbus.config.loader import NodeConfig
-from kvbus.core.metrics import Metrics
-from kvbus.core.request import Call, ClientOrigin
-from kvbus.core.tick import STOP_JOB, Effects, Tick
-from kvbus.core.topology import Topology
-from kvbus.core.types import NodeIndex
-from kvbus.errors import ReadOnly, Unsupported
-from kvbus.node.assembly import Assembly, assemble, has_keys
-from kvbus.node.data_directory import DataDirectory, Join
-from kvbus.node.group_commit import GroupCommit
-from kvbus.node.jobs import Job
-from kvbus.plugins import engine_plugin, mode_plugin
-from kvbus.ports.engine import Engine
-from kvbus.ports.mode import ModePlugin
-from kvbus.sim.arrivals import Arrivals
-from kvbus.sim.clock import NodeClock
-from kvbus.sim.disk import MemoryDisk
-from kvbus.sim.network import SimConnection
-from kvbus.sim.syncer import VirtualSyncer
-from kvbus.sim.timeline import Timeline
-from kvbus.sim.trace import Trace
-from kvbus.sim.worker import InlineWorker
-from kvbus.wire.client_replies import encode_reply
-
-_SYNC_SECONDS = (0.0001, 0.0006)
-_UPTIME_SECONDS = (10.0, 1e6)
-_DRAIN_SECONDS = 5.0
-_DRAIN_STEP_SECONDS = 0.01
-_SYNC_CHECK_SECONDS = 0.1
-_TIMER_SECONDS = 1e-6
-
-SendPeer = Callable[[NodeIndex, list[bytes]], object]
-SendReply = Callable[[bytes, bytes], object]
-
-
-class Process:
-    """One node of a simulated cluster, across all its restarts.
-
-    ``send_peer``, ``send_reply`` and ``publish`` transmit the node's output. ``on_end`` is called when the process
-    exits, and ``on_renewed`` when its topology changes.
-
-    Attributes:
-        peers: The node's outgoing connections to the other members.
-        arrivals: The input that is buffered for the next tick.
-        disk: The node's disk, which survives restarts.
-        ended_at: The virtual time at which the process last exited.
-    """
-
-    def __init__(
-        self,
-        config: NodeConfig,
-        topology: Topology,
-        timeline: Timeline,
-        rng: Random,
-        trace: Trace,
-        *,
-        send_peer: SendPeer,
-        send_reply: SendReply,
-        publish: Callable[[bytes, bytes], object],
-        on_end: Callable[[bool], object],
-        on_renewed: Callable[[], object],
-        join: Join | None = None,
-        find_mode: Callable[[str], ModePlugin] = mode_plugin,
-    ) -> None:
-        self.config = config
-        self.index = topology.index[config.name]
-        self.disk, self.clock = MemoryDisk(), NodeClock(timeline)
-        self.clock.reboot(rng.uniform(*_UPTIME_SECONDS))
-        self.usual_sync_seconds = self.sync_seconds = _SYNC_SECONDS
-        self.peers: dict[NodeIndex, SimConnection] = {}
-        self.topology = topology
-        self._timeline, self._rng, self._trace = timeline, rng, trace
-        self._send_peer, self._send_reply, self._publish = send_peer, send_reply, publish
-        self._on_end, self._on_renewed = on_end, on_renewed
-        self._find_mode, self._join = find_mode, join
-        self._life: object | None = None
-        self.is_paused = False
-        self.ended_at = 0.0
-        # Milliseconds that are added to the wall clock when the node starts from a new or restored data directory. Such
-        # a node derives its incarnation (the number that distinguishes each start of a node) from that clock.
-        self.waited_ms = 0
-
-    @property
-    def is_up(self) -> bool:
-        """Whether the process exists, even if it is paused."""
-        return self._life is not None
-
-    def start(self) -> None:
-        """Start the node from its disk.
-
-        Raises:
-            ConfigError: The configuration prevents the start. A real node would exit immediately.
-            CorruptionError: Corrupt data prevent the start. A real node would exit immediately.
-        """
-        try:
-            self._start()
-        except Exception:
-            if self._life is not None:
-                self._life = None
-                self._worker.close()
-                self.disk = self.disk.kill()
-            raise
-
-    def _start(self) -> None:
-        config, disk = self.config, self.disk
-        self.metrics = Metrics()
-        self.directory = DataDirectory(
-            disk,
-            config,
-            self._log_event,
-            wall_ms=self.clock.wall_ms() + self.waited_ms,
-            mint=lambda: f"{self._rng.getrandbits(128):032x}",
-            join=self._join,
-        )
-        self.topology = self.directory.topology
-        life = self._life = object()
-        self._worker = InlineWorker(self._timeline, self._rng, self._between_steps)
-        self.engine: Engine = engine_plugin(config.engine)(
-            disk, config.storage, worker=self._worker, clock=self.clock.monotonic
-        )
-        self.engine.when_full(partial(self._after, 0.0, partial(self._between_steps, self.engine.flush_due)))
-        directory = self.directory
-        spaces = directory.config.keyspaces
-        directory.record_modes(
-            {name: keyspace.mode for name, keyspace in spaces.items()},
-            lambda name: has_keys(self.engine, spaces[name], directory.config.partitions),
-        )
-        self.assembly: Assembly = assemble(
-            directory.config, self.topology, directory.identity, self.engine, self.metrics,
-            kept=directory.kept, save=directory.save_topology, find_mode=self._find_mode,
-        )  # fmt: skip
-        self.node = self.assembly.node
-        # The callbacks that wait for the end of an fsync.
-        self._disk_waits: list[Callable[[], None]] = []
-        self.syncer = VirtualSyncer(self._after_sync, self._on_sync_end)
-        self._commits = GroupCommit(self.engine, self.node.modes, self.syncer)
-        self.arrivals = Arrivals(self.assembly.intake)
-        self._is_busy = self._commit_ended = self.is_paused = False
-        self._wake_at, self._missed_wake = inf, False
-        # Actions that are deferred while a blocking commit is in progress or the process is paused.
-        self._waiting: list[Callable[[], object]] = []
-        self._crash_in_commit: Callable[[], None] | None = None
-        for job in self.assembly.jobs:
-            self._schedule_job(job, life)
-        for name, every in self.assembly.step_jobs.items():
-            self._schedule_job(Job(name=name, every_seconds=every, run=partial(self._queue_job, name)), life)
-        if config.storage.sync == "interval":
-            self._schedule_job(Job(name="sync", every_seconds=_SYNC_CHECK_SECONDS, run=self.engine.commit), life)
-
-    def kill(self) -> None:
-        """Crash the process as SIGKILL does. All its writes survive, even those that were not synced."""
-        if self._life is not None:
-            self._run_until_crash()
-            self.disk = self.disk.kill()
-            self._exit(says_goodbye=True)
-
-    def lose_power(self) -> None:
-        """Crash the process as a power failure does. Any part of its unsynced writes may be lost."""
-        if self._life is not None:
-            self._run_until_crash()
-            self.disk = self.disk.crash(self._rng)
-            self.clock.reboot(self._rng.uniform(*_UPTIME_SECONDS))
-            self._exit(says_goodbye=False)
-
-    def fall_in_commit(self, *, loses_power: bool) -> None:
-        """Crash the process during its next commit. The crash is a power failure if ``loses_power``, else SIGKILL."""
-        self._crash_in_commit = self.lose_power if loses_power else self.kill
-
-    def outlive_commits(self) -> None:
-        """Cancel the crash that :meth:`fall_in_commit` scheduled."""
-        self._crash_in_commit = None
-
-    def stop(self) -> None:
-        """Begin a clean shutdown: finish the requests in flight, close the engine and save the epoch lease."""
-        if self._life is not None and not self.node.stopping:
-            self.node.stopping = True
-            self._queue_job(STOP_JOB)
-            self._after(_DRAIN_STEP_SECONDS, partial(self._drain, self._timeline.now + _DRAIN_SECONDS))
-
-    def tidy(self, order: str) -> None:
-        """Run a maintenance action.
-
-        If ``order`` is "flush" or "compact", call that engine method between two steps. If it is "kill_worker", kill
-        the background worker.
-        """
-        if self._life is None or self.node.stopping:
-            return
-        if order == "kill_worker":
-            self._worker.kill()
-            return
-        self._after(0.0, partial(self._between_steps, self.engine.flush if order == "flush" else self.engine.compact))
-
-    @property
-    def is_read_only(self) -> bool:
-        """Whether the process is up but rejects writes, because its disk is full or was full a moment ago."""
-        return self._life is not None and self.engine.read_only
-
-    def set_sync_seconds(self, seconds: tuple[float, float]) -> None:
-        """Set the shortest and longest duration of an fsync. The new upper limit also applies to an fsync in flight."""
-        self.sync_seconds = seconds
-        if self._life is not None:
-            for act in self._disk_waits:
-                self._schedule_sync_end(act)
-
-    def pause(self) -> None:
-        """Pause the process as SIGSTOP does."""
-        self.is_paused = self._life is not None
-
-    def resume(self) -> None:
-        """Resume a paused process. All input that arrived during the pause is delivered in one tick."""
-        if self.is_paused:
-            self.is_paused = False
-            if self._commit_ended:
-                self._end_commit()
-            self._run_deferred()
-
-    def run_clock_at(self, rate: float) -> None:
-        """Change the rate of the monotonic clock, and reschedule the pending wake-up to match."""
-        self.clock.run_at(rate)
-        if self._life is not None and self._wake_at < inf:
-            self._schedule_wake(self._wake_at)
-
-    def take_link(self, peer: NodeIndex, is_up: bool) -> None:
-        """Report that the outgoing connection to ``peer`` was established or lost."""
-        if self._life is not None:
-            self.arrivals.links.append((peer, is_up))
-            self._process_input()
-
-    def take_fence(self, reason: str) -> None:
-        """Report that a peer has fenced this process, which means that the peer rejects its identity."""
-        self.arrivals.fences.append(reason)
-        self._process_input()
-
-    def take_offer(self, document: bytes) -> None:
-        """Deliver the encoded topology document of a peer that this process does not know as a member."""
-        self.arrivals.offer = document
-        self._process_input()
-
-    def take_hello(self, peer: NodeIndex) -> None:
-        """Record that ``peer`` has connected to this process and has been accepted."""
-        self.arrivals.reached_by.append(peer)
-        self._process_input()
-
-    def take_welcome(self, fills: bool) -> None:
-        """Report that a peer has accepted this process. ``fills`` is True if this node's data must be rebuilt."""
-        if self.assembly.handshake.handle_welcome(fills):
-            self.remember_peers()
-        self.arrivals.is_rebuilding = self.assembly.handshake.filling
-
-    def take_frames(self, peer: NodeIndex, frames: list[bytes]) -> None:
-        """Deliver a message from a peer."""
-        if self._life is not None:
-            self.arrivals.frames += [(peer, frame) for frame in frames]
-            self._process_input()
-
-    def take_requests(self, routing_id: bytes, bodies: list[bytes]) -> None:
-        """Deliver a batch of requests from one client."""
-        if self._life is not None:
-            self.arrivals.take_requests(routing_id, bodies)
-            self._process_input()
-
-    def remember_peers(self) -> None:
-        """Persist the peers that the handshake has seen, as a real node does."""
-        self.directory.remember_peers(self.assembly.handshake)
-
-    def _log_event(self, event: str, fields: dict[str, object]) -> None:
-        self._trace.tell(self._timeline.now, self.config.name, event, fields)
-
-    def _run_deferred(self) -> None:
-        """Run the deferred jobs, then process the buffered input, and then handle a missed wake-up."""
-        waiting, self._waiting = self._waiting, []
-        for act in waiting:
-            if self._life is not None:
-                self._between_steps(act)
-        if self._life is not None:
-            self._process_input()
-            if self._missed_wake:
-                self._on_wake(self._wake_at)
-
-    def _process_input(self) -> None:
-        if self.arrivals and not self._is_busy and not self.is_paused:
-            tick = self._tick()
-            for refused in self.arrivals.hand_over(tick):
-                self._answer(refused)
-            self._step(tick)
-
-    def _tick(self) -> Tick:
-        return Tick(*self.clock.read())
-
-    def _step(self, tick: Tick) -> None:
-        """Step the node and start the commit that it requests, as the real driver does."""
-        commits = self._commits
-        try:
-            while True:
-                commits.report(tick)
-                out = self._step_once(tick)
-                if self._life is None:
-                    return
-                if out.commit and commits.must_block:
-                    self._is_busy = True
-                    self._after_sync(self._end_commit)
-                    return
-                if out.commit or tick.persisted is not None:
-                    commits.begin(is_requested=out.commit)
-                if not commits.has_result():
-                    return
-                tick = self._tick()
-        except OSError as error:
-            self._fail(error)
-
-    def _after_sync(self, act: Callable[[], None]) -> None:
-        """Run ``act`` after the duration of one fsync. If :meth:`fall_in_commit` was called, crash instead."""
-        act = partial(self._crash_in_commit or act)
-        self._disk_waits.append(act)
-        self._schedule_sync_end(act)
-
-    def _schedule_sync_end(self, act: Callable[[], None]) -> None:
-        def end() -> None:
-            if act in self._disk_waits:
-                self._disk_waits.remove(act)
-                act()
-
-        self._after(self._rng.uniform(*self.sync_seconds), end)
-
-    def _on_sync_end(self) -> None:
-        self._between_steps(self._report_commits)
-
-    def _report_commits(self) -> None:
-        if not self._commits.has_result():
-            self._commits.begin(is_requested=False)
-        if self._commits.has_result():
-            self._step(self._tick())
-
-    def _step_once(self, tick: Tick) -> Effects:
-        out = Effects()
-        self.node.step(tick, out)
-        self._trace.step(self.index, self._timeline.now, out)
-        for peer, frames in out.peer_frames.items():
-            self._send_peer(peer, frames)
-        for topic, frame in out.published:
-            self._publish(topic, frame)
-        for call in out.replies:
-            self._answer(call)
-        for request in out.fault_requests:
-            request.call.fail(Unsupported("a simulated node cannot inject faults; use the methods of World"))
-            self._answer(request.call)
-        for name, every in out.new_jobs.items():
-            self._schedule_job(Job(name=name, every_seconds=every, run=partial(self._queue_job, name)), self._life)
-        if out.topology_changed:
-            self._on_renewed()
-        if out.rebuild_finished:
             self.assembly.handshake.mark_rebuilt()
             self.remember_peers()
         for event, fields in out.traces:
@@ -406,12 +34,12 @@ class Process:
             return
         self._commit_ended = self._is_busy = False
         try:
-            self._commits.commit()
+            self._group_commit.commit()
         except OSError as error:
             self._fail(error)
             return
         done = self._tick()
-        for refused in self.arrivals.hand_over(done):
+        for refused in self.arrivals.drain_into(done):
             self._answer(refused)
         self._step(done)
         self._run_deferred()
@@ -427,7 +55,7 @@ class Process:
         self.arrivals.jobs.append(job)
         self._process_input()
 
-    def _schedule_job(self, job: Job, life: object) -> None:
+    def _schedule_job(self, job: Job, run_token: object) -> None:
         def run() -> None:
             try:
                 job.run()
@@ -439,21 +67,21 @@ class Process:
 
         self._after(job.every_seconds, again)
 
-    def _between_steps(self, act: Callable[[], object]) -> None:
-        """Run ``act`` now, or defer it while a blocking commit is in progress or the process is paused."""
+    def _between_steps(self, callback: Callable[[], object]) -> None:
+        """Run ``callback`` now, or defer it while a blocking commit is in progress or the process is paused."""
         if self._is_busy or self.is_paused:
-            self._waiting.append(act)
+            self._deferred.append(callback)
             return
         try:
-            act()
+            callback()
         except ReadOnly as error:
             self._log_event("job_failed", {"error": str(error)})
         except OSError as error:
             self._fail(error)
 
-    def _drain(self, give_up: float) -> None:
-        if self.is_paused or self._is_busy or (self.node.pending() and self._timeline.now < give_up):
-            self._after(_DRAIN_STEP_SECONDS, partial(self._drain, give_up))
+    def _drain(self, deadline: float) -> None:
+        if self.is_paused or self._is_busy or (self.node.pending() and self._timeline.now < deadline):
+            self._after(_DRAIN_STEP_SECONDS, partial(self._drain, deadline))
             return
         try:
             self.directory.shut_down(self.assembly)
@@ -461,30 +89,30 @@ class Process:
             self._fail(error)
             return
         self.disk = self.disk.kill()
-        self._exit(says_goodbye=True)
+        self._exit(notifies_peers=True)
 
     def _run_until_crash(self) -> None:
         """Before a crash, let the worker and any commit in progress perform a random number of disk operations."""
         # The worker goes first, because its results may trigger a commit. If the crash interrupts the worker, the
         # commit must not run.
-        is_over = self.disk.break_off(self._rng.randint(0, 12), self._worker.finish)
-        if (self._is_busy or self.syncer.is_busy) and (steps := self._rng.randint(0, 3)) and not is_over:
+        was_interrupted = self.disk.break_off(self._rng.randint(0, 12), self._worker.finish)
+        if (self._is_busy or self.syncer.is_busy) and (steps := self._rng.randint(0, 3)) and not was_interrupted:
             self.disk.break_off(steps, self.engine.commit)
 
     def _fail(self, error: OSError) -> None:
         """Exit immediately, as a real process does after a failed fsync."""
         self._log_event("fatal", {"error": str(error)})
         self.disk = self.disk.kill()
-        self._exit(says_goodbye=True)
+        self._exit(notifies_peers=True)
 
-    def _exit(self, *, says_goodbye: bool) -> None:
-        self._life = None
+    def _exit(self, *, notifies_peers: bool) -> None:
+        self._run_token = None
         self._worker.close()
         self.is_paused = False
         self.ended_at = self._timeline.now
-        self._on_end(says_goodbye)
+        self._on_end(notifies_peers)
 
-    def _after(self, seconds: float, act: Callable[[], object]) -> None:
-        """Schedule ``act``. It is skipped if the current process has exited by then."""
-        life = self._life
-        self._timeline.at(self._timeline.now + seconds, lambda: act() if self._life is life else None)
+    def _after(self, seconds: float, callback: Callable[[], object]) -> None:
+        """Schedule ``callback``. It is skipped if the current process has exited by then."""
+        run_token = self._run_token
+        self._timeline.at(self._timeline.now + seconds, lambda: callback() if self._run_token is run_token else None)

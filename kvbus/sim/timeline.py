@@ -16,8 +16,8 @@ class Timeline:
 
     def __init__(self) -> None:
         self.now = 0.0
-        self._acts: list[tuple[float, int, Act]] = []
-        self._planned = 0
+        self._events: list[tuple[float, int, Act]] = []
+        self._sequence_number = 0
 
     def at(self, instant: float, act: Act) -> None:
         """Schedule a callback.
@@ -26,8 +26,8 @@ class Timeline:
             instant: The virtual time at which to run it, in seconds. A time in the past is treated as now.
             act: The callback.
         """
-        self._planned += 1
-        heapq.heappush(self._acts, (instant if instant >= self.now else self.now, self._planned, act))
+        self._sequence_number += 1
+        heapq.heappush(self._events, (instant if instant >= self.now else self.now, self._sequence_number, act))
 
     def run(self, seconds: float, until: Callable[[], bool] | None = None) -> None:
         """Advance virtual time and run the events that become due.
@@ -36,10 +36,10 @@ class Timeline:
             seconds: The maximum time to advance.
             until: A predicate that is evaluated before each event. The run stops as soon as it is true.
         """
-        end, acts, pop = self.now + seconds, self._acts, heapq.heappop
+        end, events, pop = self.now + seconds, self._events, heapq.heappop
         while until is None or not until():
-            if not acts or acts[0][0] > end:
+            if not events or events[0][0] > end:
                 self.now = end
                 return
-            self.now, _, act = pop(acts)
+            self.now, _, act = pop(events)
             act()

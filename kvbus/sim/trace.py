@@ -10,7 +10,7 @@ from kvbus.core.tick import Effects
 from kvbus.core.types import NodeIndex
 
 _HEAD = Struct("<Hd?d")
-_KEPT_EVENTS = 2000
+_MAX_EVENTS = 2000
 _HASH_BATCH_PARTS = 512
 
 
@@ -22,7 +22,7 @@ class Trace:
         # Parts are hashed in batches, because the overhead of a call exceeds the cost of hashing one part.
         self._parts: list[bytes] = []
         self.steps = 0
-        self.story: deque[tuple[float, str, str, dict[str, object]]] = deque(maxlen=_KEPT_EVENTS)
+        self.story: deque[tuple[float, str, str, dict[str, object]]] = deque(maxlen=_MAX_EVENTS)
 
     def step(self, node: NodeIndex, now: float, out: Effects) -> None:
         """Add one step's effects to the hash. :meth:`reply` adds the encoded replies separately."""

@@ -12,7 +12,7 @@ from kvbus.errors import WorkerDied
 from kvbus.ports.worker import Argument, Result, keep_on
 from kvbus.sim.timeline import Timeline
 
-_SECONDS = (0.01, 0.5)
+_JOB_SECONDS = (0.01, 0.5)
 
 
 class InlineWorker:
@@ -26,13 +26,13 @@ class InlineWorker:
         self,
         timeline: Timeline,
         rng: Random,
-        deliver: Callable[[Callable[[], object]], object] = lambda act: act(),
+        deliver: Callable[[Callable[[], object]], object] = lambda callback: callback(),
     ) -> None:
         self._timeline = timeline
         self._rng = rng
         self._deliver = deliver
         self._free_at = 0.0
-        self._life = object()
+        self._run_token = object()
         self._jobs: deque[Callable[[], object]] = deque()
         self._closed = False
 
@@ -45,13 +45,13 @@ class InlineWorker:
         self, job: Callable[[Argument], Result], argument: Argument, done: Callable[[Result | Exception], object]
     ) -> None:
         """Queue ``job(argument)`` behind the earlier jobs, and pass its result or exception to ``done``."""
-        self._free_at = max(self._free_at, self._timeline.now) + self._rng.uniform(*_SECONDS)
+        self._free_at = max(self._free_at, self._timeline.now) + self._rng.uniform(*_JOB_SECONDS)
         self._jobs.append(lambda: done(job(argument)))
-        self._timeline.at(self._free_at, partial(self._run, self._life, job, argument, done))
+        self._timeline.at(self._free_at, partial(self._run, self._run_token, job, argument, done))
 
     def kill(self) -> None:
         """Kill the worker. Unfinished jobs are lost, and their callbacks receive ``WorkerDied``."""
-        self._life, self._free_at = object(), self._timeline.now
+        self._run_token, self._free_at = object(), self._timeline.now
         self._jobs.clear()
 
     def finish(self) -> None:
@@ -65,18 +65,20 @@ class InlineWorker:
 
     def _run(
         self,
-        life: object,
+        run_token: object,
         job: Callable[[Argument], Result],
         argument: Argument,
         done: Callable[[Result | Exception], object],
     ) -> None:
         if self._closed:
             return
-        if life is self._life:
+        if run_token is self._run_token:
             self._jobs.popleft()
         outcome: Result | Exception
         try:
-            outcome = job(argument) if life is self._life else WorkerDied("the worker died in the middle of a job")
+            outcome = (
+                job(argument) if run_token is self._run_token else WorkerDied("the worker died in the middle of a job")
+            )
         except Exception as error:
             outcome = error
         # Copy the outcome, because a real worker is a separate process and can return only copies.

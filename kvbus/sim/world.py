@@ -27,7 +27,7 @@ from kvbus.plugins import capabilities_of, mode_plugin
 from kvbus.ports.engine import EngineSettings
 from kvbus.ports.mode import PRUNABLE_ACTORS, Limits, ModePlugin
 from kvbus.sim.client import ClientShell, SimClient
-from kvbus.sim.greetings import Greetings
+from kvbus.sim.handshakes import PeerHandshakes
 from kvbus.sim.network import BadLine, Network
 from kvbus.sim.plain_client import PlainClient
 from kvbus.sim.process import Process
@@ -99,13 +99,13 @@ class World:
         self.network = Network(self.timeline, self.rng)
         self.names = [f"n{number + 1}" for number in range(nodes)]
         n = min(replicas, nodes)
-        spaces = keyspaces or {DEFAULT_KEYSPACE: Keyspace(name=DEFAULT_KEYSPACE, n=n, r=min(2, n), w=min(2, n))}
-        self._keyspaces = spaces
+        configured = keyspaces or {DEFAULT_KEYSPACE: Keyspace(name=DEFAULT_KEYSPACE, n=n, r=min(2, n), w=min(2, n))}
+        self._keyspaces = configured
         members = tuple(_member(name, sites) for name in self.names)
         self._clients: dict[int, ClientShell | PlainClient] = {}
         self.processes: dict[str, Process] = {}
         self._process_of: dict[int, Process] = {}
-        self._greetings = Greetings(self._process_of, self.tell)
+        self._handshakes = PeerHandshakes(self._process_of, self.tell)
         self._find_mode = find_mode
         self._waited_ms = 0
         self._admin_clients: dict[str, PlainClient] = {}
@@ -116,7 +116,7 @@ class World:
         self._config = NodeConfig(
             name="", data_dir="", listen=Listen(client="", peer="", gossip="", http=""), cluster="sim",
             partitions=partitions, raft_groups=raft_groups or max(1, partitions // 2), copysets=copysets,
-            replicas=sites.replicas if sites else replicas if grows else n, members=members, keyspaces=spaces,
+            replicas=sites.replicas if sites else replicas if grows else n, members=members, keyspaces=configured,
             storage=storage, repair_seconds=repair_seconds, tombstone_grace_seconds=tombstone_grace_seconds,
             gossip_seconds=gossip_seconds, limits=limits or Limits(), repair_far_bytes_s=repair_far_bytes_s,
             repair_cpu_share=repair_cpu_share, prunable_actors=prunable_actors,
@@ -134,7 +134,7 @@ class World:
     @property
     def topology(self) -> Topology:
         """The newest topology that any node has."""
-        return max((process.topology for process in self.processes.values()), key=lambda found: found.epoch)
+        return max((process.topology for process in self.processes.values()), key=lambda topology: topology.epoch)
 
     def start(self, name: str) -> None:
         """Start a node from its disk.
@@ -152,7 +152,7 @@ class World:
             raise ConfigError(f"{name} is up; kill or stop it before you start it")
         process.start()
         self.tell(name, "started")
-        self.network.appear(process.index)
+        self.network.attach(process.index)
 
     def skip_directory_wait(self) -> None:
         """Let nodes start from an empty or restored data directory without waiting.
@@ -204,7 +204,7 @@ class World:
             self._admin_clients.pop(name, None)
             for client in self._clients.values():
                 if isinstance(client, ClientShell):
-                    client.look_up_again(address_of(name))
+                    client.reconnect(address_of(name))
                 elif before is not None and client.node == before.index:
                     client.move_to(process.index)
             then()
@@ -230,9 +230,9 @@ class World:
             refused: Called if the cluster refuses the command with ``bad_request``.
         """
 
-        def answered(reply: Mapping[str, object] | None) -> None:
+        def on_reply(reply: Mapping[str, object] | None) -> None:
             if reply is None or not (reply["ok"] or cast("dict[str, object]", reply["error"])["code"] == "bad_request"):
-                self.timeline.at(self.timeline.now + _ADMIN_RETRY_SECONDS, order)
+                self.timeline.at(self.timeline.now + _ADMIN_RETRY_SECONDS, send)
                 return
             self.open_orders -= 1
             if reply["ok"]:
@@ -240,14 +240,16 @@ class World:
             else:
                 refused()
 
-        def order(near: str = "") -> None:
+        def send(member: str = "") -> None:
             members = [name for name in self.members() if name in self.processes]
-            near = near if near in members else self.rng.choice(members)
-            client = self._admin_clients.get(near) or self._admin_clients.setdefault(near, self.open_plain_client(near))
-            client.ask({"op": op, "deadline_ms": 5000, **fields}, answered, patience=6.0)
+            member = member if member in members else self.rng.choice(members)
+            client = self._admin_clients.get(member) or self._admin_clients.setdefault(
+                member, self.open_plain_client(member)
+            )
+            client.ask({"op": op, "deadline_ms": 5000, **fields}, on_reply, patience=6.0)
 
         self.open_orders += 1
-        order(via)
+        send(via)
 
     def members(self) -> list[str]:
         """Return the names of the members in the newest topology."""
@@ -488,9 +490,9 @@ class World:
         """Return the index of the node at a client address. This implements :class:`~kvbus.sim.client.Port`."""
         return self.topology.index[address.removeprefix(address_of(""))]
 
-    def deliver(self, node: int, client: int, life: int, body: bytes) -> None:
+    def deliver(self, node: int, client: int, session_number: int, body: bytes) -> None:
         """Deliver a client's request to a node. This implements :class:`~kvbus.sim.client.Port`."""
-        self._process_of[node].take_requests(b"%d:%d" % (client, life), [body])
+        self._process_of[node].receive_requests(b"%d:%d" % (client, session_number), [body])
 
     def _add(self, name: str, topology: Topology, join: Join | None = None) -> Process:
         me = topology.index[name]
@@ -499,8 +501,8 @@ class World:
             config, topology, self.timeline, self.rng, self.trace,
             send_peer=partial(self._send_peer, me), send_reply=partial(self._send_reply, me),
             publish=partial(self._publish, me), find_mode=self._find_mode,
-            on_end=lambda goodbye: self.network.vanish(me, says_goodbye=goodbye),
-            on_renewed=lambda: self._on_topology_change(process), join=join,
+            on_end=lambda notifies_peers: self.network.detach(me, notifies_peers=notifies_peers),
+            on_topology_change=lambda: self._on_topology_change(process), join=join,
         )  # fmt: skip
         process.waited_ms = self._waited_ms
         return process
@@ -513,22 +515,25 @@ class World:
     def _connect(self, process: Process) -> None:
         """Connect a node to all members in its topology, and disconnect it from former members."""
         me, topology = process.index, process.topology
-        for far in map(NodeIndex, range(len(topology.members))):
-            is_member = topology.living >> far & 1
-            if far != me and is_member and far not in process.peers:
-                process.peers[far] = self.network.connect(
-                    me, far, greet=partial(self._greetings.greet, me, far), on_change=partial(process.take_link, far)
+        for peer in map(NodeIndex, range(len(topology.members))):
+            is_member = topology.living >> peer & 1
+            if peer != me and is_member and peer not in process.peers:
+                process.peers[peer] = self.network.connect(
+                    me,
+                    peer,
+                    greet=partial(self._handshakes.greet, me, peer),
+                    on_change=partial(process.on_link_changed, peer),
                 )
-            elif far in process.peers and not is_member:
-                self.network.disconnect(process.peers.pop(far))
-                process.take_link(far, False)
+            elif peer in process.peers and not is_member:
+                self.network.disconnect(process.peers.pop(peer))
+                process.on_link_changed(peer, False)
 
     def _send_peer(self, me: NodeIndex, peer: NodeIndex, frames: list[bytes]) -> None:
         """Send frames to a peer. As in a real cluster, they are dropped if an admitted peer has not started yet."""
         sender, receiver = self._process_of[me], self._process_of.get(peer)
         if receiver is not None and (connection := sender.peers.get(peer)) is not None:
             if sender.topology.living >> me & 1:
-                self.network.send(connection, True, partial(receiver.take_frames, me, frames))
+                self.network.send(connection, True, partial(receiver.receive_frames, me, frames))
             else:
                 self.network.send(connection, True, partial(_deliver_after_leaving, sender, receiver, frames))
 
@@ -539,13 +544,15 @@ class World:
             self.network.send(connection, True, lambda: receiver.arrivals.gossip.append(frame))
 
     def _send_reply(self, me: NodeIndex, routing_id: bytes, body: bytes) -> None:
-        client, life = routing_id.split(b":")
-        self._clients[int(client)].take_reply(address_of(self.name_of(me)), int(life), body)
+        client, session_number = routing_id.split(b":")
+        self._clients[int(client)].deliver_reply(address_of(self.name_of(me)), int(session_number), body)
 
     def _set_wan_latency(self, topology: Topology) -> None:
-        places = [member.dc for member in topology.members]
-        far = [(i, j) for i, here in enumerate(places) for j, there in enumerate(places) if here != there]
-        self.network.separate(far, self._site_delay)
+        dcs = [member.dc for member in topology.members]
+        remote_pairs = [
+            (i, j) for i, sender_dc in enumerate(dcs) for j, receiver_dc in enumerate(dcs) if sender_dc != receiver_dc
+        ]
+        self.network.separate(remote_pairs, self._site_delay)
 
     def _ends(self, ways: Sequence[LinkDirection]) -> list[tuple[int, int]]:
         index = self.topology.index
@@ -574,4 +581,4 @@ def _deliver_after_leaving(sender: Process, receiver: Process, frames: list[byte
     entries = receiver.topology.state.entries
     if receiver.is_up and sender.index < len(entries) and entries[sender.index].is_gone:
         sender.arrivals.has_left = True
-    receiver.take_frames(sender.index, frames)
+    receiver.receive_frames(sender.index, frames)

@@ -11,7 +11,7 @@ from kvbus.testing.verdict import Verdict
 from kvbus.testing.wording import counted, details_of, quoted, seconds
 
 DEFAULT_SHARE: Final = 0.999
-_SHOWN = 8
+_MAX_DETAILS = 8
 _EMPTY_WINDOW = "no operation started in the time window"
 
 
@@ -35,27 +35,27 @@ def availability(
     Returns:
         The verdict. It is undecided if no operation is selected.
     """
-    judged = _select(history, since, until, nodes)
-    if not judged:
+    checked = _select(history, since, until, nodes)
+    if not checked:
         return Verdict(checker="availability", ok=None, reason=_EMPTY_WINDOW, judged=0)
-    left = [each for each in judged if not each.answered]
-    share = (len(judged) - len(left)) / len(judged)
+    unanswered = [each for each in checked if not each.answered]
+    share = (len(checked) - len(unanswered)) / len(checked)
     counters = {
-        "answered": len(judged) - len(left),
-        "failed": sum(each.outcome == "failed" for each in left),
-        "unknown": sum(each.outcome == "unknown" for each in left),
-        "degraded": sum(each.degraded for each in judged),
+        "answered": len(checked) - len(unanswered),
+        "failed": sum(each.outcome == "failed" for each in unanswered),
+        "unknown": sum(each.outcome == "unknown" for each in unanswered),
+        "degraded": sum(each.degraded for each in checked),
         "share": share,
     }
     # Print more digits near 100 %, so that a fraction below 1 is not rounded up to 100 %.
     percent = f"{100 * share:.3f}" if share < 0.99999 else f"{100 * share:.10g}"
-    reason = f"{percent} % of {counted(len(judged), 'operation')} answered; {100 * at_least:g} % was required"
+    reason = f"{percent} % of {counted(len(checked), 'operation')} answered; {100 * at_least:g} % was required"
     return Verdict(
         checker="availability",
         ok=share >= at_least,
         reason=reason,
-        judged=len(judged),
-        details=_details(left),
+        judged=len(checked),
+        details=_details(unanswered),
         counters=counters,
     )
 
@@ -82,22 +82,22 @@ def refusal(
     Returns:
         The verdict. It is undecided if no operation is selected.
     """
-    judged = _select(history, since, until, nodes)
-    if not judged:
+    checked = _select(history, since, until, nodes)
+    if not checked:
         return Verdict(checker="refusal", ok=None, reason=_EMPTY_WINDOW, judged=0)
-    answered = [each for each in judged if each.answered]
-    late = [each for each in judged if not each.answered and _duration(each) > deadline_s]
-    reason = f"all of {counted(len(judged), 'operation')} refused within {seconds(deadline_s)} s"
+    answered = [each for each in checked if each.answered]
+    late = [each for each in checked if not each.answered and _duration(each) > deadline_s]
+    reason = f"all of {counted(len(checked), 'operation')} refused within {seconds(deadline_s)} s"
     if answered or late:
         reason = (
-            f"of {counted(len(judged), 'operation')} that should be refused within {seconds(deadline_s)} s, "
+            f"of {counted(len(checked), 'operation')} that should be refused within {seconds(deadline_s)} s, "
             f"{len(answered):,} succeeded and {len(late):,} got no reply in time"
         )
     return Verdict(
         checker="refusal",
         ok=not answered and not late,
         reason=reason,
-        judged=len(judged),
+        judged=len(checked),
         details=_details([*answered, *late]),
         counters={"answered": len(answered), "late": len(late)},
     )
@@ -115,4 +115,4 @@ def _duration(operation: Operation) -> float:
 
 def _details(operations: list[Operation]) -> tuple[str, ...]:
     lines = (f"key {quoted(each.key)}: {each.describe()}" for each in operations)
-    return details_of(lines, len(operations), _SHOWN)
+    return details_of(lines, len(operations), _MAX_DETAILS)

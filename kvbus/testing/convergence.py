@@ -29,13 +29,13 @@ def convergence(history: History) -> Verdict:
         The verdict. It is undecided if no key was read from two nodes. It is also undecided if the values agree but
             some node did not answer any final read of a key.
     """
-    asked: dict[str, FinalReads] = {}
+    final_reads: dict[str, FinalReads] = {}
     for each in history.operations:
         if each.final and each.node is not None:
-            asked.setdefault(each.key, {}).setdefault(each.node, []).append(each)
-    compared = {key: nodes for key, nodes in asked.items() if len(nodes) > 1}
-    judged = sum(len(reads) for nodes in compared.values() for reads in nodes.values())
-    if not judged:
+            final_reads.setdefault(each.key, {}).setdefault(each.node, []).append(each)
+    compared = {key: nodes for key, nodes in final_reads.items() if len(nodes) > 1}
+    checked = sum(len(reads) for nodes in compared.values() for reads in nodes.values())
+    if not checked:
         return Verdict(checker=_CHECKER, ok=None, reason="no key has final reads from two nodes", judged=0)
     differing = [line for key, nodes in compared.items() for line in _difference(key, nodes)]
     silent = [line for key, nodes in compared.items() for line in _unanswered_reads(key, nodes)]
@@ -46,10 +46,10 @@ def convergence(history: History) -> Verdict:
     elif silent:
         ok, reason = None, f"final reads had no answer: {_summarize(silent)}; read again when the nodes are back"
     else:
-        ok, reason = True, f"all nodes agree on {counted(len(compared), 'key')}, in {judged:,} final reads"
+        ok, reason = True, f"all nodes agree on {counted(len(compared), 'key')}, in {checked:,} final reads"
     lines = (*differing, *silent)
     details = lines if len(lines) > 1 else ()
-    return Verdict(checker=_CHECKER, ok=ok, reason=reason, judged=judged, details=details, counters=counters)
+    return Verdict(checker=_CHECKER, ok=ok, reason=reason, judged=checked, details=details, counters=counters)
 
 
 def digests_converged(digests: Mapping[str, Mapping[int, Digest]]) -> Verdict:
@@ -62,17 +62,17 @@ def digests_converged(digests: Mapping[str, Mapping[int, Digest]]) -> Verdict:
     Returns:
         The verdict. It is undecided if no partition has two replicas.
     """
-    holders: dict[int, dict[str, Digest]] = {}
+    by_partition: dict[int, dict[str, Digest]] = {}
     for node, partitions in digests.items():
         for partition, digest in partitions.items():
-            holders.setdefault(partition, {})[node] = digest
-    compared = {partition: held for partition, held in sorted(holders.items()) if len(held) > 1}
+            by_partition.setdefault(partition, {})[node] = digest
+    compared = {partition: replicas for partition, replicas in sorted(by_partition.items()) if len(replicas) > 1}
     if not compared:
         return Verdict(checker=_CHECKER, ok=None, reason="no partition is held by two nodes", judged=0)
     differing = [
-        f"partition {partition}: {' ≠ '.join('='.join(nodes) for nodes in _group_by_digest(held.items()))}"
-        for partition, held in compared.items()
-        if len(set(held.values())) > 1
+        f"partition {partition}: {' ≠ '.join('='.join(nodes) for nodes in _group_by_digest(replicas.items()))}"
+        for partition, replicas in compared.items()
+        if len(set(replicas.values())) > 1
     ]
     reason = f"all replicas agree on {counted(len(compared), 'partition')}"
     if differing:
@@ -89,15 +89,15 @@ def digests_converged(digests: Mapping[str, Mapping[int, Digest]]) -> Verdict:
 
 def _difference(key: str, nodes: FinalReads) -> list[str]:
     """Describe how the final reads of a key differ between nodes. Return an empty list if they agree."""
-    held = [(node, set(each.found)) for node, reads in nodes.items() for each in reads if each.found is not None]
-    if not held:
+    replicas = [(node, set(each.found)) for node, reads in nodes.items() for each in reads if each.found is not None]
+    if not replicas:
         return []
-    shared = set[str].intersection(*(found for _, found in held))
-    parts = dict.fromkeys(f"{node} has {listed(sorted(found - shared))}" for node, found in held)
-    if all(found == shared for _, found in held):
+    shared = set[str].intersection(*(values for _, values in replicas))
+    parts = dict.fromkeys(f"{node} has {listed(sorted(values - shared))}" for node, values in replicas)
+    if all(values == shared for _, values in replicas):
         return []
-    beside = f", in addition to {counted(len(shared), 'shared value')}" if shared else ""
-    return [f"key {quoted(key)}: {'; '.join(parts)}{beside}"]
+    suffix = f", in addition to {counted(len(shared), 'shared value')}" if shared else ""
+    return [f"key {quoted(key)}: {'; '.join(parts)}{suffix}"]
 
 
 def _unanswered_reads(key: str, nodes: FinalReads) -> list[str]:
@@ -106,10 +106,10 @@ def _unanswered_reads(key: str, nodes: FinalReads) -> list[str]:
     ]
 
 
-def _group_by_digest(held: Iterable[tuple[str, Digest]]) -> list[list[str]]:
+def _group_by_digest(replicas: Iterable[tuple[str, Digest]]) -> list[list[str]]:
     """Group the nodes by digest."""
     groups: dict[Digest, list[str]] = {}
-    for node, digest in held:
+    for node, digest in replicas:
         groups.setdefault(digest, []).append(node)
     return list(groups.values())
 

@@ -95,9 +95,9 @@ class Operation:
     final: bool = False
 
     def __post_init__(self) -> None:
-        flaw = _request_error(self) or _reply_error(self)
-        if flaw:
-            raise HistoryError(flaw)
+        problem = _request_error(self) or _reply_error(self)
+        if problem:
+            raise HistoryError(problem)
 
     @property
     def conflicted(self) -> bool:

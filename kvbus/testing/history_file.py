@@ -150,12 +150,12 @@ def _operations(objects: Iterable[tuple[str, object]]) -> Iterator[Operation]:
             raise HistoryError(f"{where}: {error}") from error
 
 
-def _operation(given: object) -> Operation:
-    if not isinstance(given, dict):
+def _operation(item: object) -> Operation:
+    if not isinstance(item, dict):
         raise HistoryError("an operation must be an object, as in " + _EXAMPLE)
     fields = {
         name: _coerce_integer(name, value)
-        for name, value in cast("dict[str, object]", given).items()
+        for name, value in cast("dict[str, object]", item).items()
         if value is not None
     }
     for name in _REQUIRED:
@@ -193,7 +193,7 @@ def _check_type(name: str, value: object) -> None:
     known = _TYPES.get(name)
     if known is None:
         raise HistoryError(f"there is no field {name!r}; the fields are {', '.join(_TYPES)}")
-    types, wanted = known
+    types, expected = known
     # Python treats bool as a subclass of int, but the file format does not.
     is_right = isinstance(value, types) and isinstance(value, bool) == (bool in types)
     if is_right and isinstance(value, list):
@@ -201,4 +201,4 @@ def _check_type(name: str, value: object) -> None:
     if is_right and float in types and abs(cast("float", value)) > _MAX_SECONDS:
         is_right = False
     if not is_right:
-        raise HistoryError(f"{name} must be {wanted}, not {json.dumps(value, ensure_ascii=False)[:80]}")
+        raise HistoryError(f"{name} must be {expected}, not {json.dumps(value, ensure_ascii=False)[:80]}")

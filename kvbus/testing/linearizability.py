@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from kvbus.testing.history import REGISTER_KINDS, History, Operation
 from kvbus.testing.register import Entry, entries
 from kvbus.testing.verdict import Verdict
-from kvbus.testing.wgl import Found, search
+from kvbus.testing.wgl import SearchResult, search
 from kvbus.testing.windows import Windows, windows
 from kvbus.testing.wording import counted, listed, quoted, seconds
 
@@ -42,37 +42,39 @@ def linearizability(history: History, *, budget: int = DEFAULT_BUDGET) -> Verdic
             result that contradicts it.
     """
     keys = history.by_key(REGISTER_KINDS)
-    judged = sum(map(len, keys.values()))
+    checked = sum(map(len, keys.values()))
     counters = {
-        "operations": judged,
+        "operations": checked,
         "keys": len(keys),
         "unknown": sum(each.outcome == "unknown" for each in history.operations if each.op in REGISTER_KINDS),
         "visited": 0,
     }
-    if not judged:
+    if not checked:
         return Verdict(checker=_CHECKER, ok=None, reason="the history has no register operations", judged=0)
     undecided: list[str] = []
     for key, operations in keys.items():
-        found = _check_prefix(operations, inf, budget)
-        counters["visited"] += found.visited
-        if not found.decided:
+        result = _check_prefix(operations, inf, budget)
+        counters["visited"] += result.visited
+        if not result.decided:
             undecided.append(key)
-        elif found.order is None:
-            reason, details = _explain(key, operations, min(budget, max(_EXPLAINING_BUDGET, found.visited)))
-            return Verdict(checker=_CHECKER, ok=False, reason=reason, judged=judged, details=details, counters=counters)
+        elif result.order is None:
+            reason, details = _explain(key, operations, min(budget, max(_EXPLAINING_BUDGET, result.visited)))
+            return Verdict(
+                checker=_CHECKER, ok=False, reason=reason, judged=checked, details=details, counters=counters
+            )
     if undecided:
         names = listed(undecided)
         fix = "give it a larger budget, or record fewer unknown outcomes per key"
         reason = f"undecided after {budget:,} states for {names}; {fix}"
-        return Verdict(checker=_CHECKER, ok=None, reason=reason, judged=judged, counters=counters)
-    reason = f"{counted(judged, 'operation')} on {counted(len(keys), 'key')} can be put into a legal order"
-    return Verdict(checker=_CHECKER, ok=True, reason=reason, judged=judged, counters=counters)
+        return Verdict(checker=_CHECKER, ok=None, reason=reason, judged=checked, counters=counters)
+    reason = f"{counted(checked, 'operation')} on {counted(len(keys), 'key')} can be put into a legal order"
+    return Verdict(checker=_CHECKER, ok=True, reason=reason, judged=checked, counters=counters)
 
 
-def _check_prefix(operations: list[Operation], until: float, budget: int) -> Found:
+def _check_prefix(operations: list[Operation], until: float, budget: int) -> SearchResult:
     """Search for a legal order of one key's history up to the time ``until``, in seconds."""
     narrowed = _narrowed(operations, until)
-    return Found(None, True, 0) if narrowed is None else search(narrowed, budget)
+    return SearchResult(None, True, 0) if narrowed is None else search(narrowed, budget)
 
 
 def _narrowed(operations: list[Operation], until: float) -> Windows | None:
@@ -96,22 +98,24 @@ class _Violation(NamedTuple):
 
 
 def _explain(key: str, operations: list[Operation], budget: int) -> tuple[str, tuple[str, ...]]:
-    broken = _locate_violation(operations, budget)
-    culprits = [each for each in operations if each.answered and broken.since < (each.end or 0.0) <= broken.until]
+    violation = _locate_violation(operations, budget)
+    culprits = [each for each in operations if each.answered and violation.since < (each.end or 0.0) <= violation.until]
     culprits.sort(key=lambda each: each.end or 0.0)
     details = _explain_read(culprits[0], operations)
     if len(culprits) > 1:
         details = [f"one of these: {culprit.describe()}" for culprit in culprits[:_LAST_STEPS]]
-    placed = [entry.operation for entry in broken.order]
-    if placed:
-        which = f", the last {_LAST_STEPS} of {len(placed):,} operations" if len(placed) > _LAST_STEPS else ""
+    ordered = [entry.operation for entry in violation.order]
+    if ordered:
+        which = f", the last {_LAST_STEPS} of {len(ordered):,} operations" if len(ordered) > _LAST_STEPS else ""
         details.append(f"a legal order of the earlier operations{which}:")
-        details += [f"  {operation.describe()}" for operation in placed[-_LAST_STEPS:]]
-    begun = f"key {quoted(key)}: " + (f"linearizable until {seconds(broken.since)} s" if placed else "not linearizable")
+        details += [f"  {operation.describe()}" for operation in ordered[-_LAST_STEPS:]]
+    prefix = f"key {quoted(key)}: " + (
+        f"linearizable until {seconds(violation.since)} s" if ordered else "not linearizable"
+    )
     if len(culprits) == 1:
-        return f"{begun}; does not fit: {culprits[0].describe()}", tuple(details)
-    late = f"but no longer at {seconds(broken.until)} s" if placed else f"at {seconds(broken.until)} s"
-    return f"{begun}, {late}; one of {len(culprits):,} answers does not fit", tuple(details)
+        return f"{prefix}; does not fit: {culprits[0].describe()}", tuple(details)
+    late = f"but no longer at {seconds(violation.until)} s" if ordered else f"at {seconds(violation.until)} s"
+    return f"{prefix}, {late}; one of {len(culprits):,} answers does not fit", tuple(details)
 
 
 def _locate_violation(operations: list[Operation], budget: int) -> _Violation:
@@ -132,12 +136,12 @@ def _locate_violation(operations: list[Operation], budget: int) -> _Violation:
     order: list[Entry] = []
     good, unsure, middle = 0, bad, bad - 1
     while unsure - good > 1:
-        found = _check_prefix(operations, ends[middle - 1], budget)
-        if found.order is not None:
-            good, order = middle, found.order
+        result = _check_prefix(operations, ends[middle - 1], budget)
+        if result.order is not None:
+            good, order = middle, result.order
         else:
             unsure = middle
-            bad = middle if found.decided else bad
+            bad = middle if result.decided else bad
         middle = (good + unsure) // 2
     return _Violation(order, ends[good - 1] if good else -inf, ends[bad - 1])
 

@@ -31,7 +31,7 @@ from kvbus.testing.wording import counted, details_of, listed, quoted
 
 _CHECKER = "lost writes"
 _KINDS = ("lost", "resurrected", "invented")
-_DETAILED = 20
+_MAX_DETAILS = 20
 
 
 class _Anomaly(NamedTuple):
@@ -56,31 +56,31 @@ def lost_writes(history: History) -> Verdict:
     sets = {key: _SetHistory(operations) for key, operations in history.by_key(SET_KINDS).items()}
     if not sets:
         return Verdict(checker=_CHECKER, ok=None, reason="the history has no set operations", judged=0)
-    faults = [fault for key, each in sets.items() for fault in each.anomalies(key)]
+    anomalies = [anomaly for key, each in sets.items() for anomaly in each.anomalies(key)]
     final_reads = sum(len(each.final_reads) for each in sets.values())
     unread = [key for key, each in sets.items() if each.acknowledged and not each.final_reads]
     counters = {
         "acknowledged": sum(len(each.acknowledged) for each in sets.values()),
         "removed": sum(len(each.removed) for each in sets.values()),
         "final_reads": final_reads,
-        **{kind: sum(fault.kind == kind for fault in faults) for kind in _KINDS},
+        **{kind: sum(anomaly.kind == kind for anomaly in anomalies) for kind in _KINDS},
     }
-    if faults:
-        ok, reason = False, "; ".join(_summaries(faults, counters))
+    if anomalies:
+        ok, reason = False, "; ".join(_summaries(anomalies, counters))
     elif unread or not final_reads:
         names = listed(unread) if unread else "any set"
         ok, reason = None, f"there is no final read of {names}; read after recovery and mark the read final"
     else:
-        promised = (
+        summary = (
             f"{counted(counters['acknowledged'], 'acknowledged element')}, {counted(counters['removed'], 'removal')}"
         )
-        ok, reason = True, f"{promised}: no anomalies in {counted(final_reads, 'final read')}"
+        ok, reason = True, f"{summary}: no anomalies in {counted(final_reads, 'final read')}"
     return Verdict(
         checker=_CHECKER,
         ok=ok,
         reason=reason,
         judged=sum(each.operations for each in sets.values()),
-        details=details_of((_line(fault, sets[fault.key]) for fault in faults), len(faults), _DETAILED),
+        details=details_of((_line(anomaly, sets[anomaly.key]) for anomaly in anomalies), len(anomalies), _MAX_DETAILS),
         counters=counters,
     )
 
@@ -115,11 +115,11 @@ class _SetHistory:
 
     def anomalies(self, key: str) -> list[_Anomaly]:
         """Return each anomaly once per element and kind, with the first read that shows it."""
-        faults: dict[tuple[str, str], _Anomaly] = {}
+        anomalies: dict[tuple[str, str], _Anomaly] = {}
         for read in self.reads:
             for kind, element in self._anomalies_in(read):
-                faults.setdefault((kind, element), _Anomaly(kind, key, element, read))
-        return list(faults.values())
+                anomalies.setdefault((kind, element), _Anomaly(kind, key, element, read))
+        return list(anomalies.values())
 
     def _anomalies_in(self, read: Operation) -> Iterator[tuple[str, str]]:
         found = dict.fromkeys(read.found or ())
@@ -143,7 +143,7 @@ class _SetHistory:
 
     def _removed(self) -> dict[str, float]:
         """Return the elements that were definitely and permanently removed, with the time of each removal."""
-        known = self._first_seen()
+        first_seen = self._first_seen()
         removed: dict[str, float] = {}
         for element, removes in self.removes.items():
             adds = self.adds.get(element, [])
@@ -151,7 +151,7 @@ class _SetHistory:
                 continue
             for remove in removes:
                 if remove.found is None:
-                    has_seen = known.get((remove.client, element), inf) <= remove.start
+                    has_seen = first_seen.get((remove.client, element), inf) <= remove.start
                 else:
                     has_seen = element in remove.found
                 if remove.outcome == "ok" and has_seen and _end(adds[0]) < remove.start:
@@ -160,12 +160,14 @@ class _SetHistory:
 
     def _first_seen(self) -> dict[tuple[int, str], float]:
         """Return when each client first saw each element, through its own acknowledged add or through a read."""
-        known: dict[tuple[int, str], float] = {}
-        own = [(add, (element,)) for element, adds in self.adds.items() for add in adds if add.outcome == "ok"]
-        for each, elements in (*own, *((read, read.found or ()) for read in self.reads)):
+        first_seen: dict[tuple[int, str], float] = {}
+        acknowledged_adds = [
+            (add, (element,)) for element, adds in self.adds.items() for add in adds if add.outcome == "ok"
+        ]
+        for each, elements in (*acknowledged_adds, *((read, read.found or ()) for read in self.reads)):
             for element in elements:
-                known[each.client, element] = min(_end(each), known.get((each.client, element), inf))
-        return known
+                first_seen[each.client, element] = min(_end(each), first_seen.get((each.client, element), inf))
+        return first_seen
 
 
 def _end(operation: Operation) -> float:
@@ -173,9 +175,9 @@ def _end(operation: Operation) -> float:
     return inf if operation.end is None or operation.outcome == "unknown" else operation.end
 
 
-def _summaries(faults: list[_Anomaly], counters: Mapping[str, int]) -> Iterator[str]:
+def _summaries(anomalies: list[_Anomaly], counters: Mapping[str, int]) -> Iterator[str]:
     for kind in _KINDS:
-        elements = [fault.element for fault in faults if fault.kind == kind]
+        elements = [anomaly.element for anomaly in anomalies if anomaly.kind == kind]
         if not elements:
             continue
         count = counted(len(elements), "element")
@@ -186,11 +188,11 @@ def _summaries(faults: list[_Anomaly], counters: Mapping[str, int]) -> Iterator[
         yield f"{kind} {count}: {listed(elements)}"
 
 
-def _line(fault: _Anomaly, judged: _SetHistory) -> str:
+def _line(anomaly: _Anomaly, history: _SetHistory) -> str:
     """Describe the origin of an element and the read that shows the anomaly."""
-    origin = [each.describe() for each in judged.adds.get(fault.element, ())[:1]] or ["never added"]
-    if fault.kind == "resurrected":
-        origin += [each.describe() for each in judged.removes[fault.element][:1]]
-    missing = "not in it" if fault.kind == "lost" else "in it"
-    line = f"{fault.kind} {quoted(fault.element)} of key {quoted(fault.key)}: {'; '.join(origin)}"
-    return f"{line}; {missing}: {fault.read.describe()}"
+    origin = [each.describe() for each in history.adds.get(anomaly.element, ())[:1]] or ["never added"]
+    if anomaly.kind == "resurrected":
+        origin += [each.describe() for each in history.removes[anomaly.element][:1]]
+    missing = "not in it" if anomaly.kind == "lost" else "in it"
+    line = f"{anomaly.kind} {quoted(anomaly.element)} of key {quoted(anomaly.key)}: {'; '.join(origin)}"
+    return f"{line}; {missing}: {anomaly.read.describe()}"

@@ -60,17 +60,17 @@ def kvbus_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     Raises:
         pytest.UsageError: The marker or an option is invalid.
     """
-    asked = _marker_settings(request)
-    nodes = _nodes(asked.get("nodes", request.config.getoption("--kvbus-nodes")))
-    delay_ms = cast("int", asked.get("delay_ms", 0))
+    settings = _marker_settings(request)
+    nodes = _nodes(settings.get("nodes", request.config.getoption("--kvbus-nodes")))
+    delay_ms = cast("int", settings.get("delay_ms", 0))
     if type(delay_ms) is not int or delay_ms < 0:
         raise pytest.UsageError(f"delay_ms must be a whole number of at least 0, not {delay_ms!r}")
-    mode = asked.get("mode", request.config.getoption("--kvbus-mode"))
-    seed = cast("int", asked.get("seed", request.config.getoption("--kvbus-seed")))
-    keyspaces = {"default": "ap", **cast("Mapping[str, Any]", asked.get("keyspaces", {}))}
+    mode = settings.get("mode", request.config.getoption("--kvbus-mode"))
+    seed = cast("int", settings.get("seed", request.config.getoption("--kvbus-seed")))
+    keyspaces = {"default": "ap", **cast("Mapping[str, Any]", settings.get("keyspaces", {}))}
     if mode not in MODES:
         raise pytest.UsageError(f"kvbus mode {mode!r}: choose one of {', '.join(MODES)}")
-    secure = asked.get("secure", False) is True
+    secure = settings.get("secure", False) is True
     if secure and mode == "sim":
         raise pytest.UsageError("a simulated cluster has no connections to encrypt; secure=True needs mode='real'")
     if mode == "sim":
@@ -100,58 +100,60 @@ def _marker_settings(request: pytest.FixtureRequest) -> dict[str, object]:
         return {}
     unknown = [name for name in marker.kwargs if name not in _KNOWN]
     if unknown or marker.args:
-        what = unknown[0] if unknown else marker.args[0]
-        raise pytest.UsageError(f"the kvbus marker does not accept {what!r}; write kvbus({'=…, '.join(_KNOWN)}=…)")
+        argument = unknown[0] if unknown else marker.args[0]
+        raise pytest.UsageError(f"the kvbus marker does not accept {argument!r}; write kvbus({'=…, '.join(_KNOWN)}=…)")
     return dict(marker.kwargs)
 
 
-def _nodes(asked: object) -> int | Sites:
+def _nodes(settings: object) -> int | Sites:
     """Parse the ``nodes`` setting as a number of nodes or a layout of data centres."""
     from kvbus.config.data_centres import Sites
     from kvbus.errors import ConfigError
 
-    if isinstance(asked, Mapping):
+    if isinstance(settings, Mapping):
         try:
-            return Sites.of(cast("Mapping[str, object]", asked))
+            return Sites.of(cast("Mapping[str, object]", settings))
         except ConfigError as error:
             raise pytest.UsageError(f"kvbus nodes: {error}") from None
-    if type(asked) is not int or not 1 <= asked <= _MAX_NODES:
-        raise pytest.UsageError(f"a kvbus cluster must have at least one node and at most {_MAX_NODES}, not {asked!r}")
-    return asked
+    if type(settings) is not int or not 1 <= settings <= _MAX_NODES:
+        raise pytest.UsageError(
+            f"a kvbus cluster must have at least one node and at most {_MAX_NODES}, not {settings!r}"
+        )
+    return settings
 
 
 def _simulated(nodes: int | Sites, keyspaces: Mapping[str, Any], seed: int, delay_ms: int) -> Cluster:
     from kvbus.testing.harness.simulated import SimulatedCluster
 
-    copies = min(_REPLICAS, nodes) if isinstance(nodes, int) else sum(nodes.replicas.values())
-    spaces = {name: _keyspace(name, said, copies) for name, said in keyspaces.items()}
-    return SimulatedCluster(nodes, spaces, seed=seed, delay_ms=delay_ms)
+    replicas = min(_REPLICAS, nodes) if isinstance(nodes, int) else sum(nodes.replicas.values())
+    parsed = {name: _keyspace(name, setting, replicas) for name, setting in keyspaces.items()}
+    return SimulatedCluster(nodes, parsed, seed=seed, delay_ms=delay_ms)
 
 
 def _real(nodes: int | Sites, keyspaces: Mapping[str, Any], secure: bool, delay_ms: int) -> Cluster:
     from kvbus.testing.harness.real import RealCluster
 
-    spaces = {name: _settings(name, said) for name, said in keyspaces.items()}
-    return RealCluster(nodes, spaces, secure=secure, delay_ms=delay_ms)
+    parsed = {name: _settings(name, setting) for name, setting in keyspaces.items()}
+    return RealCluster(nodes, parsed, secure=secure, delay_ms=delay_ms)
 
 
-def _settings(name: str, said: object) -> dict[str, object]:
+def _settings(name: str, setting: object) -> dict[str, object]:
     """Return a keyspace's settings in the form of the configuration file. A string is shorthand for the mode."""
-    if isinstance(said, str):
-        return {"mode": said}
-    if isinstance(said, Mapping):
-        return dict(cast("Mapping[str, object]", said))
-    raise pytest.UsageError(f"keyspaces[{name!r}] must be a mode's name or a table of settings, not {said!r}")
+    if isinstance(setting, str):
+        return {"mode": setting}
+    if isinstance(setting, Mapping):
+        return dict(cast("Mapping[str, object]", setting))
+    raise pytest.UsageError(f"keyspaces[{name!r}] must be a mode's name or a table of settings, not {setting!r}")
 
 
-def _keyspace(name: str, said: object, n: int) -> Keyspace:
+def _keyspace(name: str, setting: object, n: int) -> Keyspace:
     from pydantic import ValidationError
 
     from kvbus.config.schema import KeyspaceSection
     from kvbus.core.keyspace import Keyspace
 
     try:
-        section = KeyspaceSection.model_validate(_settings(name, said))
+        section = KeyspaceSection.model_validate(_settings(name, setting))
     except ValidationError as error:
         first = error.errors()[0]
         raise pytest.UsageError(f"keyspaces[{name!r}] {first['loc'][0]}: {first['msg']}") from None

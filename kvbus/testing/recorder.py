@@ -11,7 +11,7 @@ from kvbus.errors import HistoryError
 from kvbus.testing.history import History, Kind, Operation, Outcome
 
 
-class Asked(TypedDict, total=False):
+class RequestFields(TypedDict, total=False):
     """The optional request fields of an ``Operation``."""
 
     value: str | None
@@ -21,12 +21,16 @@ class Asked(TypedDict, total=False):
     final: bool
 
 
-class Told(TypedDict, total=False):
+class ReplyFields(TypedDict, total=False):
     """The optional reply fields of an ``Operation``, apart from ``outcome`` and ``found``."""
 
     rev: int | None
     degraded: bool
     error: str | None
+
+
+Asked, Told = RequestFields, ReplyFields
+"""The former names of the two classes."""
 
 
 class Recorder:
@@ -46,11 +50,11 @@ class Recorder:
         self._header = dict(header or {})
         self._operations: list[Operation] = []
         # The request fields of the operations that are in flight.
-        self._in_flight: dict[int, Asked] = {}
+        self._in_flight: dict[int, RequestFields] = {}
         self._now = -inf
         self._lock = Lock()
 
-    def begin(self, at: float, client: int, op: Kind, key: str, **asked: Unpack[Asked]) -> int:
+    def begin(self, at: float, client: int, op: Kind, key: str, **request: Unpack[RequestFields]) -> int:
         """Record the invocation of an operation.
 
         Args:
@@ -58,7 +62,7 @@ class Recorder:
             client: The number that identifies the client.
             op: The kind of operation.
             key: The key that the operation accesses.
-            **asked: Further request fields of :class:`Operation`.
+            **request: Further request fields of :class:`Operation`.
 
         Returns:
             The operation's number, which must be passed to :meth:`end`.
@@ -67,14 +71,20 @@ class Recorder:
             HistoryError: The fields are inconsistent.
         """
         with self._lock:
-            operation = Operation(client=client, op=op, key=key, start=self._next_timestamp(at), **asked)
+            operation = Operation(client=client, op=op, key=key, start=self._next_timestamp(at), **request)
             number = len(self._operations)
             self._operations.append(operation)
-            self._in_flight[number] = asked
+            self._in_flight[number] = request
             return number
 
     def end(
-        self, number: int, at: float, outcome: Outcome, *, found: Iterable[str] | None = None, **reply: Unpack[Told]
+        self,
+        number: int,
+        at: float,
+        outcome: Outcome,
+        *,
+        found: Iterable[str] | None = None,
+        **reply: Unpack[ReplyFields],
     ) -> Operation:
         """Record the completion of an operation.
 
@@ -92,19 +102,19 @@ class Recorder:
             HistoryError: The operation is not in flight, or the fields are inconsistent.
         """
         with self._lock:
-            asked = self._in_flight.get(number)
-            if asked is None:
+            request = self._in_flight.get(number)
+            if request is None:
                 raise HistoryError(f"operation {number} is not in flight; end each operation once, with begin's number")
-            begun = self._operations[number]
+            invoked = self._operations[number]
             operation = Operation(
-                client=begun.client,
-                op=begun.op,
-                key=begun.key,
-                start=begun.start,
+                client=invoked.client,
+                op=invoked.op,
+                key=invoked.key,
+                start=invoked.start,
                 end=self._next_timestamp(at),
                 outcome=outcome,
                 found=None if found is None else tuple(found),
-                **asked,
+                **request,
                 **reply,
             )
             del self._in_flight[number]

@@ -29,23 +29,23 @@ from kvbus.testing.history import Operation
 OPEN: Final = 1 << 62
 """The ``Entry.ret`` of an operation that never completed. It is later than every real return."""
 
-NONE_DENIED: Final[frozenset[int]] = frozenset()
+NONE_EXCLUDED: Final[frozenset[int]] = frozenset()
 
 
 class State(NamedTuple):
     """The state of a key between two operations.
 
     ``value`` is None if the key is absent. If ``known`` is true, ``floor`` is the key's revision. Otherwise no client
-    has received the revision yet, and it can be any number above ``floor`` that is not in ``denied``.
+    has received the revision yet, and it can be any number above ``floor`` that is not in ``excluded``.
     """
 
     value: str | None
     floor: int
     known: bool
-    denied: frozenset[int]
+    excluded: frozenset[int]
 
 
-INITIAL: Final = State(None, 0, True, NONE_DENIED)
+INITIAL: Final = State(None, 0, True, NONE_EXCLUDED)
 
 
 @dataclass(slots=True, eq=False)
@@ -69,7 +69,7 @@ class Entry:
     ret: int
     required: bool
     reads: bool = False
-    wanted: str | None = None
+    read_value: str | None = None
     exists: bool = False
     seen: int = 0
     conflict: int = -1
@@ -91,8 +91,8 @@ class Entry:
 
 def step(entry: Entry, state: State) -> State | None:
     """Return the state after ``entry``: the same object if nothing changes, or None if the entry is illegal."""
-    value, floor, known, denied = state
-    if entry.reads and entry.wanted != value:
+    value, floor, known, excluded = state
+    if entry.reads and entry.read_value != value:
         return None
     if entry.exists and value is None:
         return None
@@ -101,31 +101,31 @@ def step(entry: Entry, state: State) -> State | None:
         if known:
             if seen != floor:
                 return None
-        elif seen <= floor or seen in denied:
+        elif seen <= floor or seen in excluded:
             return None
         else:
             floor = seen
-            state = State(value, floor, True, NONE_DENIED)
+            state = State(value, floor, True, NONE_EXCLUDED)
     if entry.conflict >= 0:
         return _after_conflict(entry.conflict, state)
     if not entry.writes:
         return state
     if entry.rev:
-        return State(entry.value, entry.rev, True, NONE_DENIED) if entry.rev > floor else None
-    return State(entry.value, floor, False, NONE_DENIED)
+        return State(entry.value, entry.rev, True, NONE_EXCLUDED) if entry.rev > floor else None
+    return State(entry.value, floor, False, NONE_EXCLUDED)
 
 
 def _after_conflict(expected: int, state: State) -> State | None:
-    value, floor, known, denied = state
+    value, floor, known, excluded = state
     if expected == 0:
         return state if value is not None else None
     if value is None:
         return state
     if known:
         return state if floor != expected else None
-    if expected <= floor or expected in denied:
+    if expected <= floor or expected in excluded:
         return state
-    return State(value, floor, False, denied | {expected})
+    return State(value, floor, False, excluded | {expected})
 
 
 def entries(operations: list[Operation], until: float = inf) -> list[Entry]:
@@ -135,18 +135,18 @@ def entries(operations: list[Operation], until: float = inf) -> list[Entry]:
     effect. A write whose reply arrived after ``until`` is treated as having no reply. If one operation ends at the
     instant at which another starts, the two are concurrent, because the clock cannot order them.
     """
-    shown = [each for each in operations if each.start <= until and _can_matter(each, until)]
+    relevant = [each for each in operations if each.start <= until and _can_matter(each, until)]
     events: list[tuple[float, bool, int]] = []
-    for number, operation in enumerate(shown):
+    for number, operation in enumerate(relevant):
         events.append((operation.start, False, number))
         if operation.end is not None and operation.end <= until and operation.answered:
             events.append((operation.end, True, number))
     events.sort()
-    calls = [0] * len(shown)
-    returns = [OPEN] * len(shown)
+    calls = [0] * len(relevant)
+    returns = [OPEN] * len(relevant)
     for rank, (_, is_return, number) in enumerate(events):
         (returns if is_return else calls)[number] = rank
-    return [_entry(*each) for each in zip(shown, calls, returns, strict=True)]
+    return [_entry(*each) for each in zip(relevant, calls, returns, strict=True)]
 
 
 def _can_matter(operation: Operation, until: float) -> bool:
@@ -160,7 +160,7 @@ def _entry(operation: Operation, call: int, ret: int) -> Entry:
     rev = operation.rev or 0 if entry.required else 0
     if operation.op == "get":
         found = operation.found or ()
-        entry.reads, entry.wanted, entry.seen = True, found[0] if found else None, rev
+        entry.reads, entry.read_value, entry.seen = True, found[0] if found else None, rev
     elif operation.conflicted:
         entry.conflict, entry.seen = operation.expected or 0, rev
         entry.reads = operation.rev == 0

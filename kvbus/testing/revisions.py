@@ -36,20 +36,20 @@ def growing_revisions(history: History) -> Verdict:
         The verdict. It is undecided if no operation has a revision.
     """
     keys = {key: _observations(operations) for key, operations in history.by_key(REGISTER_KINDS).items()}
-    judged = sum(map(len, keys.values()))
-    if not judged:
+    checked = sum(map(len, keys.values()))
+    if not checked:
         return Verdict(checker=_CHECKER, ok=None, reason="no operation carries a revision", judged=0)
     for key, observations in keys.items():
-        broken = _find_violation(observations)
-        if broken is not None:
-            what, first, second = broken
+        violation = _find_violation(observations)
+        if violation is not None:
+            problem, first, second = violation
             return Verdict(
                 checker=_CHECKER,
                 ok=False,
-                reason=f"key {quoted(key)}: {what}: {first.describe()}; then {second.describe()}",
-                judged=judged,
+                reason=f"key {quoted(key)}: {problem}: {first.describe()}; then {second.describe()}",
+                judged=checked,
             )
-    return Verdict(checker=_CHECKER, ok=True, reason=f"{counted(judged, 'revision')} in order", judged=judged)
+    return Verdict(checker=_CHECKER, ok=True, reason=f"{counted(checked, 'revision')} in order", judged=checked)
 
 
 def _observations(operations: list[Operation]) -> list[_Observation]:

@@ -10,7 +10,7 @@ from kvbus.testing.history import SET_KINDS, History, Operation
 from kvbus.testing.verdict import Verdict
 from kvbus.testing.wording import details_of
 
-_SHOWN = 5
+_MAX_DETAILS = 5
 
 
 def visibility(history: History) -> Verdict:
@@ -23,34 +23,34 @@ def visibility(history: History) -> Verdict:
         The verdict. It is undecided if there is no successful read.
     """
     misses: list[str] = []
-    judged = 0
+    checked = 0
     for key, operations in history.by_key(SET_KINDS).items():
         reads = [each for each in operations if each.op == "read" and each.outcome == "ok"]
-        judged += len(reads)
+        checked += len(reads)
         misses += [f"{key}: {miss}" for miss in _misses(operations, reads)]
     if misses:
-        reason = f"{len(misses)} of {judged} reads missed an element whose add had been acknowledged before"
+        reason = f"{len(misses)} of {checked} reads missed an element whose add had been acknowledged before"
     else:
-        reason = f"all {judged} reads contained every element that was acknowledged before they began"
-    ok = None if not judged else not misses
-    details = details_of(misses, len(misses), _SHOWN)
-    return Verdict(checker="visible", ok=ok, reason=reason, judged=judged, details=details)
+        reason = f"all {checked} reads contained every element that was acknowledged before they began"
+    ok = None if not checked else not misses
+    details = details_of(misses, len(misses), _MAX_DETAILS)
+    return Verdict(checker="visible", ok=ok, reason=reason, judged=checked, details=details)
 
 
 def _misses(operations: list[Operation], reads: list[Operation]) -> list[str]:
     """Return one line per stale read. The adds and the reads are each traversed once, in time order."""
     adds = _ended_adds(operations)
     lines: list[str] = []
-    known: dict[str, Operation] = {}
-    place = 0
+    acknowledged: dict[str, Operation] = {}
+    position = 0
     for read in sorted(reads, key=lambda each: each.start):
-        while place < len(adds) and adds[place][0] < read.start:
-            known[adds[place][1].element or ""] = adds[place][1]
-            place += 1
-        missed = known.keys() - set(read.found or ())
+        while position < len(adds) and adds[position][0] < read.start:
+            acknowledged[adds[position][1].element or ""] = adds[position][1]
+            position += 1
+        missed = acknowledged.keys() - set(read.found or ())
         if missed:
             element = min(missed)
-            lines.append(f"{read.describe()} missed the element of {known[element].describe()}")
+            lines.append(f"{read.describe()} missed the element of {acknowledged[element].describe()}")
     return lines
 
 

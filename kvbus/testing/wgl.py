@@ -29,11 +29,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from kvbus.testing.register import INITIAL, NONE_DENIED, OPEN, Entry, State, step
+from kvbus.testing.register import INITIAL, NONE_EXCLUDED, OPEN, Entry, State, step
 from kvbus.testing.windows import Windows
 
 
-class Found(NamedTuple):
+class SearchResult(NamedTuple):
     """The result of a search: a legal order, or None. ``decided`` is False if the budget was exhausted."""
 
     order: list[Entry] | None
@@ -60,12 +60,12 @@ class _Frame(NamedTuple):
     used: int
 
 
-def search(given: Windows, budget: int) -> Found:
+def search(windows: Windows, budget: int) -> SearchResult:
     """Search for a legal order of all required entries and any subset of the optional ones.
 
     ``budget`` limits the number of states at which the search branches. Each state is visited once.
     """
-    return _Search(given).run(budget)
+    return _Search(windows).run(budget)
 
 
 class _Search:
@@ -75,21 +75,21 @@ class _Search:
     entries that have been taken, offset by ``low``. ``used`` is a bit set of the optional entries that have been taken.
     """
 
-    def __init__(self, given: Windows) -> None:
-        self.entries = [*given.required, *given.optional]
-        self.count = len(given.required)
-        self.calls = [entry.call for entry in given.required]
-        self.returns = [entry.ret for entry in given.required]
+    def __init__(self, windows: Windows) -> None:
+        self.entries = [*windows.required, *windows.optional]
+        self.count = len(windows.required)
+        self.calls = [entry.call for entry in windows.required]
+        self.returns = [entry.ret for entry in windows.required]
         # An extra slot is the sentinel of the circular list. Its call rank is later than that of every entry.
         self.calls.append(OPEN)
         self.after = [*range(1, self.count + 1), 0]
         self.before = [self.count, *range(self.count)]
-        self.twins = _previous_equivalents(given.optional)
+        self.equivalents = _previous_equivalents(windows.optional)
         self.state = INITIAL
         self.low = self.taken = self.used = 0
         self.frames: list[_Frame] = []
 
-    def run(self, budget: int) -> Found:
+    def run(self, budget: int) -> SearchResult:
         tried: dict[tuple[int, int, State], list[int]] = {}
         visited = 0
         while self.after[self.count] != self.count:
@@ -100,16 +100,16 @@ class _Search:
             if others and self.is_new(tried):
                 visited += 1
                 if visited > budget:
-                    return Found(None, False, budget)
+                    return SearchResult(None, False, budget)
             else:
                 others = self.backtrack()
                 if not others:
-                    return Found(None, True, visited)
+                    return SearchResult(None, True, visited)
             choice = others.pop()
             for number in choice.numbers:
                 self.take(number, choice.state, others)
                 others = []
-        return Found([self.entries[frame.number] for frame in self.frames], True, visited)
+        return SearchResult([self.entries[frame.number] for frame in self.frames], True, visited)
 
     def candidates(self) -> tuple[int | None, list[_Choice]]:
         """Return an eligible read-only entry if there is one. Otherwise return all choices, the most urgent last."""
@@ -125,34 +125,34 @@ class _Search:
             if entry.idle:
                 idle += (number,)
             else:
-                then = step(entry, state)
-                if then is state:
+                next_state = step(entry, state)
+                if next_state is state:
                     return number, []
-                if then is not None:
-                    possible.append((number, then))
+                if next_state is not None:
+                    possible.append((number, next_state))
             number = after[number]
-        others = [self.choice(number, then, idle) for number, then in possible]
-        others += [self.choice(number, then, idle) for number, then in self.unknown(first_return)]
+        others = [self.choice(number, next_state, idle) for number, next_state in possible]
+        others += [self.choice(number, next_state, idle) for number, next_state in self.unknown(first_return)]
         if idle:
-            left = State(entries[idle[-1]].value, state.floor, False, NONE_DENIED)
-            others.append(_Choice(min(returns[number] for number in idle), idle, left))
+            final_state = State(entries[idle[-1]].value, state.floor, False, NONE_EXCLUDED)
+            others.append(_Choice(min(returns[number] for number in idle), idle, final_state))
         others.sort(key=_urgency, reverse=True)
         return None, others
 
-    def choice(self, number: int, then: State, idle: tuple[int, ...]) -> _Choice:
+    def choice(self, number: int, next_state: State, idle: tuple[int, ...]) -> _Choice:
         entry = self.entries[number]
-        return _Choice(entry.ret, (*idle, number) if entry.blind else (number,), then)
+        return _Choice(entry.ret, (*idle, number) if entry.blind else (number,), next_state)
 
     def unknown(self, first_return: int) -> Iterator[tuple[int, State]]:
         """Yield each eligible write with an unknown outcome, and its resulting state."""
-        for place, twin in enumerate(self.twins):
-            entry = self.entries[self.count + place]
+        for position, equivalent in enumerate(self.equivalents):
+            entry = self.entries[self.count + position]
             if entry.call > first_return:
                 return
-            if not self.used >> place & 1 and (twin < 0 or self.used >> twin & 1):
-                then = step(entry, self.state)
-                if then is not None and then != self.state:
-                    yield self.count + place, then
+            if not self.used >> position & 1 and (equivalent < 0 or self.used >> equivalent & 1):
+                next_state = step(entry, self.state)
+                if next_state is not None and next_state != self.state:
+                    yield self.count + position, next_state
 
     def is_new(self, tried: dict[tuple[int, int, State], list[int]]) -> bool:
         """Memoize the current position, and return whether it still needs to be explored.
@@ -201,9 +201,9 @@ def _urgency(choice: _Choice) -> int:
 def _previous_equivalents(optional: list[Entry]) -> list[int]:
     """For each unknown write, return the index of the previous equivalent write, or -1 if there is none."""
     latest: dict[tuple[object, ...], int] = {}
-    twins: list[int] = []
-    for place, entry in enumerate(optional):
-        deed = (entry.value, entry.reads, entry.wanted, entry.exists, entry.seen)
-        twins.append(latest.get(deed, -1))
-        latest[deed] = place
-    return twins
+    equivalents: list[int] = []
+    for position, entry in enumerate(optional):
+        signature = (entry.value, entry.reads, entry.read_value, entry.exists, entry.seen)
+        equivalents.append(latest.get(signature, -1))
+        latest[signature] = position
+    return equivalents

@@ -102,7 +102,7 @@ class _Readers:
                     self._by_rev[entry.rev] = entry
         gets = [entry for entry in all_entries if entry.is_get]
         for get in gets:
-            if get.wanted is not None:
+            if get.read_value is not None:
                 self._find_only_writer(get)
         self.groups: dict[Entry, list[Entry]] = {}
         for get in gets:
@@ -111,7 +111,7 @@ class _Readers:
                 self._join(writer, get)
 
     def _find_only_writer(self, get: Entry) -> None:
-        writers = self._by_value.get(get.wanted, [])
+        writers = self._by_value.get(get.read_value, [])
         if not writers:
             raise _Impossible
         if len(writers) > 1:
@@ -126,7 +126,7 @@ class _Readers:
             self._by_rev[get.seen] = writer
 
     def _join(self, writer: Entry, get: Entry) -> None:
-        if writer.value != get.wanted or (get.seen and writer.rev and get.seen != writer.rev):
+        if writer.value != get.read_value or (get.seen and writer.rev and get.seen != writer.rev):
             raise _Impossible
         get.seen = writer.rev
         self.writer_of[get] = writer
@@ -162,16 +162,16 @@ def _order_by_revision(required: list[Entry]) -> None:
     groups = [list(group) for _, group in groupby(ranked, key=_revision_order)]
     latest_call = -1
     for group in groups:
-        here = max(entry.call for entry in group)
+        bound = max(entry.call for entry in group)
         for entry in group:
             entry.call = max(entry.call, latest_call)
-        latest_call = max(latest_call, here)
+        latest_call = max(latest_call, bound)
     first_return = OPEN
     for group in reversed(groups):
-        here = min(entry.ret for entry in group)
+        bound = min(entry.ret for entry in group)
         for entry in group:
             entry.ret = min(entry.ret, first_return)
-        first_return = min(first_return, here)
+        first_return = min(first_return, bound)
 
 
 def _revision_order(entry: Entry) -> tuple[int, bool]:
@@ -192,10 +192,10 @@ def _keep_out_of_zones(all_entries: list[Entry], readers: _Readers) -> None:
 
 
 def _zone_around(rank: int, zones: list[Zone], firsts: list[int]) -> Zone | None:
-    place = bisect_right(firsts, rank) - 1
-    if place < 0 or not zones[place].first < rank < zones[place].last:
+    position = bisect_right(firsts, rank) - 1
+    if position < 0 or not zones[position].first < rank < zones[position].last:
         return None
-    return zones[place]
+    return zones[position]
 
 
 def _is_excluded_from_zone(entry: Entry, writer: Entry, readers: _Readers) -> bool:
@@ -203,25 +203,25 @@ def _is_excluded_from_zone(entry: Entry, writer: Entry, readers: _Readers) -> bo
         return entry is not writer
     if not entry.is_get:
         return False
-    return readers.writer_of.get(entry) not in (None, writer) or entry.wanted != writer.value
+    return readers.writer_of.get(entry) not in (None, writer) or entry.read_value != writer.value
 
 
 def _observable(optional: list[Entry], required: list[Entry]) -> list[Entry]:
     """Apply rules 4 and 5: mark idle required writes, and return the unknown writes that may have been observed."""
-    given = {entry.rev for entry in required if entry.writes and entry.rev}
-    read = {entry.wanted for entry in required if entry.is_get}
+    written = {entry.rev for entry in required if entry.writes and entry.rev}
+    read = {entry.read_value for entry in required if entry.is_get}
     # An entry that observed the revision of a required write depends only on that write.
-    resting = [entry for entry in (*required, *optional) if not entry.is_get and entry.seen not in given]
-    on_presence = any(entry.exists or entry.conflict >= 0 for entry in resting)
-    on_absence = any((entry.reads and entry.wanted is None) or entry.conflict >= 0 for entry in resting)
+    dependent = [entry for entry in (*required, *optional) if not entry.is_get and entry.seen not in written]
+    on_presence = any(entry.exists or entry.conflict >= 0 for entry in dependent)
+    on_absence = any((entry.reads and entry.read_value is None) or entry.conflict >= 0 for entry in dependent)
 
     def matters(write: Entry) -> bool:
         return write.value in read or (on_absence if write.value is None else on_presence)
 
     for entry in required:
         entry.idle = entry.blind and not entry.rev and not matters(entry)
-    left = [entry for entry in optional if matters(entry)]
-    unread = [entry for entry in (*required, *left) if entry.value is not None and entry.value not in read]
+    observable = [entry for entry in optional if matters(entry)]
+    unread = [entry for entry in (*required, *observable) if entry.value is not None and entry.value not in read]
     for entry in unread:
         entry.value = unread[0].value
-    return left
+    return observable

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import islice
 
-_LISTED = 6
+_MAX_LISTED = 6
 
 
 def quoted(text: str | None) -> str:
@@ -22,14 +22,14 @@ def listed(texts: Iterable[str]) -> str:
 
 def shortened(words: list[str]) -> str:
     """Join the first few words and append the number omitted."""
-    more = f" and {len(words) - _LISTED:,} more" if len(words) > _LISTED else ""
-    return ", ".join(words[:_LISTED]) + more
+    more = f" and {len(words) - _MAX_LISTED:,} more" if len(words) > _MAX_LISTED else ""
+    return ", ".join(words[:_MAX_LISTED]) + more
 
 
-def details_of(lines: Iterable[str], count: int, shown: int) -> tuple[str, ...]:
-    """Return the first ``shown`` of ``count`` lines, and the number omitted. The other lines are never generated."""
-    first = tuple(islice(lines, shown))
-    return (*first, f"and {count - shown:,} more") if count > shown else first
+def details_of(lines: Iterable[str], count: int, limit: int) -> tuple[str, ...]:
+    """Return the first ``limit`` of ``count`` lines, and the number omitted. The other lines are never generated."""
+    first = tuple(islice(lines, limit))
+    return (*first, f"and {count - limit:,} more") if count > limit else first
 
 
 def seconds(moment: float) -> str:

@@ -79,7 +79,7 @@ def test_convergence_checker_fails_without_anti_entropy() -> None:
 def test_state_machine_exception_is_a_failed_verdict_and_does_not_abort_the_run() -> None:
     def sabotage(world: World) -> None:
         process = world.processes["n1"]
-        world.timeline.at(1.0, lambda: process.take_frames(process.index, cast("list[bytes]", [None])))
+        world.timeline.at(1.0, lambda: process.receive_frames(process.index, cast("list[bytes]", [None])))
 
     result = run_plan(replace(draw_plan(0, seconds=2.0), faults=()), watch=sabotage)
     assert [verdict.checker for verdict in result.failed()] == ["machine"]

@@ -26,13 +26,13 @@ def test_idle_groups_spread_their_leaders_and_share_steps_and_frames(
     world.timeline.run(10)
     assert sorted(led(world, name) for name in world.names) == leading
     came: list[bytes] = []
-    take = Process.take_frames
+    take = Process.receive_frames
 
     def counted(process: Process, peer: NodeIndex, frames: list[bytes]) -> None:
         came.extend(frames)
         take(process, peer, frames)
 
-    monkeypatch.setattr(Process, "take_frames", counted)
+    monkeypatch.setattr(Process, "receive_frames", counted)
     steps = world.trace.steps
     world.timeline.run(10)
     # A round takes 0.3 s. It consists of one timer step, two heartbeats from peers and two responses.

@@ -112,7 +112,7 @@ def test_a_force_removed_node_that_keeps_running_cannot_write_to_the_members():
     world.timeline.run(30)
     for name in world.owners("default", b"key"):
         frame = pack_head(frames.WRITE, space=space_of("default"), batch=1, epoch=world.topology.epoch)
-        world.processes[name].take_frames(
+        world.processes[name].receive_frames(
             process.index, [frame + frames.NO_DIGEST + frames.write_payload([head + b"key"], [record])]
         )
     world.timeline.run(5)

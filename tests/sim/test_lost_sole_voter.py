@@ -142,7 +142,7 @@ def test_a_member_ignores_an_offered_topology_that_does_not_continue_its_own(fla
         "no such member": (first,),
     }
     before = process.topology.state
-    process.take_offer(replace(newer, entries=entries[flaw]).encode() if flaw in entries else b"{")
+    process.receive_offer(replace(newer, entries=entries[flaw]).encode() if flaw in entries else b"{")
     world.timeline.run(1)
     assert process.topology.state == before
 

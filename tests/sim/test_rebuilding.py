@@ -203,9 +203,11 @@ def test_a_node_is_not_ready_while_a_peer_has_a_newer_topology(monkeypatch):
     world.kill("n3")
     add_keyspace(world, "ap")
     process = world.processes["n3"]
-    take = process.take_frames
+    take = process.receive_frames
     with monkeypatch.context() as patch:
-        patch.setattr(process, "take_frames", lambda peer, frames: take(peer, [f for f in frames if f[0] != DOCUMENT]))
+        patch.setattr(
+            process, "receive_frames", lambda peer, frames: take(peer, [f for f in frames if f[0] != DOCUMENT])
+        )
         world.start("n3")
         world.timeline.run(5)
         assert not is_ready(world, "n3")

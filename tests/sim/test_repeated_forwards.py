@@ -15,18 +15,18 @@ def test_a_repeated_forward_does_not_bring_a_deleted_key_back(monkeypatch, mode,
     world.settle()
     (owner,) = world.owners("default", b"key")
     client = world.client(next(name for name in world.names if name != owner))
-    forwards, take_frames = [], Process.take_frames
+    forwards, receive_frames = [], Process.receive_frames
 
     def record(process, peer, frames):
         forwards.extend((peer, frame) for frame in frames if frame[0] in (ap_frames.FORWARD, cp_frames.FORWARD))
-        take_frames(process, peer, frames)
+        receive_frames(process, peer, frames)
 
-    monkeypatch.setattr(Process, "take_frames", record)
+    monkeypatch.setattr(Process, "receive_frames", record)
     client.put(b"key", b"value")
     peer, put = forwards[-1]
     client.delete(b"key")
     for _ in range(between):
         client.put(b"other", b"value")
-    world.processes[owner].take_frames(peer, [put])
+    world.processes[owner].receive_frames(peer, [put])
     world.timeline.run(1)
     assert client.get(b"key").values == []

@@ -69,13 +69,13 @@ def test_both_sides_of_a_network_partition_merge():
 
 def test_stale_coordinator_also_removes_what_it_has_missed(monkeypatch):
     world = started(repair_seconds=3600)
-    take_frames = Process.take_frames
+    receive_frames = Process.receive_frames
 
     def drop_writes(process, peer, sent):
         is_stale = process is world.processes["n1"]
-        take_frames(process, peer, [frame for frame in sent if not (is_stale and frame[0] == frames.WRITE)])
+        receive_frames(process, peer, [frame for frame in sent if not (is_stale and frame[0] == frames.WRITE)])
 
-    monkeypatch.setattr(Process, "take_frames", drop_writes)
+    monkeypatch.setattr(Process, "receive_frames", drop_writes)
     fresh, stale = world.client("n2"), world.client("n1")
     fresh.add("set", "a", "b")
     fresh.set_fields("map", {"f": "old", "g": "old"})
@@ -130,14 +130,14 @@ def test_emptied_set_and_deleted_counter_leave_no_record_after_the_grace_period(
 
 def test_operations_of_one_tick_form_one_version_per_key(monkeypatch):
     world = started()
-    rows, take_frames = [], Process.take_frames
+    rows, receive_frames = [], Process.receive_frames
 
     def record(process, peer, sent):
         writes = [frame for frame in sent if frame[0] == frames.WRITE and process is world.processes["n2"]]
         rows.extend(len(frames.read_write(frame, frames.WRITE_HEAD_BYTES)[0]) for frame in writes)
-        take_frames(process, peer, sent)
+        receive_frames(process, peer, sent)
 
-    monkeypatch.setattr(Process, "take_frames", record)
+    monkeypatch.setattr(Process, "receive_frames", record)
     with world.client("n1").pipeline() as batch:
         # The client does not sum increments whose amounts differ.
         numbers = [batch.incr("hot", step) for step in range(200)]

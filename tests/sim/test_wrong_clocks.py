@@ -276,5 +276,5 @@ def test_directory_that_was_created_with_a_future_clock_can_be_replaced():
 
 def test_malformed_clock_frame_is_counted_and_ignored():
     world = cluster()
-    world.processes["n1"].take_frames(1, [b"\x3c", b"\x3d" + bytes(3)])
+    world.processes["n1"].receive_frames(1, [b"\x3c", b"\x3d" + bytes(3)])
     assert stats(world, "n1")["peer_protocol_errors_total"] == 2

@@ -17,7 +17,7 @@ from kvbus.testing.history import History
 from kvbus.testing.history_file import write_history
 from kvbus.testing.recorder import Recorder
 
-PATIENCE_SECONDS = 30.0
+DEFAULT_TIMEOUT_SECONDS = 30.0
 _REBALANCING_SECONDS = 120.0
 """The timeout for rebalancing, which runs in the background and is slow on a busy machine."""
 
@@ -26,7 +26,7 @@ class NotConverged(AssertionError):
     """A wait timed out, for example because replicas differed or a link was down. The message gives the cause."""
 
 
-class Trouble:
+class Fault:
     """An injected fault that stays active until :meth:`end` is called or its ``with`` block exits."""
 
     def __init__(self, end: Callable[[], None]) -> None:
@@ -47,6 +47,10 @@ class Trouble:
         self.end()
 
 
+Trouble = Fault
+"""The former name of :class:`Fault`."""
+
+
 class Cluster(ABC):
     """A cluster under test, with nodes named ``n1``, ``n2`` and so on.
 
@@ -60,7 +64,7 @@ class Cluster(ABC):
     def __init__(self, names: Sequence[str]) -> None:
         self.names = list(names)
         self.recorder = Recorder()
-        self._network_partitions: dict[Trouble, list[LinkDirection]] = {}
+        self._network_partitions: dict[Fault, list[LinkDirection]] = {}
         self._recorded = 0
 
     @abstractmethod
@@ -108,7 +112,7 @@ class Cluster(ABC):
         """
         write_history(self.history(), Path(path))
 
-    def partition(self, text: str) -> Trouble:
+    def partition(self, text: str) -> Fault:
         """Create a network partition.
 
         Args:
@@ -121,17 +125,17 @@ class Cluster(ABC):
         Raises:
             ConfigError: ``text`` does not describe a network partition.
         """
-        ways = parse_partition(expand_dc_names(text, self._dcs()), self.names)
-        cut = Trouble(lambda: self._end_partition(cut))
-        self._network_partitions[cut] = ways
+        directions = parse_partition(expand_dc_names(text, self._dcs()), self.names)
+        fault = Fault(lambda: self._end_partition(fault))
+        self._network_partitions[fault] = directions
         try:
-            self._apply_partition(ways)
+            self._apply_partition(directions)
         except BaseException:
             self.heal()
             raise
-        return cut
+        return fault
 
-    def one_way(self, sender: str, receivers: str) -> Trouble:
+    def one_way(self, sender: str, receivers: str) -> Fault:
         """Create a one-way network partition. Traffic in the opposite direction is not blocked.
 
         Args:
@@ -227,7 +231,7 @@ class Cluster(ABC):
             name: The node to query.
         """
 
-    def pause(self, name: str) -> Trouble:
+    def pause(self, name: str) -> Fault:
         """Pause a node (SIGSTOP).
 
         Args:
@@ -237,7 +241,7 @@ class Cluster(ABC):
             The active fault. Ending it resumes the node.
         """
         self._pause(name)
-        return Trouble(lambda: self.resume(name))
+        return Fault(lambda: self.resume(name))
 
     @abstractmethod
     def resume(self, name: str) -> None:
@@ -259,7 +263,7 @@ class Cluster(ABC):
     def now(self) -> float:
         """Return the current time on the clock that the history uses, in seconds."""
 
-    def wait_linked(self, timeout_s: float = PATIENCE_SECONDS) -> None:
+    def wait_linked(self, timeout_s: float = DEFAULT_TIMEOUT_SECONDS) -> None:
         """Wait until every node is up and has a link to every other node.
 
         Call this after healing a network partition, resuming a node or starting a node.
@@ -272,7 +276,7 @@ class Cluster(ABC):
         """
         self._wait(self._describe_down_links, timeout_s)
 
-    def wait_converged(self, timeout_s: float = PATIENCE_SECONDS) -> None:
+    def wait_converged(self, timeout_s: float = DEFAULT_TIMEOUT_SECONDS) -> None:
         """Wait until all peer links are up and all replicas hold the same data.
 
         Args:
@@ -300,7 +304,7 @@ class Cluster(ABC):
         """Return the data centre of each node. The result may be empty if there is only one data centre."""
 
     @abstractmethod
-    def _apply_partition(self, ways: Sequence[LinkDirection]) -> None: ...
+    def _apply_partition(self, directions: Sequence[LinkDirection]) -> None: ...
 
     @abstractmethod
     def _heal(self) -> None: ...
@@ -309,8 +313,8 @@ class Cluster(ABC):
     def _pause(self, name: str) -> None: ...
 
     @abstractmethod
-    def _wait(self, flaw: Callable[[], str], timeout_s: float) -> None:
-        """Wait until ``flaw`` returns an empty string. On timeout, raise :class:`NotConverged` with its last result."""
+    def _wait(self, problem: Callable[[], str], timeout_s: float) -> None:
+        """Wait until ``problem`` returns no text. On timeout, raise :class:`NotConverged` with its last result."""
 
     @abstractmethod
     def _describe_down_links(self) -> str:
@@ -322,18 +326,18 @@ class Cluster(ABC):
 
     def _describe_learners(self) -> str:
         """Describe the nodes whose CP replicas cannot vote yet (Raft learners), or return an empty string."""
-        found = [name for name in self.names if self._stats(name).get("cp_learners")]
-        return f"{', '.join(found)} must still rebuild CP data" if found else ""
+        learners = [name for name in self.names if self._stats(name).get("cp_learners")]
+        return f"{', '.join(learners)} must still rebuild CP data" if learners else ""
 
     @abstractmethod
     def _describe_divergence(self) -> str:
         """Describe the partitions whose replicas differ. Return an empty string if there are none."""
 
-    def _end_partition(self, cut: Trouble) -> None:
-        if self._network_partitions.pop(cut, None) is not None:
+    def _end_partition(self, fault: Fault) -> None:
+        if self._network_partitions.pop(fault, None) is not None:
             self._heal()
-            for ways in self._network_partitions.values():
-                self._apply_partition(ways)
+            for directions in self._network_partitions.values():
+                self._apply_partition(directions)
 
 
 def _pending_rebalancing(client: BlockingOperations, leaving: str | None = None) -> str:

@@ -113,8 +113,8 @@ class RealCluster(Cluster):
         self._processes.launch(name)
         self._wait(lambda: self._describe_not_ready(name), _START_SECONDS)
         self._processes.apply_dc_delay(name)
-        for ways in self._network_partitions.values():
-            self._apply_partition(ways)
+        for directions in self._network_partitions.values():
+            self._apply_partition(directions)
 
     def is_up(self, name: str) -> bool:
         """Return whether a node's process exists, even if it is paused."""
@@ -124,8 +124,8 @@ class RealCluster(Cluster):
         """Resume a paused node (SIGCONT), and apply the active network partitions to it."""
         self._node(name).resume()
         self._heal()
-        for ways in self._network_partitions.values():
-            self._apply_partition(ways)
+        for directions in self._network_partitions.values():
+            self._apply_partition(directions)
 
     def sleep(self, seconds: float) -> None:
         """Sleep in real time."""
@@ -158,8 +158,8 @@ class RealCluster(Cluster):
     def _dcs(self) -> Mapping[str, str]:
         return self._processes.dcs
 
-    def _apply_partition(self, ways: Sequence[LinkDirection]) -> None:
-        self._processes.cut(ways)
+    def _apply_partition(self, directions: Sequence[LinkDirection]) -> None:
+        self._processes.cut(directions)
 
     def _heal(self) -> None:
         self._processes.heal()
@@ -168,17 +168,17 @@ class RealCluster(Cluster):
         self._node(name).pause()
 
     def _describe_not_ready(self, name: str) -> str:
-        said = self._processes.exit_message(name)
-        if said is not None:
-            raise StartError(f"{name} exited during start-up: {said}")
+        message = self._processes.exit_message(name)
+        if message is not None:
+            raise StartError(f"{name} exited during start-up: {message}")
         return "" if readiness(self._node(name).http) else f"{name} is not serving requests"
 
-    def _wait(self, flaw: Callable[[], str], timeout_s: float) -> None:
+    def _wait(self, problem: Callable[[], str], timeout_s: float) -> None:
         self._steady_since = monotonic()
-        end = self._steady_since + timeout_s
-        while said := flaw():
-            if monotonic() >= end:
-                raise NotConverged(f"after {timeout_s:g} s: {said}")
+        deadline = self._steady_since + timeout_s
+        while message := problem():
+            if monotonic() >= deadline:
+                raise NotConverged(f"after {timeout_s:g} s: {message}")
             sleep(_POLL_SECONDS)
 
     def _describe_down_links(self) -> str:
@@ -187,9 +187,9 @@ class RealCluster(Cluster):
             if not isinstance(members, dict):
                 return f"{name} does not answer"
             states = cast("Mapping[str, object]", members)
-            away = [other for other in self.names if states.get(other) != "up"]
-            if away:
-                return f"{name} has no link to {', '.join(away)}"
+            unlinked = [other for other in self.names if states.get(other) != "up"]
+            if unlinked:
+                return f"{name} has no link to {', '.join(unlinked)}"
         return self._describe_recent_link_loss()
 
     def _describe_recent_link_loss(self) -> str:
@@ -212,10 +212,10 @@ class RealCluster(Cluster):
     def _describe_divergence(self) -> str:
         for keyspace in self._keyspaces:
             try:
-                found = {name: self._digests(name, keyspace) for name in self.names}
+                digests = {name: self._digests(name, keyspace) for name in self.names}
             except ClientError as error:
                 return str(error)
-            verdict = digests_converged(found)
+            verdict = digests_converged(digests)
             if verdict.ok is False:
                 return f"keyspace {keyspace}: {verdict.reason}"
         return ""

@@ -60,10 +60,10 @@ class RecordingClient:
         Returns:
             The client's reply.
         """
-        entry = self._recorder.begin(
+        operation = self._recorder.begin(
             self._clock(), self._number, "put", _text(key), value=_text(value), node=self._node
         )
-        return self._call_and_record(entry, lambda: self.client.put(key, value, ctx=ctx, **options))
+        return self._call_and_record(operation, lambda: self.client.put(key, value, ctx=ctx, **options))
 
     def get(self, key: bytes, *, final: bool = False, **options: Unpack[ReadOptions]) -> GetReply:
         """Call :meth:`kvbus.Client.get` and record the operation.
@@ -76,8 +76,10 @@ class RecordingClient:
         Returns:
             The client's reply.
         """
-        entry = self._recorder.begin(self._clock(), self._number, "get", _text(key), node=self._node, final=final)
-        return self._call_and_record(entry, lambda: self.client.get(key, **options), found=lambda reply: reply.values)
+        operation = self._recorder.begin(self._clock(), self._number, "get", _text(key), node=self._node, final=final)
+        return self._call_and_record(
+            operation, lambda: self.client.get(key, **options), found=lambda reply: reply.values
+        )
 
     def delete(self, key: bytes, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]) -> PutReply:
         """Call :meth:`kvbus.Client.delete` and record the operation.
@@ -90,8 +92,8 @@ class RecordingClient:
         Returns:
             The client's reply.
         """
-        entry = self._recorder.begin(self._clock(), self._number, "delete", _text(key), node=self._node)
-        return self._call_and_record(entry, lambda: self.client.delete(key, ctx=ctx, **options))
+        operation = self._recorder.begin(self._clock(), self._number, "delete", _text(key), node=self._node)
+        return self._call_and_record(operation, lambda: self.client.delete(key, ctx=ctx, **options))
 
     def cas(self, key: bytes, value: bytes | None, *, rev: int, **options: Unpack[CasOptions]) -> PutReply:
         """Call :meth:`kvbus.Client.cas` and record the operation.
@@ -106,10 +108,10 @@ class RecordingClient:
             The client's reply.
         """
         text = None if value is None else _text(value)
-        entry = self._recorder.begin(
+        operation = self._recorder.begin(
             self._clock(), self._number, "cas", _text(key), value=text, expected=rev, node=self._node
         )
-        return self._call_and_record(entry, lambda: self.client.cas(key, value, rev=rev, **options))
+        return self._call_and_record(operation, lambda: self.client.cas(key, value, rev=rev, **options))
 
     def add(self, key: bytes, element: bytes, **options: Unpack[WriteOptions]) -> PutReply:
         """Add an element to a set by reading its siblings and writing their union with the element.
@@ -122,14 +124,14 @@ class RecordingClient:
         Returns:
             The reply to the write.
         """
-        entry = self._recorder.begin(
+        operation = self._recorder.begin(
             self._clock(), self._number, "add", _text(key), element=_text(element), node=self._node
         )
 
-        def union(found: list[bytes]) -> bytes:
-            return _SEPARATOR.join(sorted({*_elements(found), element}))
+        def union(siblings: list[bytes]) -> bytes:
+            return _SEPARATOR.join(sorted({*_elements(siblings), element}))
 
-        return self._call_and_record(entry, lambda: self.client.modify(key, union, **options))
+        return self._call_and_record(operation, lambda: self.client.modify(key, union, **options))
 
     def elements(self, key: bytes, *, final: bool = False, **options: Unpack[ReadOptions]) -> list[bytes]:
         """Read a set and record the operation.
@@ -142,9 +144,9 @@ class RecordingClient:
         Returns:
             The sorted elements.
         """
-        entry = self._recorder.begin(self._clock(), self._number, "read", _text(key), node=self._node, final=final)
+        operation = self._recorder.begin(self._clock(), self._number, "read", _text(key), node=self._node, final=final)
         reply = self._call_and_record(
-            entry, lambda: self.client.get(key, **options), found=lambda got: _elements(got.values)
+            operation, lambda: self.client.get(key, **options), found=lambda reply: _elements(reply.values)
         )
         return _elements(reply.values)
 
@@ -161,18 +163,18 @@ class RecordingClient:
         self.close()
 
     def _call_and_record(
-        self, entry: int, ask: Callable[[], R], found: Callable[[R], Sequence[bytes]] | None = None
+        self, operation: int, call: Callable[[], R], found: Callable[[R], Sequence[bytes]] | None = None
     ) -> R:
         try:
-            reply = ask()
+            reply = call()
         except ClientError as error:
             # A conflict error carries the key's current revision.
             rev = cast("int | None", error.details.get("rev"))
             outcome: Outcome = "failed" if error.definite else "unknown"
-            self._recorder.end(entry, self._clock(), outcome, error=error.code, rev=rev)
+            self._recorder.end(operation, self._clock(), outcome, error=error.code, rev=rev)
             raise
         values = None if found is None else [_text(value) for value in found(reply)]
-        self._recorder.end(entry, self._clock(), "ok", found=values, rev=reply.rev, degraded=reply.degraded)
+        self._recorder.end(operation, self._clock(), "ok", found=values, rev=reply.rev, degraded=reply.degraded)
         return reply
 
 

@@ -112,8 +112,8 @@ class SimulatedCluster(Cluster):
     def _dcs(self) -> Mapping[str, str]:
         return self.world.dcs()
 
-    def _apply_partition(self, ways: Sequence[LinkDirection]) -> None:
-        self.world.cut(ways)
+    def _apply_partition(self, directions: Sequence[LinkDirection]) -> None:
+        self.world.cut(directions)
 
     def _heal(self) -> None:
         self.world.heal()
@@ -126,11 +126,11 @@ class SimulatedCluster(Cluster):
         self._check(name)
         self.world.pause(name)
 
-    def _wait(self, flaw: Callable[[], str], timeout_s: float) -> None:
-        end = self.now() + timeout_s
-        while said := flaw():
-            if self.now() >= end:
-                raise NotConverged(f"after {timeout_s:g} virtual seconds: {said}")
+    def _wait(self, problem: Callable[[], str], timeout_s: float) -> None:
+        deadline = self.now() + timeout_s
+        while message := problem():
+            if self.now() >= deadline:
+                raise NotConverged(f"after {timeout_s:g} virtual seconds: {message}")
             self.sleep(_POLL_SECONDS)
 
     def _describe_down_links(self) -> str:
@@ -139,9 +139,9 @@ class SimulatedCluster(Cluster):
             if not process.is_up or process.is_paused:
                 return f"{name} is {'paused' if process.is_up else 'down'}"
             down = [self.world.name_of(peer) for peer, link in process.peers.items() if not link.is_up]
-            away = [each for each in down if each in self.names]
-            if away:
-                return f"{name} has no link to {', '.join(away)}"
+            unlinked = [each for each in down if each in self.names]
+            if unlinked:
+                return f"{name} has no link to {', '.join(unlinked)}"
         return ""
 
     def _stats(self, name: str) -> Mapping[str, object]:

@@ -8,7 +8,7 @@ from typing import Unpack
 from kvbus.errors import TooManySiblings
 from kvbus.sim.world import World
 from kvbus.testing.history import Kind, Operation, Outcome
-from kvbus.testing.recorder import Asked, Recorder, Told
+from kvbus.testing.recorder import Recorder, ReplyFields, RequestFields
 from kvbus.testing.verdict import Verdict
 from kvbus.torture.fault_injector import FaultInjector
 from kvbus.torture.workloads.sets import STRICT_KEYS
@@ -41,7 +41,7 @@ class AvailabilityRecorder(Recorder):
         """The number of operations in flight."""
         return len(self._in_flight)
 
-    def begin(self, at: float, client: int, op: Kind, key: str, **asked: Unpack[Asked]) -> int:
+    def begin(self, at: float, client: int, op: Kind, key: str, **asked: Unpack[RequestFields]) -> int:
         """Record the invocation of an operation. See :meth:`Recorder.begin`."""
         earlier = [self._operations[number] for number in self._in_flight]
         number = super().begin(at, client, op, key, **asked)
@@ -65,7 +65,13 @@ class AvailabilityRecorder(Recorder):
         return trouble.is_steady(node, owners) if op in _WRITES else trouble.reachable_owner_count(node, owners) > 0
 
     def end(
-        self, number: int, at: float, outcome: Outcome, *, found: Iterable[str] | None = None, **reply: Unpack[Told]
+        self,
+        number: int,
+        at: float,
+        outcome: Outcome,
+        *,
+        found: Iterable[str] | None = None,
+        **reply: Unpack[ReplyFields],
     ) -> Operation:
         """Record the completion of an operation. See :meth:`Recorder.end`."""
         operation = super().end(number, at, outcome, found=found, **reply)

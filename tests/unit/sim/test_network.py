@@ -26,15 +26,15 @@ class Pair:
         self.connection: SimConnection = self.network.connect(
             0, 1, greet=lambda: self.welcomes, on_change=self.link_events.append
         )
-        self.network.appear(0)
-        self.network.appear(1)
+        self.network.attach(0)
+        self.network.attach(1)
         self.timeline.run(1.0)
 
-    def send(self, *numbers: int, forth: bool = True) -> list[bool]:
+    def send(self, *numbers: int, is_forward: bool = True) -> list[bool]:
         def arrival(number: int) -> Callable[[], object]:
             return lambda: self.received.append(number)
 
-        return [self.network.send(self.connection, forth, arrival(number)) for number in numbers]
+        return [self.network.send(self.connection, is_forward, arrival(number)) for number in numbers]
 
 
 def test_connection_opens_when_both_endpoints_exist() -> None:
@@ -48,8 +48,8 @@ def test_connection_opens_when_both_endpoints_exist() -> None:
 def test_rejected_endpoint_reconnects() -> None:
     pair = Pair()
     pair.welcomes = False
-    pair.network.vanish(1, says_goodbye=True)
-    pair.network.appear(1)
+    pair.network.detach(1, notifies_peers=True)
+    pair.network.attach(1)
     pair.timeline.run(2.0)
     assert pair.link_events == [True, False]
     pair.welcomes = True
@@ -57,13 +57,13 @@ def test_rejected_endpoint_reconnects() -> None:
     assert pair.link_events == [True, False, True]
 
 
-@pytest.mark.parametrize(("says_goodbye", "least", "most"), [(True, 0.0005, 0.01), (False, SILENCE_SECONDS, 2.1)])
+@pytest.mark.parametrize(("notifies_peers", "least", "most"), [(True, 0.0005, 0.01), (False, SILENCE_SECONDS, 2.1)])
 def test_kill_closes_the_connection_and_power_loss_leaves_it_silent(
-    says_goodbye: bool, least: float, most: float
+    notifies_peers: bool, least: float, most: float
 ) -> None:
     pair = Pair()
     begun = pair.timeline.now
-    pair.network.vanish(1, says_goodbye=says_goodbye)
+    pair.network.detach(1, notifies_peers=notifies_peers)
     pair.timeline.run(10.0, until=lambda: pair.link_events == [True, False])
     assert least <= pair.timeline.now - begun <= most
 
@@ -99,7 +99,7 @@ def test_one_way_partition_blocks_only_its_own_direction() -> None:
     pair = Pair()
     pair.network.cut([(0, 1)])
     pair.send(1)
-    pair.send(2, forth=False)
+    pair.send(2, is_forward=False)
     pair.timeline.run(0.5)
     assert pair.received == [2]
 
@@ -118,7 +118,7 @@ def test_only_a_pause_longer_than_the_timeout_closes_the_connection() -> None:
 def test_endpoint_is_partitioned_only_with_the_node_that_hosts_it() -> None:
     for seat, arrives in ((5, False), (None, True)):
         pair = Pair()
-        pair.network.seat(0, seat)
+        pair.network.colocate(0, seat)
         pair.network.cut([(5, 1)])
         pair.send(7)
         pair.timeline.run(0.5)

@@ -1,0 +1,63 @@
+"""The simulated peer handshake. As in a real cluster, every connection between nodes begins with a handshake."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from kvbus.core.types import NodeIndex
+from kvbus.sim.process import Process
+from kvbus.wire.handshake import Refusal
+from kvbus.wire.peer_frames import Hello
+
+
+class PeerHandshakes:
+    """Performs handshakes between ``processes``, which are keyed by node index."""
+
+    def __init__(self, processes: Mapping[int, Process], log_event: Callable[[str, str], object]) -> None:
+        self._processes = processes
+        self._log_event = log_event
+
+    def greet(self, initiator_index: NodeIndex, acceptor_index: NodeIndex) -> bool:
+        """Send a hello from the node ``initiator_index`` to the node ``acceptor_index``, and a welcome in reply.
+
+        Return True if both messages were accepted. Otherwise the network retries the connection.
+        """
+        initiator, acceptor = self._processes[initiator_index], self._processes[acceptor_index]
+        if initiator_index >= len(acceptor.topology.members) and initiator.config.name in acceptor.topology.index:
+            # The receiver does not know the sender yet. A real receiver would mistake the sender for an earlier member
+            # of the same name, and would close the link when the first frame arrived.
+            return False
+        hello = initiator.assembly.handshake.hello_to(acceptor.config.name)
+        refusal = self._validate_hello(acceptor, hello, "hello")
+        if refusal is not None:
+            if refusal.has_left:
+                initiator.arrivals.has_left = True
+            if initiator.assembly.handshake.handle_min_incarnation(refusal.min_incarnation):
+                initiator.remember_peers()
+            if refusal.fences:
+                initiator.on_fenced(refusal.reason)
+            if refusal.is_outdated:
+                acceptor.receive_offer(initiator.assembly.handshake.offer())
+            return False
+        acceptor.on_hello(initiator_index)
+        welcome = acceptor.assembly.handshake.hello_to(initiator.config.name)
+        if self._validate_hello(initiator, welcome, "welcome") is not None:
+            return False
+        if acceptor_index >= len(initiator.topology.members):
+            # The sender's data directory was emptied or restored, so the sender does not know the receiver yet. A real
+            # sender would therefore have no link to the receiver.
+            return False
+        initiator.arrivals.peer_epochs.append((acceptor_index, welcome.epoch))
+        initiator.on_welcome(acceptor.assembly.handshake.needs_rebuild(hello))
+        return True
+
+    def _validate_hello(self, validator: Process, hello: Hello, kind: str) -> Refusal | None:
+        """Let ``validator`` check a peer's hello, and persist the peer's identity if it has changed."""
+        handshake = validator.assembly.handshake
+        before = handshake.known.get(hello.name)
+        refusal = handshake.check_hello(hello)
+        if refusal is not None:
+            self._log_event(validator.config.name, f"refused the {kind} of {hello.name}: {refusal.reason}")
+        elif handshake.known[hello.name] != before:
+            validator.remember_peers()
+        return refusal
