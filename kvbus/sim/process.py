@@ -1,5 +1,377 @@
 """The simulated process of one node, which starts from its disk, runs ticks and commits, pauses, stops and crashes.
 
+==========  ===============================  ==================================================================
+state       left by                          meaning
+==========  ===============================  ==================================================================
+down        ``start``                        No process exists. The disk holds the surviving data.
+up          ``stop``, ``kill``, an error     Input triggers ticks. A blocking commit buffers the input.
+paused      ``resume``, ``kill``             As after SIGSTOP, input is buffered and the clocks keep running.
+stopping    the last reply, or 5 s           Drains requests, then closes the engine and saves the epoch lease.
+==========  ===============================  ==================================================================
+
+A *tick* holds the time and the input for one step of the node. A *commit* writes and fsyncs the commit log. As in a
+real node, the fsync normally runs in the background (see :mod:`kvbus.node.group_commit`). The *epoch lease* is version
+numbering state that a clean shutdown saves for the next start (see :mod:`kvbus.node.identity`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from random import Random
+
+from kvbus.config.loader import NodeConfig
+from kvbus.core.metrics import Metrics
+from kvbus.core.request import Call, ClientOrigin
+from kvbus.core.tick import STOP_JOB, Effects, Tick
+from kvbus.core.topology import Topology
+from kvbus.core.types import NodeIndex
+from kvbus.errors import ReadOnly, Unsupported
+from kvbus.node.assembly import Assembly, assemble, has_keys
+from kvbus.node.data_directory import DataDirectory, Join
+from kvbus.node.group_commit import GroupCommit
+from kvbus.node.jobs import Job
+from kvbus.plugins import engine_plugin, mode_plugin
+from kvbus.ports.engine import Engine
+from kvbus.ports.mode import ModePlugin
+from kvbus.sim.arrivals import Arrivals
+from kvbus.sim.clock import NodeClock
+from kvbus.sim.disk import MemoryDisk
+from kvbus.sim.network import SimConnection
+from kvbus.sim.syncer import VirtualSyncer
+from kvbus.sim.timeline import Timeline
+from kvbus.sim.trace import Trace
+from kvbus.sim.worker import InlineWorker
+from kvbus.wire.client_replies import encode_reply
+
+_SYNC_SECONDS = (0.0001, 0.0006)
+_UPTIME_SECONDS = (10.0, 1e6)
+_DRAIN_SECONDS = 5.0
+_DRAIN_STEP_SECONDS = 0.01
+_SYNC_CHECK_SECONDS = 0.1
+_TIMER_SECONDS = 1e-6
+
+SendPeer = Callable[[NodeIndex, list[bytes]], object]
+SendReply = Callable[[bytes, bytes], object]
+
+
+class Process:
+    """One node of a simulated cluster, across all its restarts.
+
+    ``send_peer``, ``send_reply`` and ``publish`` transmit the node's output. ``on_end`` is called when the process
+    exits, and ``on_topology_change`` when its topology changes.
+
+    Attributes:
+        peers: The node's outgoing connections to the other members.
+        arrivals: The input that is buffered for the next tick.
+        disk: The node's disk, which survives restarts.
+        ended_at: The virtual time at which the process last exited.
+    """
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        topology: Topology,
+        timeline: Timeline,
+        rng: Random,
+        trace: Trace,
+        *,
+        send_peer: SendPeer,
+        send_reply: SendReply,
+        publish: Callable[[bytes, bytes], object],
+        on_end: Callable[[bool], object],
+        on_topology_change: Callable[[], object],
+        join: Join | None = None,
+        find_mode: Callable[[str], ModePlugin] = mode_plugin,
+    ) -> None:
+        self.config = config
+        self.index = topology.index[config.name]
+        self.disk, self.clock = MemoryDisk(), NodeClock(timeline)
+        self.clock.reboot(rng.uniform(*_UPTIME_SECONDS))
+        self.usual_sync_seconds = self.sync_seconds = _SYNC_SECONDS
+        self.peers: dict[NodeIndex, SimConnection] = {}
+        self.topology = topology
+        self._timeline, self._rng, self._trace = timeline, rng, trace
+        self._send_peer, self._send_reply, self._publish = send_peer, send_reply, publish
+        self._on_end, self._on_topology_change = on_end, on_topology_change
+        self._find_mode, self._join = find_mode, join
+        self._run_token: object | None = None
+        self.is_paused = False
+        self.ended_at = 0.0
+        # Milliseconds that are added to the wall clock when the node starts from a new or restored data directory. Such
+        # a node derives its incarnation (the number that distinguishes each start of a node) from that clock.
+        self.waited_ms = 0
+
+    @property
+    def is_up(self) -> bool:
+        """Whether the process exists, even if it is paused."""
+        return self._run_token is not None
+
+    def start(self) -> None:
+        """Start the node from its disk.
+
+        Raises:
+            ConfigError: The configuration prevents the start. A real node would exit immediately.
+            CorruptionError: Corrupt data prevent the start. A real node would exit immediately.
+        """
+        try:
+            self._start()
+        except Exception:
+            if self._run_token is not None:
+                self._run_token = None
+                self._worker.close()
+                self.disk = self.disk.kill()
+            raise
+
+    def _start(self) -> None:
+        config, disk = self.config, self.disk
+        self.metrics = Metrics()
+        self.directory = DataDirectory(
+            disk,
+            config,
+            self._log_event,
+            wall_ms=self.clock.wall_ms() + self.waited_ms,
+            mint=lambda: f"{self._rng.getrandbits(128):032x}",
+            join=self._join,
+        )
+        self.topology = self.directory.topology
+        run_token = self._run_token = object()
+        self._worker = InlineWorker(self._timeline, self._rng, self._between_steps)
+        self.engine: Engine = engine_plugin(config.engine)(
+            disk, config.storage, worker=self._worker, clock=self.clock.monotonic
+        )
+        self.engine.when_full(partial(self._after, 0.0, partial(self._between_steps, self.engine.flush_due)))
+        directory = self.directory
+        keyspaces = directory.config.keyspaces
+        directory.record_modes(
+            {name: keyspace.mode for name, keyspace in keyspaces.items()},
+            lambda name: has_keys(self.engine, keyspaces[name], directory.config.partitions),
+        )
+        self.assembly: Assembly = assemble(
+            directory.config, self.topology, directory.identity, self.engine, self.metrics,
+            kept=directory.kept, save=directory.save_topology, find_mode=self._find_mode,
+        )  # fmt: skip
+        self.node = self.assembly.node
+        # The callbacks that wait for the end of an fsync.
+        self._disk_waits: list[Callable[[], None]] = []
+        self.syncer = VirtualSyncer(self._after_sync, self._on_sync_end)
+        self._group_commit = GroupCommit(self.engine, self.node.modes, self.syncer)
+        self.arrivals = Arrivals(self.assembly.intake)
+        self._is_busy = self._commit_ended = self.is_paused = False
+        self._wake_at, self._missed_wake = inf, False
+        # Actions that are deferred while a blocking commit is in progress or the process is paused.
+        self._deferred: list[Callable[[], object]] = []
+        self._pending_crash: Callable[[], None] | None = None
+        for job in self.assembly.jobs:
+            self._schedule_job(job, run_token)
+        for name, every in self.assembly.step_jobs.items():
+            self._schedule_job(Job(name=name, every_seconds=every, run=partial(self._queue_job, name)), run_token)
+        if config.storage.sync == "interval":
+            self._schedule_job(Job(name="sync", every_seconds=_SYNC_CHECK_SECONDS, run=self.engine.commit), run_token)
+
+    def kill(self) -> None:
+        """Crash the process as SIGKILL does. All its writes survive, even those that were not synced."""
+        if self._run_token is not None:
+            self._run_until_crash()
+            self.disk = self.disk.kill()
+            self._exit(notifies_peers=True)
+
+    def lose_power(self) -> None:
+        """Crash the process as a power failure does. Any part of its unsynced writes may be lost."""
+        if self._run_token is not None:
+            self._run_until_crash()
+            self.disk = self.disk.crash(self._rng)
+            self.clock.reboot(self._rng.uniform(*_UPTIME_SECONDS))
+            self._exit(notifies_peers=False)
+
+    def fall_in_commit(self, *, loses_power: bool) -> None:
+        """Crash the process during its next commit. The crash is a power failure if ``loses_power``, else SIGKILL."""
+        self._pending_crash = self.lose_power if loses_power else self.kill
+
+    def outlive_commits(self) -> None:
+        """Cancel the crash that :meth:`fall_in_commit` scheduled."""
+        self._pending_crash = None
+
+    def stop(self) -> None:
+        """Begin a clean shutdown: finish the requests in flight, close the engine and save the epoch lease."""
+        if self._run_token is not None and not self.node.stopping:
+            self.node.stopping = True
+            self._queue_job(STOP_JOB)
+            self._after(_DRAIN_STEP_SECONDS, partial(self._drain, self._timeline.now + _DRAIN_SECONDS))
+
+    def tidy(self, order: str) -> None:
+        """Run a maintenance action.
+
+        If ``order`` is "flush" or "compact", call that engine method between two steps. If it is "kill_worker", kill
+        the background worker.
+        """
+        if self._run_token is None or self.node.stopping:
+            return
+        if order == "kill_worker":
+            self._worker.kill()
+            return
+        self._after(0.0, partial(self._between_steps, self.engine.flush if order == "flush" else self.engine.compact))
+
+    @property
+    def is_read_only(self) -> bool:
+        """Whether the process is up but rejects writes, because its disk is full or was full a moment ago."""
+        return self._run_token is not None and self.engine.read_only
+
+    def set_sync_seconds(self, seconds: tuple[float, float]) -> None:
+        """Set the shortest and longest duration of an fsync. The new upper limit also applies to an fsync in flight."""
+        self.sync_seconds = seconds
+        if self._run_token is not None:
+            for callback in self._disk_waits:
+                self._schedule_sync_end(callback)
+
+    def pause(self) -> None:
+        """Pause the process as SIGSTOP does."""
+        self.is_paused = self._run_token is not None
+
+    def resume(self) -> None:
+        """Resume a paused process. All input that arrived during the pause is delivered in one tick."""
+        if self.is_paused:
+            self.is_paused = False
+            if self._commit_ended:
+                self._end_commit()
+            self._run_deferred()
+
+    def run_clock_at(self, rate: float) -> None:
+        """Change the rate of the monotonic clock, and reschedule the pending wake-up to match."""
+        self.clock.run_at(rate)
+        if self._run_token is not None and self._wake_at < inf:
+            self._schedule_wake(self._wake_at)
+
+    def on_link_changed(self, peer: NodeIndex, is_up: bool) -> None:
+        """Report that the outgoing connection to ``peer`` was established or lost."""
+        if self._run_token is not None:
+            self.arrivals.links.append((peer, is_up))
+            self._process_input()
+
+    def on_fenced(self, reason: str) -> None:
+        """Report that a peer has fenced this process, which means that the peer rejects its identity."""
+        self.arrivals.fences.append(reason)
+        self._process_input()
+
+    def receive_offer(self, document: bytes) -> None:
+        """Deliver the encoded topology document of a peer that this process does not know as a member."""
+        self.arrivals.offer = document
+        self._process_input()
+
+    def on_hello(self, peer: NodeIndex) -> None:
+        """Record that ``peer`` has connected to this process and has been accepted."""
+        self.arrivals.reached_by.append(peer)
+        self._process_input()
+
+    def on_welcome(self, needs_rebuild: bool) -> None:
+        """Report that a peer has accepted this process. ``needs_rebuild`` is True if its data must be rebuilt."""
+        if self.assembly.handshake.handle_welcome(needs_rebuild):
+            self.remember_peers()
+        self.arrivals.is_rebuilding = self.assembly.handshake.filling
+
+    def receive_frames(self, peer: NodeIndex, frames: list[bytes]) -> None:
+        """Deliver a message from a peer."""
+        if self._run_token is not None:
+            self.arrivals.frames += [(peer, frame) for frame in frames]
+            self._process_input()
+
+    def receive_requests(self, routing_id: bytes, bodies: list[bytes]) -> None:
+        """Deliver a batch of requests from one client."""
+        if self._run_token is not None:
+            self.arrivals.receive_requests(routing_id, bodies)
+            self._process_input()
+
+    def remember_peers(self) -> None:
+        """Persist the peers that the handshake has seen, as a real node does."""
+        self.directory.remember_peers(self.assembly.handshake)
+
+    def _log_event(self, event: str, fields: dict[str, object]) -> None:
+        self._trace.tell(self._timeline.now, self.config.name, event, fields)
+
+    def _run_deferred(self) -> None:
+        """Run the deferred jobs, then process the buffered input, and then handle a missed wake-up."""
+        deferred, self._deferred = self._deferred, []
+        for callback in deferred:
+            if self._run_token is not None:
+                self._between_steps(callback)
+        if self._run_token is not None:
+            self._process_input()
+            if self._missed_wake:
+                self._on_wake(self._wake_at)
+
+    def _process_input(self) -> None:
+        if self.arrivals and not self._is_busy and not self.is_paused:
+            tick = self._tick()
+            for refused in self.arrivals.drain_into(tick):
+                self._answer(refused)
+            self._step(tick)
+
+    def _tick(self) -> Tick:
+        return Tick(*self.clock.read())
+
+    def _step(self, tick: Tick) -> None:
+        """Step the node and start the commit that it requests, as the real driver does."""
+        group_commit = self._group_commit
+        try:
+            while True:
+                group_commit.report(tick)
+                out = self._step_once(tick)
+                if self._run_token is None:
+                    return
+                if out.commit and group_commit.must_block:
+                    self._is_busy = True
+                    self._after_sync(self._end_commit)
+                    return
+                if out.commit or tick.persisted is not None:
+                    group_commit.begin(is_requested=out.commit)
+                if not group_commit.has_result():
+                    return
+                tick = self._tick()
+        except OSError as error:
+            self._fail(error)
+
+    def _after_sync(self, callback: Callable[[], None]) -> None:
+        """Run ``callback`` after the duration of one fsync. If :meth:`fall_in_commit` was called, crash instead."""
+        callback = partial(self._pending_crash or callback)
+        self._disk_waits.append(callback)
+        self._schedule_sync_end(callback)
+
+    def _schedule_sync_end(self, callback: Callable[[], None]) -> None:
+        def end() -> None:
+            if callback in self._disk_waits:
+                self._disk_waits.remove(callback)
+                callback()
+
+        self._after(self._rng.uniform(*self.sync_seconds), end)
+
+    def _on_sync_end(self) -> None:
+        self._between_steps(self._report_commits)
+
+    def _report_commits(self) -> None:
+        if not self._group_commit.has_result():
+            self._group_commit.begin(is_requested=False)
+        if self._group_commit.has_result():
+            self._step(self._tick())
+
+    def _step_once(self, tick: Tick) -> Effects:
+        out = Effects()
+        self.node.step(tick, out)
+        self._trace.step(self.index, self._timeline.now, out)
+        for peer, frames in out.peer_frames.items():
+            self._send_peer(peer, frames)
+        for topic, frame in out.published:
+            self._publish(topic, frame)
+        for call in out.replies:
+            self._answer(call)
+        for request in out.fault_requests:
+            request.call.fail(Unsupported("a simulated node cannot inject faults; use the methods of World"))
+            self._answer(request.call)
+        for name, every in out.new_jobs.items():
+            self._schedule_job(Job(name=name, every_seconds=every, run=partial(self._queue_job, name)), self._run_token)
+        if out.topology_changed:
+            self._on_topology_change()
+        if out.rebuild_finished:
             self.assembly.handshake.mark_rebuilt()
             self.remember_peers()
         for event, fields in out.traces:
