@@ -20,7 +20,7 @@ class MemorySnapshot:
         self.lsn = lsn
         self._memtable = memtable
         memtable.before_change.append(self._preserve)
-        # The records that changed keys had when the snapshot was taken. REMOVED marks a key that did not exist.
+        # The records that changed keys had when the snapshot was taken. TOMBSTONE marks a key that did not exist.
         self._old = Memtable()
 
     def _preserve(self, keys: Sequence[bytes]) -> None:

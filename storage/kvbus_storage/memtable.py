@@ -34,7 +34,7 @@ class Memtable:
 
     A dict preserves insertion order, so the keys that are not yet in ``_sorted`` are the dict's last keys.
 
-    ``get`` returns a key's record, REMOVED for a tombstone, or None. The callbacks in ``before_change`` receive the
+    ``get`` returns a key's record, TOMBSTONE for a tombstone, or None. The callbacks in ``before_change`` receive the
     keys that a write, a deletion or a rollback is about to change.
     """
 
@@ -71,7 +71,7 @@ class Memtable:
         return self._overwrites * _HOT_DIVISOR >= len(self._records)
 
     def multi_get(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return a record, REMOVED or None for each of ``keys``, in order."""
+        """Return a record, TOMBSTONE or None for each of ``keys``, in order."""
         return list(map(self._records.get, keys))
 
     def look_up(self, keys: Sequence[bytes], older: Iterable[bytes | None]) -> Iterator[bytes | None]:

@@ -108,7 +108,7 @@ class Levels:
         return [run for run in self.runs if run.level == level]
 
     def find(self, key: bytes, filter_stats: FilterStats) -> bytes | None:
-        """Return the record at ``key``, REMOVED for a tombstone, or None.
+        """Return the record at ``key``, TOMBSTONE for a tombstone, or None.
 
         Raises:
             CorruptionError: A block is corrupt.

@@ -76,7 +76,7 @@ class Memtables:
         return self.active.data_bytes + sum(each.memtable.data_bytes for each in self.frozen)
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the newest entry for ``key``, which is a record or REMOVED, or None if no memtable has the key."""
+        """Return the newest entry for ``key``, which is a record or TOMBSTONE, or None if no memtable has the key."""
         record = self.active.get(key)
         if record is None:
             for each in self.frozen:

@@ -78,7 +78,7 @@ class DataBlock:
         return len(self.data) + _OBJECT_BYTES
 
     def find(self, key: bytes) -> bytes | None:
-        """Return the record at ``key``, REMOVED for a tombstone, or None."""
+        """Return the record at ``key``, TOMBSTONE for a tombstone, or None."""
         count, prefix_bytes, key_bytes, value_bytes, has_tombstones, values_at, kinds_at, prefix_at, keys_at = (
             self._layout
         )

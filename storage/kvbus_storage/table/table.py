@@ -92,7 +92,7 @@ class Table:
         return len(self._separators or self._load_index())
 
     def find(self, key: bytes) -> bytes | None:
-        """Return the record at ``key``, REMOVED for a tombstone, or None. The key must be within the table's range.
+        """Return the record at ``key``, TOMBSTONE for a tombstone, or None. The key must be within the table's range.
 
         Raises:
             CorruptionError: The block is corrupt.
