@@ -60,7 +60,7 @@ class Process:
     """One node of a simulated cluster, across all its restarts.
 
     ``send_peer``, ``send_reply`` and ``publish`` transmit the node's output. ``on_end`` is called when the process
-    exits, and ``on_renewed`` when its topology changes.
+    exits, and ``on_topology_change`` when its topology changes.
 
     Attributes:
         peers: The node's outgoing connections to the other members.
@@ -81,7 +81,7 @@ class Process:
         send_reply: SendReply,
         publish: Callable[[bytes, bytes], object],
         on_end: Callable[[bool], object],
-        on_renewed: Callable[[], object],
+        on_topology_change: Callable[[], object],
         join: Join | None = None,
         find_mode: Callable[[str], ModePlugin] = mode_plugin,
     ) -> None:
@@ -94,9 +94,9 @@ class Process:
         self.topology = topology
         self._timeline, self._rng, self._trace = timeline, rng, trace
         self._send_peer, self._send_reply, self._publish = send_peer, send_reply, publish
-        self._on_end, self._on_renewed = on_end, on_renewed
+        self._on_end, self._on_topology_change = on_end, on_topology_change
         self._find_mode, self._join = find_mode, join
-        self._life: object | None = None
+        self._run_token: object | None = None
         self.is_paused = False
         self.ended_at = 0.0
         # Milliseconds that are added to the wall clock when the node starts from a new or restored data directory. Such
@@ -106,7 +106,7 @@ class Process:
     @property
     def is_up(self) -> bool:
         """Whether the process exists, even if it is paused."""
-        return self._life is not None
+        return self._run_token is not None
 
     def start(self) -> None:
         """Start the node from its disk.
@@ -118,8 +118,8 @@ class Process:
         try:
             self._start()
         except Exception:
-            if self._life is not None:
-                self._life = None
+            if self._run_token is not None:
+                self._run_token = None
                 self._worker.close()
                 self.disk = self.disk.kill()
             raise
@@ -136,17 +136,17 @@ class Process:
             join=self._join,
         )
         self.topology = self.directory.topology
-        life = self._life = object()
+        run_token = self._run_token = object()
         self._worker = InlineWorker(self._timeline, self._rng, self._between_steps)
         self.engine: Engine = engine_plugin(config.engine)(
             disk, config.storage, worker=self._worker, clock=self.clock.monotonic
         )
         self.engine.when_full(partial(self._after, 0.0, partial(self._between_steps, self.engine.flush_due)))
         directory = self.directory
-        spaces = directory.config.keyspaces
+        keyspaces = directory.config.keyspaces
         directory.record_modes(
-            {name: keyspace.mode for name, keyspace in spaces.items()},
-            lambda name: has_keys(self.engine, spaces[name], directory.config.partitions),
+            {name: keyspace.mode for name, keyspace in keyspaces.items()},
+            lambda name: has_keys(self.engine, keyspaces[name], directory.config.partitions),
         )
         self.assembly: Assembly = assemble(
             directory.config, self.topology, directory.identity, self.engine, self.metrics,
@@ -156,46 +156,46 @@ class Process:
         # The callbacks that wait for the end of an fsync.
         self._disk_waits: list[Callable[[], None]] = []
         self.syncer = VirtualSyncer(self._after_sync, self._on_sync_end)
-        self._commits = GroupCommit(self.engine, self.node.modes, self.syncer)
+        self._group_commit = GroupCommit(self.engine, self.node.modes, self.syncer)
         self.arrivals = Arrivals(self.assembly.intake)
         self._is_busy = self._commit_ended = self.is_paused = False
         self._wake_at, self._missed_wake = inf, False
         # Actions that are deferred while a blocking commit is in progress or the process is paused.
-        self._waiting: list[Callable[[], object]] = []
-        self._crash_in_commit: Callable[[], None] | None = None
+        self._deferred: list[Callable[[], object]] = []
+        self._pending_crash: Callable[[], None] | None = None
         for job in self.assembly.jobs:
-            self._schedule_job(job, life)
+            self._schedule_job(job, run_token)
         for name, every in self.assembly.step_jobs.items():
-            self._schedule_job(Job(name=name, every_seconds=every, run=partial(self._queue_job, name)), life)
+            self._schedule_job(Job(name=name, every_seconds=every, run=partial(self._queue_job, name)), run_token)
         if config.storage.sync == "interval":
-            self._schedule_job(Job(name="sync", every_seconds=_SYNC_CHECK_SECONDS, run=self.engine.commit), life)
+            self._schedule_job(Job(name="sync", every_seconds=_SYNC_CHECK_SECONDS, run=self.engine.commit), run_token)
 
     def kill(self) -> None:
         """Crash the process as SIGKILL does. All its writes survive, even those that were not synced."""
-        if self._life is not None:
+        if self._run_token is not None:
             self._run_until_crash()
             self.disk = self.disk.kill()
-            self._exit(says_goodbye=True)
+            self._exit(notifies_peers=True)
 
     def lose_power(self) -> None:
         """Crash the process as a power failure does. Any part of its unsynced writes may be lost."""
-        if self._life is not None:
+        if self._run_token is not None:
             self._run_until_crash()
             self.disk = self.disk.crash(self._rng)
             self.clock.reboot(self._rng.uniform(*_UPTIME_SECONDS))
-            self._exit(says_goodbye=False)
+            self._exit(notifies_peers=False)
 
     def fall_in_commit(self, *, loses_power: bool) -> None:
         """Crash the process during its next commit. The crash is a power failure if ``loses_power``, else SIGKILL."""
-        self._crash_in_commit = self.lose_power if loses_power else self.kill
+        self._pending_crash = self.lose_power if loses_power else self.kill
 
     def outlive_commits(self) -> None:
         """Cancel the crash that :meth:`fall_in_commit` scheduled."""
-        self._crash_in_commit = None
+        self._pending_crash = None
 
     def stop(self) -> None:
         """Begin a clean shutdown: finish the requests in flight, close the engine and save the epoch lease."""
-        if self._life is not None and not self.node.stopping:
+        if self._run_token is not None and not self.node.stopping:
             self.node.stopping = True
             self._queue_job(STOP_JOB)
             self._after(_DRAIN_STEP_SECONDS, partial(self._drain, self._timeline.now + _DRAIN_SECONDS))
@@ -206,7 +206,7 @@ class Process:
         If ``order`` is "flush" or "compact", call that engine method between two steps. If it is "kill_worker", kill
         the background worker.
         """
-        if self._life is None or self.node.stopping:
+        if self._run_token is None or self.node.stopping:
             return
         if order == "kill_worker":
             self._worker.kill()
@@ -216,18 +216,18 @@ class Process:
     @property
     def is_read_only(self) -> bool:
         """Whether the process is up but rejects writes, because its disk is full or was full a moment ago."""
-        return self._life is not None and self.engine.read_only
+        return self._run_token is not None and self.engine.read_only
 
     def set_sync_seconds(self, seconds: tuple[float, float]) -> None:
         """Set the shortest and longest duration of an fsync. The new upper limit also applies to an fsync in flight."""
         self.sync_seconds = seconds
-        if self._life is not None:
-            for act in self._disk_waits:
-                self._schedule_sync_end(act)
+        if self._run_token is not None:
+            for callback in self._disk_waits:
+                self._schedule_sync_end(callback)
 
     def pause(self) -> None:
         """Pause the process as SIGSTOP does."""
-        self.is_paused = self._life is not None
+        self.is_paused = self._run_token is not None
 
     def resume(self) -> None:
         """Resume a paused process. All input that arrived during the pause is delivered in one tick."""
@@ -240,46 +240,46 @@ class Process:
     def run_clock_at(self, rate: float) -> None:
         """Change the rate of the monotonic clock, and reschedule the pending wake-up to match."""
         self.clock.run_at(rate)
-        if self._life is not None and self._wake_at < inf:
+        if self._run_token is not None and self._wake_at < inf:
             self._schedule_wake(self._wake_at)
 
-    def take_link(self, peer: NodeIndex, is_up: bool) -> None:
+    def on_link_changed(self, peer: NodeIndex, is_up: bool) -> None:
         """Report that the outgoing connection to ``peer`` was established or lost."""
-        if self._life is not None:
+        if self._run_token is not None:
             self.arrivals.links.append((peer, is_up))
             self._process_input()
 
-    def take_fence(self, reason: str) -> None:
+    def on_fenced(self, reason: str) -> None:
         """Report that a peer has fenced this process, which means that the peer rejects its identity."""
         self.arrivals.fences.append(reason)
         self._process_input()
 
-    def take_offer(self, document: bytes) -> None:
+    def receive_offer(self, document: bytes) -> None:
         """Deliver the encoded topology document of a peer that this process does not know as a member."""
         self.arrivals.offer = document
         self._process_input()
 
-    def take_hello(self, peer: NodeIndex) -> None:
+    def on_hello(self, peer: NodeIndex) -> None:
         """Record that ``peer`` has connected to this process and has been accepted."""
         self.arrivals.reached_by.append(peer)
         self._process_input()
 
-    def take_welcome(self, fills: bool) -> None:
-        """Report that a peer has accepted this process. ``fills`` is True if this node's data must be rebuilt."""
-        if self.assembly.handshake.handle_welcome(fills):
+    def on_welcome(self, needs_rebuild: bool) -> None:
+        """Report that a peer has accepted this process. ``needs_rebuild`` is True if its data must be rebuilt."""
+        if self.assembly.handshake.handle_welcome(needs_rebuild):
             self.remember_peers()
         self.arrivals.is_rebuilding = self.assembly.handshake.filling
 
-    def take_frames(self, peer: NodeIndex, frames: list[bytes]) -> None:
+    def receive_frames(self, peer: NodeIndex, frames: list[bytes]) -> None:
         """Deliver a message from a peer."""
-        if self._life is not None:
+        if self._run_token is not None:
             self.arrivals.frames += [(peer, frame) for frame in frames]
             self._process_input()
 
-    def take_requests(self, routing_id: bytes, bodies: list[bytes]) -> None:
+    def receive_requests(self, routing_id: bytes, bodies: list[bytes]) -> None:
         """Deliver a batch of requests from one client."""
-        if self._life is not None:
-            self.arrivals.take_requests(routing_id, bodies)
+        if self._run_token is not None:
+            self.arrivals.receive_requests(routing_id, bodies)
             self._process_input()
 
     def remember_peers(self) -> None:
@@ -291,11 +291,11 @@ class Process:
 
     def _run_deferred(self) -> None:
         """Run the deferred jobs, then process the buffered input, and then handle a missed wake-up."""
-        waiting, self._waiting = self._waiting, []
-        for act in waiting:
-            if self._life is not None:
-                self._between_steps(act)
-        if self._life is not None:
+        deferred, self._deferred = self._deferred, []
+        for callback in deferred:
+            if self._run_token is not None:
+                self._between_steps(callback)
+        if self._run_token is not None:
             self._process_input()
             if self._missed_wake:
                 self._on_wake(self._wake_at)
@@ -303,7 +303,7 @@ class Process:
     def _process_input(self) -> None:
         if self.arrivals and not self._is_busy and not self.is_paused:
             tick = self._tick()
-            for refused in self.arrivals.hand_over(tick):
+            for refused in self.arrivals.drain_into(tick):
                 self._answer(refused)
             self._step(tick)
 
@@ -312,36 +312,36 @@ class Process:
 
     def _step(self, tick: Tick) -> None:
         """Step the node and start the commit that it requests, as the real driver does."""
-        commits = self._commits
+        group_commit = self._group_commit
         try:
             while True:
-                commits.report(tick)
+                group_commit.report(tick)
                 out = self._step_once(tick)
-                if self._life is None:
+                if self._run_token is None:
                     return
-                if out.commit and commits.must_block:
+                if out.commit and group_commit.must_block:
                     self._is_busy = True
                     self._after_sync(self._end_commit)
                     return
                 if out.commit or tick.persisted is not None:
-                    commits.begin(is_requested=out.commit)
-                if not commits.has_result():
+                    group_commit.begin(is_requested=out.commit)
+                if not group_commit.has_result():
                     return
                 tick = self._tick()
         except OSError as error:
             self._fail(error)
 
-    def _after_sync(self, act: Callable[[], None]) -> None:
-        """Run ``act`` after the duration of one fsync. If :meth:`fall_in_commit` was called, crash instead."""
-        act = partial(self._crash_in_commit or act)
-        self._disk_waits.append(act)
-        self._schedule_sync_end(act)
+    def _after_sync(self, callback: Callable[[], None]) -> None:
+        """Run ``callback`` after the duration of one fsync. If :meth:`fall_in_commit` was called, crash instead."""
+        callback = partial(self._pending_crash or callback)
+        self._disk_waits.append(callback)
+        self._schedule_sync_end(callback)
 
-    def _schedule_sync_end(self, act: Callable[[], None]) -> None:
+    def _schedule_sync_end(self, callback: Callable[[], None]) -> None:
         def end() -> None:
-            if act in self._disk_waits:
-                self._disk_waits.remove(act)
-                act()
+            if callback in self._disk_waits:
+                self._disk_waits.remove(callback)
+                callback()
 
         self._after(self._rng.uniform(*self.sync_seconds), end)
 
@@ -349,9 +349,9 @@ class Process:
         self._between_steps(self._report_commits)
 
     def _report_commits(self) -> None:
-        if not self._commits.has_result():
-            self._commits.begin(is_requested=False)
-        if self._commits.has_result():
+        if not self._group_commit.has_result():
+            self._group_commit.begin(is_requested=False)
+        if self._group_commit.has_result():
             self._step(self._tick())
 
     def _step_once(self, tick: Tick) -> Effects:
@@ -368,9 +368,9 @@ class Process:
             request.call.fail(Unsupported("a simulated node cannot inject faults; use the methods of World"))
             self._answer(request.call)
         for name, every in out.new_jobs.items():
-            self._schedule_job(Job(name=name, every_seconds=every, run=partial(self._queue_job, name)), self._life)
+            self._schedule_job(Job(name=name, every_seconds=every, run=partial(self._queue_job, name)), self._run_token)
         if out.topology_changed:
-            self._on_renewed()
+            self._on_topology_change()
         if out.rebuild_finished:
             self.assembly.handshake.mark_rebuilt()
             self.remember_peers()
@@ -406,12 +406,12 @@ class Process:
             return
         self._commit_ended = self._is_busy = False
         try:
-            self._commits.commit()
+            self._group_commit.commit()
         except OSError as error:
             self._fail(error)
             return
         done = self._tick()
-        for refused in self.arrivals.hand_over(done):
+        for refused in self.arrivals.drain_into(done):
             self._answer(refused)
         self._step(done)
         self._run_deferred()
@@ -427,7 +427,7 @@ class Process:
         self.arrivals.jobs.append(job)
         self._process_input()
 
-    def _schedule_job(self, job: Job, life: object) -> None:
+    def _schedule_job(self, job: Job, run_token: object) -> None:
         def run() -> None:
             try:
                 job.run()
@@ -439,21 +439,21 @@ class Process:
 
         self._after(job.every_seconds, again)
 
-    def _between_steps(self, act: Callable[[], object]) -> None:
-        """Run ``act`` now, or defer it while a blocking commit is in progress or the process is paused."""
+    def _between_steps(self, callback: Callable[[], object]) -> None:
+        """Run ``callback`` now, or defer it while a blocking commit is in progress or the process is paused."""
         if self._is_busy or self.is_paused:
-            self._waiting.append(act)
+            self._deferred.append(callback)
             return
         try:
-            act()
+            callback()
         except ReadOnly as error:
             self._log_event("job_failed", {"error": str(error)})
         except OSError as error:
             self._fail(error)
 
-    def _drain(self, give_up: float) -> None:
-        if self.is_paused or self._is_busy or (self.node.pending() and self._timeline.now < give_up):
-            self._after(_DRAIN_STEP_SECONDS, partial(self._drain, give_up))
+    def _drain(self, deadline: float) -> None:
+        if self.is_paused or self._is_busy or (self.node.pending() and self._timeline.now < deadline):
+            self._after(_DRAIN_STEP_SECONDS, partial(self._drain, deadline))
             return
         try:
             self.directory.shut_down(self.assembly)
@@ -461,30 +461,30 @@ class Process:
             self._fail(error)
             return
         self.disk = self.disk.kill()
-        self._exit(says_goodbye=True)
+        self._exit(notifies_peers=True)
 
     def _run_until_crash(self) -> None:
         """Before a crash, let the worker and any commit in progress perform a random number of disk operations."""
         # The worker goes first, because its results may trigger a commit. If the crash interrupts the worker, the
         # commit must not run.
-        is_over = self.disk.break_off(self._rng.randint(0, 12), self._worker.finish)
-        if (self._is_busy or self.syncer.is_busy) and (steps := self._rng.randint(0, 3)) and not is_over:
+        was_interrupted = self.disk.break_off(self._rng.randint(0, 12), self._worker.finish)
+        if (self._is_busy or self.syncer.is_busy) and (steps := self._rng.randint(0, 3)) and not was_interrupted:
             self.disk.break_off(steps, self.engine.commit)
 
     def _fail(self, error: OSError) -> None:
         """Exit immediately, as a real process does after a failed fsync."""
         self._log_event("fatal", {"error": str(error)})
         self.disk = self.disk.kill()
-        self._exit(says_goodbye=True)
+        self._exit(notifies_peers=True)
 
-    def _exit(self, *, says_goodbye: bool) -> None:
-        self._life = None
+    def _exit(self, *, notifies_peers: bool) -> None:
+        self._run_token = None
         self._worker.close()
         self.is_paused = False
         self.ended_at = self._timeline.now
-        self._on_end(says_goodbye)
+        self._on_end(notifies_peers)
 
-    def _after(self, seconds: float, act: Callable[[], object]) -> None:
-        """Schedule ``act``. It is skipped if the current process has exited by then."""
-        life = self._life
-        self._timeline.at(self._timeline.now + seconds, lambda: act() if self._life is life else None)
+    def _after(self, seconds: float, callback: Callable[[], object]) -> None:
+        """Schedule ``callback``. It is skipped if the current process has exited by then."""
+        run_token = self._run_token
+        self._timeline.at(self._timeline.now + seconds, lambda: callback() if self._run_token is run_token else None)
