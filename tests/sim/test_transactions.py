@@ -133,6 +133,8 @@ def test_a_key_that_a_transaction_found_expired_stays_absent_when_the_clocks_go_
     for jump_ms in (700_000, -700_000):
         for process in world.processes.values():
             process.clock.jump_ms(jump_ms)
+        # The nodes follow the jump once they have compared their clocks.
+        world.timeline.run(1.1)
         assert values(client, "{e}a", "{e}b") == [None, b"2"]
 
 

@@ -130,9 +130,11 @@ def test_watcher_reaches_the_final_state_despite_kills_and_network_partitions(ke
     assert watcher.state == there_is(cluster, keyspace)
     latest: dict[bytes, int] = {}
     for change in watcher.changes:
-        for value in change.values[:1]:
-            assert int(value) >= latest.get(cast("bytes", change.key), 0), "an older state came after a newer one"
-            latest[cast("bytes", change.key)] = int(value)
+        if change.values:
+            # A newer state may add an older value as a sibling.
+            newest = max(map(int, change.values))
+            assert newest >= latest.get(change.key, 0), "an older state came after a newer one"
+            latest[change.key] = newest
 
 
 @pytest.mark.parametrize("keyspace", KEYSPACES)
