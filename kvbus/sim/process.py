@@ -185,12 +185,12 @@ class Process:
             self.clock.reboot(self._rng.uniform(*_UPTIME_SECONDS))
             self._exit(notifies_peers=False)
 
-    def fall_in_commit(self, *, loses_power: bool) -> None:
+    def crash_in_commit(self, *, loses_power: bool) -> None:
         """Crash the process during its next commit. The crash is a power failure if ``loses_power``, else SIGKILL."""
         self._pending_crash = self.lose_power if loses_power else self.kill
 
-    def outlive_commits(self) -> None:
-        """Cancel the crash that :meth:`fall_in_commit` scheduled."""
+    def cancel_crash(self) -> None:
+        """Cancel the crash that :meth:`crash_in_commit` scheduled."""
         self._pending_crash = None
 
     def stop(self) -> None:
@@ -200,7 +200,7 @@ class Process:
             self._queue_job(STOP_JOB)
             self._after(_DRAIN_STEP_SECONDS, partial(self._drain, self._timeline.now + _DRAIN_SECONDS))
 
-    def tidy(self, order: str) -> None:
+    def run_maintenance(self, order: str) -> None:
         """Run a maintenance action.
 
         If ``order`` is "flush" or "compact", call that engine method between two steps. If it is "kill_worker", kill
@@ -212,6 +212,9 @@ class Process:
             self._worker.kill()
             return
         self._after(0.0, partial(self._between_steps, self.engine.flush if order == "flush" else self.engine.compact))
+
+    # Former names, which tests outside this repository may use.
+    fall_in_commit, outlive_commits, tidy = crash_in_commit, cancel_crash, run_maintenance
 
     @property
     def is_read_only(self) -> bool:
@@ -287,7 +290,7 @@ class Process:
         self.directory.remember_peers(self.assembly.handshake)
 
     def _log_event(self, event: str, fields: dict[str, object]) -> None:
-        self._trace.tell(self._timeline.now, self.config.name, event, fields)
+        self._trace.log_event(self._timeline.now, self.config.name, event, fields)
 
     def _run_deferred(self) -> None:
         """Run the deferred jobs, then process the buffered input, and then handle a missed wake-up."""
@@ -332,7 +335,7 @@ class Process:
             self._fail(error)
 
     def _after_sync(self, callback: Callable[[], None]) -> None:
-        """Run ``callback`` after the duration of one fsync. If :meth:`fall_in_commit` was called, crash instead."""
+        """Run ``callback`` after the duration of one fsync. If :meth:`crash_in_commit` was called, crash instead."""
         callback = partial(self._pending_crash or callback)
         self._disk_waits.append(callback)
         self._schedule_sync_end(callback)

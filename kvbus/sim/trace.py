@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from hashlib import blake2b
+from operator import attrgetter
 from struct import Struct
 
 from kvbus.core.tick import Effects
@@ -15,14 +16,14 @@ _HASH_BATCH_PARTS = 512
 
 
 class Trace:
-    """A run's hash and event log. ``story`` holds the latest events as (time in seconds, node, event, fields)."""
+    """A run's hash and event log. ``events`` holds the latest events as (time in seconds, node, event, fields)."""
 
     def __init__(self) -> None:
         self._hash = blake2b(digest_size=16)
         # Parts are hashed in batches, because the overhead of a call exceeds the cost of hashing one part.
         self._parts: list[bytes] = []
         self.steps = 0
-        self.story: deque[tuple[float, str, str, dict[str, object]]] = deque(maxlen=_MAX_EVENTS)
+        self.events: deque[tuple[float, str, str, dict[str, object]]] = deque(maxlen=_MAX_EVENTS)
 
     def step(self, node: NodeIndex, now: float, out: Effects) -> None:
         """Add one step's effects to the hash. :meth:`reply` adds the encoded replies separately."""
@@ -41,10 +42,13 @@ class Trace:
         """Add the body of a reply to the hash."""
         self._parts.append(body)
 
-    def tell(self, now: float, node: str, event: str, fields: dict[str, object]) -> None:
+    def log_event(self, now: float, node: str, event: str, fields: dict[str, object]) -> None:
         """Add an event to the log and to the hash."""
-        self.story.append((now, node, event, fields))
+        self.events.append((now, node, event, fields))
         self._parts.append(repr((now, node, event, fields)).encode())
+
+    # Former names, which tests outside this repository may use.
+    tell, story = log_event, property(attrgetter("events"))
 
     def hexdigest(self) -> str:
         """Return the hash of the run so far."""

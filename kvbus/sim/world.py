@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from math import inf
+from operator import attrgetter
 from random import Random
 from typing import cast
 
@@ -105,14 +106,14 @@ class World:
         self._clients: dict[int, ClientShell | PlainClient] = {}
         self.processes: dict[str, Process] = {}
         self._process_of: dict[int, Process] = {}
-        self._handshakes = PeerHandshakes(self._process_of, self.tell)
+        self._handshakes = PeerHandshakes(self._process_of, self.log_event)
         self._find_mode = find_mode
         self._waited_ms = 0
         self._admin_clients: dict[str, PlainClient] = {}
         # The number of admin commands that have been sent but not yet applied or rejected.
-        self.open_orders = 0
+        self.pending_admin_commands = 0
         # The virtual time at which any node last learnt of a topology change.
-        self.renewed_at = 0.0
+        self.topology_changed_at = 0.0
         self._config = NodeConfig(
             name="", data_dir="", listen=Listen(client="", peer="", gossip="", http=""), cluster="sim",
             partitions=partitions, raft_groups=raft_groups or max(1, partitions // 2), copysets=copysets,
@@ -151,7 +152,7 @@ class World:
         if process.is_up:
             raise ConfigError(f"{name} is up; kill or stop it before you start it")
         process.start()
-        self.tell(name, "started")
+        self.log_event(name, "started")
         self.network.attach(process.index)
 
     def skip_directory_wait(self) -> None:
@@ -234,7 +235,7 @@ class World:
             if reply is None or not (reply["ok"] or cast("dict[str, object]", reply["error"])["code"] == "bad_request"):
                 self.timeline.at(self.timeline.now + _ADMIN_RETRY_SECONDS, send)
                 return
-            self.open_orders -= 1
+            self.pending_admin_commands -= 1
             if reply["ok"]:
                 then(reply)
             else:
@@ -248,7 +249,7 @@ class World:
             )
             client.ask({"op": op, "deadline_ms": 5000, **fields}, on_reply, patience=6.0)
 
-        self.open_orders += 1
+        self.pending_admin_commands += 1
         send(via)
 
     def members(self) -> list[str]:
@@ -270,7 +271,7 @@ class World:
         newest, processes = self.topology.state.encode(), self.processes
         return all(name in processes and processes[name].topology.state.encode() == newest for name in self.members())
 
-    def is_moving(self) -> bool:
+    def is_rebalancing(self) -> bool:
         """Return whether rebalancing is in progress."""
         return bool(pending_moves(self.topology.state))
 
@@ -280,7 +281,7 @@ class World:
         Args:
             name: The node to kill.
         """
-        self.tell(name, "killed")
+        self.log_event(name, "killed")
         self.processes[name].kill()
 
     def lose_power(self, name: str) -> None:
@@ -289,7 +290,7 @@ class World:
         Args:
             name: The node that loses power.
         """
-        self.tell(name, "lost power")
+        self.log_event(name, "lost power")
         self.processes[name].lose_power()
 
     def stop(self, name: str) -> None:
@@ -299,7 +300,7 @@ class World:
             name: The node to stop.
         """
         self.resume(name)
-        self.tell(name, "stopping")
+        self.log_event(name, "stopping")
         self.processes[name].stop()
 
     def pause(self, name: str) -> None:
@@ -310,7 +311,7 @@ class World:
         """
         process = self.processes[name]
         if process.is_up and not process.is_paused:
-            self.tell(name, "paused")
+            self.log_event(name, "paused")
             process.pause()
             self.network.pause(process.index)
 
@@ -322,7 +323,7 @@ class World:
         """
         process = self.processes[name]
         if process.is_paused:
-            self.tell(name, "resumed")
+            self.log_event(name, "resumed")
             self.network.resume(process.index)
             process.resume()
 
@@ -343,7 +344,7 @@ class World:
         Args:
             ways: The directions to block, as pairs of sender and receiver names.
         """
-        self.tell("network", "cut " + " ".join(f"{sender}->{receiver}" for sender, receiver in ways))
+        self.log_event("network", "cut " + " ".join(f"{sender}->{receiver}" for sender, receiver in ways))
         self.network.cut(self._ends(ways))
 
     def rule(self, ways: Sequence[LinkDirection], rule: BadLine) -> None:
@@ -353,12 +354,12 @@ class World:
             ways: The affected directions, as pairs of sender and receiver names.
             rule: The faults to apply.
         """
-        self.tell("network", f"{rule} on {ways}")
+        self.log_event("network", f"{rule} on {ways}")
         self.network.rule(self._ends(ways), rule)
 
     def heal(self) -> None:
         """Remove all network partitions and message faults."""
-        self.tell("network", "healed")
+        self.log_event("network", "healed")
         self.network.heal()
 
     def is_linked(self) -> bool:
@@ -508,7 +509,7 @@ class World:
         return process
 
     def _on_topology_change(self, process: Process) -> None:
-        self.renewed_at = self.timeline.now
+        self.topology_changed_at = self.timeline.now
         process.assembly.handshake.topology_changed()
         self._connect(process)
 
@@ -561,9 +562,14 @@ class World:
     def _pass_time(self, until: Callable[[], bool]) -> None:
         self.timeline.run(inf, until)
 
-    def tell(self, name: str, event: str) -> None:
+    def log_event(self, name: str, event: str) -> None:
         """Add an event to the trace."""
-        self.trace.tell(self.timeline.now, name, event, {})
+        self.trace.log_event(self.timeline.now, name, event, {})
+
+    # Former names, which tests outside this repository may use.
+    tell, is_moving = log_event, is_rebalancing
+    open_orders = property(attrgetter("pending_admin_commands"))
+    renewed_at = property(attrgetter("topology_changed_at"))
 
 
 def _member(name: str, sites: Sites | None) -> Member:

@@ -79,7 +79,7 @@ class FaultInjector:
         """Return the time of the latest fault or topology change that affects ``nodes`` or the links between them."""
         return max(
             self._lines_changed_at,
-            self._world.renewed_at,
+            self._world.topology_changed_at,
             *(max(self._changed.get(name, 0.0), self._world.processes[name].ended_at) for name in nodes),
             *(self._ways_changed.get((a, b), 0.0) for a in nodes for b in nodes if a != b),
         )
@@ -100,7 +100,7 @@ class FaultInjector:
         """Restore a node's clock rate and disk, and resume the node if it is paused."""
         process = self._world.processes[name]
         process.run_clock_at(1.0)
-        process.outlive_commits()
+        process.cancel_crash()
         process.set_sync_seconds(process.usual_sync_seconds)
         self._world.resume(name)
         _repair_disk(process)
@@ -118,7 +118,7 @@ class FaultInjector:
     def finish_rebalancing(self) -> None:
         """Advance virtual time until rebalancing has finished and all decommissioned nodes have rejoined."""
         world = self._world
-        world.timeline.run(_MOVING_SECONDS, until=lambda: not (world.open_orders or world.is_moving()))
+        world.timeline.run(_MOVING_SECONDS, until=lambda: not (world.pending_admin_commands or world.is_rebalancing()))
         # A decommissioned node is still a member for a short time after its last replica has moved.
         world.timeline.run(_LEAVING_SECONDS, until=lambda: not world.leaving())
         # Wait until all members know that the node has left. Otherwise a member would reject its request to rejoin.
@@ -126,7 +126,7 @@ class FaultInjector:
         for name in [each for each in world.names if each not in world.members()]:
             self._join(name)
         world.timeline.run(_MOVING_SECONDS, until=lambda: len(world.members()) == len(world.names))
-        world.timeline.run(_MOVING_SECONDS, until=lambda: not world.is_moving())
+        world.timeline.run(_MOVING_SECONDS, until=lambda: not world.is_rebalancing())
 
     def reachable_owner_count(self, name: str, owners: list[str]) -> int:
         """Return how many of ``owners`` the node ``name`` can certainly reach, including itself.
@@ -217,7 +217,7 @@ class FaultInjector:
         elif kind == "join":
             self._join(name)
         elif kind == "fall_in_commit":
-            process.fall_in_commit(loses_power=bool(fault.params["loses_power"]))
+            process.crash_in_commit(loses_power=bool(fault.params["loses_power"]))
         elif kind == "run_clock":
             process.run_clock_at(cast("float", fault.params["rate"]))
         elif kind == "jump_clock":
@@ -241,7 +241,7 @@ class FaultInjector:
             seconds = cast("float", fault.params["seconds"])
             process.set_sync_seconds((seconds, seconds * 2) if seconds else process.usual_sync_seconds)
         elif kind in ("flush", "compact", "kill_worker"):
-            process.tidy(kind)
+            process.run_maintenance(kind)
         else:
             {
                 "kill": world.kill, "lose_power": world.lose_power, "stop": world.stop,

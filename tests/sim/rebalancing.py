@@ -47,16 +47,16 @@ def wait_for(world, condition, seconds=60):
 
 def leave(world, name, **fields):
     world.change_members("admin.leave", {"name": name, **fields})
-    wait_for(world, lambda: not world.open_orders)
+    wait_for(world, lambda: not world.pending_admin_commands)
 
 
 def finish(world, seconds=60):
-    wait_for(world, lambda: not world.is_moving() and not world.leaving(), seconds)
+    wait_for(world, lambda: not world.is_rebalancing() and not world.leaving(), seconds)
 
 
 def flush(world, name):
     process = world.processes[name]
-    process.tidy("flush")
+    process.run_maintenance("flush")
     world.timeline.run(0.001)
     wait_for(world, lambda: not process.engine.stats()["frozen_memtables"])
 

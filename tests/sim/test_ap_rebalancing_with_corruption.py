@@ -37,7 +37,7 @@ def test_a_corrupt_source_is_decommissioned(partitions, share):
     leave(world, source)
     finish(world, 90)
     assert_replicas_have(world, VALUES)
-    assert any(event == "corrupt_replica_discarded" for _, _, event, _ in world.trace.story)
+    assert any(event == "corrupt_replica_discarded" for _, _, event, _ in world.trace.events)
 
 
 @pytest.mark.parametrize("role", ["source", "holder of hints"])

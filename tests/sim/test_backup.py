@@ -230,7 +230,7 @@ def test_backup_survives_a_crash_or_a_rebalance(keyspace, event):
     if event == "join":
         world.join("n4", lambda: None)
         world.timeline.run(30, until=lambda: bool(world.topology.state.moves))
-        assert world.is_moving()
+        assert world.is_rebalancing()
     assert back_up(world, disturb, keyspaces=[keyspace])[1] == {keyspace: rows}
     assert len(exports) >= 3
 

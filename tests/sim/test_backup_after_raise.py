@@ -46,7 +46,7 @@ def test_backup_does_not_miss_a_write_that_only_the_old_quorum_stored():
     wait_for(world, lambda: bool(replies))
     assert replies[0]["ok"]
     assert len(world.topology.owners[0]) == 4
-    assert not world.is_moving()
+    assert not world.is_rebalancing()
     for name in holders:
         world.kill(name)
     with pytest.raises(NoQuorum, match=f"only on {', '.join(sorted(holders))}"):

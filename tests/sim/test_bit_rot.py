@@ -61,7 +61,7 @@ def test_writes_acknowledged_by_two_nodes_survive_corruption_of_one(seed: int) -
         for _ in range(rng.randint(1, 4)):
             sets.errand()
         world.timeline.run(10.0)
-        world.processes["n1"].tidy(rng.choice(["flush", "compact"]))
+        world.processes["n1"].run_maintenance(rng.choice(["flush", "compact"]))
         world.timeline.run(1.0)
         if any(path.startswith("table-") for path in world.processes["n1"].disk.files):
             damage(world, "n1", rng.choice([0.1, 0.3, 0.9]))

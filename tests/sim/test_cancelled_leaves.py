@@ -53,7 +53,7 @@ def test_a_leave_that_waits_for_a_member_that_is_down_can_be_cancelled():
     world.kill(target)
     leave(world, owners[0])
     leave(world, owners[0], cancel=True)
-    assert (world.leaving(), world.is_moving()) == ([], False)
+    assert (world.leaving(), world.is_rebalancing()) == ([], False)
 
 
 def test_cancel_is_refused_when_it_cannot_work(monkeypatch):

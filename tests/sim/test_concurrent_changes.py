@@ -109,7 +109,7 @@ def test_a_cluster_whose_document_turned_a_cp_keyspace_into_ap_starts_with_its_c
     assert served(world, "ledger") == {Keyspace(name="ledger", mode="cp")}
     # A new node has no record of the mode, so it depends on the repaired document.
     world.join("n4")
-    world.timeline.run(30, until=lambda: "n4" in world.processes and not world.is_moving())
+    world.timeline.run(30, until=lambda: "n4" in world.processes and not world.is_rebalancing())
     assert served(world, "ledger") == {Keyspace(name="ledger", mode="cp")}
     client = world.client("n4", keyspace="ledger")
     assert [client.get(key).values for key in KEYS] == [[b"100"]] * len(KEYS)

@@ -212,7 +212,7 @@ def test_corrupt_key_in_a_batch_does_not_hide_intact_replicas_of_other_keys(coor
     with world.client("n1") as client:
         for key in keys:
             client.put(key, bytes(1000), w=2)
-    world.processes["n1"].tidy("flush")
+    world.processes["n1"].run_maintenance("flush")
     world.timeline.run(1.0)
     damage(world, "n1", 0.2)
     world.start("n3")

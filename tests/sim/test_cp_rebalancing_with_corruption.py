@@ -60,7 +60,7 @@ def test_the_vote_of_a_corrupt_source_moves_while_another_member_is_down(no_rebu
     world = cluster("cp", 5)
     (healthy, down, source), _ = roles(world)
     world.change_members("admin.weigh", {"name": healthy, "weight": 1.001})
-    wait_for(world, lambda: not world.open_orders)
+    wait_for(world, lambda: not world.pending_admin_commands)
     corrupt(world, source)
     world.kill(down)
     world.timeline.run(3)
@@ -79,7 +79,7 @@ def test_a_corrupt_source_that_lags_behind_its_target_is_decommissioned(no_rebui
     world.timeline.run(3)
     write(world, NEWER, leader)
     leave(world, source)
-    wait_for(world, lambda: source not in roles(world)[0] and not world.is_moving())
+    wait_for(world, lambda: source not in roles(world)[0] and not world.is_rebalancing())
     world.heal()
     finish(world)
     assert_replicas_have(world, NEWER)
@@ -107,7 +107,7 @@ def test_corrupt_sole_replica_is_not_moved():
     world.timeline.run(20)
     assert roles(world)[0] == [source]
     assert world.client(source).get(min(VALUES)).values == [VALUES[min(VALUES)]]
-    assert any(event == "damaged" for _, _, event, _ in world.trace.story)
+    assert any(event == "damaged" for _, _, event, _ in world.trace.events)
 
 
 def test_a_corrupt_target_copies_the_replica_again(no_rebuild, monkeypatch):
@@ -152,7 +152,7 @@ def test_a_source_that_is_stuck_as_a_learner_is_replaced_from_the_other_owners(m
     world.start(source)
     disk.capacity_bytes = sum(len(file.data) for file in disk.files.values()) + 50_000
     leave(world, source)
-    wait_for(world, lambda: target in roles(world)[0] and not world.is_moving())
+    wait_for(world, lambda: target in roles(world)[0] and not world.is_rebalancing())
     disk.capacity_bytes = None
     finish(world)
     assert_replicas_have(world, VALUES)

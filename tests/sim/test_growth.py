@@ -28,7 +28,7 @@ def test_one_node_cluster_grows_beyond_its_replication_factor(mode: str) -> None
             client.put(b"%d" % (number % 7), b"%d %s" % (number, name.encode()))
             assert client.get(b"%d" % (number % 7)).values == [b"%d %s" % (number, name.encode())]
             world.timeline.run(0.1)
-        world.timeline.run(30.0, until=lambda: not world.is_moving())
+        world.timeline.run(30.0, until=lambda: not world.is_rebalancing())
         assert {len(row) for row in world.topology.owners} == {copies}
     held = [sum(node in row for row in world.topology.owners) for node in range(4)]
     assert held == [6, 6, 6, 6]

@@ -27,7 +27,7 @@ def test_keyspace_with_a_new_mode_survives_restarts_and_is_served_by_new_nodes()
         world.start(name)
     world.settle()
     world.join("n4")
-    world.timeline.run(30.0, until=lambda: "n4" in world.members() and not world.is_moving())
+    world.timeline.run(30.0, until=lambda: "n4" in world.members() and not world.is_rebalancing())
     world.timeline.run(2.0)
     assert world.client("n4", keyspace="bank").get(b"a").values == [b"2"]
     assert world.processes["n4"].node.modes["cp"].status()["groups"] > 0

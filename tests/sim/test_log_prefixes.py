@@ -72,7 +72,7 @@ class Run:
         except PowerCut:
             self.was_cut = True
             process = self.world.processes[self.victim]
-            process.tidy("kill_worker")
+            process.run_maintenance("kill_worker")
             image = process.disk.kill()
             image.files[segment_name(self._cut[0])].shorten(self._cut[1])
             self.world.kill(self.victim)
@@ -121,7 +121,7 @@ class Run:
         assert self.call("cp", "incr", b"counter", id=b"once") == 1
         self.expected["cp"] |= {b"kept": b"2", b"counter": b"1"}
         self.sleep(4)
-        self.world.processes[self.victim].tidy("flush")
+        self.world.processes[self.victim].run_maintenance("flush")
         self.sleep(1)
         self.world.stop(self.victim)
         self.sleep(3)
@@ -140,7 +140,7 @@ class Run:
             self.world.kill(name)
 
     def _is_steady(self):
-        return not self.world.open_orders and self.world.is_agreed() and not self.world.is_moving()
+        return not self.world.pending_admin_commands and self.world.is_agreed() and not self.world.is_rebalancing()
 
     def victim_leads(self):
         """Request a leader transfer to the victim, and report whether the victim is the leader."""

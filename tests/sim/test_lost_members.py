@@ -254,7 +254,7 @@ def test_one_node_grows_to_three_under_a_read_only_load() -> None:
     for name in ("n2", "n3"):
         world.join(name)
         world.timeline.run(5)
-    assert not world.is_moving()
+    assert not world.is_rebalancing()
     assert all(process.node.is_ready() for process in world.processes.values())
 
 

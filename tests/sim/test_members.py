@@ -62,8 +62,8 @@ def refusal(reply: Mapping[str, object]) -> tuple[str, str]:
 
 
 def end_moves(world: World) -> None:
-    world.timeline.run(120, until=lambda: not world.is_moving() and not world.leaving())
-    assert not world.is_moving()
+    world.timeline.run(120, until=lambda: not world.is_rebalancing() and not world.leaving())
+    assert not world.is_rebalancing()
     assert not world.leaving()
 
 
@@ -151,7 +151,7 @@ def test_replicas_that_move_back_to_a_node_that_was_down_are_complete() -> None:
     write(world, "n1", b"1")
     assert ask(world, "n1", "admin.weigh", name="n4", weight=0.2)["ok"]
     world.timeline.run(60, until=lambda: bool(world.topology.state.moves))
-    world.timeline.run(60, until=lambda: not world.is_moving())
+    world.timeline.run(60, until=lambda: not world.is_rebalancing())
     # The replicas that n4 has transferred are still on its disk.
     world.kill("n4")
     write(world, "n2", b"2")

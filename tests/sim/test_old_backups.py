@@ -49,4 +49,4 @@ def test_backup_of_another_cluster_with_the_same_name_is_rejected():
     world.start("n1")
     world.timeline.run(10)
     assert not any(link.is_up for link in world.processes["n1"].peers.values())
-    assert any("another cluster" in event for _, _, event, _ in world.trace.story)
+    assert any("another cluster" in event for _, _, event, _ in world.trace.events)

@@ -50,7 +50,7 @@ def move_seconds(mode, *, is_busy=False, share=1.0):
     owners = world.owners("default", b"any")
     world.change_members("admin.leave", {"name": owners[0]})
     world.timeline.run(5, until=world.is_moving)
-    return seconds_until(world, lambda: not world.is_moving(), owners * is_busy)
+    return seconds_until(world, lambda: not world.is_rebalancing(), owners * is_busy)
 
 
 def rebuild_seconds(mode, *, is_busy=False, share=1.0):

@@ -46,7 +46,7 @@ def join_under_writes(mode: str, nodes: int) -> None:
         target = world.processes.get(added)
         if target and target.is_up and any(target.index in owners for owners in target.node.topology.owners):
             break
-    world.timeline.run(5, until=lambda: not world.is_moving())
+    world.timeline.run(5, until=lambda: not world.is_rebalancing())
     found = world.client(added).get_many(values)
     assert [key for key, got in zip(values, found, strict=True) if values[key] not in getattr(got, "values", [])] == []
 
@@ -82,6 +82,6 @@ def test_cp_target_requests_data_again_that_its_full_disk_rejected(
     world.timeline.run(5)
     assert world.processes["n4"].is_read_only
     world.processes["n4"].disk.capacity_bytes = None
-    world.timeline.run(30, until=lambda: not world.is_moving())
-    assert not world.is_moving()
+    world.timeline.run(30, until=lambda: not world.is_rebalancing())
+    assert not world.is_rebalancing()
     assert digests_converged(world.digests("default")).ok

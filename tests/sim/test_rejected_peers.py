@@ -38,7 +38,7 @@ def test_a_single_node_serves_clients_after_a_node_that_never_connected_is_force
     world.settle()
     write(world, {b"key": b"value"})
     world.join("n2", partial(world.kill, "n2"))
-    wait_for(world, lambda: not world.open_orders)
+    wait_for(world, lambda: not world.pending_admin_commands)
 
     def restart():
         world.processes["n1"].kill()

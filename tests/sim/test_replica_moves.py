@@ -30,10 +30,10 @@ def with_keys(seed: int) -> World:
 def test_partition_can_move_back_while_its_old_replica_is_being_removed(seed: int) -> None:
     world = with_keys(seed)
     world.join("n4")
-    world.timeline.run(60, until=lambda: len(world.members()) == 4 and not world.is_moving())
+    world.timeline.run(60, until=lambda: len(world.members()) == 4 and not world.is_rebalancing())
     world.change_members("admin.leave", {"name": "n2"})
-    world.timeline.run(60, until=lambda: len(world.members()) == 3 and not world.is_moving())
-    assert not world.is_moving()
+    world.timeline.run(60, until=lambda: len(world.members()) == 3 and not world.is_rebalancing())
+    assert not world.is_rebalancing()
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -41,9 +41,9 @@ def test_each_record_of_a_partition_that_moves_is_sent_once(seed: int) -> None:
     world = with_keys(seed)
     sent = {name: process.metrics.merkle_keys_repaired_total for name, process in world.processes.items()}
     world.join("n4")
-    world.timeline.run(60, until=lambda: len(world.members()) == 4 and not world.is_moving())
+    world.timeline.run(60, until=lambda: len(world.members()) == 4 and not world.is_rebalancing())
     world.timeline.run(10)
-    assert not world.is_moving()
+    assert not world.is_rebalancing()
     for name, process in world.processes.items():
         sent[name] = process.metrics.merkle_keys_repaired_total - sent.get(name, 0)
     assert sent.pop("n4") == 0

@@ -36,7 +36,7 @@ def test_a_replica_moves_under_writes():
     world = cluster("cp", repair_cpu_share=SLOW)
     (leader, _, source), _ = roles(world)
     leave(world, source)
-    assert write_until(world, leader, lambda: not world.is_moving())
+    assert write_until(world, leader, lambda: not world.is_rebalancing())
     assert_replicas_have(world, VALUES)
 
 

@@ -49,8 +49,8 @@ def test_a_member_with_a_full_disk_can_be_decommissioned(is_first_change):
     disk = world.processes["n1"].disk
     disk.capacity_bytes = sum(len(file.data) for file in disk.files.values())
     order(world, "n2", "leave", name="n1")
-    world.timeline.run(60, until=lambda: not world.is_moving())
-    assert not world.is_moving()
+    world.timeline.run(60, until=lambda: not world.is_rebalancing())
+    assert not world.is_rebalancing()
     assert missing(world, "n2", b"2") == []
     disk.capacity_bytes = None
     end_moves(world)

@@ -150,9 +150,9 @@ def test_cp_touch_survives_snapshots_rebalancing_restarts_and_expiry_scans(monke
     world.timeline.run(10)
     world.join("n4")
     world.timeline.run(3)
-    world.timeline.run(60, until=lambda: not world.is_moving())
+    world.timeline.run(60, until=lambda: not world.is_rebalancing())
     assert parts
-    assert not world.is_moving()
+    assert not world.is_rebalancing()
     world.timeline.run(2)
     for node in world.names:
         found = world.client(node, keyspace="bank").get_many(list(revisions), stale=True)

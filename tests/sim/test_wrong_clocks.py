@@ -59,7 +59,7 @@ def stats(world, name):
 
 def events(world, monkeypatch):
     logged = []
-    monkeypatch.setattr(world.trace, "tell", lambda now, name, event, fields=None: logged.append((name, event)))
+    monkeypatch.setattr(world.trace, "log_event", lambda now, name, event, fields=None: logged.append((name, event)))
     return logged
 
 

@@ -63,7 +63,7 @@ class WrongClocks:
 
     def _is_minority(self) -> bool:
         world = self._world
-        return 2 * len(self._shifted) < len(world.members()) - len(world.leaving()) - world.open_orders
+        return 2 * len(self._shifted) < len(world.members()) - len(world.leaving()) - world.pending_admin_commands
 
     def _poll(self) -> None:
         timeline = self._world.timeline

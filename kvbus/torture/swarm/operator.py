@@ -241,7 +241,7 @@ class Operator:
 
         def is_repaired() -> bool:
             nonlocal begun
-            if self._removals[name] or world.is_moving():
+            if self._removals[name] or world.is_rebalancing():
                 begun = losses.weak_writes_after = world.timeline.now
                 if is_second_loss:
                     losses.ap_writes_after = begun
@@ -306,7 +306,7 @@ class Operator:
     def _is_rebuilt(self, name: str, node: NodeIndex) -> bool:
         world = self._world
         if not world.topology.living >> node & 1:
-            return not world.is_moving()
+            return not world.is_rebalancing()
         process = world.processes[name]
         return name not in self._joining and process.is_up and process.node.is_ready()
 
@@ -326,7 +326,7 @@ class Operator:
             if 0 <= offset < len(data):
                 data[offset : offset + 4] = bytes(byte ^ 0x55 for byte in data[offset : offset + 4])
             offset -= len(data)
-        self._world.tell(name, "table corrupted")
+        self._world.log_event(name, "table corrupted")
         self.injector.corrupted[name] = None
 
         def is_repaired() -> bool:
@@ -338,7 +338,7 @@ class Operator:
             # tables too.
             if self._world.processes[name] is process:
                 self.injector.corrupted.pop(name, None)
-            return not self._world.is_moving()
+            return not self._world.is_rebalancing()
 
         self.losses.add(name, is_repaired)
         return True
@@ -367,7 +367,7 @@ class Operator:
             # Ignore the newest segment if it is preallocated and still empty, and ignore the zeros that pad a segment.
             for path in sorted(path for path in files if path.startswith("log-0") and any(files[path].data))[-1:]:
                 files[path].shorten(max(_LOG_HEADER_BYTES, len(files[path].data.rstrip(b"\0")) - size_bytes))
-            world.tell(name, "log truncated")
+            world.log_event(name, "log truncated")
             losses.add(name, partial(self._has_recovered_tail, name, world.timeline.now))
             losses.ap_deletes_after = world.timeline.now
             self._truncated[name] = None

@@ -303,8 +303,8 @@ class SwarmScenario:
         processes = {name: world.processes.get(name) for name in members}
         if down := [name for name, process in processes.items() if process is None or not process.is_up]:
             return f"{', '.join(down)} did not start"
-        if world.open_orders:
-            return f"{world.open_orders} admin commands were neither applied nor refused"
+        if world.pending_admin_commands:
+            return f"{world.pending_admin_commands} admin commands were neither applied nor refused"
         if moves := pending_moves(topology.state):
             return f"rebalancing did not finish: {len(moves)} replicas have not moved"
         if leaving := world.leaving():

@@ -52,7 +52,7 @@ def test_leave_cancel(world):
     kvbus("leave", "n4", "--cancel", "--preview")
     assert world.leaving() == ["n4"]
     assert kvbus("leave", "n4", "--cancel") == "n4 stays a member"
-    assert (world.leaving(), world.is_moving()) == ([], False)
+    assert (world.leaving(), world.is_rebalancing()) == ([], False)
 
 
 def test_replicas_previews_warns_and_waits(world):
