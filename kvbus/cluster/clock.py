@@ -122,7 +122,7 @@ class ClusterClock:
         return wall_ms - self.offset_ms
 
     def exchange(self, tick: Tick, out: Effects) -> int:
-        """Take the clock frames out of ``tick``, correct the time and send the queries that are due.
+        """Handle the clock frames in ``tick``, correct the time and send the queries that are due.
 
         Call :meth:`read` first. Return the number of malformed frames.
         """
@@ -140,9 +140,9 @@ class ClusterClock:
         """Record the replies in ``tick``. Return its queries and the number of malformed frames."""
         queries: list[tuple[NodeIndex, float]] = []
         malformed = 0
-        if frames := [(peer, frame) for peer, frame in tick.frames if frame[:1] in CLOCK_KINDS]:
-            tick.frames = [(peer, frame) for peer, frame in tick.frames if frame[:1] not in CLOCK_KINDS]
-        for peer, frame in frames:
+        for peer, frame in tick.frames:
+            if frame[:1] not in CLOCK_KINDS:
+                continue
             if len(frame) != (_QUERY if frame[:1] == CLOCK_QUERY else _REPLY).size:
                 malformed += 1
             elif frame[:1] == CLOCK_QUERY:

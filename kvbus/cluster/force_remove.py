@@ -18,7 +18,7 @@ from kvbus.core.topology import Topology
 from kvbus.core.topology.document import Document
 from kvbus.core.types import NodeIndex
 from kvbus.errors import BadRequest, ClientError, NoQuorum
-from kvbus.ports.mode import Mode, ReplicaState
+from kvbus.ports.mode import DataState, Mode, ReplicaState, data_state_of
 
 QUERY, REPORT = 0x36, 0x37
 """The frame kinds of a request for a report, and of the report."""
@@ -59,7 +59,7 @@ def decode_report(frame: bytes) -> tuple[int, Report]:
 
 def own_report(epoch: int, modes: Mapping[str, Mode]) -> Report:
     """Return this node's report."""
-    is_rebuilding = any(mode.status().get("filling") for mode in modes.values())
+    is_rebuilding = any(data_state_of(mode) is DataState.REBUILDING for mode in modes.values())
     # At most one mode has Raft groups. A mode that does not inherit from the ``Mode`` protocol may lack the method.
     states = [mode.replica_states() for mode in modes.values() if hasattr(mode, "replica_states")]
     return Report(epoch, is_rebuilding, {group: state for each in states for group, state in each.items()})

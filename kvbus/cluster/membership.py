@@ -103,12 +103,11 @@ class Membership:
         self.is_closed = False
 
     def step(self, tick: Tick, out: Effects) -> None:
-        """Consume the tick's topology frames, and set ``tick.topology_changed`` if a newer topology was adopted."""
+        """Handle the tick's topology frames and timers. A newer document updates the node's topology in place."""
         send = partial(self._send, out)
         for peer, frame in tick.frames:
             if frame[:1] in KINDS:
                 self._handle_frame(peer, frame, tick.now, out)
-        tick.frames = [each for each in tick.frames if each[1][:1] not in KINDS]
         if tick.offer:
             self._learn_offer(tick.offer, out)
         for peer, is_up in tick.links:
@@ -128,7 +127,7 @@ class Membership:
         self.due = self._paxos.poll(tick.now, send)
         removals: list[ForceRemoval | SelfRemoval] = [*self._removals.values(), *self._self_removals.values()]
         self.due = min([self.due, *(removal.poll_at for removal in removals)])
-        self._adopt_newest(tick, out)
+        self._adopt_newest(out)
         if self.due < inf:
             out.wake(self.due)
         self._completed = [each for each in self._completed if not self._answer_change(*each, out)]
@@ -339,22 +338,22 @@ class Membership:
         if offered[: len(known)] == known and document.entries[self._me].voter == kept.voter:
             self._paxos.learn(document)
 
-    def _adopt_newest(self, tick: Tick, out: Effects) -> None:
+    def _adopt_newest(self, out: Effects) -> None:
         """Apply the newest document that is on disk, and announce the newest decided document.
 
         The announcement is sent before any frame that depends on that document.
         """
         if self._paxos.saved.epoch > self._topology.epoch:
-            self._adopt(self._paxos.saved, tick, out)
+            self._adopt(self._paxos.saved, out)
         if self._paxos.kept.document.epoch > self._announced:
             self._announced = self._paxos.kept.document.epoch
             self._announce_to_outdated(out)
 
-    def _adopt(self, document: Document, tick: Tick, out: Effects) -> None:
+    def _adopt(self, document: Document, out: Effects) -> None:
         self._topology.renew(self._change_requests.with_served_modes(document))
         self._links.grow(len(document.entries))
         self.is_closed = self.is_closed and document.entries[self._me].is_leaving
-        tick.topology_changed = out.topology_changed = True
+        out.topology_changed = True
         out.trace("topology", epoch=document.epoch, moves=len(document.moves))
         if document.entries[self._me].is_gone:
             self._links.left(is_confirmed=False)

@@ -55,18 +55,11 @@ class Readiness:
         self.is_address_confirmed = False
 
     def record_handshakes(self, tick: Tick) -> None:
-        """Record the handshakes in ``tick``, the input of one step of the node.
-
-        ``tick.is_rebuilding`` means that a peer has asked this node to rebuild its data. Peers repeat that request on
-        every new link. This method clears the flag if a rebuild is already in progress, because a repeated request
-        would make the modes discard their progress.
-        """
+        """Record the handshakes in ``tick``, the input of one step of the node."""
         for peer, is_up in tick.links:
             self._accepted_by |= is_up << peer
         self._epochs.update(tick.peer_epochs)
         self._reached_by |= mask_of(tick.reached_by)
-        if tick.is_rebuilding:
-            tick.is_rebuilding, self.is_rebuilding = not self.is_rebuilding, True
 
     def confirm_address(self, now: float) -> None:
         """Set ``is_address_confirmed`` if the peers have reached this node; call it after the node has started."""

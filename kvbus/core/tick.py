@@ -26,6 +26,9 @@ def _alias(name: str) -> property:
 class Tick:
     """The input that has arrived since the previous step.
 
+    The runtime or the simulator fills in a tick, which is read-only from then on. The node sets ``fell_silent``,
+    ``is_stopping``, ``topology_changed``, ``repairs`` and the cluster time on a copy, which it passes to the modes.
+
     Attributes:
         now: The monotonic time in seconds.
         wall_ms: The wall-clock time in milliseconds since the Unix epoch.
@@ -42,7 +45,7 @@ class Tick:
             ``node_requests`` arrive later.
         persisted: The engine's durable LSN, or None if no commit has finished.
         append_failed: True if a commit failed. No batch after ``persisted`` will become durable.
-        fell_silent: True if a peer may have stopped responding since the previous tick. The node sets this field.
+        fell_silent: True if a peer may have stopped responding since the previous tick.
         is_rebuilding: True if a peer has reported that this node's data directory was replaced. The node must then
             rebuild its data from the other replicas.
         is_stopping: True if the node will stop as soon as no work is pending.
@@ -97,6 +100,22 @@ class Tick:
         self.append_failed = self.fell_silent = self.is_rebuilding = self.is_stopping = self.topology_changed = (
             self.has_left
         ) = False
+
+    def replace(self, **changes: object) -> Tick:
+        """Return a shallow copy in which the given attributes have new values."""
+        copy = Tick.__new__(Tick)
+        copy.now, copy.wall_ms, copy.jobs = self.now, self.wall_ms, self.jobs
+        copy.links, copy.peer_epochs, copy.reached_by = self.links, self.peer_epochs, self.reached_by
+        copy.fences, copy.offer, copy.has_left = self.fences, self.offer, self.has_left
+        copy.frames, copy.gossip, copy.repairs = self.frames, self.gossip, self.repairs
+        copy.requests, copy.scans, copy.node_requests = self.requests, self.scans, self.node_requests
+        copy.disconnected, copy.persisted = self.disconnected, self.persisted
+        copy.append_failed, copy.fell_silent = self.append_failed, self.fell_silent
+        copy.is_rebuilding, copy.is_stopping = self.is_rebuilding, self.is_stopping
+        copy.topology_changed = self.topology_changed
+        for name, value in changes.items():
+            setattr(copy, name, value)
+        return copy
 
     def __bool__(self) -> bool:
         return bool(

@@ -25,9 +25,10 @@ from kvbus.core.topology import Topology
 from kvbus.core.topology.features import FEATURES, mode_features
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError
+from kvbus.node.admin import NodeInfo
 from kvbus.node.identity import NodeIdentity
 from kvbus.node.jobs import Job
-from kvbus.node.machine import ClusterProtocols, Identity, ModeTable, Node
+from kvbus.node.machine import ClusterProtocols, ModeTable, Node
 from kvbus.node.served_modes import ServedModes
 from kvbus.node.watch.handler import Watches
 from kvbus.node.watch.relay import RELAY_KINDS, WatchRelay
@@ -293,7 +294,7 @@ def assemble(
     )  # fmt: skip
     gate = FeatureGate(topology, links, handshake.features)
     clock = _clock(context, handshake, served)
-    held = HeldOperations(config.limits.pending_ops)
+    held_operations = HeldOperations(config.limits.pending_ops)
     rng = Random(f"topology {config.name} {identity.node_id} {identity.incarnation}")
     membership = Membership(
         context,
@@ -304,7 +305,7 @@ def assemble(
         has_joined=bool(config.join),
     )
     node = Node(
-        identity=Identity(
+        info=NodeInfo(
             me=me,
             name=config.name,
             cluster=config.cluster,
@@ -324,14 +325,14 @@ def assemble(
         protocols=ClusterProtocols(
             gossip=_gossip(config, me, identity), membership=membership, readiness=readiness, gate=gate, clock=clock
         ),
-        held=held,
+        held_operations=held_operations,
         watches=_watches(context, served),
         relay=_relay(context, gate, served),
         serves_digests=config.faults_enabled,
     )
     return Assembly(
         node=node,
-        intake=Intake(served.served, config.limits, held),
+        intake=Intake(served.served, config.limits, held_operations),
         handshake=handshake,
         jobs=(
             Job(name=FLUSH_JOB, every_seconds=_FLUSH_SECONDS, run=engine.flush_due),

@@ -1,8 +1,8 @@
 """The interface between a node and a consistency mode, such as AP or CP.
 
 A mode is a pure state machine. On each step, the node passes the mode a :class:`~kvbus.core.tick.Tick`, which holds the
-time and the requests and peer frames for that mode. The mode responds through :class:`~kvbus.core.tick.Effects`. A mode
-must not acknowledge anything before the engine has reported it as persisted.
+time and the requests and peer frames for that mode. The mode responds through :class:`~kvbus.core.tick.Effects`, and
+does not modify the tick. A mode must not acknowledge anything before the engine has reported it as persisted.
 
 While a client's operation on a key is in flight, the mode receives no other operation from that client on that key.
 There are two exceptions. Gets may overlap with other gets. Several writes may arrive in one batch (``RequestColumns``),
@@ -139,12 +139,16 @@ class DataState(Enum):
     Attributes:
         CURRENT: The replicas can stand in for those of another node.
         CATCHING_UP: The replicas are intact, but may lack the writes that they missed before the node started.
-        INCOMPLETE: Replicas have lost data or votes. A rebuild of the data directory does not end in this state.
+        INCOMPLETE: Raft replicas have lost data or votes. ``Mode.replica_states`` has the details for each group.
+        REBUILDING: The mode is copying all its replicas from the other owners, and any key may be missing.
+
+    A rebuild of the data directory does not end while a mode reports ``INCOMPLETE`` or ``REBUILDING``.
     """
 
     CURRENT = auto()
     CATCHING_UP = auto()
     INCOMPLETE = auto()
+    REBUILDING = auto()
 
 
 class Mode(Protocol):
@@ -262,11 +266,13 @@ class Mode(Protocol):
     def data_state(self) -> DataState:
         """Return the state of this node's replicas.
 
-        The default is ``INCOMPLETE`` while :meth:`status` reports ``filling`` or ``learners``, and otherwise
-        ``CURRENT``.
+        The default supports modes that predate this method. It is ``REBUILDING`` while :meth:`status` reports
+        ``filling``, ``INCOMPLETE`` while it reports ``learners``, and otherwise ``CURRENT``.
         """
         status = self.status()
-        return DataState.INCOMPLETE if status.get("filling") or status.get("learners") else DataState.CURRENT
+        if status.get("filling"):
+            return DataState.REBUILDING
+        return DataState.INCOMPLETE if status.get("learners") else DataState.CURRENT
 
     def status(self) -> dict[str, int]:
         """Return counters and gauges by name, for ``stats`` and metrics.
@@ -275,6 +281,11 @@ class Mode(Protocol):
         ``learners`` counts the Raft groups in which this node has lost its voting record or its data.
         """
         return {"pending_operations": self.pending()}
+
+
+def data_state_of(mode: Mode) -> DataState:
+    """Return ``mode.data_state()``, or its default if the mode does not inherit from :class:`Mode` and lacks it."""
+    return getattr(type(mode), "data_state", Mode.data_state)(mode)
 
 
 class ModePlugin(Protocol):

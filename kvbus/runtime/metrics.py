@@ -137,7 +137,7 @@ class NodeCollector(Collector):
         )
         if (mode := node.modes.get("cp")) is not None:
             yield from _raft(mode.status())
-            yield _group_leader_metric(node.topology, node.identity.me, mode.leaders())
+            yield _group_leader_metric(node.topology, node.info.me, mode.leaders())
         yield CounterMetricFamily(
             "kvbus_peer_protocol_errors",
             "Peer frames that violated the protocol.",
@@ -173,7 +173,7 @@ class NodeCollector(Collector):
             "Always 1. The labels hold the software version, the node name and the cluster name.",
             labels=["version", "node", "cluster"],
         )
-        info.add_metric([node.identity.version, node.identity.name, node.identity.cluster], 1)
+        info.add_metric([node.info.version, node.info.name, node.info.cluster], 1)
         yield info
         for name, value in self._runtime_stats().items():
             family = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily

@@ -202,7 +202,7 @@ class Server:
             NetworkSettings(listen=listen, keys=keys, faults_enabled=config.faults_enabled),
             ClientSide(intake=assembly.intake, request_bytes=limits.request_bytes, reply_bytes=limits.reply_bytes),
             PeerSide(
-                me=assembly.node.identity.me,
+                me=assembly.node.info.me,
                 topology=directory.topology,
                 handshake=handshake,
                 remember_peers=lambda: directory.remember_peers(handshake),

@@ -91,12 +91,11 @@ class WatchRelay:
         self._forwarded[request_id] = _Forwarded(request.call, peer, now + _EXPIRY_SECONDS)
         self.is_active = True
 
-    def receive(self, tick: Tick, out: Effects) -> None:
-        """Remove the relay's frames from ``tick``. Add their requests to ``tick`` and their replies to ``out``."""
+    def receive(self, tick: Tick, out: Effects) -> Tick:
+        """Handle the relay's frames. Add their replies to ``out``, and return ``tick`` plus their requests."""
         relayed = [(peer, frame) for peer, frame in tick.frames if frame[:1] in RELAY_KINDS]
         if not relayed:
-            return
-        tick.frames = [(peer, frame) for peer, frame in tick.frames if frame[:1] not in RELAY_KINDS]
+            return tick
         for peer, frame in relayed:
             try:
                 fields = decode_map(frame[1:])
@@ -114,8 +113,9 @@ class WatchRelay:
                 self._context.metrics.peer_protocol_errors_total += 1
         parsed = Tick(tick.now, tick.wall_ms)
         out.replies += self._intake.drain_into(parsed)
-        tick.requests += parsed.requests
-        tick.node_requests += parsed.node_requests
+        return tick.replace(
+            requests=tick.requests + parsed.requests, node_requests=tick.node_requests + parsed.node_requests
+        )
 
     def finish_step(self, tick: Tick, out: Effects) -> None:
         """Turn the replies to relayed requests into peer frames, and fail the requests whose reply cannot arrive."""

@@ -15,7 +15,8 @@ from kvbus.core.request import Call, ClientOrigin, NodeRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex
-from kvbus.node.machine import ClusterProtocols, Identity, ModeTable, Node
+from kvbus.node.admin import NodeInfo
+from kvbus.node.machine import ClusterProtocols, ModeTable, Node
 from kvbus.plugins import engine_plugin
 from kvbus.ports.engine import Engine, EngineSettings
 from kvbus.ports.mode import Limits, ModeContext
@@ -37,7 +38,7 @@ def node(engine: Engine) -> Node:
         metrics=Metrics(), incarnation=1, hold_floor=None,
     )  # fmt: skip
     return Node(
-        identity=Identity(me=NodeIndex(0), name="n1", cluster="c", version="1"),
+        info=NodeInfo(me=NodeIndex(0), name="n1", cluster="c", version="1"),
         context=context,
         mode_table=ModeTable(modes={}, frame_modes={}, operations={}),
         protocols=ClusterProtocols(

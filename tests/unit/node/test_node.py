@@ -16,10 +16,11 @@ from kvbus.core.request import DEFAULT_OPTIONS, Call, ClientOrigin, NodeRequest,
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex
-from kvbus.node.machine import ClusterProtocols, Identity, ModeTable, Node
+from kvbus.node.admin import NodeInfo
+from kvbus.node.machine import ClusterProtocols, ModeTable, Node
 from kvbus.plugins import capabilities_of, engine_plugin
 from kvbus.ports.engine import EngineSettings
-from kvbus.ports.mode import Limits, Mode, ModeContext
+from kvbus.ports.mode import DataState, Limits, Mode, ModeContext, data_state_of
 from kvbus.sim.disk import MemoryDisk
 from kvbus.wire.gossip_frames import DigestCodec
 from kvbus_modes.ap import MODE
@@ -42,7 +43,7 @@ def node(*plugin_names: str) -> Node:
     )  # fmt: skip
     modes: dict[str, Mode] = {plugin.name: plugin.create(context) for plugin in plugins}
     return Node(
-        identity=Identity(me=NodeIndex(0), name="n1", cluster="c", version="1.2"),
+        info=NodeInfo(me=NodeIndex(0), name="n1", cluster="c", version="1.2"),
         context=context,
         mode_table=ModeTable(
             modes=modes,
@@ -130,7 +131,7 @@ def test_stats_are_integers_from_engine_modes_and_node() -> None:
 
 def test_requests_go_to_the_mode_of_their_keyspace() -> None:
     machine = node("ap", "primary")
-    machine.starting = False
+    machine.links.set(NodeIndex(1), True)
     tick = Tick(1.0, 1000)
     tick.requests = [columns(machine, "ap", "put"), columns(machine, "primary", "put")]
     out = Effects()
@@ -194,3 +195,26 @@ def test_every_mode_is_notified_of_a_silent_peer(monkeypatch: pytest.MonkeyPatch
     for now in (1.4, 1.6, 1.7):
         machine.step(Tick(now, 0), Effects())
     assert results == [False, False, True, True, False, False]
+
+
+def test_copy_of_a_tick_has_every_attribute() -> None:
+    tick = Tick(1.0, 1000)
+    for name in Tick.__slots__:
+        setattr(tick, name, name)
+    copy = tick.replace(wall_ms=7)
+    assert {name: getattr(copy, name) for name in Tick.__slots__} == {name: name for name in Tick.__slots__} | {
+        "wall_ms": 7
+    }
+    assert tick.wall_ms == "wall_ms"
+
+
+@pytest.mark.parametrize(
+    ("status", "state"),
+    [({}, DataState.CURRENT), ({"filling": 1}, DataState.REBUILDING), ({"learners": 2}, DataState.INCOMPLETE)],
+)
+def test_mode_that_predates_data_state_reports_it_through_its_status(status: dict[str, int], state: DataState) -> None:
+    machine = node("primary")
+    mode: Any = machine.modes["primary"]
+    mode.status = lambda: status
+    assert data_state_of(mode) is state
+    assert machine.lacks_data() == bool(status)

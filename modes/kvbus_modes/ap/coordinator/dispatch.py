@@ -250,11 +250,11 @@ class Coordinator:
         except ClientError as error:
             self.answers.fail(columns, error, 0.0, out)
 
-    def serve_forward(self, peer: NodeIndex, head: Head, frame: bytes, tick: Tick, out: Effects) -> None:
-        """Coordinate a request that ``peer`` forwarded.
-
-        The request is added to the current tick's requests and runs after the reads.
-        """
+    def serve_forward(
+        self, peer: NodeIndex, head: Head, frame: bytes, tick: Tick, out: Effects
+    ) -> list[RequestColumns]:
+        """Parse a request that ``peer`` forwarded, and return the operations that this node should coordinate."""
+        requests: list[RequestColumns] = []
         forwarded = Tick(tick.now, tick.wall_ms)
         self._intake.add(PeerOrigin(peer, head.batch), frame[HEAD_BYTES:])
         for call in self._intake.drain_into(forwarded):
@@ -263,9 +263,10 @@ class Coordinator:
             # The request identifies its keyspace by name, but that keyspace may have been dropped and its name reused.
             # The keyspace number in the header detects this. Older releases send 0 as the number.
             if head.space in (0, self._keyspaces[columns.keyspace].space):
-                tick.requests = [*tick.requests, columns]
+                requests.append(columns)
             elif (admitted := self._admit(columns, tick.now, out)) is not None:
                 self.answers.fail(admitted, keyspace_dropped(columns.keyspace), 0.0, out)
+        return requests
 
 
 def _forwarded(keyspace: Keyspace) -> ServedKeyspace:

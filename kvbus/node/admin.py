@@ -1,0 +1,298 @@
+"""The handlers of the requests that the node serves itself. Source: PROTOCOL.md, "Operations".
+
+These are ``hello``, ``ping``, ``topology``, ``stats``, ``watch`` and the ``admin.*`` operations. Requests for keys go
+to the modes instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Protocol
+
+from kvbus.cluster.change_requests import MEMBER_OPERATIONS
+from kvbus.cluster.clock import ClusterClock
+from kvbus.cluster.gossip import Gossip
+from kvbus.cluster.membership import Membership
+from kvbus.core.capabilities import Capabilities
+from kvbus.core.faults import link_rules
+from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
+from kvbus.core.links import Links
+from kvbus.core.operations import WATCH
+from kvbus.core.quorum import mask_of
+from kvbus.core.request import NodeRequest, ScanRequest
+from kvbus.core.tick import REPAIR_NOW, Effects, Tick
+from kvbus.core.topology import Topology
+from kvbus.core.topology.features import gated_values
+from kvbus.core.types import NodeIndex, NodeMask
+from kvbus.errors import (
+    BadRequest,
+    ClientError,
+    Corrupt,
+    CorruptionError,
+    ShuttingDown,
+    StaleEpoch,
+    UnknownKeyspace,
+    Unsupported,
+)
+from kvbus.node.admission import Admission
+from kvbus.node.backup.handler import BACKUP_OPERATIONS, Exports
+from kvbus.node.digests import replica_digests
+from kvbus.node.watch.handler import Watches
+from kvbus.node.watch.relay import WatchRelay
+from kvbus.ports.engine import Engine
+from kvbus.ports.mode import Limits, Mode
+
+PROTOCOL_VERSION = 1
+
+Reply = dict[str, object]
+"""The fields of a successful reply."""
+Handler = Callable[[NodeRequest, Tick, Effects], Reply | None]
+"""A function that returns the reply, or None if another component will reply. It may raise ``ClientError``."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class NodeInfo:
+    """The facts about itself that a node reports to clients.
+
+    Attributes:
+        me: The node's index in the topology's list of members.
+        version: The version of kvbus.
+        node_ids: A function that returns the id of each known member's data directory, by the member's name.
+        client_domain: The DNS domain that is appended to the members' short host names, or empty.
+    """
+
+    me: NodeIndex
+    name: str
+    cluster: str
+    version: str
+    node_ids: Callable[[], Mapping[str, str]] = dict
+    client_domain: str = ""
+
+
+class NodeView(Protocol):
+    """The state of :class:`kvbus.node.machine.Node` that the handlers read."""
+
+    info: NodeInfo
+    topology: Topology
+    keyspaces: Mapping[str, Keyspace]
+    modes: Mapping[str, Mode]
+    capabilities: Mapping[str, Capabilities]
+    links: Links
+    gossip: Gossip
+    clock: ClusterClock | None
+    engine: Engine
+    limits: Limits
+
+    def stats(self) -> dict[str, int]:
+        """Return counters and gauges by name."""
+        ...
+
+    def lacks_data(self) -> bool:
+        """Return whether the node has yet to receive data that it should have."""
+        ...
+
+
+class AdminRequests:
+    """Dispatches each of ``Tick.node_requests`` to the handler of its operation.
+
+    Args:
+        serves_digests: Whether clients may use ``admin.digests``, which reads all local replicas.
+    """
+
+    def __init__(
+        self,
+        node: NodeView,
+        *,
+        admission: Admission,
+        backups: Exports,
+        membership: Membership | None,
+        watches: Watches | None,
+        relay: WatchRelay | None,
+        serves_digests: bool,
+    ) -> None:
+        self._node = node
+        self._admission = admission
+        self._backups = backups
+        self._membership = membership
+        self._watches = watches
+        self._relay = relay
+        self._serves_digests = serves_digests
+        self._handlers: dict[str, Handler] = {
+            "hello": self._hello,
+            "topology": self._topology,
+            "stats": self._stats,
+            WATCH: self._watch,
+            "admin.flush": self._flush,
+            "admin.compact": self._compact,
+            "admin.repair": self._repair,
+            "admin.digests": self._digests,
+            **dict.fromkeys(MEMBER_OPERATIONS, self._change_topology),
+            **dict.fromkeys(sorted(BACKUP_OPERATIONS), self._backup),
+            **dict.fromkeys(link_rules.OPERATIONS, _inject_fault),
+        }
+        # The work for the modes that the handlers have produced in the current call of ``handle``.
+        self._scans: list[ScanRequest] = []
+        self._jobs: list[str] = []
+        self._repairs: list[int] = []
+
+    def handle(self, tick: Tick, out: Effects) -> Tick:
+        """Serve the tick's node requests. Return ``tick`` plus the scans and repairs that they need from the modes."""
+        for request in tick.node_requests:
+            call = request.call
+            try:
+                reply = self._handlers.get(call.op, _ping)(request, tick, out)
+            except ClientError as error:
+                out.fail(call, error)
+                continue
+            if reply is not None:
+                call.fields = reply
+                out.reply(call)
+        if self._scans or self._jobs or self._repairs:
+            tick = tick.replace(
+                scans=tick.scans + self._scans, jobs=tick.jobs + self._jobs, repairs=tick.repairs + self._repairs
+            )
+            self._scans, self._jobs, self._repairs = [], [], []
+        return tick
+
+    def _hello(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply:
+        if request.fields.get("v") != PROTOCOL_VERSION:
+            raise BadRequest(f"this node speaks protocol version {PROTOCOL_VERSION}; send v: {PROTOCOL_VERSION}")
+        node, info, limits = self._node, self._node.info, self._node.limits
+        replicas = len(node.topology.owners[0])
+        keyspaces = [keyspace.with_copies(replicas) for keyspace in node.keyspaces.values()]
+        return {
+            "v": PROTOCOL_VERSION,
+            "node": info.name,
+            "node_id": info.node_ids().get(info.name),
+            "cluster": info.cluster,
+            "version": info.version,
+            "epoch": node.topology.epoch,
+            "keyspaces": {
+                keyspace.name: {
+                    "mode": keyspace.mode,
+                    "n": replicas,
+                    "r": keyspace.r,
+                    "w": keyspace.w,
+                    "preset": keyspace.preset,
+                    "availability": keyspace.availability,
+                    "conflicts": keyspace.conflicts,
+                    **gated_values(keyspace),
+                    **({"generation": keyspace.generation} if keyspace.generation else {}),
+                }
+                for keyspace in keyspaces
+            },
+            "modes": {mode: node.capabilities[mode].as_map() for mode in node.modes},
+            "limits": {
+                "key_bytes": limits.key_bytes,
+                "value_bytes": limits.value_bytes,
+                "batch_keys": limits.batch_keys,
+                "request_bytes": limits.request_bytes,
+                "reply_bytes": limits.reply_bytes,
+                "scan_keys": limits.scan_keys,
+            },
+        }
+
+    def _topology(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply:
+        node, topology = self._node, self._node.topology
+        reply = topology.document(
+            node.links.states(tick.now), node.gossip.verdicts(topology), node.info.node_ids(), node.info.client_domain
+        )
+        raft_keyspaces = [name for name, ks in node.keyspaces.items() if node.capabilities[ks.mode].uses_raft_groups]
+        if raft_keyspaces and topology.raft_groups < topology.partitions:
+            reply["raft_groups"] = dict.fromkeys(raft_keyspaces, topology.raft_groups)
+        if placements := {name: ks.placement for name, ks in node.keyspaces.items() if ks.placement != "keys"}:
+            reply["placements"] = placements
+        # A mode that does not inherit from the ``Mode`` protocol may lack this method.
+        by_mode = [mode.leaders() for mode in node.modes.values() if hasattr(mode, "leaders")]
+        if leaders := {partition: leader for each in by_mode for partition, leader in each.items()}:
+            reply["leaders"] = [leaders.get(partition) for partition in range(topology.partitions)]
+        return reply
+
+    def _stats(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply:
+        # ``tick.wall_ms`` is the cluster time, which would hide a wrong local clock.
+        local_ms = tick.wall_ms if self._node.clock is None else self._node.clock.wall_ms
+        return {"stats": self._node.stats() | {"wall_clock_s": local_ms // 1000}}
+
+    def _watch(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply | None:
+        if "member" in request.fields:
+            if self._relay is None:
+                raise Unsupported("a mode uses the frame kinds of the watch relay; change that mode's frame_kinds")
+            self._relay.forward(request, tick.now, out)
+        elif self._watches is not None:
+            self._scans += self._watches.handle(request, self._node.lacks_data(), tick.now, out)
+        else:
+            return {}
+        return None
+
+    def _flush(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply:
+        stats_before = engine_stats(self._node.engine)
+        self._node.engine.flush()
+        return {"stats": stats_before}
+
+    def _compact(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply:
+        stats_before = engine_stats(self._node.engine)
+        self._node.engine.compact()
+        return {"stats": stats_before}
+
+    def _repair(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply:
+        node = self._node
+        unreached = self._schedule_repair(request.fields.get("partition")) & ~node.links.responsive(tick.now)
+        return {"stats": node.stats(), "unreached": node.topology.names(unreached)}
+
+    def _schedule_repair(self, partition: object) -> NodeMask:
+        """Schedule anti-entropy for ``partition``, or for all partitions if it is None. Return the nodes involved."""
+        topology = self._node.topology
+        if partition is None:
+            self._jobs.append(REPAIR_NOW)
+            return topology.living
+        if type(partition) is not int or not 0 <= partition < topology.partitions:
+            raise BadRequest(f"partition must be an integer from 0 to {topology.partitions - 1}")
+        self._repairs.append(partition)
+        owners = topology.owners[partition]
+        return mask_of(owners) if self._node.info.me in owners else 0
+
+    def _digests(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply:
+        node, name = self._node, str(request.fields.get("ks", DEFAULT_KEYSPACE))
+        keyspace = node.keyspaces.get(name)
+        if keyspace is None:
+            raise UnknownKeyspace(f"no keyspace {name[:64]!r}; there are: {', '.join(node.keyspaces)}")
+        if not self._serves_digests:
+            raise Unsupported("reading all replicas is only allowed in test clusters; set [faults] enabled = true")
+        capabilities = node.capabilities[keyspace.mode]
+        try:
+            digests = replica_digests(node.engine, node.topology, node.info.me, keyspace, capabilities)
+        except CorruptionError as error:
+            raise Corrupt(str(error)) from error
+        return {"digests": {str(partition): digest for partition, digest in digests.items()}}
+
+    def _change_topology(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply | None:
+        if self._membership is None:
+            return {}
+        self._membership.request_change(request.call, request.fields, tick.now)
+        out.wake(tick.now)
+        return None
+
+    def _backup(self, request: NodeRequest, tick: Tick, out: Effects) -> None:
+        if reason := self._admission.unsupported.get(request.call.op):
+            raise Unsupported(reason)
+        if tick.is_stopping or self._admission.is_draining or self._node.links.rejected_reason:
+            raise ShuttingDown("the node is stopping, or is not an accepted member; try another node")
+        if self._admission.is_starting or tick.topology_changed or tick.is_rebuilding:
+            # The modes have not processed this tick yet, so their view of the replicas is out of date.
+            raise StaleEpoch("the node is starting, or its topology is changing; try again")
+        self._backups.handle(request, tick, out)
+
+
+def _ping(request: NodeRequest, tick: Tick, out: Effects) -> Reply:
+    return {}
+
+
+def _inject_fault(request: NodeRequest, tick: Tick, out: Effects) -> None:
+    """Pass the request on to the transport, which owns the links and sends the reply."""
+    out.fault_requests.append(request)
+
+
+def engine_stats(engine: Engine) -> dict[str, int]:
+    """Return the engine's counters and gauges under the names that they have in ``stats``."""
+    return {f"engine_{name}": value for name, value in engine.stats().items()}
