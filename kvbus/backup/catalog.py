@@ -71,7 +71,7 @@ class Catalog:
                 (spared.setdefault(reason, []) if reason else replaced).append(old.name)
         return Retention(replaced[: max(0, len(replaced) - keep + 1)], spared)
 
-    def doubt(self, keyspaces: Sequence[str], node_ids: Collection[str], now_ms: int) -> str:
+    def ambiguity(self, keyspaces: Sequence[str], node_ids: Collection[str], now_ms: int) -> str:
         """Return why the newest backup may be the wrong one to restore, or an empty string.
 
         Args:

@@ -20,8 +20,8 @@ from typing import NamedTuple
 
 from kvbus.backup.manifest import KeyspaceBackup, Manifest, StoredPage
 from kvbus.backup.marker import MARKER_KEY
-from kvbus.backup.steps import Ask, Get, Parallel, Procedure, Reply, Sleep, Store, single
-from kvbus.backup.survey import Survey, survey
+from kvbus.backup.steps import AdminRequest, Get, Parallel, Procedure, Reply, Sleep, Store, single
+from kvbus.backup.survey import Survey, survey_members
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.backup.page import Page
 from kvbus.errors import ClientError, Corrupt, NoQuorum, UnknownKeyspace, Unsupported
@@ -92,7 +92,7 @@ class Backup:
         self._exported: dict[str, dict[int, _Exported]] = {}
         self._keyspaces: dict[str, Reply] = {}
         self._partitions = 0
-        self._first: Survey | None = None
+        self._first_survey: Survey | None = None
         # The keyspaces that had the marker of an unfinished restore before they were pinned.
         self._restoring: list[str] = []
         self._has_salvaged = self._has_salvaged_groups = False
@@ -103,11 +103,11 @@ class Backup:
         Raises:
             ClientError: The backup cannot give its guarantees. The message names the cause.
         """
-        first = yield from self._survey_until(lambda found: bool(found.replies))
+        first = yield from self._survey_until(lambda survey: bool(survey.replies))
         if not first.replies:
             node, error = next(iter(first.errors.items()), ("", None))
             raise NoQuorum(f"no member can be backed up at its client address; {node}: {error}")
-        self._first, self._partitions = first, first.partitions
+        self._first_survey, self._partitions = first, first.partitions
         yield from self._back_up_missing(first)
         if first.errors and not self._options.keyspaces:
             yield from self._back_up_missing((yield from self._confirming_survey()))
@@ -118,66 +118,66 @@ class Backup:
 
         ``local_ms`` is the local time at which the backup began. It is used only if no member reports its time.
         """
-        assert self._first is not None
+        assert self._first_survey is not None
         return Manifest(
             cluster=cluster,
-            node_ids=self._first.node_ids,
-            replicas=self._first.replicas,
+            node_ids=self._first_survey.node_ids,
+            replicas=self._first_survey.replicas,
             selection=tuple(sorted(dict.fromkeys(self._options.keyspaces))),
-            taken_at_ms=self._first.wall_ms(local_ms),
+            taken_at_ms=self._first_survey.wall_ms(local_ms),
             is_point_in_time=not (self._options.each_group or self._has_salvaged_groups),
             keyspaces=keyspaces,
         )
 
     def _survey_until(self, is_enough: Callable[[Survey], bool]) -> Procedure[Survey]:
         """Repeat the survey until ``is_enough`` accepts it or the rounds are used up. Return the last survey."""
-        found = yield from survey()
+        survey = yield from survey_members()
         for _ in range(_ROUNDS):
-            if is_enough(found):
+            if is_enough(survey):
                 break
             yield Sleep(_RETRY_SECONDS)
-            found = yield from survey()
-        return found
+            survey = yield from survey_members()
+        return survey
 
     def _confirming_survey(self) -> Procedure[Survey]:
         """Ask for the keyspaces again, because the members that answered at first may have had an old topology."""
 
-        def is_enough(found: Survey) -> bool:
-            return len(found.replies) >= (1 if self._options.allows_stale else len(found.errors))
+        def is_enough(survey: Survey) -> bool:
+            return len(survey.replies) >= (1 if self._options.allows_stale else len(survey.errors))
 
-        found = yield from self._survey_until(is_enough)
-        if not is_enough(found):
+        survey = yield from self._survey_until(is_enough)
+        if not is_enough(survey):
             raise NoQuorum(
-                f"too few members answered to confirm the list of keyspaces{found.absences()}; start these members, or "
-                f"name the keyspaces with --ks; {SALVAGE_ADVICE}"
+                f"too few members answered to confirm the list of keyspaces{survey.missing_replies_text()}; start "
+                f"these members, or name the keyspaces with --ks; {SALVAGE_ADVICE}"
             )
-        return found
+        return survey
 
-    def _back_up_missing(self, found: Survey) -> Procedure[None]:
+    def _back_up_missing(self, survey: Survey) -> Procedure[None]:
         """Back up the selected keyspaces that are not in the backup yet.
 
         If one of them uses Raft groups, all selected keyspaces with Raft groups are backed up again.
         """
-        selected = self._select(found)
+        selected = self._select(survey)
         missing = [name for name in selected if name not in self._exported]
-        grouped = {name: each for name, each in selected.items() if found.capabilities(each["mode"]).uses_raft_groups}
+        grouped = {name: each for name, each in selected.items() if survey.capabilities(each["mode"]).uses_raft_groups}
         self._begin({name: selected[name] for name in missing})
-        yield from self._find_restores(missing, found)
+        yield from self._find_restores(missing, survey)
         if any(name in grouped for name in missing):
-            yield from self._back_up_groups(grouped, found)
+            yield from self._back_up_groups(grouped, survey)
         # If a keyspace was added again with Raft groups, the step above may have backed it up or discarded its entry.
         self._begin({name: each for name, each in selected.items() if name not in self._exported})
         for name, keyspace in selected.items():
             if len(self._exported[name]) < self._partitions:
-                yield from self._back_up_partitions(name, keyspace["mode"], found)
+                yield from self._back_up_partitions(name, keyspace["mode"], survey)
 
-    def _find_restores(self, keyspaces: Sequence[str], found: Survey) -> Procedure[None]:
+    def _find_restores(self, keyspaces: Sequence[str], survey: Survey) -> Procedure[None]:
         """Look for the markers of unfinished restores.
 
         The pages are searched for them too, so a failed read is ignored. The pages alone are not enough, because a
         restore may finish after some partitions have been pinned and before the marker's partition is pinned.
         """
-        node = next(iter(found.replies))
+        node = next(iter(survey.replies))
         results = yield Parallel([single(Get(node, name, MARKER_KEY, _MARKER_DEADLINE_MS)) for name in keyspaces])
         for name, values in zip(keyspaces, results, strict=True):
             if not isinstance(values, ClientError) and values:
@@ -187,21 +187,21 @@ class Backup:
         self._keyspaces |= keyspaces
         self._exported |= {name: {} for name in keyspaces}
 
-    def _select(self, found: Survey) -> dict[str, Reply]:
-        existing = found.keyspaces
+    def _select(self, survey: Survey) -> dict[str, Reply]:
+        existing = survey.keyspaces
         for name in self._options.keyspaces:
             if name not in existing:
                 raise UnknownKeyspace(f"no keyspace {name!r}; there are: {', '.join(sorted(existing))}")
         selected = {name: existing[name] for name in sorted(self._options.keyspaces or existing)}
         for name, keyspace in selected.items():
-            if not found.capabilities(keyspace["mode"]).supports_backup:
+            if not survey.capabilities(keyspace["mode"]).supports_backup:
                 raise Unsupported(
                     f"keyspace {name} has mode {keyspace['mode']}, which does not support backups; export it with "
                     "kvbus dump, and select the other keyspaces with --ks"
                 )
         return selected
 
-    def _back_up_groups(self, keyspaces: Mapping[str, Reply], found: Survey) -> Procedure[None]:
+    def _back_up_groups(self, keyspaces: Mapping[str, Reply], survey: Survey) -> Procedure[None]:
         """Back up the keyspaces that share the Raft groups.
 
         Unless the user named the keyspaces, this includes any that were created between the survey and the snapshot.
@@ -212,12 +212,12 @@ class Backup:
         for attempt in range(_ATTEMPTS):
             if attempt:
                 yield Sleep(_RETRY_SECONDS)
-                found = yield from survey()
-            found = yield from self._wait_for_leaders(mode, found)
-            leaders = found.offers(mode)
+                survey = yield from survey_members()
+            survey = yield from self._wait_for_leaders(mode, survey)
+            leaders = survey.offers(mode)
             if len(leaders) < self._partitions:
                 self._begin(keyspaces)
-                yield from self._salvage(names, mode, found)
+                yield from self._salvage(names, mode, survey)
                 self._has_salvaged_groups = True
                 return
             pins, failure = yield from self._pin_groups(names[0], leaders)
@@ -240,20 +240,20 @@ class Backup:
             failure, hint = error.message, ""
         raise NoQuorum(f"{_ATTEMPTS} attempts to back up {', '.join(names)} failed: {failure}; try again{hint}")
 
-    def _wait_for_leaders(self, mode: str, found: Survey) -> Procedure[Survey]:
+    def _wait_for_leaders(self, mode: str, survey: Survey) -> Procedure[Survey]:
         """Return a survey in which every partition has a leader, unless the partitions may be salvaged."""
-        for _ in range(self._patience(found)):
-            if len(found.offers(mode)) == self._partitions:
+        for _ in range(self._max_idle_rounds(survey)):
+            if len(survey.offers(mode)) == self._partitions:
                 break
             yield Sleep(_RETRY_SECONDS)
-            found = yield from survey()
-        missing = self._partitions - len(found.offers(mode))
-        if missing and not (self._options.allows_stale and found.replies):
+            survey = yield from survey_members()
+        missing = self._partitions - len(survey.offers(mode))
+        if missing and not (self._options.allows_stale and survey.replies):
             raise NoQuorum(
-                f"{missing} of {self._partitions} partitions have no Raft leader{found.absences()}; start the members "
-                f"that are down, or select other keyspaces with --ks; {SALVAGE_ADVICE}"
+                f"{missing} of {self._partitions} partitions have no Raft leader{survey.missing_replies_text()}; "
+                f"start the members that are down, or select other keyspaces with --ks; {SALVAGE_ADVICE}"
             )
-        return found
+        return survey
 
     def _pin_groups(self, keyspace: str, leaders: Mapping[int, Sequence[str]]) -> Procedure[tuple[list[_Pinned], str]]:
         """Pin every partition on its Raft leader.
@@ -264,10 +264,10 @@ class Backup:
         chosen = {partition: nodes[0] for partition, nodes in leaders.items()}
         if not self._options.each_group:
             nodes = sorted({node for each in leaders.values() for node in each})
-            asks = [single(Ask(node, "pause", {"ks": keyspace}, _PAUSE_DEADLINE_MS)) for node in nodes]
+            requests = [single(AdminRequest(node, "pause", {"ks": keyspace}, _PAUSE_DEADLINE_MS)) for node in nodes]
             claims: list[tuple[int, int, str]] = []
             failure = "the leader of a Raft group has changed"
-            for node, reply in zip(nodes, (yield Parallel(asks)), strict=True):
+            for node, reply in zip(nodes, (yield Parallel(requests)), strict=True):
                 if isinstance(reply, ClientError):
                     failure = f"{node}: {reply.message}"
                 else:
@@ -285,12 +285,12 @@ class Backup:
         )
         return pins, next((pinned.failure for pinned in pins if pinned.failure), "")
 
-    def _back_up_partitions(self, name: str, mode: str, found: Survey) -> Procedure[None]:
+    def _back_up_partitions(self, name: str, mode: str, survey: Survey) -> Procedure[None]:
         """Back up one keyspace, and take each partition from one of its owners."""
         done, idle_rounds = self._exported[name], 0
         attempts: Counter[tuple[int, str]] = Counter()
         while True:
-            before, offers = len(done), found.offers(mode)
+            before, offers = len(done), survey.offers(mode)
             chosen: dict[int, str] = {}
             load: Counter[str] = Counter()
             for partition in sorted(offers.keys() - done.keys()):
@@ -307,42 +307,43 @@ class Backup:
             if len(done) == self._partitions:
                 return
             idle_rounds = 0 if len(done) > before else idle_rounds + 1
-            may_salvage = self._options.allows_stale and found.replies and offers.keys() <= done.keys()
-            if may_salvage and idle_rounds >= self._patience(found):
-                yield from self._salvage([name], mode, found)
+            may_salvage = self._options.allows_stale and survey.replies and offers.keys() <= done.keys()
+            if may_salvage and idle_rounds >= self._max_idle_rounds(survey):
+                yield from self._salvage([name], mode, survey)
                 return
             if idle_rounds == _ROUNDS:
-                raise self._incomplete(name, next(filter(None, errors), None), found)
+                raise self._incomplete(name, next(filter(None, errors), None), survey)
             yield Sleep(_RETRY_SECONDS)
-            found = yield from survey()
+            survey = yield from survey_members()
 
-    def _patience(self, found: Survey) -> int:
+    def _max_idle_rounds(self, survey: Survey) -> int:
         """Return the number of rounds to wait for partitions that no node offers."""
-        if not (self._options.allows_stale and found.errors):
+        if not (self._options.allows_stale and survey.errors):
             return _ROUNDS
         return 0 if self._has_salvaged else _ROUNDS_BEFORE_SALVAGE
 
-    def _salvage(self, keyspaces: Sequence[str], mode: str, found: Survey) -> Procedure[None]:
+    def _salvage(self, keyspaces: Sequence[str], mode: str, survey: Survey) -> Procedure[None]:
         """Take each unfinished partition of ``keyspaces``, which share their pins, from the node with the best rank."""
-        if unable := [node for node, reply in found.replies.items() if mode not in reply.get("remains", ())]:
+        if unable := [node for node, reply in survey.replies.items() if mode not in reply.get("remains", ())]:
             raise Unsupported(
-                f"some partitions of {', '.join(keyspaces)} have no quorum{found.absences()}, and {', '.join(unable)} "
-                "cannot export them without one; upgrade kvbus there, or select other keyspaces with --ks"
+                f"some partitions of {', '.join(keyspaces)} have no quorum{survey.missing_replies_text()}, and "
+                f"{', '.join(unable)} cannot export them without one; upgrade kvbus there, or select other keyspaces "
+                "with --ks"
             )
-        self._has_salvaged, survivors = True, found.replies.keys()
+        self._has_salvaged, survivors = True, survey.replies.keys()
         # A partition that failed on one node is tried on the next one.
         failures: Counter[tuple[int, str]] = Counter()
         error: ClientError = NoQuorum("the salvage failed")
         for attempt in range(_ATTEMPTS):
             if attempt:
                 yield Sleep(_RETRY_SECONDS)
-            found = yield from survey({"salvage": True})
-            if silent := [node for node in survivors if node in found.errors]:
+            survey = yield from survey_members({"salvage": True})
+            if silent := [node for node in survivors if node in survey.errors]:
                 error = NoQuorum(f"{', '.join(silent)} stopped answering during the salvage; run the backup again")
                 continue
-            remains, chosen, missing = found.remains(mode), dict[int, str](), list[int]()
+            candidates, chosen, missing = survey.salvage_candidates(mode), dict[int, str](), list[int]()
             for partition in self._unfinished(keyspaces):
-                rank, node = min(remains.get(partition, [([0], "")]), key=lambda each: failures[partition, each[1]])
+                rank, node = min(candidates.get(partition, [([0], "")]), key=lambda each: failures[partition, each[1]])
                 if node:
                     chosen[partition] = node
                 if not rank[0]:
@@ -367,17 +368,17 @@ class Backup:
     def _unfinished(self, keyspaces: Sequence[str]) -> list[int]:
         return [each for each in range(self._partitions) if any(each not in self._exported[name] for name in keyspaces)]
 
-    def _incomplete(self, name: str, error: ClientError | None, found: Survey) -> ClientError:
+    def _incomplete(self, name: str, error: ClientError | None, survey: Survey) -> ClientError:
         if isinstance(error, Corrupt):
             return error
-        generation = found.keyspaces.get(name, {}).get("generation")
-        if not found.errors and generation != self._keyspaces[name]["generation"]:
+        generation = survey.keyspaces.get(name, {}).get("generation")
+        if not survey.errors and generation != self._keyspaces[name]["generation"]:
             return NoQuorum(f"keyspace {name} was dropped during the backup; run the backup again")
         cause = "no owner has a complete replica" if error is None else error.message
         hint = "" if self._options.allows_stale else f"; {SALVAGE_ADVICE}"
         return NoQuorum(
             f"{self._partitions - len(self._exported[name])} of {self._partitions} partitions of {name} cannot be "
-            f"backed up: {cause}{found.absences()}; start or repair these members{hint}"
+            f"backed up: {cause}{survey.missing_replies_text()}; start or repair these members{hint}"
         )
 
     def _pin_and_export(
@@ -391,9 +392,11 @@ class Backup:
         self, node: str, keyspace: str, partitions: Sequence[int], fields: Mapping[str, object]
     ) -> Procedure[_Pinned]:
         pin = self._options.run_id + b"%d" % next(self._pin_numbers)
-        ask = Ask(node, "pin", {"ks": keyspace, "pin": pin, "partitions": partitions, **fields}, _DEADLINE_MS)
+        request = AdminRequest(
+            node, "pin", {"ks": keyspace, "pin": pin, "partitions": partitions, **fields}, _DEADLINE_MS
+        )
         while True:
-            reply = yield ask
+            reply = yield request
             if isinstance(reply, ClientError):
                 return _Pinned(node, pin, (), (), {}, f"{node}: {reply.message}")
             if not reply.get("pending"):
@@ -410,14 +413,16 @@ class Backup:
         storing: list[Procedure[None]] = []
         for keyspace, partition in product(keyspaces, pinned.partitions):
             # A keyspace that is dropped and added again during the backup must not be mixed with its predecessor.
-            place = {"ks": keyspace, "generation": self._keyspaces[keyspace]["generation"], "partition": partition}
+            selector = {"ks": keyspace, "generation": self._keyspaces[keyspace]["generation"], "partition": partition}
             if self._keyspaces[keyspace].get("typed"):
-                place["typed"] = True
+                selector["typed"] = True
             exported, after = _Exported(keyspace, partition, partition in pinned.stale), b""
             while True:
-                ask = Ask(pinned.node, "export", {**place, "pin": pinned.pin, "after": after}, _DEADLINE_MS)
+                request = AdminRequest(
+                    pinned.node, "export", {**selector, "pin": pinned.pin, "after": after}, _DEADLINE_MS
+                )
                 # The node reads the next page while the previous one is stored.
-                reply, *_ = yield Parallel([single(ask), *storing])
+                reply, *_ = yield Parallel([single(request), *storing])
                 if isinstance(reply, ClientError):
                     message = f"{pinned.node} cannot export partition {partition} of {keyspace}: {reply.message}"
                     if isinstance(reply, Corrupt):
@@ -444,7 +449,7 @@ class Backup:
 
     def _unpin(self, pinned: _Pinned, keyspace: str) -> Procedure[None]:
         """Release a pin. An error is ignored, because the pin expires anyway."""
-        yield Ask(pinned.node, "unpin", {"ks": keyspace, "pin": pinned.pin}, _UNPIN_DEADLINE_MS)
+        yield AdminRequest(pinned.node, "unpin", {"ks": keyspace, "pin": pinned.pin}, _UNPIN_DEADLINE_MS)
 
     def _entry(self, name: str) -> KeyspaceBackup:
         keyspace, parts = self._keyspaces[name], [part for _, part in sorted(self._exported[name].items())]

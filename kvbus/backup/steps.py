@@ -1,7 +1,7 @@
 """The steps that a backup asks its driver to perform.
 
-A *procedure* is a generator that yields steps and receives their results. The command line drives procedures with
-sockets and files, and the simulator drives the same procedures in virtual time.
+A *procedure* is a generator that yields steps and receives their results. ``driver.py`` runs procedures with
+sockets and files, and the simulator runs the same procedures in virtual time.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ class Discover(NamedTuple):
     """Ask any node for ``topology``. The result is the reply or a ``ClientError``."""
 
 
-class Ask(NamedTuple):
+class AdminRequest(NamedTuple):
     """Send ``admin.OPERATION`` to the member named ``node``. The result is the reply or a ``ClientError``."""
 
     node: str
@@ -53,7 +53,7 @@ class Parallel(NamedTuple):
     procedures: Sequence[Procedure[Any]]
 
 
-Step: TypeAlias = Discover | Ask | Get | Store | Sleep | Parallel
+Step: TypeAlias = Discover | AdminRequest | Get | Store | Sleep | Parallel
 Procedure: TypeAlias = Generator[Step, Any, T]
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median_low
 
-from kvbus.backup.steps import Ask, Discover, Parallel, Procedure, Reply, single
+from kvbus.backup.steps import AdminRequest, Discover, Parallel, Procedure, Reply, single
 from kvbus.core.capabilities import Capabilities
 from kvbus.errors import ClientError, Unauthorized, Unsupported
 
@@ -49,15 +49,15 @@ class Survey:
                 offers.setdefault(partition, []).append(node)
         return offers
 
-    def remains(self, mode: str) -> dict[int, list[tuple[Sequence[int], str]]]:
+    def salvage_candidates(self, mode: str) -> dict[int, list[tuple[Sequence[int], str]]]:
         """Map each partition to the rank and the name of each node that can salvage it, best first."""
-        remains: dict[int, list[tuple[Sequence[int], str]]] = {}
+        candidates: dict[int, list[tuple[Sequence[int], str]]] = {}
         for node, reply in self.replies.items():
             for partition, *rank in reply.get("remains", {}).get(mode, ()):
-                remains.setdefault(partition, []).append((rank, node))
-        return {partition: sorted(each, reverse=True) for partition, each in remains.items()}
+                candidates.setdefault(partition, []).append((rank, node))
+        return {partition: sorted(each, reverse=True) for partition, each in candidates.items()}
 
-    def absences(self) -> str:
+    def missing_replies_text(self) -> str:
         """Return a clause that names the members without a reply, or an empty string."""
         return f" (no reply from {', '.join(self.errors)})" if self.errors else ""
 
@@ -66,7 +66,7 @@ class Survey:
         return max(self.replies.values(), key=lambda reply: int(reply["epoch"]), default=dict[str, object]())
 
 
-def survey(fields: Mapping[str, object] | None = None) -> Procedure[Survey]:
+def survey_members(fields: Mapping[str, object] | None = None) -> Procedure[Survey]:
     """Send ``admin.backup`` with ``fields`` to every member.
 
     Raises:
@@ -77,7 +77,7 @@ def survey(fields: Mapping[str, object] | None = None) -> Procedure[Survey]:
     if isinstance(topology, ClientError):
         raise topology
     names: Sequence[str] = [node["name"] for node in topology["nodes"] if node["status"] != "gone"]
-    results = yield Parallel([single(Ask(name, "backup", fields or {}, _DEADLINE_MS)) for name in names])
+    results = yield Parallel([single(AdminRequest(name, "backup", fields or {}, _DEADLINE_MS)) for name in names])
     outcomes: dict[str, Reply | ClientError] = dict(zip(names, results, strict=True))
     errors = {name: each for name, each in outcomes.items() if isinstance(each, ClientError)}
     if outdated := [name for name, error in errors.items() if isinstance(error, Unsupported)]:

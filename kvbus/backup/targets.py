@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from kvbus.backup.manifest import KeyspaceBackup
-from kvbus.backup.steps import Ask, Procedure, Sleep
-from kvbus.backup.survey import Survey, survey
+from kvbus.backup.manifest import KeyspaceBackup, Manifest
+from kvbus.backup.steps import AdminRequest, Procedure, Sleep
+from kvbus.backup.survey import Survey, survey_members
 from kvbus.core.capabilities import default_capabilities
 from kvbus.errors import BadRequest, ClientError, NoQuorum, UnknownKeyspace
 
@@ -56,7 +56,7 @@ def with_overlapping_quorums(target: Target, replicas_before: int | None, replic
     return target._replace(backup=replace(target.backup, settings={**settings, "r": "quorum", "w": "quorum"}))
 
 
-def check_targets(targets: Sequence[Target], found: Survey) -> None:
+def check_targets(targets: Sequence[Target], survey: Survey) -> None:
     """Check that the keyspaces can be restored into this cluster.
 
     Raises:
@@ -64,10 +64,10 @@ def check_targets(targets: Sequence[Target], found: Survey) -> None:
             which belong together.
         NoQuorum: A member that must learn a new ``rev_base`` does not respond.
     """
-    if not found.replies:
-        raise NoQuorum(f"no member is ready{found.absences()}; try again")
+    if not survey.replies:
+        raise NoQuorum(f"no member is ready{survey.missing_replies_text()}; try again")
     for name, source, backup in targets:
-        existing = found.keyspaces.get(name)
+        existing = survey.keyspaces.get(name)
         if existing is not None and existing["mode"] != backup.mode:
             raise BadRequest(
                 f"keyspace {name} has mode {existing['mode']}, but {source} in the backup has mode {backup.mode}; "
@@ -85,14 +85,14 @@ def check_targets(targets: Sequence[Target], found: Survey) -> None:
                 f"{backup.placement}, which its transactions and ordered scans need; restore it with --ks {source} "
                 "--into NAME, or create the cluster with that placement"
             )
-        if found.errors and _uses_rev_base(backup.mode, found):
+        if survey.errors and _uses_rev_base(backup.mode, survey):
             raise NoQuorum(
-                f"a restore of the CP keyspace {name} needs all members{found.absences()}; start or force-remove them, "
-                "or restore into a new cluster"
+                f"a restore of the CP keyspace {name} needs all members{survey.missing_replies_text()}; start or "
+                "force-remove them, or restore into a new cluster"
             )
 
 
-def prepare_targets(targets: Sequence[Target], found: Survey, taken_at_ms: int, now_ms: int) -> Procedure[Survey]:
+def prepare_targets(targets: Sequence[Target], survey: Survey, taken_at_ms: int, now_ms: int) -> Procedure[Survey]:
     """Create the missing keyspaces and raise ``rev_base``. Return a survey in which all members know the changes.
 
     A member that still used the old ``rev_base`` could accept an old revision for a restored key. The restore must
@@ -103,7 +103,7 @@ def prepare_targets(targets: Sequence[Target], found: Survey, taken_at_ms: int, 
     """
     bases: dict[str, int] = {}
     for name, _, backup in targets:
-        existing = found.keyspaces.get(name)
+        existing = survey.keyspaces.get(name)
         fields: dict[str, object] = {"mode": backup.mode, **backup.settings} if existing is None else {}
         if existing is None and backup.placement != "keys":
             fields["placement"] = backup.placement
@@ -111,19 +111,19 @@ def prepare_targets(targets: Sequence[Target], found: Survey, taken_at_ms: int, 
             fields["typed"] = True
             fields.pop("conflicts", None)
         bases[name] = 0
-        if _uses_rev_base(backup.mode, found):
+        if _uses_rev_base(backup.mode, survey):
             highest = max(backup.max_rev, 0 if existing is None else existing["rev_base"])
             fields["rev_base"] = bases[name] = next_rev_base(highest, taken_at_ms, now_ms)
         if fields:
-            reply = yield Ask(next(iter(found.replies)), "keyspace", {"name": name, **fields}, _DEADLINE_MS)
+            reply = yield AdminRequest(next(iter(survey.replies)), "keyspace", {"name": name, **fields}, _DEADLINE_MS)
             if isinstance(reply, ClientError):
                 raise reply
-    found, behind = yield from _await_bases(bases)
+    survey, behind = yield from _await_bases(bases)
     if behind:
         raise NoQuorum(
             f"the keyspaces are not ready on {', '.join(behind)}, so no key was written; run the restore again"
         )
-    return found
+    return survey
 
 
 def raise_revisions(name: str, dumped_base: int, now_ms: int) -> Procedure[None]:
@@ -132,13 +132,13 @@ def raise_revisions(name: str, dumped_base: int, now_ms: int) -> Procedure[None]
     Raises:
         ClientError: A member does not respond, or the change was rejected.
     """
-    found = yield from survey()
-    if found.errors:
-        raise NoQuorum(f"no reply from {', '.join(found.errors)}")
-    if name not in found.keyspaces:
+    survey = yield from survey_members()
+    if survey.errors:
+        raise NoQuorum(f"no reply from {', '.join(survey.errors)}")
+    if name not in survey.keyspaces:
         raise UnknownKeyspace(f"keyspace {name} was dropped")
-    base = next_rev_base(max(dumped_base, found.keyspaces[name]["rev_base"]), now_ms, now_ms)
-    reply = yield Ask(next(iter(found.replies)), "keyspace", {"name": name, "rev_base": base}, _DEADLINE_MS)
+    base = next_rev_base(max(dumped_base, survey.keyspaces[name]["rev_base"]), now_ms, now_ms)
+    reply = yield AdminRequest(next(iter(survey.replies)), "keyspace", {"name": name, "rev_base": base}, _DEADLINE_MS)
     if isinstance(reply, ClientError):
         raise reply
     _, behind = yield from _await_bases({name: base})
@@ -150,20 +150,35 @@ def _await_bases(bases: Mapping[str, int]) -> Procedure[tuple[Survey, list[str]]
     """Wait until all members have the keyspaces in ``bases``. Return the last survey and the members that lag."""
     polls = 0
     while True:
-        found = yield from survey()
-        behind = [node for node, reply in found.replies.items() if not _has_bases(reply["keyspaces"], bases)]
-        if any(bases.values()) or not found.replies:
-            behind += found.errors
+        survey = yield from survey_members()
+        behind = [node for node, reply in survey.replies.items() if not _has_bases(reply["keyspaces"], bases)]
+        if any(bases.values()) or not survey.replies:
+            behind += survey.errors
         polls += 1
         if not behind or polls == _POLLS:
-            return found, behind
+            return survey, behind
         yield Sleep(_POLL_SECONDS)
 
 
-def _uses_rev_base(mode: str, found: Survey) -> bool:
-    is_in_use = any(each["mode"] == mode for each in found.keyspaces.values())
-    return (found.capabilities(mode) if is_in_use else default_capabilities(mode)).uses_rev_base
+def _uses_rev_base(mode: str, survey: Survey) -> bool:
+    is_in_use = any(each["mode"] == mode for each in survey.keyspaces.values())
+    return (survey.capabilities(mode) if is_in_use else default_capabilities(mode)).uses_rev_base
 
 
 def _has_bases(keyspaces: Mapping[str, Mapping[str, int]], bases: Mapping[str, int]) -> bool:
     return all(name in keyspaces and keyspaces[name]["rev_base"] >= base for name, base in bases.items())
+
+
+def select_targets(manifest: Manifest, selected: Sequence[str], into: str | None) -> list[Target]:
+    """Return the targets for the ``selected`` keyspaces of a backup, or for all its keyspaces if none is selected.
+
+    Raises:
+        UnknownKeyspace: The backup lacks a selected keyspace.
+    """
+    for name in selected:
+        if name not in manifest.keyspaces:
+            raise UnknownKeyspace(
+                f"backup {manifest.name} has no keyspace {name!r}; it has: {', '.join(manifest.keyspaces)}"
+            )
+    sources = sorted({*selected} or manifest.keyspaces)
+    return [Target(name if into is None else into, name, manifest.keyspaces[name]) for name in sources]

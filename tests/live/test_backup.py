@@ -18,8 +18,8 @@ from typer.testing import CliRunner
 
 from kvbus import Client
 from kvbus.backup.marker import MARKER_KEY, Marker
-from kvbus.cli.backup.page_writer import BulkClient, PageWriter
-from kvbus.cli.backup.repository import Repository
+from kvbus.backup.page_writer import BulkClient, PageWriter
+from kvbus.backup.repository import Repository
 from kvbus.cli.main import app
 from kvbus.client.machine.batching import Frame
 from kvbus.core.backup.page import Page
@@ -281,8 +281,8 @@ def test_interrupted_overwrite_makes_the_next_backup_degraded(single, tmp_path):
 def test_expiry_follows_the_cluster_if_the_clock_of_the_command_is_wrong(single, tmp_path, monkeypatch):
     with Client(single.addresses) as client:
         client.put(b"i/session", b"v", ttl_ms=600_000)
-        for module in ("create", "page_writer"):
-            monkeypatch.setattr(f"kvbus.cli.backup.{module}.time_ns", lambda: time.time_ns() + 7200 * 10**9)
+        for module in ("cli.backup.create", "backup.page_writer"):
+            monkeypatch.setattr(f"kvbus.{module}.time_ns", lambda: time.time_ns() + 7200 * 10**9)
         into = ["--ks", "default", "--into", "timed", "--prefix", "i/"]
         for arguments in (["backup", str(tmp_path), "--ks", "default"], ["restore", str(tmp_path), *into]):
             done = CliRunner().invoke(app, [*arguments, "--dir", str(single.folder), "-o", "json"])

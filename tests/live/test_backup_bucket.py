@@ -8,8 +8,8 @@ from shutil import which
 
 import pytest
 
-from kvbus.cli.backup.repository import Repository
-from kvbus.cli.backup.stores import open_store
+from kvbus.backup.repository import Repository
+from kvbus.backup.stores import open_store
 from kvbus.cli.connection import listens
 from tests.live.local_cluster import local_cluster, run_kvbus
 from tests.live.ports import free_base_port
@@ -59,7 +59,7 @@ def test_backup_verify_keep_and_restore(s3, tmp_path, monkeypatch):
 
     repository, store = Repository(URL), open_store(URL, os.environ)
     assert len(list(store.files("objects"))) == 3 * 16
-    monkeypatch.setattr("kvbus.cli.backup.repository._GRACE_SECONDS", -86_400)
+    monkeypatch.setattr("kvbus.backup.repository._GRACE_SECONDS", -86_400)
     repository.prune(2, repository.read_manifest(newest["name"]), repository.names())
     assert len(list(store.files("objects"))) == 2 * 16
 

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from kvbus.backup.procedure import Backup, BackupOptions
-from kvbus.backup.survey import survey
+from kvbus.backup.survey import survey_members
 from kvbus.backup.targets import REVISION_GAP, Target, check_targets, next_rev_base, prepare_targets, raise_revisions
 from kvbus.core.backup.page import Page
 from kvbus.core.keyspace import Keyspace
@@ -257,7 +257,7 @@ def test_member_without_the_features_blocks_pins_and_rev_base(monkeypatch):
 
 
 def test_nodes_without_the_operations_are_listed():
-    procedure = survey()
+    procedure = survey_members()
     next(procedure)
     procedure.send({"partitions": 1, "nodes": [{"name": name, "status": "up"} for name in ("n1", "n2", "n3")]})
     with pytest.raises(Unsupported, match=r"on n1, n3 .*kvbus dump"):
@@ -292,7 +292,7 @@ def test_invalid_request_is_rejected(fields):
 
 
 def prepare(world, entry, now_ms=NOW_MS):
-    targets, found = [Target("bank", "bank", entry)], perform(world, survey())
+    targets, found = [Target("bank", "bank", entry)], perform(world, survey_members())
     check_targets(targets, found)
     return perform(world, prepare_targets(targets, found, NOW_MS, now_ms))
 

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from kvbus.backup.procedure import Backup, BackupOptions
-from kvbus.backup.steps import Ask, Parallel, single
+from kvbus.backup.steps import AdminRequest, Parallel, single
 from kvbus.errors import NoQuorum, RequestTimeout
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
 from tests.sim.test_backup import cluster, fill, perform
@@ -28,12 +28,14 @@ def back_up_after(world, first_survey, on_ask=lambda request: None, **options):
 
 
 def survey_replies(world):
-    return perform(world, single(Parallel([single(Ask(name, "backup", {}, 1000)) for name in world.members()])))
+    return perform(
+        world, single(Parallel([single(AdminRequest(name, "backup", {}, 1000)) for name in world.members()]))
+    )
 
 
 def replies_before_adding(world, mode):
     replies = survey_replies(world)
-    perform(world, single(Ask("n1", "keyspace", {"name": "users", "mode": mode}, 10_000)))
+    perform(world, single(AdminRequest("n1", "keyspace", {"name": "users", "mode": mode}, 10_000)))
     world.timeline.run(2)
     fill(world, "users", 5)
     return replies

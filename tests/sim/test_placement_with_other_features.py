@@ -4,7 +4,7 @@ import pytest
 
 from kvbus import BadRequest, TxnConflict
 from kvbus.backup.manifest import Manifest
-from kvbus.backup.survey import survey
+from kvbus.backup.survey import survey_members
 from kvbus.backup.targets import Target, check_targets, prepare_targets
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.world import World
@@ -61,7 +61,7 @@ def test_a_restore_keeps_the_placement_and_gets_no_receipts(world):
     assert rows["default"] == [(b"{t}a", b"1", 0), (b"{t}b", b"2", 0)]
     manifest = Manifest(cluster="c", taken_at_ms=NOW_MS, is_point_in_time=True, keyspaces=entries)
     backups = Manifest.decode(manifest.encode()).keyspaces
-    found = perform(world, survey())
+    found = perform(world, survey_members())
     for name, source in (("keys", "default"), ("default", "one")):
         with pytest.raises(BadRequest, match=f"keyspace {name} has placement"):
             check_targets([Target(name, source, backups[source])], found)

@@ -11,7 +11,7 @@ from tests.tidy.tree import ROOMS, SHIPPED, Source, dotted, sources
 
 # Each of these modules only wraps one untyped library.
 ADAPTERS: tuple[str, ...] = (
-    "kvbus/cli/backup/bucket_store.py",
+    "kvbus/backup/bucket_store.py",
     "kvbus/contrib/django.py",
     "kvbus/runtime/scheduler.py",
     "storage/kvbus_storage/table/bloom.py",

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from kvbus.backup.catalog import Retention
     from kvbus.backup.manifest import Manifest
     from kvbus.backup.procedure import BackupOptions
-    from kvbus.cli.backup.repository import Repository
+    from kvbus.backup.repository import Repository
 
 
 def backup(
@@ -65,30 +65,33 @@ def backup(
 
     from kvbus.backup.catalog import Retention
     from kvbus.backup.procedure import BackupOptions
-    from kvbus.cli.backup.repository import Repository
+    from kvbus.backup.repository import Repository
 
     options = BackupOptions(run_id=os.urandom(16), keyspaces=ks or (), each_group=each_group, allows_stale=cl == "one")
     with report_errors(output):
         repository = Repository(location)
         # List the backups now, so that an unreachable store fails before the cluster does any work.
-        earlier, begun = repository.names(), monotonic()
-        with connected(folder, connect, DEFAULT_KEYSPACE, "topology") as link, waiting("backup", "partitions") as shown:
-            manifest = asyncio.run(_back_up(link, repository, options, shown))
+        earlier, started_at = repository.names(), monotonic()
+        with (
+            connected(folder, connect, DEFAULT_KEYSPACE, "topology") as connection,
+            waiting("backup", "partitions") as progress,
+        ):
+            manifest = asyncio.run(_back_up(connection, repository, options, progress))
         deleted, spared = Retention([], {})
         # A degraded backup may lack writes, so it must not cause older, complete backups to be deleted.
         if keep is not None and not manifest.degraded:
             deleted, spared = apply_keep(repository, keep, manifest, earlier)
-    facts = describe(manifest)
+    entry = describe(manifest)
     if output is Output.JSON:
-        print_json({**facts, "deleted": deleted, "not_replaced": spared})
+        print_json({**entry, "deleted": deleted, "not_replaced": spared})
     else:
-        size, seconds = size_text(facts["bytes"]), monotonic() - begun
+        size, seconds = size_text(entry["bytes"]), monotonic() - started_at
         names = ", ".join(manifest.keyspaces)
-        say(f"backup {manifest.name}: {facts['keys']:,} keys of {names} ({size}) in {seconds:.1f} s")
+        say(f"backup {manifest.name}: {entry['keys']:,} keys of {names} ({size}) in {seconds:.1f} s")
         if deleted:
             say(f"deleted {', '.join(deleted)}")
-        for reason, left in spared.items():
-            print_stderr(f"--keep left {', '.join(left)}: {reason}")
+        for reason, spared_names in spared.items():
+            print_stderr(f"--keep left {', '.join(spared_names)}: {reason}")
         if spared:
             print_stderr("to delete such a backup, remove manifests/NAME.manifest; a later --keep removes its objects")
     if manifest.degraded:
@@ -100,13 +103,13 @@ def backup(
 
 def apply_keep(repository: Repository, keep: int, new: Manifest, earlier: Collection[str]) -> Retention:
     """Delete the backups that ``--keep`` selects. Every error says that the backup ``new`` is complete."""
-    from kvbus.cli.backup.repository import DamagedBackup
+    from kvbus.backup.repository import CorruptBackup
 
     complete = f"backup {new.name} is complete, but --keep"
     try:
         retention = repository.prune(keep, new, earlier)
-    except DamagedBackup as error:
-        raise DamagedBackup(f"{complete} deleted nothing, because {error}; remove that file") from error
+    except CorruptBackup as error:
+        raise CorruptBackup(f"{complete} deleted nothing, because {error}; remove that file") from error
     except (ConfigError, OSError) as error:
         raise ConfigError(f"{complete} could not delete older backups: {error}") from error
     if retention.deleted and repository.is_versioned:
@@ -115,15 +118,15 @@ def apply_keep(repository: Repository, keep: int, new: Manifest, earlier: Collec
 
 
 async def _back_up(
-    link: ClusterConnection, repository: Repository, options: BackupOptions, progress: Callable[[int, int], None]
+    connection: ClusterConnection, repository: Repository, options: BackupOptions, progress: Callable[[int, int], None]
 ) -> Manifest:
     from kvbus.backup.procedure import Backup
-    from kvbus.backup.survey import survey
-    from kvbus.cli.backup.driver import Driver
+    from kvbus.backup.survey import survey_members
+    from kvbus.cli.backup.connections import open_driver
 
     procedure, local_ms = Backup(options, progress), time_ns() // 1_000_000
-    async with Driver(link, repository) as driver:
-        manifest = procedure.manifest(await driver.run(procedure.run()), str(link.hello["cluster"]), local_ms)
+    async with open_driver(connection, repository) as driver:
+        manifest = procedure.manifest(await driver.run(procedure.run()), str(connection.hello["cluster"]), local_ms)
         # Schedules start the backups of several clusters at the same time, and one must not overwrite another.
         names = repository.names()
         while manifest.name in names:
@@ -133,5 +136,5 @@ async def _back_up(
             # Report the backup's time to the nodes, for their metrics. Ignore an error, because the backup itself is
             # complete. The backup alert reports a stale metric.
             with suppress(ClientError):
-                await driver.run(survey({"taken_at_ms": manifest.taken_at_ms}))
+                await driver.run(survey_members({"taken_at_ms": manifest.taken_at_ms}))
     return manifest

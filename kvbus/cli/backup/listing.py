@@ -23,7 +23,7 @@ from kvbus.cli.output import (
 if TYPE_CHECKING:
     from kvbus.backup.catalog import Catalog
     from kvbus.backup.manifest import KeyspaceBackup, Manifest
-    from kvbus.cli.backup.repository import Repository
+    from kvbus.backup.repository import Repository
 
 LocationArgument = Annotated[
     str, typer.Argument(metavar="LOCATION", help="A directory, or s3://BUCKET/PREFIX.", show_default=False)
@@ -39,26 +39,26 @@ def backups(
 
     The command exits with status 1 if it finds a damaged backup, and with status 3 if there is no backup.
     """
-    from kvbus.cli.backup.repository import Repository
+    from kvbus.backup.repository import Repository
 
     with report_errors(output):
         repository = Repository(location)
-        catalog, damaged = repository.catalog()
-        found = [_inspect(repository, catalog, manifest, verify=verify) for manifest in catalog.manifests]
-    found += [{"name": name, "verified": False, "problems": [str(error)]} for name, error in damaged.items()]
-    found.sort(key=lambda facts: facts["name"])
+        catalog, corrupt = repository.catalog()
+        entries = [_inspect(repository, catalog, manifest, verify=verify) for manifest in catalog.manifests]
+    entries += [{"name": name, "verified": False, "problems": [str(error)]} for name, error in corrupt.items()]
+    entries.sort(key=lambda entry: entry["name"])
     if output is Output.JSON:
-        print_json({"backups": found})
-    elif found:
+        print_json({"backups": entries})
+    elif entries:
         columns = ("backup", "cluster", "keyspaces", "keys", "size", "state")
-        table(columns, list(map(_row, found)), wrapped=("cluster", "keyspaces"))
-    for each in found:
+        table(columns, list(map(_row, entries)), wrapped=("cluster", "keyspaces"))
+    for each in entries:
         for problem in each["problems"]:
             print_stderr(f"{each['name']}: {problem}")
-    if not found:
+    if not entries:
         print_stderr(f"there is no complete backup in {location}; take one with kvbus backup")
         raise typer.Exit(EXIT_NOT_FOUND)
-    if any(each["problems"] for each in found):
+    if any(each["problems"] for each in entries):
         raise typer.Exit(EXIT_ERROR)
 
 
@@ -96,7 +96,7 @@ def report_degraded(keyspaces: Mapping[str, KeyspaceBackup]) -> None:
 
 
 def _inspect(repository: Repository, catalog: Catalog, manifest: Manifest, *, verify: bool) -> dict[str, Any]:
-    from kvbus.cli.backup.repository import DamagedBackup
+    from kvbus.backup.repository import CorruptBackup
 
     problems: list[str] = []
     objects = manifest.objects if verify else []
@@ -105,7 +105,7 @@ def _inspect(repository: Repository, catalog: Catalog, manifest: Manifest, *, ve
             progress(number, len(objects))
             try:
                 repository.read_page(stored)
-            except DamagedBackup as error:
+            except CorruptBackup as error:
                 problems.append(str(error))
     return {
         **describe(manifest),
@@ -115,11 +115,11 @@ def _inspect(repository: Repository, catalog: Catalog, manifest: Manifest, *, ve
     }
 
 
-def _row(facts: dict[str, Any]) -> list[str]:
-    if "keys" not in facts:
-        return [facts["name"], "", "", "", "", "damaged"]
-    state = "verified" if facts["verified"] else "complete"
-    state = "damaged" if facts["problems"] else "degraded" if facts["degraded"] else state
-    names = ", ".join(facts["keyspaces"])
-    cluster = facts["cluster"] + (f" ({facts['cluster_id']})" if facts["cluster_id"] else "")
-    return [facts["name"], cluster, names, f"{facts['keys']:,}", size_text(facts["bytes"]), state]
+def _row(entry: dict[str, Any]) -> list[str]:
+    if "keys" not in entry:
+        return [entry["name"], "", "", "", "", "damaged"]
+    state = "verified" if entry["verified"] else "complete"
+    state = "damaged" if entry["problems"] else "degraded" if entry["degraded"] else state
+    names = ", ".join(entry["keyspaces"])
+    cluster = entry["cluster"] + (f" ({entry['cluster_id']})" if entry["cluster_id"] else "")
+    return [entry["name"], cluster, names, f"{entry['keys']:,}", size_text(entry["bytes"]), state]

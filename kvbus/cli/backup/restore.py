@@ -3,28 +3,28 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
+from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Annotated, NamedTuple
+from typing import TYPE_CHECKING, Annotated, NamedTuple, cast
 
 import typer
 
 from kvbus.cli.backup.listing import LocationArgument, report_degraded
 from kvbus.cli.connection import ClusterConnection, connected
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
-from kvbus.cli.output import EXIT_NOT_FOUND, Output, print_json, print_stderr, report_errors, say
+from kvbus.cli.output import EXIT_NOT_FOUND, Output, print_json, print_stderr, report_errors, say, waiting
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
-from kvbus.errors import ConfigError, UnknownKeyspace
+from kvbus.errors import ConfigError
 
 if TYPE_CHECKING:
     from kvbus.backup.catalog import Catalog
     from kvbus.backup.manifest import Manifest
+    from kvbus.backup.page_writer import Counts
+    from kvbus.backup.repository import Repository
     from kvbus.backup.survey import Survey
-    from kvbus.backup.targets import Target
-    from kvbus.cli.backup.page_writer import Counts
-    from kvbus.cli.backup.repository import Repository
 
 _TIME = re.compile(r"[0-9]{4}-?[0-9]{2}-?[0-9]{2}(?:[T ](?P<clock>[0-9:.]+)(?:Z|[+-][0-9:]+)?)?")
 _SPAN_MS = {0: 86_400_000, 2: 3_600_000, 4: 60_000, 6: 1000}
@@ -84,19 +84,19 @@ def restore(
         raise typer.BadParameter("--into needs exactly one --ks, which names the keyspace in the backup")
     import asyncio
 
-    from kvbus.cli.backup.repository import Repository
+    from kvbus.backup.repository import Repository
 
     selection = _Selection(ks or (), into, prefix.encode(errors="surrogateescape"), overwrite, if_absent)
     with report_errors(output):
         repository = Repository(location)
         name = choose_backup(repository.names(), at, location)
-        with connected(folder, connect, DEFAULT_KEYSPACE, "topology") as link:
-            manifest, counts = asyncio.run(_restore(link, repository, name, selection, is_default=at is None))
+        with connected(folder, connect, DEFAULT_KEYSPACE, "topology") as connection:
+            manifest, counts = asyncio.run(_restore(connection, repository, name, selection, is_default=at is None))
     name = manifest.name
     if output is Output.JSON:
-        facts = {"cluster": manifest.cluster, "taken_at_ms": manifest.taken_at_ms, "keys": manifest.keys}
+        summary = {"cluster": manifest.cluster, "taken_at_ms": manifest.taken_at_ms, "keys": manifest.keys}
         print_json(
-            {"backup": name, **facts, "keyspaces": {keyspace: asdict(each) for keyspace, each in counts.items()}}
+            {"backup": name, **summary, "keyspaces": {keyspace: asdict(each) for keyspace, each in counts.items()}}
         )
     else:
         say(f"backup of cluster {manifest.cluster}, {_summary(manifest)}")
@@ -112,63 +112,58 @@ def restore(
 
 
 async def _restore(
-    link: ClusterConnection, repository: Repository, name: str, selection: _Selection, *, is_default: bool
+    connection: ClusterConnection, repository: Repository, name: str, selection: _Selection, *, is_default: bool
 ) -> tuple[Manifest, dict[str, Counts]]:
     """Restore the backup ``name``. If the user did not choose it (``is_default``), check that choice first."""
-    from kvbus.backup.survey import survey
-    from kvbus.cli.backup.driver import Driver
-    from kvbus.cli.backup.repository import DamagedBackup
-    from kvbus.cli.backup.restoration import Restoration
+    from kvbus.backup.repository import CorruptBackup
+    from kvbus.backup.restore import Restore, cluster_clock
+    from kvbus.backup.survey import survey_members
+    from kvbus.backup.targets import select_targets
+    from kvbus.cli.backup.connections import open_client, open_driver
 
-    async with Driver(link, repository) as driver:
+    async with open_driver(connection, repository) as driver:
         started = monotonic()
-        found = await driver.run(survey())
-        clock = _cluster_clock(found, started)
+        survey = await driver.run(survey_members())
+        clock = cluster_clock(survey, started)
         try:
             manifest = repository.read_manifest(name)
             if is_default:
                 catalog, _ = repository.catalog()
-                if doubt := catalog.doubt(selection.keyspaces, found.node_ids, clock()):
-                    resumed = await _interrupted_restore(link, found, catalog, selection)
+                if ambiguity := catalog.ambiguity(selection.keyspaces, survey.node_ids, clock()):
+                    resumed = await _interrupted_restore(connection, survey, catalog, selection)
                     if resumed is None:
-                        print_stderr(_candidates(catalog, found))
-                        raise ConfigError(f"{doubt}; nothing was restored; choose a backup with --at NAME")
+                        print_stderr(_candidates(catalog, survey))
+                        raise ConfigError(f"{ambiguity}; nothing was restored; choose a backup with --at NAME")
                     manifest, name = resumed, resumed.name
-            restoration = Restoration(
+            operation = Restore(
                 repository=repository,
                 manifest=manifest,
-                targets=_targets(manifest, selection.keyspaces, selection.into),
+                targets=select_targets(manifest, selection.keyspaces, selection.into),
                 prefix=selection.prefix,
                 overwrite=selection.overwrite,
                 if_absent=selection.if_absent,
                 clock=clock,
+                open_client=partial(open_client, connection),
+                warn=print_stderr,
+                track_progress=waiting,
             )
-            return manifest, await restoration.run(link, driver, found)
-        except DamagedBackup as error:
-            raise DamagedBackup(f"backup {name} is damaged: {error}; choose an earlier backup with --at") from error
-
-
-def _cluster_clock(found: Survey, started: float) -> Callable[[], int]:
-    """Return a clock that shows the cluster's time. The survey ``found`` began at the monotonic time ``started``."""
-    from kvbus.cli.backup.page_writer import local_ms
-
-    ended, own_ms = monotonic(), local_ms()
-    # The nodes read their clocks at some point during the survey. This machine's clock is used if it agrees with that.
-    earliest_ms = found.wall_ms(own_ms)
-    ended_ms = min(max(own_ms, earliest_ms), earliest_ms + int((ended - started) * 1000))
-    return lambda: ended_ms + int((monotonic() - ended) * 1000)
+            limits = cast("Mapping[str, int]", connection.hello["limits"])
+            return manifest, await operation.run(driver, survey, limits["value_bytes"])
+        except CorruptBackup as error:
+            raise CorruptBackup(f"backup {name} is damaged: {error}; choose an earlier backup with --at") from error
 
 
 async def _interrupted_restore(
-    link: ClusterConnection, found: Survey, catalog: Catalog, selection: _Selection
+    connection: ClusterConnection, survey: Survey, catalog: Catalog, selection: _Selection
 ) -> Manifest | None:
     """Return the backup that an earlier run of the same command has left unfinished, or None."""
     from kvbus.backup.marker import Marker
-    from kvbus.cli.backup.restoration import open_client, read_markers
+    from kvbus.backup.restore import read_markers
+    from kvbus.cli.backup.connections import open_client
 
-    names = [selection.into] if selection.into else selection.keyspaces or found.keyspaces
-    async with open_client(link) as client:
-        markers = await read_markers(client, [name for name in names if name in found.keyspaces])
+    names = [selection.into] if selection.into else selection.keyspaces or survey.keyspaces
+    async with open_client(connection) as client:
+        markers = await read_markers(client, [name for name in names if name in survey.keyspaces])
     for manifest in reversed(catalog.manifests):
         keyspaces = {selection.into or name: name for name in selection.keyspaces or manifest.keyspaces}
         marker = Marker(manifest.name, keyspaces, selection.prefix, selection.overwrite or selection.if_absent)
@@ -177,14 +172,14 @@ async def _interrupted_restore(
     return None
 
 
-def _candidates(catalog: Catalog, found: Survey) -> str:
+def _candidates(catalog: Catalog, survey: Survey) -> str:
     """List each cluster's newest backups, and its newest backup that is complete and has keys."""
     clusters: dict[str, list[Manifest]] = {}
     for manifest in catalog.manifests:
         clusters.setdefault(catalog.cluster_label(manifest), []).append(manifest)
     lines: list[str] = []
     for label, manifests in clusters.items():
-        is_target = any(node_id in found.node_ids for node_id in manifests[-1].node_ids)
+        is_target = any(node_id in survey.node_ids for node_id in manifests[-1].node_ids)
         lines.append(f"cluster {label}{', the target of this restore' if is_target else ''}:")
         shown = manifests[-_CANDIDATES:]
         usable = [each for each in manifests if each.keys and not each.degraded][-1:]
@@ -225,15 +220,3 @@ def choose_backup(names: Sequence[str], at: str | None, location: str) -> str:
     if names[0] > last:
         raise ConfigError(f"no backup in {location} is as old as {at}; the oldest is {names[0]}")
     return max(name for name in names if name <= last)
-
-
-def _targets(manifest: Manifest, selected: Sequence[str], into: str | None) -> list[Target]:
-    from kvbus.backup.targets import Target
-
-    for name in selected:
-        if name not in manifest.keyspaces:
-            raise UnknownKeyspace(
-                f"backup {manifest.name} has no keyspace {name!r}; it has: {', '.join(manifest.keyspaces)}"
-            )
-    sources = sorted({*selected} or manifest.keyspaces)
-    return [Target(name if into is None else into, name, manifest.keyspaces[name]) for name in sources]

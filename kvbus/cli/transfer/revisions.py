@@ -10,7 +10,7 @@ import asyncio
 from time import time_ns
 
 from kvbus.backup.targets import raise_revisions
-from kvbus.cli.backup.driver import Driver
+from kvbus.cli.backup.connections import open_driver
 from kvbus.cli.connection import ClusterConnection, keyspace_capabilities
 from kvbus.errors import ClientError, Unauthorized, Unsupported
 from kvbus.transfer.records import Settings
@@ -60,5 +60,5 @@ class Revisions:
         return ""
 
     async def _run(self, keyspace: str, dumped_base: int) -> None:
-        async with Driver(self._connection) as driver:
+        async with open_driver(self._connection) as driver:
             await driver.run(raise_revisions(keyspace, dumped_base, time_ns() // 1_000_000))

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, cast
 from kvbus.backup.manifest import Manifest
 from kvbus.backup.marker import MARKER_KEY, Marker
 from kvbus.backup.procedure import BackupOptions
-from kvbus.backup.survey import Survey, survey
+from kvbus.backup.survey import Survey, survey_members
 from kvbus.backup.targets import Target, prepare_targets
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.errors import ClientError
@@ -119,9 +119,9 @@ class Drill:
         driver = SimulatedDriver(world, self._rng)
         scheduled_backup = partial(self._back_up, world, driver, keep=1, cluster="replacement")
         scheduled_backup()
-        found: Survey = _result(world, partial(driver.run, survey()))
+        survey: Survey = _result(world, partial(driver.run, survey_members()))
         targets = [Target(name, name, each) for name, each in salvage.keyspaces.items()]
-        _result(world, partial(driver.run, prepare_targets(targets, found, salvage.taken_at_ms, found.wall_ms(0))))
+        _result(world, partial(driver.run, prepare_targets(targets, survey, salvage.taken_at_ms, survey.wall_ms(0))))
         scheduled_backup()
         with world.client() as client:
             for keyspace in (session.keyspace for session in self._sessions):

@@ -12,7 +12,7 @@ from random import Random
 from typing import Any, cast
 
 from kvbus.backup.manifest import KeyspaceBackup
-from kvbus.backup.steps import Ask, Discover, Get, Parallel, Procedure, Sleep, Step
+from kvbus.backup.steps import AdminRequest, Discover, Get, Parallel, Procedure, Sleep, Step
 from kvbus.core.backup.page import Page
 from kvbus.errors import ClientError, RequestTimeout, error_from_map
 from kvbus.sim.plain_client import Fields, PlainClient
@@ -36,7 +36,7 @@ class SimulatedDriver:
         self._world, self._rng = world, rng
         self._clients: dict[str, PlainClient] = {}
         self._pages: list[bytes] = []
-        self.on_ask: Callable[[Ask], object] = lambda ask: None
+        self.on_ask: Callable[[AdminRequest], object] = lambda ask: None
 
     def run(self, procedure: Procedure[Any], then: Then, result: object = None) -> None:
         """Send ``result`` to a procedure, and run the procedure to its end.
@@ -58,7 +58,7 @@ class SimulatedDriver:
 
     def _perform(self, step: Step, then: Then) -> None:
         timeline = self._world.timeline
-        if isinstance(step, Ask):
+        if isinstance(step, AdminRequest):
             delay = self._rng.uniform(0, _MAX_PIN_DELAY_SECONDS if step.operation == "pin" else _MAX_DELAY_SECONDS)
             timeline.at(timeline.now + delay, partial(self._ask, step, then))
         elif isinstance(step, Get):
@@ -87,7 +87,7 @@ class SimulatedDriver:
         for index, procedure in enumerate(step.procedures):
             self.run(procedure, partial(finished, index))
 
-    def _ask(self, ask: Ask, then: Then) -> None:
+    def _ask(self, ask: AdminRequest, then: Then) -> None:
         self.on_ask(ask)
         fields = {"op": f"admin.{ask.operation}", "deadline_ms": ask.deadline_ms, **ask.fields}
         self._send(ask.node, fields, ask.deadline_ms / 1000, then)

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from kvbus.backup.manifest import Manifest
 from kvbus.backup.procedure import BackupOptions
-from kvbus.backup.steps import Ask
+from kvbus.backup.steps import AdminRequest
 from kvbus.errors import ClientError, NoQuorum
 from kvbus.sim.plain_client import Fields
 from kvbus.sim.world import World
@@ -132,7 +132,7 @@ class Backups:
         reason = flaw or "every backup had the writes that it promises, and was kept until another one replaced it"
         return Verdict(checker=CHECKER, ok=not flaw, reason=reason, judged=len(self.taken))
 
-    def _speed_up(self, ask: Ask) -> None:
+    def _speed_up(self, ask: AdminRequest) -> None:
         if ask.operation == "pause":
             self._burst_until = self._world.timeline.now + _BURST_SECONDS
 

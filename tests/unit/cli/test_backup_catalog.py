@@ -81,7 +81,7 @@ def test_manifest_of_an_earlier_version_has_no_lineage():
 
 
 @pytest.mark.parametrize(
-    ("backups", "target", "doubt"),
+    ("backups", "target", "ambiguity"),
     [
         ([backup(1, "x"), backup(2)], "n", "more than one cluster"),
         ([backup(1, "", cluster="production"), backup(2, "")], "n", "more than one cluster"),
@@ -91,8 +91,8 @@ def test_manifest_of_an_earlier_version_has_no_lineage():
         ([backup(1), backup(2, default=0)], "a", "while it was empty"),
     ],
 )
-def test_doubtful_choice_is_explained(backups, target, doubt):
-    assert doubt in Catalog(backups).doubt((), target, NOW_MS)
+def test_doubtful_choice_is_explained(backups, target, ambiguity):
+    assert ambiguity in Catalog(backups).ambiguity((), target, NOW_MS)
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ def test_doubtful_choice_is_explained(backups, target, doubt):
     ],
 )
 def test_clear_choice_needs_no_question(backups):
-    assert Catalog(backups).doubt((), "abc", NOW_MS) == ""
+    assert Catalog(backups).ambiguity((), "abc", NOW_MS) == ""
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,9 @@ import pytest
 from typer.testing import CliRunner
 
 from kvbus.backup.manifest import KeyspaceBackup, Manifest, StoredPage
-from kvbus.cli.backup.repository import DamagedBackup, Repository
+from kvbus.backup.repository import CorruptBackup, Repository
+from kvbus.backup.stores import open_store
 from kvbus.cli.backup.restore import choose_backup
-from kvbus.cli.backup.stores import open_store
 from kvbus.cli.main import app
 from kvbus.core.backup.page import Page
 from kvbus.errors import ConfigError
@@ -103,7 +103,7 @@ def test_keep_deletes_nothing_if_a_kept_manifest_is_corrupt(tmp_path):
     names = [store(repository, number, b"%d" % number).name for number in range(3)]
     (tmp_path / "manifests" / f"{names[1]}.manifest").write_bytes(b"{}")
     age_objects(tmp_path, 2 * DAY_SECONDS)
-    with pytest.raises(DamagedBackup, match=names[1]):
+    with pytest.raises(CorruptBackup, match=names[1]):
         repository.prune(2, repository.read_manifest(names[2]), names)
     assert (repository.names(), len(os.listdir(tmp_path / "objects"))) == (names, 3)
     assert backups(tmp_path).exit_code == 1

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from kvbus.cli.backup.bucket_settings import bucket_settings
+from kvbus.backup.bucket_settings import bucket_settings
 from kvbus.errors import ConfigError
 
 URL = "s3://bucket/kv"

@@ -10,11 +10,11 @@ from threading import Event
 
 import pytest
 
+from kvbus.backup.driver import Driver
+from kvbus.backup.repository import Repository
 from kvbus.backup.steps import Store, single
+from kvbus.backup.stores import open_store
 from kvbus.cli.backup.create import apply_keep
-from kvbus.cli.backup.driver import Driver
-from kvbus.cli.backup.repository import Repository
-from kvbus.cli.backup.stores import open_store
 from kvbus.errors import ConfigError
 from tests.fake_bucket import fake_s3, private_tls
 from tests.unit.cli.test_backup_repository import store as store_backup
@@ -27,7 +27,7 @@ SLOW_DOWN = 503, "SlowDown", "Please reduce your request rate."
 @pytest.fixture(autouse=True)
 def short_backoff(monkeypatch):
     for name, value in (("FIRST_BACKOFF_SECONDS", 0.001), ("_QUICK_RETRIES", 0)):
-        monkeypatch.setattr(f"kvbus.cli.backup.bucket_store.{name}", value)
+        monkeypatch.setattr(f"kvbus.backup.bucket_store.{name}", value)
 
 
 @pytest.fixture
@@ -85,7 +85,7 @@ def test_every_request_outlasts_repeated_transient_failures(s3, connect, refusal
 
 
 def test_retries_end_at_the_time_limit(s3, connect, monkeypatch):
-    monkeypatch.setattr("kvbus.cli.backup.bucket_store.RETRY_SECONDS", 0.05)
+    monkeypatch.setattr("kvbus.backup.bucket_store.RETRY_SECONDS", 0.05)
     s3.refuse = lambda request: SLOW_DOWN
     with pytest.raises(ConfigError, match="503 SlowDown: Please reduce your request rate; try again later"):
         names(connect(s3))
@@ -103,8 +103,8 @@ def test_cancel_ends_the_retries_of_another_thread(s3, connect):
 
 
 def test_an_interrupted_backup_does_not_wait_for_its_retries(s3, connect, monkeypatch):
-    monkeypatch.setattr("kvbus.cli.backup.bucket_store.FIRST_BACKOFF_SECONDS", 2)
-    monkeypatch.setattr("kvbus.cli.backup.bucket_store.RETRY_SECONDS", 3)
+    monkeypatch.setattr("kvbus.backup.bucket_store.FIRST_BACKOFF_SECONDS", 2)
+    monkeypatch.setattr("kvbus.backup.bucket_store.RETRY_SECONDS", 3)
     refused = Event()
     s3.refuse = lambda request: refused.set() or SLOW_DOWN
     connect(s3)

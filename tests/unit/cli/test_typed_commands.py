@@ -12,11 +12,11 @@ from typer.testing import CliRunner
 
 from kvbus import BadRequest, NoQuorum, TypedValue
 from kvbus.backup.manifest import Manifest
+from kvbus.backup.page_writer import PageWriter
 from kvbus.backup.procedure import Backup, BackupOptions
-from kvbus.backup.survey import survey
+from kvbus.backup.restore import _plain_bytes
+from kvbus.backup.survey import survey_members
 from kvbus.backup.targets import Target, check_targets, prepare_targets
-from kvbus.cli.backup.page_writer import PageWriter
-from kvbus.cli.backup.restoration import _plain_bytes
 from kvbus.cli.cluster import keyspace
 from kvbus.cli.connection import ClusterConnection
 from kvbus.cli.data import keys, scan, sets_and_maps, txn, watch
@@ -159,7 +159,7 @@ def test_backup_restores_into_a_new_typed_keyspace(world, mode, if_absent):
     entries = perform(world, Backup(options, lambda done, total: None).run(), driver)
     encoded = Manifest(cluster="c", taken_at_ms=NOW_MS, is_point_in_time=True, keyspaces=entries).encode()
     assert encoded.startswith(b'{"format": 2')
-    backup, found = Manifest.decode(encoded).keyspaces[mode], perform(world, survey())
+    backup, found = Manifest.decode(encoded).keyspaces[mode], perform(world, survey_members())
     if mode == "ap":
         with pytest.raises(BadRequest, match="keyspace default is not typed"):
             check_targets([Target("default", mode, backup)], found)

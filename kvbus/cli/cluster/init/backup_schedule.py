@@ -9,7 +9,7 @@ from pathlib import Path, PurePosixPath
 from posixpath import normpath
 from string import Template
 
-from kvbus.cli.backup.stores import is_bucket
+from kvbus.backup.stores import is_bucket
 from kvbus.cli.cluster.init.machines import CONFIG_DIR, DATA_DIR
 from kvbus.cli.cluster.init.node_files import read_node_files
 from kvbus.cli.cluster.init.plan import KEYS

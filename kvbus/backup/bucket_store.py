@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, TypeVar
 from obstore.exceptions import BaseError
 from obstore.store import S3Store
 
-from kvbus.cli.backup.bucket_errors import Failure, diagnose
-from kvbus.cli.backup.bucket_settings import BucketSettings, bucket_settings
+from kvbus.backup.bucket_errors import Failure, diagnose
+from kvbus.backup.bucket_settings import BucketSettings, bucket_settings
 from kvbus.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -32,18 +32,18 @@ _QUICK_RETRIES, _QUICK_RETRY_SECONDS = 3, 10
 class BucketError(ConfigError):
     """A request to S3 has failed."""
 
-    def __init__(self, place: str, failure: Failure) -> None:
-        super().__init__(f"{place}: {failure.message}")
+    def __init__(self, location: str, failure: Failure) -> None:
+        super().__init__(f"{location}: {failure.message}")
         self.status = failure.status
 
 
 class BucketStore:
-    """A :class:`kvbus.cli.backup.stores.FileStore` under an ``s3://BUCKET/PREFIX`` URL."""
+    """A :class:`kvbus.backup.stores.FileStore` under an ``s3://BUCKET/PREFIX`` URL."""
 
     def __init__(self, url: str, environment: Mapping[str, str]) -> None:
         settings = bucket_settings(url, environment)
         self.is_versioned = False
-        self._place = f"{url} at {settings.endpoint}"
+        self._location = f"{url} at {settings.endpoint}"
         self._has_responded = False
         self._cancelled = Event()
         # Object Lock requires a checksum with each upload, but some other stores reject the header.
@@ -53,7 +53,7 @@ class BucketStore:
                 self._store = _connect(settings, {})
                 self._uploader = _connect(settings, {"checksum_algorithm": checksum})
         except (BaseError, ValueError) as error:
-            raise BucketError(self._place, diagnose(error)) from error
+            raise BucketError(self._location, diagnose(error)) from error
 
     def write(self, folder: str, name: str, data: bytes) -> None:
         uploader = self._uploader
@@ -105,13 +105,13 @@ class BucketStore:
                 # An endpoint that has never responded is probably mistyped, so the user should not wait for minutes.
                 may_retry = failure.is_transient and self._has_responded and monotonic() + backoff < deadline
                 if not may_retry or self._cancelled.wait(backoff):
-                    raise BucketError(self._place, failure) from error
+                    raise BucketError(self._location, failure) from error
                 backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
             except BaseException as error:
                 # A Rust panic is not an Exception, and its class cannot be imported.
                 if type(error).__name__ != "PanicException":
                     raise
-                raise BucketError(self._place, diagnose(error)) from error
+                raise BucketError(self._location, diagnose(error)) from error
             else:
                 self._has_responded = True
                 return result

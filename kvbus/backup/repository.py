@@ -10,7 +10,7 @@ from hashlib import sha256
 
 from kvbus.backup.catalog import Catalog, Retention
 from kvbus.backup.manifest import Manifest, StoredPage
-from kvbus.cli.backup.stores import PARTIAL_SUFFIX, open_store
+from kvbus.backup.stores import PARTIAL_SUFFIX, open_store
 from kvbus.core.backup.page import Page
 from kvbus.errors import KvbusError
 
@@ -22,7 +22,7 @@ _GRACE_SECONDS = 24 * 3600
 """An object that no manifest lists is kept until it is this old, because it may belong to a running backup."""
 
 
-class DamagedBackup(KvbusError):
+class CorruptBackup(KvbusError):
     """A manifest or an object is missing or corrupt."""
 
 
@@ -57,30 +57,30 @@ class Repository:
         """Return the manifest of a backup.
 
         Raises:
-            DamagedBackup: The manifest is corrupt.
+            CorruptBackup: The manifest is corrupt.
         """
         try:
             return Manifest.decode(self._store.read(_MANIFESTS, name + _SUFFIX))
         except ValueError as error:
-            raise DamagedBackup(f"{_MANIFESTS}/{name}{_SUFFIX} cannot be read: {error}") from error
+            raise CorruptBackup(f"{_MANIFESTS}/{name}{_SUFFIX} cannot be read: {error}") from error
 
-    def catalog(self) -> tuple[Catalog, dict[str, DamagedBackup]]:
+    def catalog(self) -> tuple[Catalog, dict[str, CorruptBackup]]:
         """Return the readable manifests, and the error of each other backup by name."""
         manifests: list[Manifest] = []
-        damaged: dict[str, DamagedBackup] = {}
+        corrupt: dict[str, CorruptBackup] = {}
         for name in self.names():
             try:
                 # Another run may have deleted the backup since it was listed.
                 with suppress(FileNotFoundError):
                     manifests.append(self.read_manifest(name))
-            except DamagedBackup as error:
-                damaged[name] = error
-        return Catalog(manifests), damaged
+            except CorruptBackup as error:
+                corrupt[name] = error
+        return Catalog(manifests), corrupt
 
     def write_page(self, page: bytes) -> tuple[str, int]:
         """Store an encoded page, and return the object's name and size.
 
-        An object that already exists is written again, so that a new backup never inherits a damaged object.
+        An object that already exists is written again, so that a new backup never inherits a corrupt object.
         """
         from zstandard import compress
 
@@ -93,29 +93,29 @@ class Repository:
         """Return the page in an object.
 
         Raises:
-            DamagedBackup: The object is missing or corrupt.
+            CorruptBackup: The object is missing or corrupt.
         """
         from zstandard import ZstdError, decompress
 
         try:
             data = self._store.read(_OBJECTS, stored.name)
         except FileNotFoundError as error:
-            raise DamagedBackup(f"{_OBJECTS}/{stored.name} is missing") from error
+            raise CorruptBackup(f"{_OBJECTS}/{stored.name} is missing") from error
         if sha256(data).hexdigest() != stored.name:
-            raise DamagedBackup(f"{_OBJECTS}/{stored.name} is corrupt: its checksum does not match")
+            raise CorruptBackup(f"{_OBJECTS}/{stored.name} is corrupt: its checksum does not match")
         try:
             return Page.decode(decompress(data))
         except (ZstdError, ValueError) as error:
-            raise DamagedBackup(f"{_OBJECTS}/{stored.name} is not a page: {error}") from error
+            raise CorruptBackup(f"{_OBJECTS}/{stored.name} is not a page: {error}") from error
 
     def prune(self, keep: int, new: Manifest, earlier: Collection[str]) -> Retention:
         """Delete the backups that :meth:`Catalog.retention` selects, and the old objects that no backup refers to.
 
         Raises:
-            DamagedBackup: A manifest is corrupt, so its cluster and its objects are unknown. Nothing was deleted.
+            CorruptBackup: A manifest is corrupt, so its cluster and its objects are unknown. Nothing was deleted.
         """
-        catalog, damaged = self.catalog()
-        for error in damaged.values():
+        catalog, corrupt = self.catalog()
+        for error in corrupt.values():
             raise error
         retention = catalog.retention(new, keep, earlier)
         deleted = retention.deleted

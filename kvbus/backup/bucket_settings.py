@@ -66,81 +66,84 @@ def bucket_settings(url: str, environment: Mapping[str, str]) -> BucketSettings:
     """
     bucket, prefix = split_bucket_url(url)
     stripped = {name: value.strip(_PADDING) for name, value in environment.items() if name.startswith("AWS_")}
-    given = {name: value for name, value in stripped.items() if value}
-    endpoint_name = _S3_ENDPOINT if _S3_ENDPOINT in given else _ENDPOINT
-    has_pod_credentials = _WEB_TOKEN_FILE in given or _CONTAINER_URI in given
-    uses_access_key = _KEY_ID in given or _SECRET in given or not has_pod_credentials
+    provided = {name: value for name, value in stripped.items() if value}
+    endpoint_name = _S3_ENDPOINT if _S3_ENDPOINT in provided else _ENDPOINT
+    has_pod_credentials = _WEB_TOKEN_FILE in provided or _CONTAINER_URI in provided
+    uses_access_key = _KEY_ID in provided or _SECRET in provided or not has_pod_credentials
     required = (endpoint_name, _KEY_ID, _SECRET) if uses_access_key else (endpoint_name,)
-    if missing := [name for name in required if name not in given]:
+    if missing := [name for name in required if name not in provided]:
         raise ConfigError(f"s3:// needs an explicit endpoint and credentials; set {', '.join(missing)}")
     for name in (_KEY_ID, _SESSION_TOKEN, "AWS_REGION", "AWS_DEFAULT_REGION"):
-        _check_header(given.get(name, ""), name)
-    endpoint, host = given[endpoint_name], _host(given[endpoint_name], endpoint_name)
+        _check_header(provided.get(name, ""), name)
+    endpoint, host = provided[endpoint_name], _host(provided[endpoint_name], endpoint_name)
     # A regional endpoint accepts only its own region, but AWS_REGION in a pod is the region of the Kubernetes cluster.
     regional = _AMAZON_REGION.search(host)
-    region = regional[1] if regional else given.get("AWS_REGION") or given.get("AWS_DEFAULT_REGION", "us-east-1")
+    region = regional[1] if regional else provided.get("AWS_REGION") or provided.get("AWS_DEFAULT_REGION", "us-east-1")
     if uses_access_key:
-        credentials = {_KEY_ID: given[_KEY_ID], _SECRET: given[_SECRET]}
-    elif _WEB_TOKEN_FILE in given:
+        credentials = {_KEY_ID: provided[_KEY_ID], _SECRET: provided[_SECRET]}
+    elif _WEB_TOKEN_FILE in provided:
         # Other stores serve STS at their S3 endpoint, and their tokens must not be sent to Amazon.
         amazon = _AMAZON_DOMAIN.search(host)
-        credentials = _web_identity(given, f"https://sts.{region}{amazon[0]}" if amazon else endpoint)
+        credentials = _web_identity(provided, f"https://sts.{region}{amazon[0]}" if amazon else endpoint)
     else:
-        credentials = _container_credentials(given)
-    others = {name: value for name, value in given.items() if name not in _CREDENTIAL_SOURCES}
+        credentials = _container_credentials(provided)
+    others = {name: value for name, value in provided.items() if name not in _CREDENTIAL_SOURCES}
     variables = {**others, **credentials, _S3_ENDPOINT: endpoint, "AWS_REGION": region}
     uses_tls = variables.get(_STS_ENDPOINT, "").startswith("https://") or endpoint.startswith("https://")
-    return BucketSettings(bucket, prefix, endpoint, variables, _certificates(given) if uses_tls else None)
+    return BucketSettings(bucket, prefix, endpoint, variables, _certificates(provided) if uses_tls else None)
 
 
-def _web_identity(given: Mapping[str, str], default_sts: str) -> dict[str, str]:
-    if _ROLE not in given:
+def _web_identity(variables: Mapping[str, str], default_sts: str) -> dict[str, str]:
+    if _ROLE not in variables:
         raise ConfigError(f"{_WEB_TOKEN_FILE} needs a role to assume; set {_ROLE}")
-    sts = given.get(_STS_ENDPOINT, default_sts)
+    sts = variables.get(_STS_ENDPOINT, default_sts)
     _host(sts, _STS_ENDPOINT)
     if not sts.startswith("https://"):
         raise ConfigError(f"a web identity token is sent only over TLS; set {_STS_ENDPOINT} to an https:// URL")
-    _read(given, _WEB_TOKEN_FILE)
-    return {_WEB_TOKEN_FILE: given[_WEB_TOKEN_FILE], _STS_ENDPOINT: sts}
+    _read(variables, _WEB_TOKEN_FILE)
+    return {_WEB_TOKEN_FILE: variables[_WEB_TOKEN_FILE], _STS_ENDPOINT: sts}
 
 
-def _container_credentials(given: Mapping[str, str]) -> dict[str, str]:
-    _host(given[_CONTAINER_URI], _CONTAINER_URI)
-    if _CONTAINER_TOKEN_FILE in given:
-        token = _read(given, _CONTAINER_TOKEN_FILE).decode(errors="replace")
+def _container_credentials(variables: Mapping[str, str]) -> dict[str, str]:
+    _host(variables[_CONTAINER_URI], _CONTAINER_URI)
+    if _CONTAINER_TOKEN_FILE in variables:
+        token = _read(variables, _CONTAINER_TOKEN_FILE).decode(errors="replace")
         _check_header(token, f"the file in {_CONTAINER_TOKEN_FILE}")
-    elif "AWS_CONTAINER_AUTHORIZATION_TOKEN" in given:
+    elif "AWS_CONTAINER_AUTHORIZATION_TOKEN" in variables:
         raise ConfigError(
             f"AWS_CONTAINER_AUTHORIZATION_TOKEN is not supported; use a token file, and set {_CONTAINER_TOKEN_FILE}"
         )
     # obstore ignores the URI unless it also gets a token file.
-    return {_CONTAINER_URI: given[_CONTAINER_URI], _CONTAINER_TOKEN_FILE: given.get(_CONTAINER_TOKEN_FILE, os.devnull)}
+    return {
+        _CONTAINER_URI: variables[_CONTAINER_URI],
+        _CONTAINER_TOKEN_FILE: variables.get(_CONTAINER_TOKEN_FILE, os.devnull),
+    }
 
 
-def _certificates(given: Mapping[str, str]) -> str | None:
-    if "AWS_CA_BUNDLE" not in given:
+def _certificates(variables: Mapping[str, str]) -> str | None:
+    if "AWS_CA_BUNDLE" not in variables:
         return None
     try:
-        text = decoded(_read(given, "AWS_CA_BUNDLE"))
+        text = decoded(_read(variables, "AWS_CA_BUNDLE"))
     except UnicodeDecodeError:
         text = ""
     if "-----BEGIN CERTIFICATE-----" not in text:
-        raise ConfigError(f"AWS_CA_BUNDLE: {given['AWS_CA_BUNDLE']} has no certificate; name a file in PEM format")
+        raise ConfigError(f"AWS_CA_BUNDLE: {variables['AWS_CA_BUNDLE']} has no certificate; name a file in PEM format")
     return text
 
 
-def _read(given: Mapping[str, str], name: str) -> bytes:
+def _read(variables: Mapping[str, str], name: str) -> bytes:
     try:
-        return Path(given[name]).read_bytes()
+        return Path(variables[name]).read_bytes()
     except OSError as error:
-        raise ConfigError(f"{name}: cannot read {given[name]}: {error.strerror}; name a readable file") from error
+        raise ConfigError(f"{name}: cannot read {variables[name]}: {error.strerror}; name a readable file") from error
 
 
 def _host(url: str, name: str) -> str:
-    found = _URL.fullmatch(url)
-    if found is None or int(found["port"] or 0) > 65535:
+    match = _URL.fullmatch(url)
+    if match is None or int(match["port"] or 0) > 65535:
         raise ConfigError(f"{name} is not a valid URL; write https://HOST[:PORT] or http://HOST[:PORT]")
-    return found["host"].lower()
+    return match["host"].lower()
 
 
 def _check_header(value: str, name: str) -> None:

@@ -16,7 +16,7 @@ from kvbus.core.backup.page import Page
 from kvbus.core.typed.values import TypedValue, decode_value
 from kvbus.errors import BadRequest, ClientError, Conflict, NoQuorum, TooLarge, Unauthorized, Unsupported
 
-_PAUSES_SECONDS = (0.1, 0.5, 1.0, 2.0, 4.0, 8.0)
+_BACKOFF_SECONDS = (0.1, 0.5, 1.0, 2.0, 4.0, 8.0)
 # UnknownKeyspace is retried, because a new keyspace takes time to reach every node. The restore waits for the members
 # that respond to its survey, but a member that was unreachable then may not know a new AP keyspace yet.
 _PERMANENT = (BadRequest, TooLarge, Unauthorized, Unsupported)
@@ -126,8 +126,8 @@ class PageWriter:
         A typed AP keyspace has neither, so its writes are unconditional.
         """
         get = partial(self._client.get, keyspace=self._keyspace, any_type=self._into_typed)
-        found = await with_retries([partial(get, row.key) for row in rows])
-        replies = zip(rows, found, strict=True)
+        reads = await with_retries([partial(get, row.key) for row in rows])
+        replies = zip(rows, reads, strict=True)
         absent = {row.key: reply for row, reply in replies if reply and not (reply.values or reply.typed_value)}
         writes = [partial(self._create, row, absent[row.key]) for row in (*rows, *siblings) if row.key in absent]
         conflicts = (await with_retries(writes)).count(None)
@@ -159,7 +159,7 @@ async def with_retries(operations: Sequence[Callable[[], Awaitable[Reply]]]) -> 
     """
     replies: list[Reply | None] = [None] * len(operations)
     remaining: Iterable[int] = range(len(operations))
-    pauses = iter(_PAUSES_SECONDS)
+    backoffs = iter(_BACKOFF_SECONDS)
     while True:
         failed: dict[int, ClientError] = {}
         for index, started in [(index, operations[index]()) for index in remaining]:
@@ -175,7 +175,7 @@ async def with_retries(operations: Sequence[Callable[[], Awaitable[Reply]]]) -> 
         if not failed:
             return replies
         permanent = next((error for error in failed.values() if isinstance(error, _PERMANENT)), None)
-        seconds = next(pauses, None)
+        seconds = next(backoffs, None)
         if permanent is not None or seconds is None:
             raise permanent or next(iter(failed.values()))
         await asyncio.sleep(seconds)

@@ -35,7 +35,7 @@ def diagnose(error: BaseException) -> Failure:
     """Return the failure that an exception of obstore describes."""
     summary, _, details = str(error).partition("\n\nDebug source")
     if status := _STATUS.search(summary):
-        return _refusal(int(status[1]), summary)
+        return _http_failure(int(status[1]), summary)
     if certificate := _CERTIFICATE.search(details):
         return Failure(
             f"the server's TLS certificate was rejected ({certificate[1]}); check its host name and its expiry date, "
@@ -45,14 +45,14 @@ def diagnose(error: BaseException) -> Failure:
         return Failure("the bucket is in another region; set AWS_ENDPOINT_URL and AWS_REGION for that region", 301)
     if "HTTP error" not in summary:
         return Failure(f"{_shortened(summary)}; {_DEFAULT_ADVICE}")
-    found = _TRANSPORT_CAUSE.search(details)
-    cause = next(filter(None, found.groups())) if found else "no response"
+    match = _TRANSPORT_CAUSE.search(details)
+    cause = next(filter(None, match.groups())) if match else "no response"
     if cause == "InvalidContentType":
         return Failure("the server does not use TLS; check the scheme and the port of the endpoint")
     return Failure(f"{_request(summary)} failed: {cause}; check the endpoint and the network", is_transient=True)
 
 
-def _refusal(status: int, summary: str) -> Failure:
+def _http_failure(status: int, summary: str) -> Failure:
     code, text = (re.search(f"<{tag}>(.*?)</{tag}>", summary, re.DOTALL) for tag in ("Code", "Message"))
     cause = summary
     if code and text:
@@ -69,8 +69,8 @@ def _refusal(status: int, summary: str) -> Failure:
 
 def _request(summary: str) -> str:
     """Return the method and the URL of the request. obstore hides the URL for STS, because it contains the token."""
-    found = re.search(r"Error performing ([A-Z]+ [^\s?]+)", summary)
-    return found[1].replace("POST REDACTED", "the request to STS") if found else "the request"
+    match = re.search(r"Error performing ([A-Z]+ [^\s?]+)", summary)
+    return match[1].replace("POST REDACTED", "the request to STS") if match else "the request"
 
 
 def _shortened(cause: str) -> str:

@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import mkstemp
 from typing import Protocol
 
-from kvbus.cli.backup.bucket_settings import split_bucket_url
+from kvbus.backup.bucket_settings import split_bucket_url
 from kvbus.errors import ConfigError
 from kvbus.system.folders import make_folder, sync_folder
 
@@ -128,7 +128,7 @@ def open_store(location: str, environment: Mapping[str, str]) -> FileStore:
         _check_directory(Path(location))
         return DirectoryStore(Path(location))
     try:
-        from kvbus.cli.backup.bucket_store import BucketStore
+        from kvbus.backup.bucket_store import BucketStore
     except ImportError as error:
         raise ConfigError("s3:// needs the package obstore; install kvbus with the extra s3: kvbus[s3]") from error
     return BucketStore(location, environment)

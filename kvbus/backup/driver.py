@@ -3,18 +3,31 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Self, TypeVar, cast
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar, cast
 
-from kvbus.backup.steps import Ask, Discover, Get, Parallel, Procedure, Sleep, Step
-from kvbus.cli.connection import ClusterConnection, Target
+from kvbus.backup.steps import AdminRequest, Discover, Get, Parallel, Procedure, Sleep, Step
 from kvbus.client import AsyncClient
+from kvbus.client.api.member_id import MemberId
 from kvbus.errors import ClientError
 
 if TYPE_CHECKING:
-    from kvbus.cli.backup.repository import Repository
+    from kvbus.backup.repository import Repository
 
 T = TypeVar("T")
+
+
+class Endpoint(NamedTuple):
+    """A member's client address, its expected identity and the credentials file to use."""
+
+    address: str
+    member: MemberId
+    key: str | Path | None
+
+
+Discovery = Callable[[], tuple[Mapping[str, object], Mapping[str, Endpoint]]]
+"""A blocking function that returns the reply to ``topology`` and the endpoint of each member by name."""
 
 
 class Driver:
@@ -23,10 +36,10 @@ class Driver:
     Only a procedure that stores pages needs a ``repository``.
     """
 
-    def __init__(self, link: ClusterConnection, repository: Repository | None = None) -> None:
-        self._link, self._repository = link, repository
-        self._targets: dict[str, Target] = {}
-        self._clients: dict[Target, AsyncClient] = {}
+    def __init__(self, discovery: Discovery, repository: Repository | None = None) -> None:
+        self._discovery, self._repository = discovery, repository
+        self._endpoints: dict[str, Endpoint] = {}
+        self._clients: dict[Endpoint, AsyncClient] = {}
 
     async def __aenter__(self) -> Self:
         return self
@@ -48,7 +61,7 @@ class Driver:
             result = await self._perform(step)
 
     async def _perform(self, step: Step) -> object:
-        if isinstance(step, Ask | Get | Discover):
+        if isinstance(step, AdminRequest | Get | Discover):
             try:
                 return await (asyncio.to_thread(self._discover) if isinstance(step, Discover) else self._request(step))
             except ClientError as error:
@@ -62,17 +75,18 @@ class Driver:
         return await asyncio.to_thread(self._repository.write_page, step.page)
 
     def _discover(self) -> Mapping[str, object]:
-        link = self._link
-        link.topology = link.client.topology()
-        self._targets |= {node.name: link.target(node) for node in link.members}
-        return link.topology
+        topology, endpoints = self._discovery()
+        self._endpoints.update(endpoints)
+        return topology
 
-    async def _request(self, step: Ask | Get) -> object:
-        target = self._targets[step.node]
-        if target not in self._clients:
-            expected = {target.address: target.member}
-            self._clients[target] = AsyncClient(target.address, routing="direct", expected=expected, key=target.key)
-        client = self._clients[target]
+    async def _request(self, step: AdminRequest | Get) -> object:
+        endpoint = self._endpoints[step.node]
+        if endpoint not in self._clients:
+            expected = {endpoint.address: endpoint.member}
+            self._clients[endpoint] = AsyncClient(
+                endpoint.address, routing="direct", expected=expected, key=endpoint.key
+            )
+        client = self._clients[endpoint]
         if isinstance(step, Get):
             return (await client.get(step.key, keyspace=step.keyspace, deadline_ms=step.deadline_ms)).values
         return await client.admin(step.operation, step.fields, deadline_ms=step.deadline_ms)

@@ -1,4 +1,4 @@
-"""One run of ``kvbus restore``. It checks the backup and the cluster completely before it changes anything.
+"""The restore of a backup. A restore checks the backup and the cluster completely before it changes anything.
 
 By default, a restore requires empty keyspaces. While it is unfinished, each of its keyspaces holds a marker key that
 identifies the restore. The marker lets an interrupted restore run again even though the keyspaces now have keys. It
@@ -9,19 +9,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
-from typing import cast
+from time import monotonic
 
+from kvbus.backup.driver import Driver
 from kvbus.backup.manifest import Manifest, StoredPage
 from kvbus.backup.marker import MARKER_KEY, Marker
+from kvbus.backup.page_writer import BulkClient, Counts, PageWriter, local_ms, with_retries
+from kvbus.backup.repository import Repository
 from kvbus.backup.survey import Survey
 from kvbus.backup.targets import Target, check_targets, prepare_targets, quorums_overlap, with_overlapping_quorums
-from kvbus.cli.backup.driver import Driver
-from kvbus.cli.backup.page_writer import BulkClient, Counts, PageWriter, with_retries
-from kvbus.cli.backup.repository import Repository
-from kvbus.cli.connection import ClusterConnection
-from kvbus.cli.output import print_stderr, waiting
 from kvbus.client import AsyncClient
 from kvbus.core.typed.values import decode_value
 from kvbus.core.typed.writes import max_put_bytes
@@ -29,14 +28,7 @@ from kvbus.errors import BadRequest, ClientError, ConfigError, NoQuorum, TooLarg
 from kvbus.system.byte_text import readable
 
 _PAGES_IN_FLIGHT = 3
-_DEADLINE_MS = 15_000
 _ADVICE = "the restore is unfinished, so run the same command again"
-
-
-def open_client(link: ClusterConnection, kind: type[AsyncClient] = AsyncClient) -> AsyncClient:
-    """Return a client that is connected to all members."""
-    members = {target.address: target.member for target in map(link.target, link.members)}
-    return kind(list(members), deadline_ms=_DEADLINE_MS, expected=members, key=link.key)
 
 
 async def read_markers(client: AsyncClient, keyspaces: Sequence[str]) -> dict[str, list[Marker]]:
@@ -47,10 +39,14 @@ async def read_markers(client: AsyncClient, keyspaces: Sequence[str]) -> dict[st
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Restoration:
+class Restore:
     """The restore of ``targets`` from a backup, limited to the keys that start with ``prefix``.
 
-    ``clock`` returns the cluster's time, which decides whether a value has expired.
+    Attributes:
+        clock: Returns the cluster's time, which decides whether a value has expired.
+        open_client: Returns a client of the given class that is connected to all members.
+        warn: Receives each warning for the user.
+        track_progress: Receives the name of a phase and its unit, and yields a ``progress(done, total)`` callback.
     """
 
     repository: Repository
@@ -60,41 +56,44 @@ class Restoration:
     overwrite: bool
     if_absent: bool
     clock: Callable[[], int]
+    open_client: Callable[[type[AsyncClient]], AsyncClient]
+    warn: Callable[[str], object]
+    track_progress: Callable[[str, str], AbstractContextManager[Callable[[int, int], None]]]
 
-    async def run(self, link: ClusterConnection, driver: Driver, found: Survey) -> dict[str, Counts]:
-        """Restore the keyspaces, and return the counts by target keyspace.
+    async def run(self, driver: Driver, survey: Survey, value_bytes: int) -> dict[str, Counts]:
+        """Restore the keyspaces, and return the counts by target keyspace. ``value_bytes`` is the cluster's limit.
 
         Raises:
             KvbusError: A check or a write failed.
         """
-        check_targets(self.targets, found)
+        check_targets(self.targets, survey)
         # With --if-absent, applications are usually running, so avoid the large batches that would delay them.
-        async with open_client(link, AsyncClient if self.if_absent else BulkClient) as client:
-            self._verify(found, cast("Mapping[str, int]", link.hello["limits"])["value_bytes"])
-            markers = await read_markers(client, [each.name for each in self.targets if each.name in found.keyspaces])
+        async with self.open_client(AsyncClient if self.if_absent else BulkClient) as client:
+            self._verify(survey, value_bytes)
+            markers = await read_markers(client, [each.name for each in self.targets if each.name in survey.keyspaces])
             if not self._marker.is_merge:
                 await self._require_empty(client, markers)
-            targets = [with_overlapping_quorums(each, self.manifest.replicas, found.replicas) for each in self.targets]
+            targets = [with_overlapping_quorums(each, self.manifest.replicas, survey.replicas) for each in self.targets]
             for target in targets:
-                self._report_settings(target, found)
-            await driver.run(prepare_targets(targets, found, self.manifest.taken_at_ms, self.clock()))
+                self._report_settings(target, survey)
+            await driver.run(prepare_targets(targets, survey, self.manifest.taken_at_ms, self.clock()))
             try:
-                return await self._write(client, found, markers)
+                return await self._write(client, survey, markers)
             except ClientError as error:
                 raise type(error)(f"{error.message}; {_ADVICE}", definite=error.definite) from error
             except ConfigError as error:
                 raise ConfigError(f"{error}; {_ADVICE}") from error
             except asyncio.CancelledError:
-                print_stderr(f"interrupted; {_ADVICE}")
+                self.warn(f"interrupted; {_ADVICE}")
                 raise
 
     def _pages(self) -> list[tuple[Target, StoredPage]]:
         return [(target, stored) for target in self.targets for stored in target.backup.objects]
 
-    def _verify(self, found: Survey, value_bytes: int) -> None:
+    def _verify(self, survey: Survey, value_bytes: int) -> None:
         """Read every object, and check that the cluster can store the selected values."""
         pages = self._pages()
-        with waiting("verifying", "objects") as progress:
+        with self.track_progress("verifying", "objects") as progress:
             for number, (target, stored) in enumerate(pages):
                 progress(number, len(pages))
                 page = self.repository.read_page(stored)
@@ -110,12 +109,12 @@ class Restoration:
                         f"{target.source} has a value of {largest} bytes, and this cluster allows {value_bytes}; raise "
                         "[limits] value_bytes on all nodes"
                     )
-                if _is_typed(target, found) and len(dict(rows)) < len(rows):
+                if _is_typed(target, survey) and len(dict(rows)) < len(rows):
                     raise BadRequest(
                         f"{target.source} has siblings, which the typed keyspace {target.name} cannot keep; restore it "
                         "with --into NAME"
                     )
-                settings = found.keyspaces.get(target.name, {}).get("settings", {})
+                settings = survey.keyspaces.get(target.name, {}).get("settings", {})
                 if settings.get("conflicts") == "newest" and len(dict(rows)) < len(rows):
                     raise BadRequest(
                         f"{target.source} has siblings, which {target.name} would not keep; run kvbus keyspace set "
@@ -145,19 +144,19 @@ class Restoration:
                     f"too few replicas answered to show that {name} is empty; start the members that are down"
                 )
 
-    def _report_settings(self, target: Target, found: Survey) -> None:
+    def _report_settings(self, target: Target, survey: Survey) -> None:
         """Report settings that will differ from those in the backup, and quorums that may have become too small."""
-        name, wanted, replicas = target.name, target.backup.settings, found.replicas
-        settings = found.keyspaces[name]["settings"] if name in found.keyspaces else wanted
+        name, wanted, replicas = target.name, target.backup.settings, survey.replicas
+        settings = survey.keyspaces[name]["settings"] if name in survey.keyspaces else wanted
         original = self.manifest.keyspaces[target.source].settings
         needs_overlap = self.manifest.replicas is None or quorums_overlap(wanted, replicas)
         if needs_overlap and not quorums_overlap(settings, replicas):
-            print_stderr(
+            self.warn(
                 f"keyspace {name} has r = {settings['r']} and w = {settings['w']}, so with {replicas} replicas a read "
                 f"can miss an acknowledged write; to prevent that, run: kvbus keyspace set {name} --r quorum --w quorum"
             )
-        if wanted != original and name not in found.keyspaces:
-            print_stderr(
+        if wanted != original and name not in survey.keyspaces:
+            self.warn(
                 f"keyspace {name} gets r = quorum and w = quorum, because with r = {original['r']}, "
                 f"w = {original['w']} and {replicas} replicas a read could miss an acknowledged write"
             )
@@ -166,10 +165,10 @@ class Restoration:
         keys = [key for key in wanted if settings.get(key) != wanted[key] and (is_portable or key not in ("r", "w"))]
         if keys:
             command = f"kvbus keyspace set {name} {' '.join(f'--{key} {wanted[key]}' for key in keys)}"
-            print_stderr(f"keyspace {name} keeps its settings; to use those of the backup, run: {command}")
+            self.warn(f"keyspace {name} keeps its settings; to use those of the backup, run: {command}")
 
     async def _write(
-        self, client: AsyncClient, found: Survey, markers: Mapping[str, Sequence[Marker]]
+        self, client: AsyncClient, survey: Survey, markers: Mapping[str, Sequence[Marker]]
     ) -> dict[str, Counts]:
         # The marker of an unfinished restore of other keys must outlast this restore.
         names = [
@@ -185,14 +184,14 @@ class Restoration:
                 self.prefix,
                 if_absent=self.if_absent,
                 from_typed=each.backup.typed,
-                into_typed=_is_typed(each, found),
+                into_typed=_is_typed(each, survey),
                 clock=self.clock,
             )
             for each in self.targets
         }
         unmarked = [name for name in names if not (marker.is_merge and markers.get(name))]
         await with_retries([partial(client.put, MARKER_KEY, marker.encode(), keyspace=name) for name in unmarked])
-        with waiting(f"restoring {self.manifest.name} of {self.manifest.cluster}", "objects") as progress:
+        with self.track_progress(f"restoring {self.manifest.name} of {self.manifest.cluster}", "objects") as progress:
 
             async def work(queue: Iterator[tuple[int, tuple[Target, StoredPage]]]) -> None:
                 for number, (target, stored) in queue:
@@ -213,9 +212,9 @@ class Restoration:
         return {name: writer.counts for name, writer in writers.items()}
 
 
-def _is_typed(target: Target, found: Survey) -> bool:
+def _is_typed(target: Target, survey: Survey) -> bool:
     """Return whether the target keyspace is typed, or will be created as a typed keyspace."""
-    return target.backup.typed or bool(found.keyspaces.get(target.name, {}).get("typed"))
+    return target.backup.typed or bool(survey.keyspaces.get(target.name, {}).get("typed"))
 
 
 def _plain_bytes(target: Target, key: bytes, value: bytes) -> int:
@@ -233,3 +232,12 @@ def _plain_bytes(target: Target, key: bytes, value: bytes) -> int:
             "which a put cannot store; restore the other keys with --prefix"
         )
     return size
+
+
+def cluster_clock(survey: Survey, started: float) -> Callable[[], int]:
+    """Return a clock that shows the cluster's time. The survey ``survey`` began at the monotonic time ``started``."""
+    ended, local_now_ms = monotonic(), local_ms()
+    # The nodes read their clocks at some point during the survey. This machine's clock is used if it agrees with that.
+    earliest_ms = survey.wall_ms(local_now_ms)
+    ended_ms = min(max(local_now_ms, earliest_ms), earliest_ms + int((ended - started) * 1000))
+    return lambda: ended_ms + int((monotonic() - ended) * 1000)
