@@ -18,14 +18,14 @@ from kvbus.testing.lost_writes import lost_writes
 from kvbus.testing.verdict import Verdict
 from kvbus.testing.visibility import visibility
 from kvbus.torture.checks import invariants
-from kvbus.torture.checks.availability import AvailabilityRecorder
+from kvbus.torture.checks.availability import STRICT_KEYS, AvailabilityRecorder
 from kvbus.torture.checks.ledger import Ledger
 from kvbus.torture.cp_scenario import CpScenario
 from kvbus.torture.fault_injector import FaultInjector
 from kvbus.torture.plan import SWARM, Plan
 from kvbus.torture.swarm.scenario import SwarmScenario, swarm_keyspaces
 from kvbus.torture.workloads.script import Runner, Script
-from kvbus.torture.workloads.sets import DEADLINE_MS, STRICT_KEYS, SetClient, SetSettings
+from kvbus.torture.workloads.sets import DEADLINE_MS, SetClient, SetSettings
 from kvbus.torture.workloads.watcher import WATCHED_SEEDS, Watcher
 
 _LAST_ANSWERS_SECONDS = DEADLINE_MS / 1000 + 1.0

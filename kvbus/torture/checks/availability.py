@@ -11,8 +11,9 @@ from kvbus.testing.history import Kind, Operation, Outcome
 from kvbus.testing.recorder import Recorder, ReplyFields, RequestFields
 from kvbus.testing.verdict import Verdict
 from kvbus.torture.fault_injector import FaultInjector
-from kvbus.torture.workloads.sets import STRICT_KEYS
 
+STRICT_KEYS = "firm-"
+"""The prefix of the keys whose operations require a strict quorum."""
 _HEALTHY_SHARE = 0.999
 _WRITES = ("put", "add")
 

@@ -36,11 +36,12 @@ from kvbus.sim.timeline import Timeline
 from kvbus.testing.history import Kind
 from kvbus.testing.history import Outcome as Told
 from kvbus.testing.recorder import Recorder
+from kvbus.torture.checks.availability import STRICT_KEYS
 from kvbus.torture.checks.ledger import Ledger
 from kvbus.torture.workloads.script import Reading, Script, ScriptOperation, Writing
 
 DEADLINE_MS = 2000
-SET_KEYS, STRICT_KEYS, OWN_KEYS = "set-", "firm-", "own-"
+SET_KEYS, OWN_KEYS = "set-", "own-"
 REPLACED_KEYS = f"{STRICT_KEYS}own-"
 _SEPARATOR = b","
 _PAGE_KEYS = 10
