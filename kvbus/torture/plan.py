@@ -15,6 +15,7 @@ from kvbus.core.faults.partition_spec import parse_directions, parse_partition
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.quorum import LEVELS
 from kvbus.errors import ConfigError
+from kvbus.torture.aliases import FAULT_ALIASES, PARAMETER_ALIASES, descriptive_names
 
 PLAN_FORMAT = 1
 SWARM = "swarm"
@@ -220,7 +221,7 @@ def _validate(plan: Plan) -> None:
         raise ConfigError(f"a plan with sites must have at least {_MIN_NODES_WITH_SITES} nodes, not {plan.nodes}")
     names = plan.names()
     for number, fault in enumerate(plan.faults):
-        place, params = f"faults[{number}] ({fault.kind})", fault.params
+        place, params = f"faults[{number}] ({descriptive_names([fault.kind], FAULT_ALIASES)})", fault.params
         if fault.at > plan.seconds:
             raise ConfigError(f"{place}: the fault is at {fault.at:g} s, after the workload ends at {plan.seconds:g} s")
         try:
@@ -240,7 +241,8 @@ def _validate(plan: Plan) -> None:
             raise ConfigError(f"{place}: position must be a fraction from 0 to 1, not {params['position']}")
         for name in ("loss", "duplicate", "overtake"):
             if not 0.0 <= cast("float", params.get(name, 0.0)) <= 1.0:
-                raise ConfigError(f"{place}: {name} must be a probability from 0 to 1, not {params[name]}")
+                label = descriptive_names([name], PARAMETER_ALIASES)
+                raise ConfigError(f"{place}: {label} must be a probability from 0 to 1, not {params[name]}")
         if not 0.01 <= cast("float", params.get("rate", 1.0)) <= 100.0:
             raise ConfigError(f"{place}: a clock's rate must be from 0.01 to 100, not {params['rate']}")
 
@@ -285,22 +287,28 @@ def _fault(number: int, entry: object) -> Fault:
     place = f"faults[{number}]"
     if not isinstance(entry, dict):
         raise ConfigError(f"{place} is not an object")
-    params = dict(cast("dict[str, object]", entry))
-    at = _checked(f"{place}.at", params.pop("at", None), float)
-    kind = params.pop("kind", None)
-    wanted = FAULT_FIELDS.get(str(kind))
-    if wanted is None:
+    given = dict(cast("dict[str, object]", entry))
+    at = _checked(f"{place}.at", given.pop("at", None), float)
+    kind = given.pop("kind", None)
+    short_kind = FAULT_ALIASES.get(str(kind), str(kind))
+    types = FAULT_FIELDS.get(short_kind)
+    if types is None:
         problem = 'a fault needs a "kind"' if kind is None else f"unknown fault kind {kind!r}"
-        raise ConfigError(f"{place}: {problem}; valid kinds: {', '.join(FAULT_FIELDS)}")
-    for name in params:
-        if name not in wanted:
-            raise ConfigError(f"{place}: {kind} has no parameter {name!r}; it takes {', '.join(wanted) or 'none'}")
-    for name, kind_of in wanted.items():
-        if name in params:
-            params[name] = _checked(f"{place}.{name}", params[name], kind_of)
-        elif name != "via" and (kind != "rule" or name == "ways"):
-            raise ConfigError(f"{place}: {kind} needs the parameter {name!r}")
-    return Fault(cast("float", at), str(kind), params)
+        raise ConfigError(f"{place}: {problem}; valid kinds: {descriptive_names(FAULT_FIELDS, FAULT_ALIASES)}")
+    params: dict[str, object] = {}
+    for name, value in given.items():
+        short_name = PARAMETER_ALIASES.get(name, name)
+        if short_name not in types:
+            valid = descriptive_names(types, PARAMETER_ALIASES) or "none"
+            raise ConfigError(f"{place}: {kind} has no parameter {name!r}; it takes {valid}")
+        if short_name in params:
+            alias = descriptive_names([short_name], PARAMETER_ALIASES)
+            raise ConfigError(f"{place}: {alias!r} and {short_name!r} are the same parameter; remove one of them")
+        params[short_name] = _checked(f"{place}.{name}", value, types[short_name])
+    for name in types:
+        if name not in params and name != "via" and (short_kind != "rule" or name == "ways"):
+            raise ConfigError(f"{place}: {kind} needs the parameter {descriptive_names([name], PARAMETER_ALIASES)!r}")
+    return Fault(cast("float", at), short_kind, params)
 
 
 def _checked(name: str, value: object, kind: type) -> object:

@@ -43,8 +43,8 @@ def torture(
     theme: Annotated[
         str | None,
         typer.Option(
-            help='Inject only this group of faults, such as "partitions", "crashes" or "disks". '
-            '"swarm" combines faults from all groups with admin commands.'
+            help='Inject only this group of faults, such as "partitions", "crashes", "lossy network" or '
+            '"rebalancing". "swarm" combines faults from all groups with admin commands.'
         ),
     ] = None,
     minutes: Annotated[float | None, typer.Option(min=0.0, help="Start no new seeds after this many minutes.")] = None,
@@ -81,6 +81,7 @@ def torture(
     with report_errors(output, unusable=EXIT_USAGE):
         from kvbus.errors import ConfigError
         from kvbus.plugins import mode_name, mode_plugin
+        from kvbus.torture.aliases import THEME_ALIASES, descriptive_names
         from kvbus.torture.campaign import Campaign, parse_seeds
         from kvbus.torture.nemesis import ONLY_CP, THEMES
         from kvbus.torture.plan import SWARM
@@ -89,11 +90,13 @@ def torture(
             raise ConfigError("each swarm seed chooses its own modes and cluster size; omit --mode and --nodes")
         mode, nodes = "ap" if mode is None else mode_name(mode), nodes or 5
         mode_plugin(mode)
+        given_theme, theme = theme, theme and THEME_ALIASES.get(theme, theme)
         if theme not in (None, *THEMES, SWARM):
-            raise ConfigError(f"unknown theme {theme!r}; the themes are {', '.join([*THEMES, SWARM])}")
+            themes = descriptive_names([*THEMES, SWARM], THEME_ALIASES)
+            raise ConfigError(f"unknown theme {theme!r}; the themes are {themes}")
         if theme in ONLY_CP and mode != "cp":
             raise ConfigError(
-                f"theme {theme!r} needs --mode cp, because in AP mode a lost disk may hold a write's only replica"
+                f"theme {given_theme!r} needs --mode cp, because in AP mode a lost disk may hold a write's only replica"
             )
         if not seconds <= _MAX_SECONDS:
             raise ConfigError(
@@ -178,6 +181,7 @@ def _progress(total: int) -> Generator[Callable[[int, int], None]]:
 
 
 def _show_campaign(campaign: Campaign, rows: list[Row], seconds: float, processes: int, output: Output) -> None:
+    from kvbus.torture.aliases import THEME_ALIASES, descriptive_names
     from kvbus.torture.run import GAPS
 
     gaps = GAPS.get(campaign.mode, {})
@@ -197,7 +201,8 @@ def _show_campaign(campaign: Campaign, rows: list[Row], seconds: float, processe
         broke = ", ".join(cast("list[str]", row["failed"]))
         mode = "" if campaign.is_swarm else f" --mode {campaign.mode}"
         command = f"kvbus torture{mode} --seeds {row['seed']}{_reproduction_options(campaign)} --shrink --save DIR"
-        say(f"seed {row['seed']} ({row['theme']}) failed {broke}; shrink it with: {command}")
+        theme = descriptive_names([str(row["theme"])], THEME_ALIASES)
+        say(f"seed {row['seed']} ({theme}) failed {broke}; shrink it with: {command}")
     if len(failing) > _SHOWN_SEEDS:
         say(f"… and {len(failing) - _SHOWN_SEEDS} more failing seeds; -o json lists all of them")
 
