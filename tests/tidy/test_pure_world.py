@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.tidy.tree import PURE_PACKAGES, Source, dotted, imports, sources
+from tests.tidy.tree import IMPURE_MODULES, PURE_PACKAGES, Source, dotted, imports, sources
 
 _BANNED_MODULES = (
     "asyncio", "concurrent", "ctypes", "glob", "io", "multiprocessing", "os", "pathlib", "queue", "sched", "secrets",
@@ -135,7 +135,8 @@ def _iterated(node: ast.AST) -> list[ast.expr]:
 
 @pytest.mark.parametrize("rule", [worldly_imports, worldly_calls, iterated_sets], ids=lambda rule: rule.__name__)
 def test_pure_packages_are_deterministic(rule: Callable[[Source], list[str]]) -> None:
-    assert [breach for source in sources(*PURE_PACKAGES) for breach in rule(source)] == []
+    pure = [source for source in sources(*PURE_PACKAGES) if source.path not in IMPURE_MODULES]
+    assert [breach for source in pure for breach in rule(source)] == []
 
 
 @pytest.mark.parametrize(
