@@ -18,8 +18,8 @@ def run_and_save(plan: Plan, folder: Path | None) -> tuple[Result, list[Path]]:
     Raises:
         OSError: A file cannot be written.
     """
-    seen: list[World] = []
-    result = run_plan(plan, watch=seen.append)
+    worlds: list[World] = []
+    result = run_plan(plan, watch=worlds.append)
     if folder is None:
         return result, []
     folder.mkdir(parents=True, exist_ok=True)
@@ -28,7 +28,7 @@ def run_and_save(plan: Plan, folder: Path | None) -> tuple[Result, list[Path]]:
     write_history(result.history, files[1])
     lines = [
         f"{at:10.6f}  {name:<8} {event} {' '.join(f'{key}={value}' for key, value in fields.items())}".rstrip()
-        for at, name, event, fields in seen[0].trace.events
+        for at, name, event, fields in worlds[0].trace.events
     ]
     files[2].write_text("\n".join(lines) + "\n", encoding="utf-8")
     return result, files

@@ -64,30 +64,30 @@ class Campaign:
 
 
 def run_campaign(
-    campaign: Campaign, *, jobs: int, done: Mapping[int, Row], goes_on: Callable[[], bool]
+    campaign: Campaign, *, jobs: int, done: Mapping[int, Row], should_continue: Callable[[], bool]
 ) -> Iterator[Row]:
     """Run the seeds that are not in ``done``, and yield one result row per seed, in completion order.
 
-    No further seed is started once ``goes_on`` returns False.
+    No further seed is started once ``should_continue`` returns False.
     """
     waiting = iter([seed for seed in campaign.seeds if seed not in done])
     if jobs == 1:
         prepare()
         for seed in waiting:
-            if not goes_on():
+            if not should_continue():
                 return
             yield row_of(run_plan(campaign.plan(seed)))
         return
     with ProcessPoolExecutor(jobs, mp_context=get_context("spawn"), initializer=_prepare_worker) as pool:
-        under_way: set[Future[Row]] = set()
+        in_flight: set[Future[Row]] = set()
         try:
             while True:
-                room = jobs * _SEEDS_PER_WORKER - len(under_way)
-                for seed in islice(waiting, room if goes_on() else 0):
-                    under_way.add(pool.submit(_run, campaign.plan(seed)))
-                if not under_way:
+                free_slots = jobs * _SEEDS_PER_WORKER - len(in_flight)
+                for seed in islice(waiting, free_slots if should_continue() else 0):
+                    in_flight.add(pool.submit(_run, campaign.plan(seed)))
+                if not in_flight:
                     return
-                finished, under_way = wait(under_way, return_when=FIRST_COMPLETED)
+                finished, in_flight = wait(in_flight, return_when=FIRST_COMPLETED)
                 for future in finished:
                     yield future.result()
         except BrokenProcessPool as error:
@@ -159,24 +159,24 @@ class Journal:
 
     def _load_line(self, number: int, line: str) -> None:
         try:
-            found: object = json.loads(line)
+            document: object = json.loads(line)
         except (ValueError, RecursionError):
-            found = None
+            document = None
         if number == 1:
-            if found != self._header:
+            if document != self._header:
                 raise ConfigError(
                     f"{self._path} belongs to another campaign or another version of the code ({line.strip()[:160]}); "
                     "name another file with --resume"
                 )
             return
         # The last line may be incomplete if the campaign was killed. That seed runs again.
-        row = cast("dict[str, object]", found) if isinstance(found, dict) else {}
+        row = cast("dict[str, object]", document) if isinstance(document, dict) else {}
         if type(row.get("seed")) is int and type(row.get("verdicts")) is dict and type(row.get("failed")) is list:
             self.done[cast("int", row["seed"])] = row
 
-    def _write(self, found: Row) -> None:
+    def _write(self, row: Row) -> None:
         with self._path.open("a", encoding="utf-8") as file:
-            file.write(json.dumps(found) + "\n")
+            file.write(json.dumps(row) + "\n")
 
 
 def code_digest() -> str:

@@ -49,7 +49,7 @@ class CpScenario:
         self._injector = FaultInjector(world)
         header = {"seed": plan.seed, "mode": plan.mode, "theme": plan.theme}
         self.recorder = MajorityRecorder(world, self._injector, header)
-        self._groups = RaftInvariants(world)
+        self._raft_invariants = RaftInvariants(world)
         self._clients = [
             RegisterClient(
                 number, name, world.open_plain_client(name), Random(f"client {plan.seed} {number}"), world.timeline,
@@ -99,7 +99,7 @@ class CpScenario:
             invariants.expected_errors(operations, _EXPECTED_ERRORS),
             linearizability(history),
             growing_revisions(history),
-            *self._groups.verdicts(),
+            *self._raft_invariants.verdicts(),
             invariants.settled(self._world),
             self.recorder.verdict(),
             availability(final, at_least=1.0),

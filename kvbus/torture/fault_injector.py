@@ -17,7 +17,7 @@ from kvbus.sim.world import World
 from kvbus.torture.plan import Fault
 
 _STOPPING_SECONDS = 0.05
-_MOVING_SECONDS = 60.0
+_REBALANCING_SECONDS = 60.0
 _LEAVING_SECONDS = 20.0
 _STEADY_SECONDS = 2.5
 """The time after a fault during which links may still time out or reconnect."""
@@ -35,10 +35,10 @@ class FaultInjector:
         self._names = names or world.names
         # The nodes whose tables a fault has corrupted.
         self.corrupted: dict[str, None] = {}
-        self._cut: dict[LinkDirection, None] = {}
-        self._changed: dict[str, float] = {}
-        self._ways_changed: dict[LinkDirection, float] = {}
-        self._lines_changed_at = 0.0
+        self._blocked: dict[LinkDirection, None] = {}
+        self._node_changed_at: dict[str, float] = {}
+        self._direction_changed_at: dict[LinkDirection, float] = {}
+        self._link_faults_changed_at = 0.0
         self._has_link_faults = False
         self.recovery_failures: list[str] = []
         # Backups of the nodes' disks, and the nodes whose disks were replaced and may not have been rebuilt yet.
@@ -61,27 +61,29 @@ class FaultInjector:
         if fault.kind == "partition":
             self._partition(str(params["sides"]))
         elif fault.kind == "rule":
-            self._has_link_faults, self._lines_changed_at = True, now
-            shares = {name: value for name, value in params.items() if name != "ways"}
-            rule = replace(BadLine(), **cast("dict[str, Any]", shares))
-            self._world.rule(self._joined(parse_directions(str(params["ways"]), self._names)), rule)
+            self._has_link_faults, self._link_faults_changed_at = True, now
+            settings = {name: value for name, value in params.items() if name != "ways"}
+            rule = replace(BadLine(), **cast("dict[str, Any]", settings))
+            self._world.rule(self._between_known_nodes(parse_directions(str(params["ways"]), self._names)), rule)
         elif fault.kind == "clog":
-            self._has_link_faults, self._lines_changed_at = True, now
-            self._world.rule(self._joined(parse_directions(str(params["ways"]), self._names)), BadLine(clog=True))
+            self._has_link_faults, self._link_faults_changed_at = True, now
+            self._world.rule(
+                self._between_known_nodes(parse_directions(str(params["ways"]), self._names)), BadLine(clog=True)
+            )
         elif fault.kind == "heal":
             self._heal()
         else:
             if not fault.kind.endswith("_clock"):
-                self._changed[str(params["node"])] = now
+                self._node_changed_at[str(params["node"])] = now
             self._apply_to_node(fault.kind, str(params["node"]), fault)
 
     def changed_at(self, nodes: Sequence[str]) -> float:
         """Return the time of the latest fault or topology change that affects ``nodes`` or the links between them."""
         return max(
-            self._lines_changed_at,
+            self._link_faults_changed_at,
             self._world.topology_changed_at,
-            *(max(self._changed.get(name, 0.0), self._world.processes[name].ended_at) for name in nodes),
-            *(self._ways_changed.get((a, b), 0.0) for a in nodes for b in nodes if a != b),
+            *(max(self._node_changed_at.get(name, 0.0), self._world.processes[name].ended_at) for name in nodes),
+            *(self._direction_changed_at.get((a, b), 0.0) for a in nodes for b in nodes if a != b),
         )
 
     def heal_all(self) -> None:
@@ -107,26 +109,28 @@ class FaultInjector:
 
     def is_undisturbed(self, name: str) -> bool:
         """Return whether a node is ready, has a healthy disk and is affected by no network fault."""
-        if self._has_link_faults or self._cut or name not in self._world.processes:
+        if self._has_link_faults or self._blocked or name not in self._world.processes:
             return False
         return self._is_serving(name) and self._has_good_disk(name) and self._world.processes[name].node.is_ready()
 
-    def _joined(self, ways: list[LinkDirection]) -> list[LinkDirection]:
+    def _between_known_nodes(self, directions: list[LinkDirection]) -> list[LinkDirection]:
         index = self._world.topology.index
-        return [way for way in ways if way[0] in index and way[1] in index]
+        return [direction for direction in directions if direction[0] in index and direction[1] in index]
 
     def finish_rebalancing(self) -> None:
         """Advance virtual time until rebalancing has finished and all decommissioned nodes have rejoined."""
         world = self._world
-        world.timeline.run(_MOVING_SECONDS, until=lambda: not (world.pending_admin_commands or world.is_rebalancing()))
+        world.timeline.run(
+            _REBALANCING_SECONDS, until=lambda: not (world.pending_admin_commands or world.is_rebalancing())
+        )
         # A decommissioned node is still a member for a short time after its last replica has moved.
         world.timeline.run(_LEAVING_SECONDS, until=lambda: not world.leaving())
         # Wait until all members know that the node has left. Otherwise a member would reject its request to rejoin.
         world.timeline.run(_LEAVING_SECONDS, until=world.is_agreed)
         for name in [each for each in world.names if each not in world.members()]:
             self._join(name)
-        world.timeline.run(_MOVING_SECONDS, until=lambda: len(world.members()) == len(world.names))
-        world.timeline.run(_MOVING_SECONDS, until=lambda: not world.is_rebalancing())
+        world.timeline.run(_REBALANCING_SECONDS, until=lambda: len(world.members()) == len(world.names))
+        world.timeline.run(_REBALANCING_SECONDS, until=lambda: not world.is_rebalancing())
 
     def reachable_owner_count(self, name: str, owners: list[str]) -> int:
         """Return how many of ``owners`` the node ``name`` can certainly reach, including itself.
@@ -168,11 +172,15 @@ class FaultInjector:
         )
 
     def _is_isolated(self, name: str, side: list[str]) -> bool:
-        is_cut_off = all((name, each) in self._cut and (each, name) in self._cut for each in side)
+        is_cut_off = all((name, each) in self._blocked and (each, name) in self._blocked for each in side)
         return not self._world.processes[name].is_up or is_cut_off
 
     def _can_reach(self, name: str, other: str) -> bool:
-        return self._world.processes[other].is_up and (name, other) not in self._cut and (other, name) not in self._cut
+        return (
+            self._world.processes[other].is_up
+            and (name, other) not in self._blocked
+            and (other, name) not in self._blocked
+        )
 
     def _is_serving(self, name: str) -> bool:
         process = self._world.processes[name]
@@ -190,17 +198,17 @@ class FaultInjector:
         )
 
     def _partition(self, sides: str) -> None:
-        ways = self._joined(parse_partition(sides, self._names))
-        self._cut.update(dict.fromkeys(ways))
-        self._ways_changed.update(dict.fromkeys(ways, self._world.timeline.now))
-        self._world.cut(ways)
+        directions = self._between_known_nodes(parse_partition(sides, self._names))
+        self._blocked.update(dict.fromkeys(directions))
+        self._direction_changed_at.update(dict.fromkeys(directions, self._world.timeline.now))
+        self._world.cut(directions)
 
     def _heal(self) -> None:
         now = self._world.timeline.now
-        self._ways_changed.update(dict.fromkeys(self._cut, now))
+        self._direction_changed_at.update(dict.fromkeys(self._blocked, now))
         if self._has_link_faults:
-            self._has_link_faults, self._lines_changed_at = False, now
-        self._cut.clear()
+            self._has_link_faults, self._link_faults_changed_at = False, now
+        self._blocked.clear()
         self._world.heal()
 
     def _apply_to_node(self, kind: str, name: str, fault: Fault) -> None:
@@ -251,7 +259,7 @@ class FaultInjector:
     def _join(self, name: str) -> None:
         """Let a decommissioned node rejoin."""
         if name not in self._world.members():
-            self._changed[name] = self._world.timeline.now
+            self._node_changed_at[name] = self._world.timeline.now
             self._world.join(name)
 
     def _replace_disk(self, name: str, disk: MemoryDisk) -> None:
@@ -278,9 +286,9 @@ class FaultInjector:
         if (
             process.is_up
             and name not in self.corrupted
-            and (damaged := process.engine.stats().get("damaged_tables", 0))
+            and (corrupt_tables := process.engine.stats().get("damaged_tables", 0))
         ):
-            self.recovery_failures.append(f"{name}: {damaged} damaged tables")
+            self.recovery_failures.append(f"{name}: {corrupt_tables} damaged tables")
 
     def _start(self, name: str) -> None:
         process, timeline = self._world.processes[name], self._world.timeline
@@ -290,7 +298,7 @@ class FaultInjector:
             if process.node.stopping:
                 timeline.at(timeline.now + _STOPPING_SECONDS, partial(self._start, name))
             return
-        self._changed[name] = timeline.now
+        self._node_changed_at[name] = timeline.now
         try:
             self._world.start(name)
             self.check_corruption(name)

@@ -59,17 +59,17 @@ class Nemesis:
                 yield Fault(begin, rng.choice(["kill", "lose_power"]), {"node": name})
                 yield Fault(rounded(end + rng.uniform(0.0, 0.5)), "start", {"node": name})
 
-    def bad_lines(self) -> Iterator[Fault]:
+    def lossy_links(self) -> Iterator[Fault]:
         """Delay messages and drop, duplicate or reorder up to 30 % of them, or hold back all messages on a link."""
         rng = self._rng
         for begin, end in self._fault_periods(1.0, 6.0):
-            ways = rng.choice(["* -> *", f"{rng.choice(self._names)} -> *", f"* -> {rng.choice(self._names)}"])
+            directions = rng.choice(["* -> *", f"{rng.choice(self._names)} -> *", f"* -> {rng.choice(self._names)}"])
             if rng.random() < 0.2:
-                yield Fault(begin, "clog", {"ways": ways.replace("* -> *", f"{rng.choice(self._names)} -> *")})
+                yield Fault(begin, "clog", {"ways": directions.replace("* -> *", f"{rng.choice(self._names)} -> *")})
                 yield Fault(end, "heal")
                 continue
             yield Fault(begin, "rule", {
-                "ways": ways, "loss": rounded(rng.uniform(0, 0.3)), "duplicate": rounded(rng.uniform(0, 0.3)),
+                "ways": directions, "loss": rounded(rng.uniform(0, 0.3)), "duplicate": rounded(rng.uniform(0, 0.3)),
                 "overtake": rounded(rng.uniform(0, 0.3)), "delay": rounded(rng.choice([0.0, 0.02, 0.2])),
                 "jitter": rounded(rng.choice([0.0, 0.01, 0.3])),
             })  # fmt: skip
@@ -158,7 +158,7 @@ class Nemesis:
                 yield Fault(end, "partition", {"sides": rng.choice(self._names)})
             yield Fault(later, "heal")
 
-    def moves(self) -> Iterator[Fault]:
+    def rebalancing(self) -> Iterator[Fault]:
         """Trigger rebalancing by changing weights, and by decommissioning nodes that then rejoin with an empty disk."""
         rng = self._rng
         for begin, end in self._fault_periods(0.2, 2.0):
@@ -182,7 +182,7 @@ class Nemesis:
                     yield Fault(end, rng.choice(["kill", "lose_power"]), {"node": name})
                     yield Fault(rounded(end + rng.uniform(0.05, 0.5)), "start", {"node": name})
 
-    def blackouts(self) -> Iterator[Fault]:
+    def power_failures(self) -> Iterator[Fault]:
         """Slow or stall some disks and cut the power of all nodes at once, so that no data survive in memory."""
         rng = self._rng
         for begin, end in self._fault_periods(0.3, 2.0):
@@ -194,7 +194,7 @@ class Nemesis:
                     yield Fault(end, "slow_disk", {"node": name, "seconds": 0.0})
                 yield Fault(rounded(end + rng.uniform(0.05, 0.5)), "start", {"node": name})
 
-    def swizzle(self) -> Iterator[Fault]:
+    def staggered_restarts(self) -> Iterator[Fault]:
         """Crash a random subset of the nodes one by one, and restart them in random order."""
         rng = self._rng
         group = rng.sample(self._names, rng.randint(2, max(2, len(self._names) - 1)))
@@ -224,17 +224,17 @@ def _isolated_node(rng: Random, names: list[str]) -> str:
 
 def _halves(rng: Random, names: list[str]) -> str:
     shuffled = rng.sample(names, len(names))
-    cut = rng.randint(1, len(names) - 1)
-    return f"{','.join(shuffled[:cut])} | {','.join(shuffled[cut:])}"
+    split = rng.randint(1, len(names) - 1)
+    return f"{','.join(shuffled[:split])} | {','.join(shuffled[split:])}"
 
 
 def _bridge(rng: Random, names: list[str]) -> str:
     """Return two sides with a single bridge node that can reach both."""
     shuffled = rng.sample(names, len(names))
-    cut = rng.randint(1, len(names) - 2) if len(names) > 2 else 1
+    split = rng.randint(1, len(names) - 2) if len(names) > 2 else 1
     bridge = [shuffled[-1]] if len(names) > 2 else []
     rest = shuffled[: len(shuffled) - len(bridge)]
-    return f"{','.join(rest[:cut] + bridge)} | {','.join(rest[cut:] + bridge)}"
+    return f"{','.join(rest[:split] + bridge)} | {','.join(rest[split:] + bridge)}"
 
 
 def _ring(rng: Random, names: list[str]) -> str:
@@ -242,14 +242,14 @@ def _ring(rng: Random, names: list[str]) -> str:
     ring = rng.sample(names, len(names))
     if len(ring) < 4:
         return rng.choice(names)
-    pairs = [f"{name},{ring[(place + 1) % len(ring)]}" for place, name in enumerate(ring)]
+    pairs = [f"{name},{ring[(index + 1) % len(ring)]}" for index, name in enumerate(ring)]
     return " | ".join(pairs)
 
 
 def _one_way(rng: Random, names: list[str]) -> str:
     shuffled = rng.sample(names, len(names))
-    cut = rng.randint(1, len(names) - 1)
-    return f"{','.join(shuffled[:cut])} -> {','.join(shuffled[cut:])}"
+    split = rng.randint(1, len(names) - 1)
+    return f"{','.join(shuffled[:split])} -> {','.join(shuffled[split:])}"
 
 
 _PARTITION_SHAPES: list[Callable[[Random, list[str]], str]] = [
@@ -264,21 +264,21 @@ _PARTITION_SHAPES: list[Callable[[Random, list[str]], str]] = [
 THEMES: dict[str, tuple[str, ...]] = {
     "calm": (),
     "partitions": ("partitions",),
-    "lines": ("bad_lines",),
+    "lines": ("lossy_links",),
     "crashes": ("crashes",),
     "pauses": ("pauses",),
     "clocks": ("clocks", "partitions"),
     "disks": ("disks", "workers"),
     "disks and cuts": ("disks", "partitions"),
-    "blackouts": ("blackouts",),
+    "blackouts": ("power_failures",),
     "workers": ("workers",),
-    "swizzle": ("swizzle",),
+    "swizzle": ("staggered_restarts",),
     "storm": ("partitions", "crashes", "pauses", "clocks"),
-    "moves": ("moves",),
-    "moves and crashes": ("moves", "crashes"),
-    "moves and cuts": ("moves", "partitions"),
-    "moves and lost disks": ("moves", "lost_disks"),
-    "moves and disks": ("moves", "disks"),
+    "moves": ("rebalancing",),
+    "moves and crashes": ("rebalancing", "crashes"),
+    "moves and cuts": ("rebalancing", "partitions"),
+    "moves and lost disks": ("rebalancing", "lost_disks"),
+    "moves and disks": ("rebalancing", "disks"),
     "sites": ("outages",),
     "sites and crashes": ("outages", "crashes"),
     "lost disk": ("lost_disks", "crashes", "partitions"),
@@ -297,7 +297,7 @@ def draw_plan(seed: int, *, mode: str = "ap", nodes: int = 5, seconds: float = 2
     rng = Random(f"plan {seed} {mode} {nodes} {chosen}")
     sites = two_sites(nodes, mode) if "outages" in THEMES[chosen] and nodes > 1 else None
     nemesis = Nemesis(rng, [f"n{number + 1}" for number in range(nodes)], seconds, sites)
-    faults = [fault for trouble in THEMES[chosen] for fault in getattr(nemesis, trouble)()] if nodes > 1 else []
+    faults = [fault for method in THEMES[chosen] for fault in getattr(nemesis, method)()] if nodes > 1 else []
     faults.sort(key=lambda fault: fault.at)
     # Every fourth seed of a theme has one Raft group per partition, which is the default if ``raft_groups`` is not set.
     groups = _PARTITIONS if seed // len(themes) % 4 == 3 else _RAFT_GROUPS

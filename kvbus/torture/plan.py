@@ -172,17 +172,17 @@ def read_plan(text: str) -> Plan:
         ConfigError: The text is not a valid plan. The message gives the cause.
     """
     try:
-        found: object = json.loads(text)
+        document: object = json.loads(text)
     except (ValueError, RecursionError) as error:
         raise ConfigError(f"a plan must be valid JSON: {error}") from error
-    if not isinstance(found, dict) or cast("dict[str, object]", found).get("kvbus_plan") != PLAN_FORMAT:
+    if not isinstance(document, dict) or cast("dict[str, object]", document).get("kvbus_plan") != PLAN_FORMAT:
         raise ConfigError(
             f'a plan must be a JSON object with "kvbus_plan": {PLAN_FORMAT}; kvbus torture --save writes one'
         )
-    given = cast("dict[str, object]", found)
+    raw_fields = cast("dict[str, object]", document)
     known = {each.name: each for each in fields(Plan)}
     values: dict[str, object] = {}
-    for name, value in given.items():
+    for name, value in raw_fields.items():
         if name == "kvbus_plan":
             continue
         if name not in known:
@@ -206,11 +206,11 @@ def _validate(plan: Plan) -> None:
     """
     _check_swarm(plan)
     # In a swarm plan, the replication factor may exceed the initial number of nodes, because nodes can join later.
-    most = 100 if plan.theme == SWARM else plan.nodes
-    if not (1 <= plan.nodes <= 100 and 1 <= plan.replicas <= most and plan.keys and plan.rate and plan.seconds):
+    max_replicas = 100 if plan.theme == SWARM else plan.nodes
+    if not (1 <= plan.nodes <= 100 and 1 <= plan.replicas <= max_replicas and plan.keys and plan.rate and plan.seconds):
         raise ConfigError(
             f'"nodes" must be from 1 to 100 (it is {plan.nodes}); '
-            f'"replicas" must be from 1 to {most} (it is {plan.replicas}); '
+            f'"replicas" must be from 1 to {max_replicas} (it is {plan.replicas}); '
             f'"keys", "rate" and "seconds" must be above 0 (they are {plan.keys}, {plan.rate:g} and {plan.seconds:g})'
         )
     if plan.partitions not in _PARTITIONS:
@@ -221,30 +221,32 @@ def _validate(plan: Plan) -> None:
         raise ConfigError(f"a plan with sites must have at least {_MIN_NODES_WITH_SITES} nodes, not {plan.nodes}")
     names = plan.names()
     for number, fault in enumerate(plan.faults):
-        place, params = f"faults[{number}] ({descriptive_names([fault.kind], FAULT_ALIASES)})", fault.params
+        location, params = f"faults[{number}] ({descriptive_names([fault.kind], FAULT_ALIASES)})", fault.params
         if fault.at > plan.seconds:
-            raise ConfigError(f"{place}: the fault is at {fault.at:g} s, after the workload ends at {plan.seconds:g} s")
+            raise ConfigError(
+                f"{location}: the fault is at {fault.at:g} s, after the workload ends at {plan.seconds:g} s"
+            )
         try:
             if "sides" in params:
                 parse_partition(str(params["sides"]), names)
             if "ways" in params:
                 parse_directions(str(params["ways"]), names)
         except ConfigError as error:
-            raise ConfigError(f"{place}: {error}") from None
+            raise ConfigError(f"{location}: {error}") from None
         for name in ("node", "via"):
             if params.get(name, names[0]) not in names:
-                raise ConfigError(f"{place}: no node {params[name]!r}; there are: {', '.join(names)}")
+                raise ConfigError(f"{location}: no node {params[name]!r}; there are: {', '.join(names)}")
         for name, known in (("mode", ("ap", "cp")), ("r", LEVELS), ("w", LEVELS)):
             if name in params and params[name] not in known:
-                raise ConfigError(f"{place}: {name} must be one of {', '.join(known)}, not {params[name]!r}")
+                raise ConfigError(f"{location}: {name} must be one of {', '.join(known)}, not {params[name]!r}")
         if not 0.0 <= cast("float", params.get("position", 0.0)) <= 1.0:
-            raise ConfigError(f"{place}: position must be a fraction from 0 to 1, not {params['position']}")
+            raise ConfigError(f"{location}: position must be a fraction from 0 to 1, not {params['position']}")
         for name in ("loss", "duplicate", "overtake"):
             if not 0.0 <= cast("float", params.get(name, 0.0)) <= 1.0:
                 label = descriptive_names([name], PARAMETER_ALIASES)
-                raise ConfigError(f"{place}: {label} must be a probability from 0 to 1, not {params[name]}")
+                raise ConfigError(f"{location}: {label} must be a probability from 0 to 1, not {params[name]}")
         if not 0.01 <= cast("float", params.get("rate", 1.0)) <= 100.0:
-            raise ConfigError(f"{place}: a clock's rate must be from 0.01 to 100, not {params['rate']}")
+            raise ConfigError(f"{location}: a clock's rate must be from 0.01 to 100, not {params['rate']}")
 
 
 def _check_swarm(plan: Plan) -> None:
@@ -267,59 +269,61 @@ def _check_swarm(plan: Plan) -> None:
         raise ConfigError(f"the layout {plan.layout!r} does not have {plan.nodes} nodes; correct layout or nodes")
 
 
-def _workloads(found: object) -> tuple[str, ...]:
-    if not isinstance(found, list) or any(name not in WORKLOADS for name in cast("list[object]", found)):
+def _workloads(value: object) -> tuple[str, ...]:
+    if not isinstance(value, list) or any(name not in WORKLOADS for name in cast("list[object]", value)):
         raise ConfigError(f'"workloads" must be an array with any of {", ".join(WORKLOADS)}')
-    return tuple(cast("list[str]", found))
+    return tuple(cast("list[str]", value))
 
 
 def _default(name: str) -> object:
     return getattr(_DEFAULTS, name)
 
 
-def _faults(found: object) -> tuple[Fault, ...]:
-    if not isinstance(found, list):
+def _faults(value: object) -> tuple[Fault, ...]:
+    if not isinstance(value, list):
         raise ConfigError('"faults" must be an array of objects with "at" and "kind"')
-    return tuple(_fault(number, entry) for number, entry in enumerate(cast("list[object]", found)))
+    return tuple(_fault(number, entry) for number, entry in enumerate(cast("list[object]", value)))
 
 
 def _fault(number: int, entry: object) -> Fault:
-    place = f"faults[{number}]"
+    location = f"faults[{number}]"
     if not isinstance(entry, dict):
-        raise ConfigError(f"{place} is not an object")
-    given = dict(cast("dict[str, object]", entry))
-    at = _checked(f"{place}.at", given.pop("at", None), float)
-    kind = given.pop("kind", None)
+        raise ConfigError(f"{location} is not an object")
+    raw_params = dict(cast("dict[str, object]", entry))
+    at = _checked(f"{location}.at", raw_params.pop("at", None), float)
+    kind = raw_params.pop("kind", None)
     short_kind = FAULT_ALIASES.get(str(kind), str(kind))
     types = FAULT_FIELDS.get(short_kind)
     if types is None:
         problem = 'a fault needs a "kind"' if kind is None else f"unknown fault kind {kind!r}"
-        raise ConfigError(f"{place}: {problem}; valid kinds: {descriptive_names(FAULT_FIELDS, FAULT_ALIASES)}")
+        raise ConfigError(f"{location}: {problem}; valid kinds: {descriptive_names(FAULT_FIELDS, FAULT_ALIASES)}")
     params: dict[str, object] = {}
-    for name, value in given.items():
+    for name, value in raw_params.items():
         short_name = PARAMETER_ALIASES.get(name, name)
         if short_name not in types:
             valid = descriptive_names(types, PARAMETER_ALIASES) or "none"
-            raise ConfigError(f"{place}: {kind} has no parameter {name!r}; it takes {valid}")
+            raise ConfigError(f"{location}: {kind} has no parameter {name!r}; it takes {valid}")
         if short_name in params:
             alias = descriptive_names([short_name], PARAMETER_ALIASES)
-            raise ConfigError(f"{place}: {alias!r} and {short_name!r} are the same parameter; remove one of them")
-        params[short_name] = _checked(f"{place}.{name}", value, types[short_name])
+            raise ConfigError(f"{location}: {alias!r} and {short_name!r} are the same parameter; remove one of them")
+        params[short_name] = _checked(f"{location}.{name}", value, types[short_name])
     for name in types:
         if name not in params and name != "via" and (short_kind != "rule" or name == "ways"):
-            raise ConfigError(f"{place}: {kind} needs the parameter {descriptive_names([name], PARAMETER_ALIASES)!r}")
+            raise ConfigError(
+                f"{location}: {kind} needs the parameter {descriptive_names([name], PARAMETER_ALIASES)!r}"
+            )
     return Fault(cast("float", at), short_kind, params)
 
 
-def _checked(name: str, value: object, kind: type) -> object:
+def _checked(name: str, value: object, value_type: type) -> object:
     """Validate the type and range of ``value`` and return it. An integer is accepted as a float."""
-    if kind is float and type(value) is int:
+    if value_type is float and type(value) is int:
         value = float(value)
-    if type(value) is not kind:
-        raise ConfigError(f"{name} is {value!r}; it should be a {kind.__name__}")
-    least = -_MAX_VALUE if name.endswith(_MAY_BE_NEGATIVE) else 0
-    if isinstance(value, int | float) and not least <= value <= _MAX_VALUE:
-        raise ConfigError(f"{name} is {value!r}; it should be from {least} to {_MAX_VALUE}")
+    if type(value) is not value_type:
+        raise ConfigError(f"{name} is {value!r}; it should be a {value_type.__name__}")
+    minimum = -_MAX_VALUE if name.endswith(_MAY_BE_NEGATIVE) else 0
+    if isinstance(value, int | float) and not minimum <= value <= _MAX_VALUE:
+        raise ConfigError(f"{name} is {value!r}; it should be from {minimum} to {_MAX_VALUE}")
     return value
 
 

@@ -28,9 +28,9 @@ from kvbus.torture.workloads.script import Runner, Script
 from kvbus.torture.workloads.sets import DEADLINE_MS, SetClient, SetSettings
 from kvbus.torture.workloads.watcher import WATCHED_SEEDS, Watcher
 
-_LAST_ANSWERS_SECONDS = DEADLINE_MS / 1000 + 1.0
+_DRAIN_SECONDS = DEADLINE_MS / 1000 + 1.0
 _REPAIR_SECONDS = 10.0
-_READING_SECONDS = 60.0
+_FINAL_READS_SECONDS = 60.0
 _GRACE_SECONDS = 4.0
 """The tombstone grace period. It is short so that tombstone garbage collection runs during the faults."""
 _PRUNABLE_ACTORS = 1
@@ -50,7 +50,7 @@ _EXPECTED_ERRORS = (
 )
 # Adding an element to a set takes two requests, a read and a write. After each request's deadline, the client waits a
 # little longer in case the node's reply is still on its way.
-_LATEST_ANSWER_SECONDS = 2 * (DEADLINE_MS / 1000 + MARGIN_SECONDS + 2 * SWEEP_SECONDS)
+_MAX_OPERATION_SECONDS = 2 * (DEADLINE_MS / 1000 + MARGIN_SECONDS + 2 * SWEEP_SECONDS)
 
 GAPS: Mapping[str, Mapping[str, str]] = {}
 """The known gaps: checkers that a mode need not pass in this version. Maps mode to checker name to the reason."""
@@ -85,13 +85,13 @@ def run_plan(plan: Plan, *, watch: Callable[[World], object] = lambda world: Non
         repair_far_bytes_s=_WAN_REPAIR_BYTES_S,
     )  # fmt: skip
     watch(world)
-    scene = (SwarmScenario if is_swarm else CpScenario if plan.mode == "cp" else _ApScenario)(plan, world)
+    scenario = (SwarmScenario if is_swarm else CpScenario if plan.mode == "cp" else _ApScenario)(plan, world)
     try:
-        scene.run()
-        verdicts = scene.verdicts()
+        scenario.run()
+        verdicts = scenario.verdicts()
     except Exception:
         verdicts = (Verdict(checker="machine", ok=False, reason=traceback.format_exc(), judged=1),)
-    history = scene.history()
+    history = scenario.history()
     return Result(
         plan=plan, verdicts=verdicts, trace_hash=world.trace.hexdigest(), virtual_seconds=world.timeline.now,
         operations=len(history.operations), history=history,
@@ -127,7 +127,7 @@ class _ApScenario:
         self._ledger = Ledger()
         self._clients = [self._client(number, name) for number, name in enumerate(world.names)]
         self._shells = [self._shell(number, name) for number, name in enumerate(world.names)]
-        self._played = self._read_all = 0
+        self._workload_end = self._full_reads_end = 0
         self._digests: dict[str, dict[int, str]] = {}
         self._watcher: Watcher | None = None
 
@@ -142,9 +142,9 @@ class _ApScenario:
         if plan.seed % WATCHED_SEEDS == 0:
             self._watcher = Watcher(world, plan.mode)
         self._injector.schedule(plan.faults)
-        for shopper, shell in zip(self._clients, self._shells, strict=True):
-            Runner(world.timeline, shell, shopper.work(plan.seconds, plan.rate))
-        world.timeline.run(plan.seconds + _LAST_ANSWERS_SECONDS)
+        for client, shell in zip(self._clients, self._shells, strict=True):
+            Runner(world.timeline, shell, client.work(plan.seconds, plan.rate))
+        world.timeline.run(plan.seconds + _DRAIN_SECONDS)
         self._injector.heal_all()
         world.settle()
         self._injector.finish_rebalancing()
@@ -152,30 +152,30 @@ class _ApScenario:
         keys = sorted({operation.key for operation in self.recorder.history().operations})
         # Take the digests first, because the final reads may trigger read repair.
         self._digests = self._world.digests("default")
-        self._played = self._count()
-        whole = {"r": plan.replicas}
-        self._read([self._reading(self._clients[0], keys, whole)])
-        self._read([self._clients[0].scan(keys, **whole)])
-        self._read_all = self._count()
-        self._read([self._reading(shopper, keys, {}) for shopper in self._clients])
+        self._workload_end = self._count()
+        all_replicas = {"r": plan.replicas}
+        self._read([self._final_reads(self._clients[0], keys, all_replicas)])
+        self._read([self._clients[0].scan(keys, **all_replicas)])
+        self._full_reads_end = self._count()
+        self._read([self._final_reads(client, keys, {}) for client in self._clients])
 
     def verdicts(self) -> tuple[Verdict, ...]:
         """Run the checkers."""
         operations = self.recorder.history().operations
-        durable = History(operations[: self._read_all])
-        usual = History(operations[: self._played] + operations[self._read_all :])
-        met = self._quorum_history()
-        visible = [visibility(met)] if any(each.op == "read" for each in met.operations) else []
+        durable = History(operations[: self._full_reads_end])
+        default_quorum = History(operations[: self._workload_end] + operations[self._full_reads_end :])
+        overlapping = self._quorum_history()
+        visible = [visibility(overlapping)] if any(each.op == "read" for each in overlapping.operations) else []
         return (
             invariants.started(self._world, self._injector),
-            invariants.answered(operations, _LATEST_ANSWER_SECONDS),
+            invariants.answered(operations, _MAX_OPERATION_SECONDS),
             invariants.expected_errors(operations, _EXPECTED_ERRORS),
             replace(lost_writes(durable), checker="durable"),
             *visible,
-            *self._ledger.verdicts(doubled=self._plan.duplicates_messages),
+            *self._ledger.verdicts(has_duplicates=self._plan.duplicates_messages),
             invariants.settled(self._world),
             self.recorder.verdict(),
-            replace(lost_writes(usual), checker="lost_writes"),
+            replace(lost_writes(default_quorum), checker="lost_writes"),
             digests_converged(self._digests),
             *([self._watcher.verdict()] if self._watcher is not None else []),
         )
@@ -185,7 +185,7 @@ class _ApScenario:
 
         These are the operations that required a strict quorum or whose reply was not degraded.
         """
-        operations = self.recorder.history().operations[: self._played]
+        operations = self.recorder.history().operations[: self._workload_end]
         removed = {each.element for each in operations if each.op == "remove"}
         return History(
             tuple(
@@ -198,24 +198,27 @@ class _ApScenario:
     def _read(self, scripts: list[Script]) -> None:
         for shell, script in zip(self._shells, scripts, strict=False):
             Runner(self._world.timeline, shell, script)
-        self._world.timeline.run(_READING_SECONDS, until=lambda: not self.recorder.in_flight_count)
+        self._world.timeline.run(_FINAL_READS_SECONDS, until=lambda: not self.recorder.in_flight_count)
 
     @staticmethod
-    def _reading(shopper: SetClient, keys: list[str], demand: dict[str, int]) -> Script:
+    def _final_reads(client: SetClient, keys: list[str], quorums: dict[str, int]) -> Script:
         for key in keys:
-            yield from shopper.read(key, final=True, **demand)
+            yield from client.read(key, final=True, **quorums)
 
     def _count(self) -> int:
         return len(self.recorder.history().operations)
 
     def _client(self, number: int, name: str) -> SetClient:
         plan = self._plan
-        habits = SetSettings(
-            keys=plan.keys, quorum=plan.replicas // 2 + 1, replicas=plan.replicas, doubled=plan.duplicates_messages
+        settings = SetSettings(
+            keys=plan.keys,
+            quorum=plan.replicas // 2 + 1,
+            replicas=plan.replicas,
+            has_duplicates=plan.duplicates_messages,
         )
         rng = Random(f"client {plan.seed} {number}")
         node = None if _routes_by_topology(number) else name
-        return SetClient(number, node, rng, self._world.timeline, self.recorder, self._ledger, habits)
+        return SetClient(number, node, rng, self._world.timeline, self.recorder, self._ledger, settings)
 
     def _shell(self, number: int, name: str) -> ClientShell:
         if _routes_by_topology(number):

@@ -13,20 +13,20 @@ _SHORTEST_SECONDS = 1.0
 StillFails = Callable[[Plan], bool]
 
 
-def shrink(plan: Plan, still_fails: StillFails, *, tries: int = 200) -> tuple[Plan, int]:
-    """Return the smallest failing plan that was found in at most ``tries`` runs, and the number of runs made.
+def shrink(plan: Plan, still_fails: StillFails, *, max_runs: int = 200) -> tuple[Plan, int]:
+    """Return the smallest failing plan that was found in at most ``max_runs`` runs, and the number of runs made.
 
     Faults are removed first, in ever smaller groups (delta debugging: Zeller and Hildebrandt, 2002). The duration and
     the load are reduced next.
     """
-    search = _Search(still_fails, tries)
+    search = _Search(still_fails, max_runs)
     best = plan
     while True:
         before = best
-        best = search.fewer_faults(best)
-        best = search.less_time(best)
-        if best == before or not search.left:
-            return best, tries - search.left
+        best = search.remove_faults(best)
+        best = search.reduce_load(best)
+        if best == before or not search.remaining_runs:
+            return best, max_runs - search.remaining_runs
 
 
 def fails_checker(checker: str) -> StillFails:
@@ -37,18 +37,18 @@ def fails_checker(checker: str) -> StillFails:
 class _Search:
     """A search with a budget of runs. Once the budget is exhausted, every candidate counts as passing."""
 
-    def __init__(self, still_fails: StillFails, tries: int) -> None:
+    def __init__(self, still_fails: StillFails, max_runs: int) -> None:
         self._still_fails = still_fails
-        self.left = tries
+        self.remaining_runs = max_runs
 
-    def fewer_faults(self, plan: Plan) -> Plan:
+    def remove_faults(self, plan: Plan) -> Plan:
         """Remove consecutive groups of faults while the plan still fails, and halve the group size after each pass."""
         size = len(plan.faults)
         while size:
             start = 0
             while start < len(plan.faults):
-                kept: tuple[Fault, ...] = plan.faults[:start] + plan.faults[start + size :]
-                shorter = replace(plan, faults=kept)
+                faults: tuple[Fault, ...] = plan.faults[:start] + plan.faults[start + size :]
+                shorter = replace(plan, faults=faults)
                 if self._fails(shorter):
                     plan = shorter
                 else:
@@ -56,7 +56,7 @@ class _Search:
             size //= 2
         return plan
 
-    def less_time(self, plan: Plan) -> Plan:
+    def reduce_load(self, plan: Plan) -> Plan:
         """Halve the duration while the plan still fails, and then try fewer keys and a lower rate."""
         while plan.seconds / 2 >= _SHORTEST_SECONDS:
             seconds = plan.seconds / 2
@@ -70,7 +70,7 @@ class _Search:
         return plan
 
     def _fails(self, plan: Plan) -> bool:
-        if not self.left:
+        if not self.remaining_runs:
             return False
-        self.left -= 1
+        self.remaining_runs -= 1
         return self._still_fails(plan)

@@ -15,7 +15,7 @@ from kvbus.node.backup.handler import PIN_SECONDS
 from kvbus.node.backup.pins import PAGE_RECORDS
 from kvbus.sim.world import World
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
-from kvbus.torture.swarm.backups import Backups, ChainWrite, TakenBackup, backup_flaw
+from kvbus.torture.swarm.backups import Backups, ChainWrite, TakenBackup, backup_violation
 from kvbus.torture.swarm.session import Session
 from kvbus_modes.cp.export import PAUSE_SECONDS
 from tests.sim.flushed import KEYS, damage, flushed, value_of
@@ -42,10 +42,10 @@ def perform(world, procedure, driver=None):
     return results[0]
 
 
-def back_up(world, on_ask=lambda request: None, **options):
+def back_up(world, on_request=lambda request: None, **options):
     """Return the manifest's entries, and the (key, value, expiry) rows of each keyspace."""
     driver = SimulatedDriver(world, Random(1))
-    driver.on_ask = on_ask
+    driver.on_request = on_request
     entries = perform(world, Backup(BackupOptions(run_id=b"run", **options), lambda done, total: None).run(), driver)
     return entries, {
         name: sorted(row for p in driver.pages(entry) for row in zip(p.keys, p.values, p.expiries_ms, strict=True))
@@ -109,7 +109,7 @@ def test_no_cp_write_lacks_its_predecessors_when_leaders_change_between_the_roun
     world, rng = cluster(seed=seed), Random(seed)
     sessions = [Session(world, {}, rng, "bank", "cp")]
     backups = Backups(world, rng, lambda: sessions)
-    speed_up, victims = backups.driver.on_ask, []
+    speed_up, victims = backups.driver.on_request, []
 
     def disturb(request):
         speed_up(request)
@@ -119,7 +119,7 @@ def test_no_cp_write_lacks_its_predecessors_when_leaders_change_between_the_roun
             (world.pause if seed % 2 else world.stop)(request.node)
             world.timeline.at(world.timeline.now + 4, lambda: (world.resume if seed % 2 else world.start)(request.node))
 
-    backups.driver.on_ask = disturb
+    backups.driver.on_request = disturb
     backups.write_chain(world.timeline.now + 25)
     for _ in range(4):
         world.timeline.run(1)
@@ -132,9 +132,9 @@ def test_no_cp_write_lacks_its_predecessors_when_leaders_change_between_the_roun
 
 def test_checker_reports_a_missing_write_and_a_missing_predecessor():
     chain = [ChainWrite("bank", True, time, time + 0.5) for time in (1, 2, 3)]
-    assert backup_flaw(chain, TakenBackup(2, frozenset({0, 1}))) == ""
-    assert "acknowledged at 1.500 s" in backup_flaw(chain, TakenBackup(2, frozenset()))
-    assert "has the later CP write 2" in backup_flaw(chain, TakenBackup(2, frozenset({0, 2})))
+    assert backup_violation(chain, TakenBackup(2, frozenset({0, 1}))) == ""
+    assert "acknowledged at 1.500 s" in backup_violation(chain, TakenBackup(2, frozenset()))
+    assert "has the later CP write 2" in backup_violation(chain, TakenBackup(2, frozenset({0, 2})))
 
 
 def test_writes_resume_once_and_pins_expire_after_the_command_crashes():

@@ -12,14 +12,14 @@ from tests.sim.test_backup import cluster, fill, perform
 from tests.sim.test_members import ask
 
 
-def back_up_after(world, first_survey, on_ask=lambda request: None, **options):
+def back_up_after(world, first_survey, on_request=lambda request: None, **options):
     """Run a backup whose first survey has the given replies, and return the number of keys in each keyspace."""
     procedure = Backup(BackupOptions(run_id=b"run", **options), lambda done, total: None).run()
     next(procedure)
     procedure.send(ask(world, "n1", "topology"))
     results = []
     driver = SimulatedDriver(world, Random(1))
-    driver.on_ask = on_ask
+    driver.on_request = on_request
     driver.run(procedure, results.append, first_survey)
     world.timeline.run(200, until=lambda: bool(results))
     if isinstance(results[0], Exception):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvbus.torture.swarm.backup_location import BackupFacts, retention_flaw
+from kvbus.torture.swarm.backup_location import BackupFacts, retention_violation
 
 OLD = BackupFacts("original", 1, True, frozenset({"default", "bank"}))
 NEW = OLD._replace(order=2)
@@ -12,8 +12,8 @@ NEW = OLD._replace(order=2)
     "change", [{"cluster": "replacement"}, {"order": 0}, {"is_complete": False}, {"keyspaces": frozenset({"bank"})}]
 )
 def test_checker_reports_a_deletion_without_a_replacement(change):
-    assert "deleted backup 1 of the original cluster" in retention_flaw([OLD], [NEW._replace(**change)])
+    assert "deleted backup 1 of the original cluster" in retention_violation([OLD], [NEW._replace(**change)])
 
 
 def test_checker_accepts_the_deletion_of_a_replaced_or_degraded_backup():
-    assert retention_flaw([OLD], [NEW]) == retention_flaw([OLD._replace(is_complete=False)], []) == ""
+    assert retention_violation([OLD], [NEW]) == retention_violation([OLD._replace(is_complete=False)], []) == ""

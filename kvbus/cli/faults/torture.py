@@ -133,7 +133,7 @@ def _many_runs(
     done = {seed: row for seed, row in journal.done.items() if seed in campaign.seeds} if journal else {}
     rows = list(done.values())
 
-    def goes_on() -> bool:
+    def should_continue() -> bool:
         return minutes is None or monotonic() - started_at < minutes * 60
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -142,7 +142,7 @@ def _many_runs(
     with _progress(len(campaign.seeds)) as advance:
         advance(len(rows), _count_failing(rows))
         try:
-            for row in run_campaign(campaign, jobs=processes, done=done, goes_on=goes_on):
+            for row in run_campaign(campaign, jobs=processes, done=done, should_continue=should_continue):
                 if journal is not None:
                     journal.add(row)
                 rows.append(row)
@@ -198,11 +198,11 @@ def _show_campaign(campaign: Campaign, rows: list[Row], seconds: float, processe
     say(f"\n{virtual:,.0f} virtual seconds in {seconds:,.1f} s on {processes} process{'' if processes == 1 else 'es'}")
     failing = [row for row in rows if row["failed"]]
     for row in failing[:_SHOWN_SEEDS]:
-        broke = ", ".join(cast("list[str]", row["failed"]))
+        checkers = ", ".join(cast("list[str]", row["failed"]))
         mode = "" if campaign.is_swarm else f" --mode {campaign.mode}"
         command = f"kvbus torture{mode} --seeds {row['seed']}{_reproduction_options(campaign)} --shrink --save DIR"
         theme = descriptive_names([str(row["theme"])], THEME_ALIASES)
-        say(f"seed {row['seed']} ({theme}) failed {broke}; shrink it with: {command}")
+        say(f"seed {row['seed']} ({theme}) failed {checkers}; shrink it with: {command}")
     if len(failing) > _SHOWN_SEEDS:
         say(f"… and {len(failing) - _SHOWN_SEEDS} more failing seeds; -o json lists all of them")
 
@@ -224,13 +224,13 @@ def _show_verdicts(rows: list[Row], gaps: Mapping[str, str]) -> None:
                 by_checker.setdefault(checker, []).append((row, verdict))
     lines: list[list[str]] = []
     for checker, verdicts in by_checker.items():
-        broken = [(row, verdict) for row, verdict in verdicts if verdict["ok"] is not True]
+        failures = [(row, verdict) for row, verdict in verdicts if verdict["ok"] is not True]
         checked = sum(cast("int", verdict["judged"]) for _, verdict in verdicts)
-        word = "passed" if not broken else "known gap" if checker in gaps else "FAILED"
-        reason = gaps.get(checker, "") if broken else ""
-        if broken and checker not in gaps:
-            reason = f"seed {broken[0][0]['seed']}: {broken[0][1]['reason']}"
-        lines.append([checker, word, str(len(verdicts) - len(broken)), str(len(broken)), str(checked), reason])
+        word = "passed" if not failures else "known gap" if checker in gaps else "FAILED"
+        reason = gaps.get(checker, "") if failures else ""
+        if failures and checker not in gaps:
+            reason = f"seed {failures[0][0]['seed']}: {failures[0][1]['reason']}"
+        lines.append([checker, word, str(len(verdicts) - len(failures)), str(len(failures)), str(checked), reason])
     table(["checker", "verdict", "passed", "failed", "checked", "reason"], lines, wrapped=["reason"])
 
 
@@ -271,11 +271,11 @@ def _shrink_plan(plan: Plan) -> Plan:
     from kvbus.torture.shrink import fails_checker, shrink
 
     result = run_plan(plan)
-    broken = result.failed() or [verdict for verdict in result.verdicts if not verdict.passed]
-    if not broken:
+    failures = result.failed() or [verdict for verdict in result.verdicts if not verdict.passed]
+    if not failures:
         print_stderr("nothing failed, so there is nothing to shrink")
         return plan
-    checker = broken[0].checker
+    checker = failures[0].checker
     shorter, tries = shrink(plan, fails_checker(checker))
     print_stderr(
         f"{checker} still fails with {len(shorter.faults)} of {len(plan.faults)} faults in {shorter.seconds:g} of "

@@ -29,29 +29,29 @@ class AvailabilityRecorder(Recorder):
     operation of the same client on the same key.
     """
 
-    def __init__(self, world: World, trouble: FaultInjector, header: Mapping[str, object]) -> None:
+    def __init__(self, world: World, injector: FaultInjector, header: Mapping[str, object]) -> None:
         super().__init__(header)
         self._world = world
-        self._injector = trouble
-        self._since: dict[int, tuple[list[str], float]] = {}
+        self._injector = injector
+        self._requirements: dict[int, tuple[list[str], float]] = {}
         self._required = self._answered = 0
-        self._refused: list[Operation] = []
+        self._unanswered: list[Operation] = []
 
     @property
     def in_flight_count(self) -> int:
         """The number of operations in flight."""
         return len(self._in_flight)
 
-    def begin(self, at: float, client: int, op: Kind, key: str, **asked: Unpack[RequestFields]) -> int:
+    def begin(self, at: float, client: int, op: Kind, key: str, **request: Unpack[RequestFields]) -> int:
         """Record the invocation of an operation. See :meth:`Recorder.begin`."""
         earlier = [self._operations[number] for number in self._in_flight]
-        number = super().begin(at, client, op, key, **asked)
-        node = asked.get("node")
-        if node is not None and not asked.get("final") and (client, key) not in [(e.client, e.key) for e in earlier]:
+        number = super().begin(at, client, op, key, **request)
+        node = request.get("node")
+        if node is not None and not request.get("final") and (client, key) not in [(e.client, e.key) for e in earlier]:
             owners = self.relevant_nodes(key)
             if self.must_answer(node, owners, op, key):
                 nodes = [node, *owners]
-                self._since[number] = (nodes, self._injector.changed_at(nodes))
+                self._requirements[number] = (nodes, self._injector.changed_at(nodes))
         return number
 
     def relevant_nodes(self, key: str) -> list[str]:
@@ -60,10 +60,10 @@ class AvailabilityRecorder(Recorder):
 
     def must_answer(self, node: str, owners: list[str], op: Kind, key: str) -> bool:
         """Return whether an operation sent to ``node`` now must be answered, provided that no fault intervenes."""
-        trouble = self._injector
+        injector = self._injector
         if key.startswith(STRICT_KEYS):
-            return trouble.is_fully_connected(node, owners)
-        return trouble.is_steady(node, owners) if op in _WRITES else trouble.reachable_owner_count(node, owners) > 0
+            return injector.is_fully_connected(node, owners)
+        return injector.is_steady(node, owners) if op in _WRITES else injector.reachable_owner_count(node, owners) > 0
 
     def end(
         self,
@@ -76,20 +76,20 @@ class AvailabilityRecorder(Recorder):
     ) -> Operation:
         """Record the completion of an operation. See :meth:`Recorder.end`."""
         operation = super().end(number, at, outcome, found=found, **reply)
-        owed = self._since.pop(number, None)
-        if owed is not None and owed[1] == self._injector.changed_at(owed[0]):
+        requirement = self._requirements.pop(number, None)
+        if requirement is not None and requirement[1] == self._injector.changed_at(requirement[0]):
             self._required += 1
             if operation.answered or operation.error == TooManySiblings.code:
                 self._answered += 1
             else:
-                self._refused.append(operation)
+                self._unanswered.append(operation)
         return operation
 
     def verdict(self) -> Verdict:
         """Check that at least 99.9 % of the required operations were answered."""
         share = self._answered / self._required if self._required else 1.0
         reason = f"{self._answered} of {self._required} operations that had to be answered were answered"
-        details = tuple(f"{operation.key}: {operation.describe()}" for operation in self._refused[:5])
+        details = tuple(f"{operation.key}: {operation.describe()}" for operation in self._unanswered[:5])
         return Verdict(
             checker="reach", ok=share >= _HEALTHY_SHARE, reason=reason, judged=self._required, details=details
         )

@@ -36,26 +36,30 @@ class Audit(NamedTuple):
 
 def check_bank(transfers: Sequence[Transfer], audits: Sequence[Audit], final: Mapping[bytes, int | None]) -> Verdict:
     """Check a run. ``final`` maps each account to its balance, and each journal key to its amount or to None."""
-    flaws = [f"a read of all accounts returned {dict(each.balances)}" for each in audits if sum(each.balances.values())]
+    violations = [
+        f"a read of all accounts returned {dict(each.balances)}" for each in audits if sum(each.balances.values())
+    ]
     balances: dict[bytes, int] = {}
     for transfer in transfers:
-        flaws += _transfer_flaws(transfer, audits, final)
+        violations += _transfer_violations(transfer, audits, final)
         amount = final.get(transfer.journal_key) or 0
         balances[transfer.source] = balances.get(transfer.source, 0) - amount
         balances[transfer.target] = balances.get(transfer.target, 0) + amount
-    flaws += [
+    violations += [
         f"{account.decode()} holds {final.get(account)}, but its transfers add up to {balance}"
         for account, balance in balances.items()
         if (final.get(account) or 0) != balance
     ]
     committed = sum(bool(transfer.commits) for transfer in transfers)
     reason = (
-        flaws[0] if flaws else f"{committed} transfers were applied once, and {len(audits)} reads had the right sum"
+        violations[0]
+        if violations
+        else f"{committed} transfers were applied once, and {len(audits)} reads had the right sum"
     )
-    return Verdict(checker="bank", ok=not flaws, reason=reason, judged=len(transfers) + len(audits))
+    return Verdict(checker="bank", ok=not violations, reason=reason, judged=len(transfers) + len(audits))
 
 
-def _transfer_flaws(transfer: Transfer, audits: Sequence[Audit], final: Mapping[bytes, int | None]) -> list[str]:
+def _transfer_violations(transfer: Transfer, audits: Sequence[Audit], final: Mapping[bytes, int | None]) -> list[str]:
     name = transfer.journal_key.decode()
     if transfer.journal_key not in final:
         return [f"the final read of {name} failed"]

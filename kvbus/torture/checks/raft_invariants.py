@@ -27,9 +27,9 @@ class RaftInvariants:
     def __init__(self, world: World) -> None:
         self._world = world
         self._leaders: dict[tuple[int, int], str] = {}
-        self._doubled: list[str] = []
-        self._counted = 0
-        self._lost: list[str] = []
+        self._duplicate_leaders: list[str] = []
+        self._checked_count = 0
+        self._lost_entries: list[str] = []
         self._poll()
 
     def _poll(self) -> None:
@@ -42,16 +42,16 @@ class RaftInvariants:
                     continue
                 term = group.lead.term
                 if (first := self._leaders.setdefault((number, term), name)) != name:
-                    self._doubled.append(f"group {number}, term {term}: both {first} and {name} lead")
+                    self._duplicate_leaders.append(f"group {number}, term {term}: both {first} and {name} lead")
                 for peer, follower in group.lead.followers.items():
                     replica = groups.get(name_of(peer), {}).get(number)
                     # A replica that has lost log entries tells its leader by increasing the number ``log.learner``.
                     # Until the leader has received that number, it still counts the lost entries, so skip the replica.
                     if replica is None or replica.log.learner > follower.start:
                         continue
-                    self._counted += 1
+                    self._checked_count += 1
                     if replica.log.last < follower.match:
-                        self._lost.append(
+                        self._lost_entries.append(
                             f"group {number}, term {term}: leader {name} expects {name_of(peer)} to have entry "
                             f"{follower.match}, but that log ends at {replica.log.last}"
                         )
@@ -59,9 +59,13 @@ class RaftInvariants:
 
     def verdicts(self) -> tuple[Verdict, ...]:
         """Return the verdicts of both invariants."""
-        doubled = self._doubled[0] if self._doubled else "no term had two leaders"
-        lost = self._lost[0] if self._lost else "every replica has the entries that it acknowledged"
+        leaders_reason = self._duplicate_leaders[0] if self._duplicate_leaders else "no term had two leaders"
+        logs_reason = (
+            self._lost_entries[0] if self._lost_entries else "every replica has the entries that it acknowledged"
+        )
         return (
-            Verdict(checker="leaders", ok=not self._doubled, reason=doubled, judged=len(self._leaders)),
-            Verdict(checker="logs", ok=not self._lost, reason=lost, judged=self._counted),
+            Verdict(
+                checker="leaders", ok=not self._duplicate_leaders, reason=leaders_reason, judged=len(self._leaders)
+            ),
+            Verdict(checker="logs", ok=not self._lost_entries, reason=logs_reason, judged=self._checked_count),
         )

@@ -17,7 +17,7 @@ from kvbus.testing.verdict import Verdict
 BASE = 4
 DIGITS = 30
 """The number of increments whose sum fits into one counter."""
-_LINES = 5
+_MAX_DETAILS = 5
 _STORING = ("incr", "add", "set")
 
 Kind: TypeAlias = Literal["incr", "add", "set", "remove", "delete", "read"]
@@ -34,7 +34,7 @@ class TypedOperation:
         is_final: Whether this is a read after all replicas have converged.
         is_durable: False if a fault may legitimately have undone the write.
         end: The time of the reply. It stays infinite while the outcome is unknown.
-        found: The counter that a read or an increment returned, or the members or fields with their values.
+        slots: The counter that a read or an increment returned, or the members or fields with their values.
         has_removed: Whether the reply to a ``remove`` reported that the slot was occupied.
     """
 
@@ -52,8 +52,8 @@ class TypedOperation:
     has_removed: bool = False
 
     def __str__(self) -> str:
-        what = " ".join(filter(None, (self.kind, self.slot, self.value)))
-        return f"{what} ({self.start:.3f} s to {self.end:.3f} s)"
+        description = " ".join(filter(None, (self.kind, self.slot, self.value)))
+        return f"{description} ({self.start:.3f} s to {self.end:.3f} s)"
 
 
 def check_typed(operations: Sequence[TypedOperation], *, is_linearizable: bool) -> Verdict:
@@ -61,10 +61,18 @@ def check_typed(operations: Sequence[TypedOperation], *, is_linearizable: bool) 
     by_key: dict[str, list[TypedOperation]] = {}
     for operation in operations:
         by_key.setdefault(operation.key, []).append(operation)
-    flaws = [f"{key}: {flaw}" for key, each in by_key.items() for flaw in _Key(each, is_linearizable).flaws()]
+    violations = [
+        f"{key}: {violation}" for key, each in by_key.items() for violation in _Key(each, is_linearizable).violations()
+    ]
     acknowledged = [each for each in operations if each.outcome == "ok"]
-    reason = flaws[0] if flaws else "no update was lost or counted twice, and no removed member returned"
-    return Verdict(checker="typed", ok=not flaws, reason=reason, judged=len(acknowledged), details=(*flaws[:_LINES],))
+    reason = violations[0] if violations else "no update was lost or counted twice, and no removed member returned"
+    return Verdict(
+        checker="typed",
+        ok=not violations,
+        reason=reason,
+        judged=len(acknowledged),
+        details=(*violations[:_MAX_DETAILS],),
+    )
 
 
 class _Key:
@@ -83,40 +91,40 @@ class _Key:
         # slot and the value of such a write to the end of the first such read.
         self._seen_at: dict[tuple[str, str], float] = {}
 
-    def flaws(self) -> Iterator[str]:
+    def violations(self) -> Iterator[str]:
         if not any(each.is_final and each.outcome == "ok" for each in self._operations):
             yield "the final read failed"
         for read in sorted(self._operations, key=lambda each: each.end):
             if read.found is None:
                 continue
-            found = self._slots(read.found) if isinstance(read.found, int) else read.found
-            if isinstance(found, str):
-                yield f"{read} returned {read.found}, {found}"
+            slots = self._slots(read.found) if isinstance(read.found, int) else read.found
+            if isinstance(slots, str):
+                yield f"{read} returned {read.found}, {slots}"
                 continue
             if read.kind == "incr":
-                if read.slot not in found:
+                if read.slot not in slots:
                     yield f"{read} returned a total without its own amount"
                 # An AP increment returns the total on its coordinator, which may be out of date whatever the quorum.
                 read = replace(read, is_strict=self._is_linearizable)
-            yield from self._read_flaws(read, found)
-            for slot, value in found.items() if self._is_linearizable else ():
+            yield from self._read_violations(read, slots)
+            for slot, value in slots.items() if self._is_linearizable else ():
                 if sum(each.value == value for each in self._writes.get(slot, ())) == 1:
                     self._seen_at.setdefault((slot, value), read.end)
 
     def _slots(self, total: int) -> Mapping[str, str] | str:
         """Return the increments that add up to ``total``, or the reason why there are none."""
-        found: dict[str, str] = {}
+        slots: dict[str, str] = {}
         for amount in self._amounts:
             times = total // amount % BASE
             if times > 1:
                 return f"which counts the increment by {amount} {times} times, or subtracts it"
             if times:
-                found[str(amount)] = ""
+                slots[str(amount)] = ""
                 total -= amount
-        return "which is not a sum of its increments" if total else found
+        return "which is not a sum of its increments" if total else slots
 
-    def _read_flaws(self, read: TypedOperation, found: Mapping[str, str]) -> Iterator[str]:
-        for slot, value in found.items():
+    def _read_violations(self, read: TypedOperation, slots: Mapping[str, str]) -> Iterator[str]:
+        for slot, value in slots.items():
             sources = [each for each in self._writes.get(slot, ()) if each.value == value and each.start <= read.end]
             removals = [self._certain_removal(each, read) for each in sources]
             if not sources:
@@ -124,7 +132,7 @@ class _Key:
             elif all(removals):
                 yield f"{read} found {sources[-1]}, although {removals[-1]} had removed it"
         for slot, writes in self._writes.items():
-            for write in () if slot in found else writes:
+            for write in () if slot in slots else writes:
                 if self._precedes(write, read) and not self._may_be_removed(write, read):
                     yield f"{read} lacks the acknowledged {write}"
 

@@ -20,7 +20,7 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.errors import ClientError
 from kvbus.sim.plain_client import Fields
 from kvbus.sim.world import World
-from kvbus.torture.swarm.backup_driver import SimulatedDriver, Then
+from kvbus.torture.swarm.backup_driver import Callback, SimulatedDriver
 from kvbus.torture.swarm.backup_location import Location
 from kvbus.torture.swarm.session import Session
 
@@ -49,7 +49,7 @@ class Drill:
         self._writes: list[_Write] = []
 
     def run(self) -> str:
-        """Run the drill, and return the first flaw or an empty string. The lost nodes stay paused."""
+        """Run the drill, and return the first violation or an empty string. The lost nodes stay paused."""
         world, members = self._world, self._world.members()
         lost = self._rng.sample(members, min(len(members) - 1, len(members) // 2 + 1))
         survivors = [name for name in members if name not in lost]
@@ -58,7 +58,7 @@ class Drill:
             self._back_up(world, self._driver, keep=1, keyspaces=[DEFAULT_KEYSPACE])
             self._lose(lost, survivors)
             salvage = self._back_up(world, self._driver, keep=1, allows_stale=True)
-            return self._salvage_flaw(salvage, lost) or self._restore(salvage)
+            return self._salvage_violation(salvage, lost) or self._restore(salvage)
         except ClientError as error:
             return f"the drill without {', '.join(lost)} failed: {error}"
 
@@ -83,16 +83,16 @@ class Drill:
             timeline.run(_SETTLE_SECONDS)
 
     def _write(self, sessions: Sequence[Session], label: bytes, nodes: Sequence[str]) -> None:
-        def answered(keyspace: str, key: bytes, reply: Fields | None) -> None:
+        def on_reply(keyspace: str, key: bytes, reply: Fields | None) -> None:
             if reply is not None and reply["ok"] is True and not reply.get("degraded"):
                 self._writes.append(_Write(keyspace, key, cast("int", reply.get("rev", 0))))
 
         for session in sessions:
             for key in (b"%b%b%d" % (_PREFIX, label, number) for number in range(_WRITES)):
                 put = {"op": "put", "key": key, "value": b"x"}
-                session.ask(self._rng.choice(nodes), put, partial(answered, session.keyspace, key))
+                session.send(self._rng.choice(nodes), put, partial(on_reply, session.keyspace, key))
 
-    def _salvage_flaw(self, salvage: Manifest, lost: Sequence[str]) -> str:
+    def _salvage_violation(self, salvage: Manifest, lost: Sequence[str]) -> str:
         saved = {session.keyspace: self._saved_keys(salvage, session.keyspace) for session in self._sessions}
         for keyspace, key, _ in self._writes:
             owners, partition = self._world.owners(keyspace, key), self._world.partition_of(keyspace, key)
@@ -155,7 +155,7 @@ class Drill:
         return cast("Manifest", _result(world, start))
 
 
-def _result(world: World, start: Callable[[Then], None]) -> Any:
+def _result(world: World, start: Callable[[Callback], None]) -> Any:
     """Start a procedure, and advance the virtual time until it ends.
 
     Raises:

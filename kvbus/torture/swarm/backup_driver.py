@@ -18,7 +18,7 @@ from kvbus.errors import ClientError, RequestTimeout, error_from_map
 from kvbus.sim.plain_client import Fields, PlainClient
 from kvbus.sim.world import World
 
-Then = Callable[[Any], object]
+Callback = Callable[[Any], object]
 _MAX_DELAY_SECONDS = 0.01
 _MAX_PIN_DELAY_SECONDS = 0.1
 """Several writes fit between the pins of two nodes, and the pins still fit into the pause."""
@@ -29,104 +29,104 @@ class SimulatedDriver:
     """Runs procedures in virtual time. Random delays make the nodes receive their requests at different times.
 
     Attributes:
-        on_ask: A callback that receives each request at the moment when it is sent.
+        on_request: A callback that receives each request at the moment when it is sent.
     """
 
     def __init__(self, world: World, rng: Random) -> None:
         self._world, self._rng = world, rng
         self._clients: dict[str, PlainClient] = {}
         self._pages: list[bytes] = []
-        self.on_ask: Callable[[AdminRequest], object] = lambda ask: None
+        self.on_request: Callable[[AdminRequest], object] = lambda request: None
 
-    def run(self, procedure: Procedure[Any], then: Then, result: object = None) -> None:
+    def run(self, procedure: Procedure[Any], callback: Callback, result: object = None) -> None:
         """Send ``result`` to a procedure, and run the procedure to its end.
 
-        ``then`` receives the procedure's return value, or the ``ClientError`` that the procedure raises.
+        ``callback`` receives the procedure's return value, or the ``ClientError`` that the procedure raises.
         """
         try:
             step = procedure.send(result)
         except StopIteration as end:
-            then(end.value)
+            callback(end.value)
         except ClientError as error:
-            then(error)
+            callback(error)
         else:
-            self._perform(step, partial(self.run, procedure, then))
+            self._perform(step, partial(self.run, procedure, callback))
 
     def pages(self, keyspace: KeyspaceBackup) -> list[Page]:
         """Return the pages of a keyspace in a backup."""
         return [Page.decode(self._pages[int(stored.name)]) for stored in keyspace.objects]
 
-    def _perform(self, step: Step, then: Then) -> None:
+    def _perform(self, step: Step, callback: Callback) -> None:
         timeline = self._world.timeline
         if isinstance(step, AdminRequest):
             delay = self._rng.uniform(0, _MAX_PIN_DELAY_SECONDS if step.operation == "pin" else _MAX_DELAY_SECONDS)
-            timeline.at(timeline.now + delay, partial(self._ask, step, then))
+            timeline.at(timeline.now + delay, partial(self._send_admin_request, step, callback))
         elif isinstance(step, Get):
-            self._get(step, then)
+            self._get(step, callback)
         elif isinstance(step, Discover):
             members = self._world.members()
-            self._discover(self._rng.sample(members, len(members)), then)
+            self._discover(self._rng.sample(members, len(members)), callback)
         elif isinstance(step, Parallel):
-            self._run_all(step, then)
+            self._run_all(step, callback)
         elif isinstance(step, Sleep):
-            timeline.at(timeline.now + step.seconds, partial(then, None))
+            timeline.at(timeline.now + step.seconds, partial(callback, None))
         else:
             self._pages.append(step.page)
-            then((str(len(self._pages) - 1), len(step.page)))
+            callback((str(len(self._pages) - 1), len(step.page)))
 
-    def _run_all(self, step: Parallel, then: Then) -> None:
+    def _run_all(self, step: Parallel, callback: Callback) -> None:
         results: dict[int, object] = {}
 
         def finished(index: int, result: object) -> None:
             results[index] = result
             if len(results) == len(step.procedures):
-                then([results[each] for each in sorted(results)])
+                callback([results[each] for each in sorted(results)])
 
         if not step.procedures:
-            then([])
+            callback([])
         for index, procedure in enumerate(step.procedures):
             self.run(procedure, partial(finished, index))
 
-    def _ask(self, ask: AdminRequest, then: Then) -> None:
-        self.on_ask(ask)
-        fields = {"op": f"admin.{ask.operation}", "deadline_ms": ask.deadline_ms, **ask.fields}
-        self._send(ask.node, fields, ask.deadline_ms / 1000, then)
+    def _send_admin_request(self, request: AdminRequest, callback: Callback) -> None:
+        self.on_request(request)
+        fields = {"op": f"admin.{request.operation}", "deadline_ms": request.deadline_ms, **request.fields}
+        self._send(request.node, fields, request.deadline_ms / 1000, callback)
 
-    def _get(self, get: Get, then: Then) -> None:
-        def answered(reply: Fields | ClientError) -> None:
-            then(reply if isinstance(reply, ClientError) else reply["values"])
+    def _get(self, get: Get, callback: Callback) -> None:
+        def on_reply(reply: Fields | ClientError) -> None:
+            callback(reply if isinstance(reply, ClientError) else reply["values"])
 
         fields = {"op": "get", "ks": get.keyspace, "key": get.key, "deadline_ms": get.deadline_ms}
-        self._send(get.node, fields, get.deadline_ms / 1000, answered)
+        self._send(get.node, fields, get.deadline_ms / 1000, on_reply)
 
-    def _discover(self, nodes: list[str], then: Then) -> None:
-        def answered(reply: object) -> None:
+    def _discover(self, nodes: list[str], callback: Callback) -> None:
+        def on_reply(reply: object) -> None:
             if isinstance(reply, ClientError) and len(nodes) > 1:
-                self._discover(nodes[1:], then)
+                self._discover(nodes[1:], callback)
             else:
-                then(reply)
+                callback(reply)
 
-        self._send(nodes[0], {"op": "topology"}, _TOPOLOGY_SECONDS, answered)
+        self._send(nodes[0], {"op": "topology"}, _TOPOLOGY_SECONDS, on_reply)
 
-    def _send(self, node: str, fields: Fields, seconds: float, then: Then) -> None:
+    def _send(self, node: str, fields: Fields, seconds: float, callback: Callback) -> None:
         """Send a request. Like a real client, wait for a connection until the request times out."""
         world = self._world
 
-        def answered(reply: Fields | None) -> None:
+        def on_reply(reply: Fields | None) -> None:
             if reply is None:
-                then(RequestTimeout(f"{node} did not answer"))
+                callback(RequestTimeout(f"{node} did not answer"))
             elif reply["ok"]:
-                then(reply)
+                callback(reply)
             elif (error := cast("Fields", reply["error"]))["code"] == "unreachable" and seconds > _CONNECT_SECONDS:
-                again = partial(self._send, node, fields, seconds - _CONNECT_SECONDS, then)
+                again = partial(self._send, node, fields, seconds - _CONNECT_SECONDS, callback)
                 world.timeline.at(world.timeline.now + _CONNECT_SECONDS, again)
             else:
-                then(error_from_map(error))
+                callback(error_from_map(error))
 
         if node not in world.processes:
-            answered(None)
+            on_reply(None)
             return
         # A node that has joined again under its old name has a new index.
         if node not in self._clients or self._clients[node].node != world.processes[node].index:
             self._clients[node] = world.open_plain_client(node)
-        self._clients[node].ask(fields, answered, patience=seconds)
+        self._clients[node].ask(fields, on_reply, patience=seconds)

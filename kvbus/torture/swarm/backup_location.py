@@ -1,7 +1,7 @@
 """A simulated location for backups, to which ``--keep`` is applied, and the checker for its retention.
 
 The checker has one rule: a key that was in a complete backup stays restorable until a newer complete backup of the same
-cluster replaces it. It judges by what the simulation knows to be true, and not by the manifests.
+cluster replaces it. It relies on the facts that the simulation knows, and not on the manifests.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class BackupFacts(NamedTuple):
     keyspaces: frozenset[str]
 
 
-def retention_flaw(deleted: Sequence[BackupFacts], remaining: Sequence[BackupFacts]) -> str:
+def retention_violation(deleted: Sequence[BackupFacts], remaining: Sequence[BackupFacts]) -> str:
     """Describe a complete backup that was deleted without a replacement. Return an empty string if there is none."""
     for old in deleted:
         if old.is_complete and not any(
@@ -52,12 +52,12 @@ class Location:
 
     Attributes:
         manifests: The backups that have not been deleted, by name.
-        flaw: The first violation of the rule, or an empty string.
+        violation: The first violation of the rule, or an empty string.
     """
 
     def __init__(self) -> None:
         self.manifests: dict[str, Manifest] = {}
-        self.flaw = ""
+        self.violation = ""
         self._facts: dict[str, BackupFacts] = {}
         self._orders = count()
 
@@ -65,18 +65,18 @@ class Location:
         self,
         driver: SimulatedDriver,
         options: BackupOptions,
-        then: Callable[[Manifest | ClientError], object],
+        callback: Callable[[Manifest | ClientError], object],
         *,
         keep: int,
         cluster: str = "original",
         is_restoring: bool = False,
     ) -> None:
-        """Start the equivalent of ``kvbus backup --keep``. ``then`` receives the manifest or the error."""
+        """Start the equivalent of ``kvbus backup --keep``. ``callback`` receives the manifest or the error."""
         backup, earlier, order = Backup(options, lambda done, total: None), list(self.manifests), next(self._orders)
 
         def finished(result: dict[str, KeyspaceBackup] | ClientError) -> None:
             if isinstance(result, ClientError):
-                then(result)
+                callback(result)
                 return
             manifest = backup.manifest(result, _CLUSTER_NAME, local_ms=0)
             while manifest.name in self.manifests:
@@ -85,7 +85,7 @@ class Location:
             is_complete = not (manifest.degraded or is_restoring)
             self._facts[manifest.name] = BackupFacts(cluster, order, is_complete, frozenset(result))
             self._delete(Catalog(self.manifests.values()).retention(manifest, keep, earlier).deleted)
-            then(manifest)
+            callback(manifest)
 
         driver.run(backup.run(), finished)
 
@@ -93,4 +93,4 @@ class Location:
         for name in names:
             del self.manifests[name]
         deleted = [self._facts.pop(name) for name in names]
-        self.flaw = self.flaw or retention_flaw(deleted, list(self._facts.values()))
+        self.violation = self.violation or retention_violation(deleted, list(self._facts.values()))

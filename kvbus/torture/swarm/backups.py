@@ -39,18 +39,18 @@ class ChainWrite(NamedTuple):
 
     keyspace: str
     is_cp: bool
-    begun_at: float
+    started_at: float
     acknowledged_at: float
 
 
 class TakenBackup(NamedTuple):
     """The start time of a backup that succeeded, and the positions in the chain of the writes that it contains."""
 
-    begun_at: float
+    started_at: float
     positions: frozenset[int]
 
 
-def backup_flaw(chain: Sequence[ChainWrite], backup: TakenBackup, ap_writes_after: float = -inf) -> str:
+def backup_violation(chain: Sequence[ChainWrite], backup: TakenBackup, ap_writes_after: float = -inf) -> str:
     """Describe how a backup violates its guarantees. Return an empty string if the backup is correct.
 
     An AP write that began before ``ap_writes_after`` is exempt, because faults may have destroyed it.
@@ -59,8 +59,8 @@ def backup_flaw(chain: Sequence[ChainWrite], backup: TakenBackup, ap_writes_afte
     for position, write in enumerate(chain):
         if position in backup.positions or write.acknowledged_at == inf:
             continue
-        lacks = f"the backup of {backup.begun_at:.3f} s lacks write {position} to {write.keyspace}"
-        if write.acknowledged_at < backup.begun_at and (write.is_cp or write.begun_at > ap_writes_after):
+        lacks = f"the backup of {backup.started_at:.3f} s lacks write {position} to {write.keyspace}"
+        if write.acknowledged_at < backup.started_at and (write.is_cp or write.started_at > ap_writes_after):
             return f"{lacks}, which was acknowledged at {write.acknowledged_at:.3f} s"
         if write.is_cp and position < last_cp:
             return f"{lacks}, but has the later CP write {last_cp}"
@@ -78,13 +78,13 @@ class Backups:
     def __init__(self, world: World, rng: Random, sessions: Callable[[], Sequence[Session]]) -> None:
         self._world, self._rng, self._sessions = world, rng, sessions
         self.driver = SimulatedDriver(world, rng)
-        self.driver.on_ask = self._speed_up
+        self.driver.on_request = self._speed_up
         self.chain: list[ChainWrite] = []
         self.taken: list[TakenBackup] = []
         self.running = 0
         self.last_error: ClientError | None = None
         self._burst_until = self._written_at = -inf
-        self._location, self._started, self._drill_flaw = Location(), 0, ""
+        self._location, self._started, self._drill_violation = Location(), 0, ""
 
     def write_chain(self, end: float) -> None:
         """Extend the chain until the virtual time ``end``."""
@@ -101,14 +101,14 @@ class Backups:
         session, position, self._written_at = self._rng.choice(sessions), len(self.chain), now
         self.chain.append(ChainWrite(session.keyspace, session.mode == "cp", now, inf))
 
-        def answered(reply: Fields | None) -> None:
+        def on_reply(reply: Fields | None) -> None:
             is_acknowledged = reply is not None and reply["ok"] is True and not reply.get("degraded")
             if is_acknowledged:
                 self.chain[position] = self.chain[position]._replace(acknowledged_at=timeline.now)
             timeline.at(timeline.now + (0.0 if is_acknowledged else _POLL_SECONDS), partial(self.write_chain, end))
 
         put = {"op": "put", "key": _PREFIX + b"%d" % position, "value": b"x"}
-        session.ask(session.choose_member(), put if session.mode == "cp" else {**put, "cl": "quorum"}, answered)
+        session.send(session.choose_member(), put if session.mode == "cp" else {**put, "cl": "quorum"}, on_reply)
 
     def take(self) -> None:
         """Start a backup of all keyspaces. Every third one has ``--cl one``."""
@@ -120,23 +120,23 @@ class Backups:
 
     def run_drill(self) -> None:
         """Run the disaster drill. The caller must restart all nodes afterwards."""
-        self._drill_flaw = Drill(self._world, self.driver, self._location, self._sessions(), self._rng).run()
+        self._drill_violation = Drill(self._world, self.driver, self._location, self._sessions(), self._rng).run()
 
     def verdict(self, ap_writes_after: float) -> Verdict:
         """Check every backup that succeeded. The latest backup, which ran without faults, must have succeeded."""
-        flaws = [backup_flaw(self.chain, backup, ap_writes_after) for backup in self.taken]
-        flaws += [self._location.flaw, self._drill_flaw]
+        violations = [backup_violation(self.chain, backup, ap_writes_after) for backup in self.taken]
+        violations += [self._location.violation, self._drill_violation]
         if self.running or self.last_error is not None:
-            flaws.append(f"the backup of the recovered cluster failed: {self.last_error or 'it did not finish'}")
-        flaw = next(filter(None, flaws), "")
-        reason = flaw or "every backup had the writes that it promises, and was kept until another one replaced it"
-        return Verdict(checker=CHECKER, ok=not flaw, reason=reason, judged=len(self.taken))
+            violations.append(f"the backup of the recovered cluster failed: {self.last_error or 'it did not finish'}")
+        violation = next(filter(None, violations), "")
+        reason = violation or "every backup had the writes that it promises, and was kept until another one replaced it"
+        return Verdict(checker=CHECKER, ok=not violation, reason=reason, judged=len(self.taken))
 
-    def _speed_up(self, ask: AdminRequest) -> None:
-        if ask.operation == "pause":
+    def _speed_up(self, request: AdminRequest) -> None:
+        if request.operation == "pause":
             self._burst_until = self._world.timeline.now + _BURST_SECONDS
 
-    def _finished(self, begun_at: float, result: Manifest | ClientError) -> None:
+    def _finished(self, started_at: float, result: Manifest | ClientError) -> None:
         self.running -= 1
         if isinstance(result, ClientError):
             self.last_error = result
@@ -146,4 +146,4 @@ class Backups:
             self.last_error = None
             pages = [page for keyspace in result.keyspaces.values() for page in self.driver.pages(keyspace)]
             keys = [key for page in pages for key in page.keys if key.startswith(_PREFIX)]
-            self.taken.append(TakenBackup(begun_at, frozenset(int(key.removeprefix(_PREFIX)) for key in keys)))
+            self.taken.append(TakenBackup(started_at, frozenset(int(key.removeprefix(_PREFIX)) for key in keys)))

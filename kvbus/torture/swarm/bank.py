@@ -56,7 +56,7 @@ class Bank:
         else:
             transfers = []
         node = self._session.choose_node()
-        self._ask(node, {"get": self._accounts[tag]}, partial(self._audited, node, tag, timeline.now, transfers, end))
+        self._send(node, {"get": self._accounts[tag]}, partial(self._on_audit, node, tag, timeline.now, transfers, end))
         timeline.at(timeline.now + rng.expovariate(self._rate), partial(self.start, end))
 
     def read_all(self) -> None:
@@ -65,7 +65,7 @@ class Bank:
             keys = [*self._accounts[tag], *(transfer.journal_key for transfer in self._transfers[tag])]
             for first in range(0, len(keys), _FINAL_READ_KEYS):
                 chunk = keys[first : first + _FINAL_READ_KEYS]
-                self._ask(self._session.choose_member(), {"get": chunk}, partial(self._note_final, chunk))
+                self._send(self._session.choose_member(), {"get": chunk}, partial(self._on_final_read, chunk))
 
     def verdict(self) -> Verdict:
         """Check the history."""
@@ -78,15 +78,15 @@ class Bank:
         self._transfers[tag].append(Transfer(source, target, self._rng.randint(1, 1000), journal_key))
         return self._transfers[tag][-1]
 
-    def _ask(self, node: str, fields: Fields, then: Callable[[Fields | None], None]) -> None:
-        def answered(reply: Fields | None) -> None:
+    def _send(self, node: str, fields: Fields, callback: Callable[[Fields | None], None]) -> None:
+        def on_reply(reply: Fields | None) -> None:
             if reply is not None and outcome_of(reply)[1] not in (None, *self._expected_errors):
                 self._unexpected.append(f"a transaction failed with {reply['error']}")
-            then(reply)
+            callback(reply)
 
-        self._session.ask(node, {"op": "txn", **fields}, answered)
+        self._session.send(node, {"op": "txn", **fields}, on_reply)
 
-    def _audited(
+    def _on_audit(
         self, node: str, tag: bytes, start: float, transfers: list[Transfer], end: float, reply: Fields | None
     ) -> None:
         if reply is None or not reply["ok"]:
@@ -106,20 +106,20 @@ class Bank:
                 "once": transfer.journal_key,
             }
             # The first transfer uses the node that served the read, which may be a leader that has been isolated.
-            self._ask(node, fields, partial(self._note_transfer, transfer))
+            self._send(node, fields, partial(self._on_transfer, transfer))
             node = self._session.choose_node()
 
-    def _note_transfer(self, transfer: Transfer, reply: Fields | None) -> None:
+    def _on_transfer(self, transfer: Transfer, reply: Fields | None) -> None:
         if reply is not None and reply["ok"]:
             transfer.commits.append((self._timeline.now, cast("int", reply["rev"])))
         elif outcome_of(reply)[0] == "unknown":
             transfer.may_have_committed = True
 
-    def _note_final(self, keys: list[bytes], reply: Fields | None) -> None:
+    def _on_final_read(self, keys: list[bytes], reply: Fields | None) -> None:
         if reply is not None and reply["ok"]:
             self._final |= _numbers(keys, reply)
 
 
 def _numbers(keys: Sequence[bytes], reply: Fields) -> dict[bytes, int | None]:
-    found = zip(keys, cast("list[list[bytes]]", reply["values"]), strict=True)
-    return {key: int(values[0]) if values else None for key, values in found}
+    pairs = zip(keys, cast("list[list[bytes]]", reply["values"]), strict=True)
+    return {key: int(values[0]) if values else None for key, values in pairs}

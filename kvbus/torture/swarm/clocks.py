@@ -19,14 +19,14 @@ class WrongClocks:
     values and to give its writes wrong expiry times, so the checks that depend on the time must then be skipped.
 
     Attributes:
-        was_misled: Whether such a node has served clients.
+        has_served_wrong_time: Whether such a node has served clients.
     """
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._shifted: set[Process] = set()
-        self.was_misled = False
-        self._problem = ""
+        self.has_served_wrong_time = False
+        self._violation = ""
         self._is_polling = False
 
     def shift(self, name: str, by_ms: int) -> None:
@@ -51,11 +51,11 @@ class WrongClocks:
 
     def verdict(self) -> Verdict:
         """Check that no node confirmed a wrong time, and that every member has confirmed its time by now."""
-        world, problem = self._world, self._problem
+        world, violation = self._world, self._violation
         if unconfirmed := [name for name in world.members() if not _is_confirmed(world.processes[name])]:
-            problem = problem or f"{', '.join(unconfirmed)} did not confirm the time"
-        reason = problem or "every confirmed time was the true time"
-        return Verdict(checker="cluster time", ok=not problem, reason=reason, judged=len(world.members()))
+            violation = violation or f"{', '.join(unconfirmed)} did not confirm the time"
+        reason = violation or "every confirmed time was the true time"
+        return Verdict(checker="cluster time", ok=not violation, reason=reason, judged=len(world.members()))
 
     def _set(self, process: Process, by_ms: int) -> None:
         process.clock.jump_ms(true_time_ms(self._world.timeline) + by_ms - process.clock.wall_ms())
@@ -75,9 +75,9 @@ class WrongClocks:
             if abs(error_ms) < _WRONG_MS:
                 continue
             if clock.is_confirmed:
-                self._problem = self._problem or f"{name} confirmed a time that was off by {error_ms // 1000:,} s"
+                self._violation = self._violation or f"{name} confirmed a time that was off by {error_ms // 1000:,} s"
             elif not process.node.starting:
-                self.was_misled = True
+                self.has_served_wrong_time = True
         timeline.at(timeline.now + _POLL_SECONDS, self._poll)
 
 

@@ -19,8 +19,8 @@ _MIN_NODES_WITH_WRONG_CLOCK = 3
 _CLOCK_SHIFTS_HOURS = (2, -2, 48, -48, 8760, -8760)
 
 _FEATURES = (
-    "partitions", "bad_lines", "crashes", "pauses", "clocks", "disks", "workers", "blackouts", "outages",
-    "absences", "full_disks", "emptied_directories", "restored_directories", "corrupt_tables", "lost_log_tails",
+    "partitions", "lossy_links", "crashes", "pauses", "clocks", "disks", "workers", "power_failures", "outages",
+    "long_outages", "full_disks", "emptied_directories", "restored_directories", "corrupt_tables", "lost_log_tails",
     "joins", "leaves", "force_removals", "weights", "new_keyspaces", "keyspace_settings",
 )  # fmt: skip
 """The methods of :class:`SwarmNemesis` that a seed chooses from."""
@@ -89,7 +89,7 @@ def _layout(rng: Random, nodes: int) -> str:
     witnesses = rng.choice((0, 1))
     holders = nodes - witnesses
     names = ("east", "west", "south")[: rng.choice((1, 2, 2, 3) if witnesses else (2, 2, 3))][:holders]
-    parts = [f"{name}={len(range(place, holders, len(names)))}" for place, name in enumerate(names)]
+    parts = [f"{name}={len(range(index, holders, len(names)))}" for index, name in enumerate(names)]
     return ",".join([*parts, *[f"north={WITNESS}"] * witnesses])
 
 
@@ -98,12 +98,12 @@ class SwarmNemesis(Nemesis):
 
     def __init__(self, rng: Random, plan: Plan) -> None:
         super().__init__(rng, plan.names(), plan.seconds, plan.site_layout())
-        self._founders, self._spares = self._names[: plan.nodes], self._names[plan.nodes :]
+        self._initial_members, self._spares = self._names[: plan.nodes], self._names[plan.nodes :]
         self._keyspaces = [*plan.keyspaces(), *_ADDED_KEYSPACES]
 
-    def absences(self) -> Iterator[Fault]:
+    def long_outages(self) -> Iterator[Fault]:
         """Keep one node down or partitioned for a large part of the run."""
-        name, (begin, end) = self._rng.choice(self._founders), self._instants(0.0, self._end, 2)
+        name, (begin, end) = self._rng.choice(self._initial_members), self._instants(0.0, self._end, 2)
         if self._rng.random() < 0.6:
             yield Fault(begin, "kill", {"node": name})
             yield Fault(rounded(end + self._end / 4), "start", {"node": name})
@@ -114,9 +114,9 @@ class SwarmNemesis(Nemesis):
     def wrong_clocks(self) -> Iterator[Fault]:
         """Shift the wall clocks of a minority by hours or a year. A node may restart with such a clock."""
         rng = self._rng
-        for _ in range((len(self._founders) - 1) // 2):
+        for _ in range((len(self._initial_members) - 1) // 2):
             for begin, end in self._fault_periods(0.5, 8.0):
-                name = rng.choice(self._founders)
+                name = rng.choice(self._initial_members)
                 yield Fault(begin, "wrong_clock", {"node": name, "by_hours": rng.choice(_CLOCK_SHIFTS_HOURS)})
                 if rng.random() < 0.3:
                     yield Fault(begin, rng.choice(("kill", "lose_power")), {"node": name})
@@ -154,7 +154,7 @@ class SwarmNemesis(Nemesis):
         The node may then be restarted, which clears its caches, or decommissioned.
         """
         rng = self._rng
-        name = rng.choice(self._founders)
+        name = rng.choice(self._initial_members)
         for at in self._some_instants(3):
             yield Fault(at, "corrupt_table", {"node": name, "position": rounded(rng.random())})
             if rng.random() < 0.6:
@@ -217,7 +217,7 @@ class SwarmNemesis(Nemesis):
     def cancelled_leaves(self) -> Iterator[Fault]:
         """Start to decommission a node, and cancel the decommission. The node may then be decommissioned again."""
         rng = self._rng
-        at, name = self._instant(), rng.choice(self._founders)
+        at, name = self._instant(), rng.choice(self._initial_members)
         for kind in ("leave", "cancel_leave", "leave", "cancel_leave")[: rng.randint(2, 4)]:
             yield Fault(at, kind, {"node": name, "via": rng.choice(self._names)})
             at = rounded(at + rng.choice((0.05, 0.5, 1.2, 2.5)))
@@ -240,7 +240,7 @@ class SwarmNemesis(Nemesis):
             else:
                 yield Fault(at, "add_scratch", {"mode": rng.choice(("ap", "cp")), "via": rng.choice(self._names)})
         if rng.random() < 0.5:
-            name = rng.choice(self._founders)
+            name = rng.choice(self._initial_members)
             yield Fault(rounded(max(0.0, instants[1] - 0.3)), "kill", {"node": name})
             yield Fault(rounded(instants[:3][-1] + 1.0), "start", {"node": name})
 
@@ -262,5 +262,5 @@ class SwarmNemesis(Nemesis):
     def _instant(self) -> float:
         return self._instants(0.0, self._end, 1)[0]
 
-    def _some_instants(self, most: int) -> list[float]:
-        return self._instants(0.0, self._end, self._rng.randint(1, most))
+    def _some_instants(self, max_count: int) -> list[float]:
+        return self._instants(0.0, self._end, self._rng.randint(1, max_count))

@@ -77,9 +77,9 @@ class Items:
             numbers = [self._begin("add", key, node, element=each) for key, each in zip(keys, elements, strict=True)]
             values = [element.encode() + _PADDING + self._rng.randbytes(size) for element in elements]
             fields = {"op": "mput", "keys": [key.encode() for key in keys], "values": values, **self._quorum()}
-            self._session.ask_batch(node, fields, [partial(self._written, number) for number in numbers])
+            self._session.send_batch(node, fields, [partial(self._on_write, number) for number in numbers])
 
-    def act(self) -> None:
+    def run_random_operation(self) -> None:
         """Start one random operation."""
         self._rng.choice(self._actions)()
 
@@ -90,7 +90,7 @@ class Items:
             batch, node = keys[first : first + _BATCH_KEYS], session.choose_member()
             numbers = [self._begin("read", key, node, final=True) for key in batch]
             fields = {"op": "mget", "keys": [key.encode() for key in batch]}
-            session.ask_batch(node, fields, [partial(self._found, number, None) for number in numbers])
+            session.send_batch(node, fields, [partial(self._on_read, number, None) for number in numbers])
 
     def verdicts(self, losses: Losses, *, clocks_are_right: bool) -> list[Verdict]:
         """Check that no write was lost, that quorum reads saw quorum writes, and that TTLs took effect on time.
@@ -98,21 +98,21 @@ class Items:
         If ``clocks_are_right`` is False, a node may have had a wrong time through no fault of its own.
         """
         recorded = self.recorder.history().operations
-        operations = [self._as_promised(number, each, losses) for number, each in enumerate(recorded)]
+        operations = [self._exempt_if_lost(number, each, losses) for number, each in enumerate(recorded)]
         unchecked = {each.key for each in operations if each.key.startswith((_EXPIRING, _TOUCHED))}
         if not clocks_are_right:
             unchecked |= self._long_lived
-        lasting = [each for each in operations if each.key not in unchecked]
-        verdicts = [replace(lost_writes(History(tuple(lasting))), checker="durable")]
+        persistent = [each for each in operations if each.key not in unchecked]
+        verdicts = [replace(lost_writes(History(tuple(persistent))), checker="durable")]
         removed = {each.element for each in operations if each.op == "remove"}
-        firm = [
+        strict = [
             each
             for number, each in enumerate(operations)
             if number not in self._weak and each.element not in removed
             if not each.final and each.key not in unchecked
         ]
-        if any(each.op == "read" and each.outcome == "ok" for each in firm):
-            verdicts.append(visibility(History(tuple(firm))))
+        if any(each.op == "read" and each.outcome == "ok" for each in strict):
+            verdicts.append(visibility(History(tuple(strict))))
         if self._has_ttls and clocks_are_right:
             reads = [each for each in operations if each.final and each.key.startswith(_EXPIRING)]
             alive = [each.key for each in reads if each.found]
@@ -141,7 +141,7 @@ class Items:
             reason = f"{wrong.key} {'expired' if wrong.extends else 'did not expire'} despite an acknowledged touch"
         return Verdict(checker="touched", ok=wrong is None, reason=reason, judged=len(touches))
 
-    def _as_promised(self, number: int, operation: Operation, losses: Losses) -> Operation:
+    def _exempt_if_lost(self, number: int, operation: Operation, losses: Losses) -> Operation:
         """Change an acknowledged AP write's outcome to unknown if a fault may legitimately have destroyed the write."""
         if not self._is_ap or operation.op == "read" or operation.outcome != "ok":
             return operation
@@ -160,12 +160,12 @@ class Items:
         """Try to take one of a few locks for an hour. No holder releases its lock, so each is acquired only once."""
         key = f"lock-{self._rng.randrange(_LOCKS)}"
 
-        def answered(reply: Fields | None) -> None:
+        def on_reply(reply: Fields | None) -> None:
             if outcome_of(reply)[0] == "ok":
                 self._acquired.append(key)
 
         fields = {"op": "cas", "key": key.encode(), "value": b"held", "rev": 0, "ttl_ms": _HOUR_MS}
-        self._session.ask(self._session.choose_node(), fields, answered)
+        self._session.send(self._session.choose_node(), fields, on_reply)
 
     def _put_expiring(self) -> None:
         element = self._new_element()
@@ -184,12 +184,12 @@ class Items:
                 fields["rev"] = reply["rev"]
             is_concurrent = outcome_of(reply)[0] != "ok"
             attempt = _Touch(key, self._session.now, extends, is_weak=not quorum, is_concurrent=is_concurrent)
-            self._session.ask(self._session.choose_node(), fields, partial(self._touched, attempt))
+            self._session.send(self._session.choose_node(), fields, partial(self._on_touch, attempt))
 
         fields = {"op": "put", "key": key.encode(), "value": b"touched", "ttl_ms": first_ms}
-        self._session.ask(self._session.choose_node(), fields, touch)
+        self._session.send(self._session.choose_node(), fields, touch)
 
-    def _touched(self, attempt: _Touch, reply: Fields | None) -> None:
+    def _on_touch(self, attempt: _Touch, reply: Fields | None) -> None:
         if reply is not None and reply.get("touched"):
             self._touches.append(attempt)
 
@@ -201,9 +201,9 @@ class Items:
         key = f"{_SETS}{self._rng.randrange(_SHARED_SETS)}"
         self._keys.append(key)
 
-        def write(found: tuple[str, ...], reply: Fields) -> None:
+        def write(elements: tuple[str, ...], reply: Fields) -> None:
             element = self._new_element()
-            self._add(key, element, ",".join((*found, element)).encode(), {"ctx": reply["ctx"]})
+            self._add(key, element, ",".join((*elements, element)).encode(), {"ctx": reply["ctx"]})
 
         self._read(key, write)
 
@@ -212,17 +212,17 @@ class Items:
             return
         key = self._deletable.pop(self._rng.randrange(len(self._deletable)))
 
-        def delete(found: tuple[str, ...], reply: Fields) -> None:
-            if found:
+        def delete(elements: tuple[str, ...], reply: Fields) -> None:
+            if elements:
                 node = self._session.choose_node()
-                number = self._begin("remove", key, node, element=found[0])
+                number = self._begin("remove", key, node, element=elements[0])
                 context = {"ctx": reply["ctx"]} if self._is_ap else {}
                 fields = {"op": "delete", "key": key.encode(), **context, **self._draw_quorum(number)}
-                self._session.ask(node, fields, partial(self._written, number, found=found))
+                self._session.send(node, fields, partial(self._on_write, number, elements=elements))
                 if self._has_touches:
                     # The check for lost writes fails if this concurrent touch revives the key.
                     touch = {"op": "touch", "key": key.encode(), "ttl_ms": _DAY_MS}
-                    self._session.ask(self._session.choose_node(), touch, lambda _: None)
+                    self._session.send(self._session.choose_node(), touch, lambda _: None)
 
         self._read(key, delete)
 
@@ -230,28 +230,30 @@ class Items:
         node = self._session.choose_node()
         number = self._begin("add", key, node, element=element)
         fields = {"op": "put", "key": key.encode(), "value": value, **options, **self._draw_quorum(number)}
-        self._session.ask(node, fields, partial(self._written, number))
+        self._session.send(node, fields, partial(self._on_write, number))
 
-    def _read(self, key: str, then: Callable[[tuple[str, ...], Fields], None] | None) -> None:
+    def _read(self, key: str, callback: Callable[[tuple[str, ...], Fields], None] | None) -> None:
         node = self._session.choose_node()
         number = self._begin("read", key, node)
         fields = {"op": "get", "key": key.encode(), **self._draw_quorum(number)}
-        self._session.ask(node, fields, partial(self._found, number, then))
+        self._session.send(node, fields, partial(self._on_read, number, callback))
 
-    def _found(self, number: int, then: Callable[[tuple[str, ...], Fields], None] | None, reply: Fields | None) -> None:
+    def _on_read(
+        self, number: int, callback: Callable[[tuple[str, ...], Fields], None] | None, reply: Fields | None
+    ) -> None:
         outcome, error = outcome_of(reply)
         if reply is None or outcome != "ok":
             self.recorder.end(number, self._session.now, outcome, error=error)
             return
         values = (value.partition(_PADDING)[0].decode() for value in cast("list[bytes]", reply["values"]))
-        found = tuple(sorted({element for value in values for element in value.split(",")}))
-        self.recorder.end(number, self._session.now, "ok", found=found)
-        if then is not None:
-            then(found, reply)
+        elements = tuple(sorted({element for value in values for element in value.split(",")}))
+        self.recorder.end(number, self._session.now, "ok", found=elements)
+        if callback is not None:
+            callback(elements, reply)
 
-    def _written(self, number: int, reply: Fields | None, found: tuple[str, ...] | None = None) -> None:
+    def _on_write(self, number: int, reply: Fields | None, elements: tuple[str, ...] | None = None) -> None:
         outcome, error = outcome_of(reply)
-        operation = self.recorder.end(number, self._session.now, outcome, error=error, found=found)
+        operation = self.recorder.end(number, self._session.now, outcome, error=error, found=elements)
         if outcome == "ok" and operation.op == "add" and operation.key.startswith(WATCHED_PREFIX):
             self._deletable.append(operation.key)
 

@@ -25,9 +25,9 @@ class Losses:
             truncated log.
     """
 
-    def __init__(self, world: World, trouble: FaultInjector) -> None:
+    def __init__(self, world: World, injector: FaultInjector) -> None:
         self._world = world
-        self._injector = trouble
+        self._injector = injector
         # Maps the name of each node that has lost data to a function that returns True once the loss is repaired.
         self._pending: dict[str, Callable[[], bool]] = {}
         self._disturbed_at: dict[str, float] = {}

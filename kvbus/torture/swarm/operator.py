@@ -186,8 +186,8 @@ class Operator:
         world = self._world
         if ap_keyspaces:
             fields = {"name": ap_keyspaces[0], "r": "quorum", "w": "quorum"}
-            then = partial(self._raise_replicas, by, via, ap_keyspaces[1:])
-            world.change_members("admin.keyspace", fields, then, via=via)
+            callback = partial(self._raise_replicas, by, via, ap_keyspaces[1:])
+            world.change_members("admin.keyspace", fields, callback, via=via)
             return
         before = world.topology.replicas
         after = before + by if isinstance(before, int) else {**before, min(before): before[min(before)] + by}
@@ -237,16 +237,16 @@ class Operator:
             return True
         if any(other != name for other in (*self.injector.corrupted, *self._truncating, *self._truncated)):
             return False
-        node, is_second_loss, begun = world.topology.index[name], not losses.can_lose(name), world.timeline.now
+        node, is_second_loss, started_at = world.topology.index[name], not losses.can_lose(name), world.timeline.now
 
         def is_repaired() -> bool:
-            nonlocal begun
+            nonlocal started_at
             if self._removals[name] or world.is_rebalancing():
-                begun = losses.weak_writes_after = world.timeline.now
+                started_at = losses.weak_writes_after = world.timeline.now
                 if is_second_loss:
-                    losses.ap_writes_after = begun
+                    losses.ap_writes_after = started_at
             return not self._removals[name] and (
-                bool(world.topology.living >> node & 1) or losses.have_caught_up(begun)
+                bool(world.topology.living >> node & 1) or losses.have_caught_up(started_at)
             )
 
         self._remove(name, {"name": name, "lost": True}, via)
@@ -279,13 +279,13 @@ class Operator:
         world.kill(name)
         self.injector.corrupted.pop(name, None)
         self.losses.add(name, partial(self._is_rebuilt, name, process.index))
-        founders = [NodeIndex(node) for node in range(self._plan.nodes)]
+        initial_members = [NodeIndex(node) for node in range(self._plan.nodes)]
         if backup is not None and self._knows_a_member(name, backup.members):
             process.disk = deepcopy(backup.disk)
             process.disk.stamped = f"restored at {world.timeline.now}"
             process.disk.capacity_bytes = None
             self.losses.ap_deletes_after = world.timeline.now
-        elif not process.config.join and self._knows_a_member(name, founders):
+        elif not process.config.join and self._knows_a_member(name, initial_members):
             process.disk = MemoryDisk()
         else:
             self._join(name)

@@ -74,7 +74,7 @@ class _Workload:
         for delay in (0.0, self._rng.uniform(0.5, 4.0)):
             if timeline.now + delay < end:
                 timeline.at(timeline.now + delay, self.items.load)
-        self._act(end)
+        self._run_random_operations(end)
         for number in range(_REGISTER_CLIENTS if self._has_registers else 0):
             client = self._register_client(number, self.session.choose_node())
             client.work(end - timeline.now, self._plan.rate / _REGISTER_CLIENTS / 2)
@@ -101,11 +101,13 @@ class _Workload:
             number + 1, node, client, rng, self._world.timeline, self.registers, self._plan.keys, keyspace
         )
 
-    def _act(self, end: float) -> None:
+    def _run_random_operations(self, end: float) -> None:
         timeline = self._world.timeline
         if timeline.now < end:
-            (self.counters if self.counters is not None and self._rng.random() < 0.25 else self.items).act()
-            timeline.at(timeline.now + self._rng.expovariate(self._rate), partial(self._act, end))
+            (
+                self.counters if self.counters is not None and self._rng.random() < 0.25 else self.items
+            ).run_random_operation()
+            timeline.at(timeline.now + self._rng.expovariate(self._rate), partial(self._run_random_operations, end))
 
 
 class SwarmScenario:
@@ -125,7 +127,7 @@ class SwarmScenario:
         self._bank: Bank | None = None
         self._typed: list[Typed] = []
         self._end = 0.0
-        self._stuck = ""
+        self._recovery_failure = ""
 
     def history(self) -> History:
         """Return the operations of all keyspaces."""
@@ -172,7 +174,7 @@ class SwarmScenario:
         operator.restart_all()
         if not self._recover("after all nodes were restarted"):
             return
-        if not self._one_mode().passed:
+        if not self._check_keyspace_modes().passed:
             return
         self._connect()
         timeline.run(_ELECTION_SECONDS)
@@ -195,43 +197,43 @@ class SwarmScenario:
     def verdicts(self) -> tuple[Verdict, ...]:
         """Check the run. If the cluster did not recover, the data are not checked."""
         operator, operations = self._operator, self.history().operations
-        reason = self._stuck or "rebalancing finished and every member became ready"
+        reason = self._recovery_failure or "rebalancing finished and every member became ready"
         verdicts = [
             invariants.started(self._world, operator.injector),
-            Verdict(checker="recovered", ok=not self._stuck, reason=reason, judged=1),
-            self._one_mode(),
+            Verdict(checker="recovered", ok=not self._recovery_failure, reason=reason, judged=1),
+            self._check_keyspace_modes(),
         ]
-        if self._stuck or not verdicts[-1].passed:
+        if self._recovery_failure or not verdicts[-1].passed:
             return tuple(verdicts)
         verdicts += [
             invariants.expected_errors(operations, (*_EXPECTED_ERRORS, *self._errors_of_corruption())),
             _final_reads(operations),
             invariants.settled(self._world),
             *self._convergence(),
-            self._replicated(),
+            self._check_replication(),
             *([self._scratch.verdict()] if self._scratch is not None else []),
             *([self._bank.verdict()] if self._bank is not None else []),
             operator.clocks.verdict(),
         ]
-        was_misled = operator.clocks.was_misled
-        if not was_misled:
+        has_served_wrong_time = operator.clocks.has_served_wrong_time
+        if not has_served_wrong_time:
             verdicts += [_in_keyspace(each.session.keyspace, each.verdict(operator.losses)) for each in self._typed]
         # Unlike ``wrong_clock``, these faults may affect a majority of the clocks.
         clocks_are_right = not (
-            was_misled or any(each.kind in ("run_clock", "jump_clock") for each in self._plan.faults)
+            has_served_wrong_time or any(each.kind in ("run_clock", "jump_clock") for each in self._plan.faults)
         )
         for workload in self._workloads:
-            found = workload.items.verdicts(operator.losses, clocks_are_right=clocks_are_right)
+            results = workload.items.verdicts(operator.losses, clocks_are_right=clocks_are_right)
             if (registers := workload.registers.history()).operations:
-                found += [linearizability(registers), growing_revisions(registers)]
-            if workload.counters is not None and not was_misled:
-                found.append(workload.counters.verdict())
-            verdicts += [_in_keyspace(workload.session.keyspace, each) for each in found]
+                results += [linearizability(registers), growing_revisions(registers)]
+            if workload.counters is not None and not has_served_wrong_time:
+                results.append(workload.counters.verdict())
+            verdicts += [_in_keyspace(workload.session.keyspace, each) for each in results]
         if self._has_backups:
             verdicts.append(self._backups.verdict(operator.losses.ap_writes_after))
         # A watcher may have seen an AP write that a fault legitimately destroyed later. Skip the check if that is
         # possible.
-        may_have_lost = was_misled or (self._plan.mode != "cp" and operator.losses.weak_writes_after >= 0)
+        may_have_lost = has_served_wrong_time or (self._plan.mode != "cp" and operator.losses.weak_writes_after >= 0)
         if self._watcher is not None and not may_have_lost:
             verdicts.append(self._watcher.verdict())
         return _one_per_checker(verdicts)
@@ -291,12 +293,14 @@ class SwarmScenario:
 
     def _recover(self, when: str) -> bool:
         """Wait until the cluster is stable, and return whether it became stable in time."""
-        self._wait(_RECOVERY_SECONDS, lambda: not self._unfinished() or bool(self._operator.injector.recovery_failures))
-        if unfinished := self._unfinished():
-            self._stuck = f"{when}: {unfinished}"
+        self._wait(
+            _RECOVERY_SECONDS, lambda: not self._instability() or bool(self._operator.injector.recovery_failures)
+        )
+        if unfinished := self._instability():
+            self._recovery_failure = f"{when}: {unfinished}"
         return not unfinished
 
-    def _unfinished(self) -> str:
+    def _instability(self) -> str:
         """Describe why the cluster is not stable yet. Return an empty string if it is stable."""
         world = self._world
         topology, members = world.topology, world.members()
@@ -324,28 +328,30 @@ class SwarmScenario:
         is_rebuilding = any(mode.status().get("filling") for mode in node.modes.values())
         return node.is_ready() or (is_rebuilding and name in self._operator.injector.corrupted)
 
-    def _one_mode(self) -> Verdict:
+    def _check_keyspace_modes(self) -> Verdict:
         """Check that each keyspace was created with only one mode, and that every member serves it in that mode."""
-        world, flaws = self._world, list[str]()
+        world, violations = self._world, list[str]()
         running = [process for name in world.members() if (process := world.processes.get(name)) and process.is_up]
         for name, confirmed in self._operator.modes.items():
             keyspaces = [process.node.keyspaces.get(name) for process in running]
-            served = [each.mode if each else "missing" for each in keyspaces if each or not self._stuck]
+            served = [each.mode if each else "missing" for each in keyspaces if each or not self._recovery_failure]
             if len({*confirmed, *served}) > 1:
-                flaws.append(f"keyspace {name} was confirmed as {confirmed} and is served as {served}")
-        reason = flaws[0] if flaws else "every keyspace kept its mode"
-        return Verdict(checker="keyspaces", ok=not flaws, reason=reason, judged=len(self._operator.modes))
+                violations.append(f"keyspace {name} was confirmed as {confirmed} and is served as {served}")
+        reason = violations[0] if violations else "every keyspace kept its mode"
+        return Verdict(checker="keyspaces", ok=not violations, reason=reason, judged=len(self._operator.modes))
 
-    def _replicated(self) -> Verdict:
+    def _check_replication(self) -> Verdict:
         """Check that every partition has as many owners as the replication factor, unless there are too few members."""
         topology = self._world.topology
-        replicas, flaws = topology.replicas, list[str]()
+        replicas, violations = topology.replicas, list[str]()
         if total_replicas(replicas) < self._operator.replicas:
-            flaws.append(f"the topology has {replicas} replicas, but {self._operator.replicas} were confirmed")
-        wanted = replication_factor(replicas, [topology.members[node] for node in topology.state.living()])
-        flaws += [f"a partition has {len(row)} owners, not {wanted}" for row in topology.owners if len(row) != wanted]
-        reason = flaws[0] if flaws else "every partition has all its replicas"
-        return Verdict(checker="replicated", ok=not flaws, reason=reason, judged=topology.partitions)
+            violations.append(f"the topology has {replicas} replicas, but {self._operator.replicas} were confirmed")
+        expected = replication_factor(replicas, [topology.members[node] for node in topology.state.living()])
+        violations += [
+            f"a partition has {len(row)} owners, not {expected}" for row in topology.owners if len(row) != expected
+        ]
+        reason = violations[0] if violations else "every partition has all its replicas"
+        return Verdict(checker="replicated", ok=not violations, reason=reason, judged=topology.partitions)
 
     def _has_converged(self) -> bool:
         """Return whether all hints have been handed off and the replicas of every partition are equal."""

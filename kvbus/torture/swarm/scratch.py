@@ -38,7 +38,7 @@ class Scratch:
         # The keys that were acknowledged before a successful drop began. They must not be found again.
         self._dropped: set[bytes] = set()
         self._confirmed_drops = 0
-        self._found: dict[bytes, bool] = {}
+        self._exists: dict[bytes, bool] = {}
 
     def start(self, end: float) -> None:
         """Write new keys until the virtual time ``end``."""
@@ -50,7 +50,7 @@ class Scratch:
         process = self._world.processes[node]
         if process.is_up and (served := process.node.keyspaces.get(_NAME)) is not None:
             fields = {"op": "put", "key": key, "value": key.ljust(_VALUE_BYTES)}
-            self._session.ask(node, fields, partial(self._note_write, key, served))
+            self._session.send(node, fields, partial(self._on_write, key, served))
         timeline.at(timeline.now + _WRITE_SECONDS, partial(self.start, end))
 
     def apply(self, fault: Fault) -> None:
@@ -64,25 +64,25 @@ class Scratch:
         if self._current() is not None:
             for key in self._written:
                 fields = {"op": "get", "key": key}
-                self._session.ask(self._session.choose_member(), fields, partial(self._note_read, key))
+                self._session.send(self._session.choose_member(), fields, partial(self._on_read, key))
 
     def verdict(self) -> Verdict:
         """Check the final reads and the members' storage engines."""
         world, current = self._world, self._current()
-        flaws = [f"{key!r} returned after a drop" for key in sorted(self._dropped) if self._found.get(key)]
+        violations = [f"{key!r} returned after a drop" for key in sorted(self._dropped) if self._exists.get(key)]
         if current is not None:
-            flaws += [f"{key!r} could not be read" for key in self._written if key not in self._found]
-            kept = [key for key, generation in self._written.items() if generation == current.generation]
-            flaws += [f"{key!r} is missing from the new keyspace" for key in kept if not self._found.get(key)]
+            violations += [f"{key!r} could not be read" for key in self._written if key not in self._exists]
+            required = [key for key, generation in self._written.items() if generation == current.generation]
+            violations += [f"{key!r} is missing from the new keyspace" for key in required if not self._exists.get(key)]
         if world.topology.state.generation_of(_NAME) < self._confirmed_drops:
-            flaws.append("a confirmed drop is missing from the topology")
+            violations.append("a confirmed drop is missing from the topology")
         for name in world.members():
             if world.processes[name].node.keyspaces.get(_NAME) != current:
-                flaws.append(f"{name} does not serve the keyspace as the topology describes it")
+                violations.append(f"{name} does not serve the keyspace as the topology describes it")
             if self._has_dropped_records(name):
-                flaws.append(f"{name} still stores records of a dropped keyspace")
-        reason = flaws[0] if flaws else "no dropped data remained or returned"
-        return Verdict(checker="dropped", ok=not flaws, reason=reason, judged=len(self._written))
+                violations.append(f"{name} still stores records of a dropped keyspace")
+        reason = violations[0] if violations else "no dropped data remained or returned"
+        return Verdict(checker="dropped", ok=not violations, reason=reason, judged=len(self._written))
 
     def _current(self) -> Keyspace | None:
         return self._world.topology.state.keyspaces_with({}).get(_NAME)
@@ -116,11 +116,11 @@ class Scratch:
         self._dropped.update(keys)
         self._run_next()
 
-    def _note_write(self, key: bytes, served: Keyspace, reply: Fields | None) -> None:
+    def _on_write(self, key: bytes, served: Keyspace, reply: Fields | None) -> None:
         if reply is not None and reply["ok"]:
             # Faults may destroy an AP write that had no quorum, so only CP writes must survive.
             self._written[key] = served.generation if served.mode == "cp" else None
 
-    def _note_read(self, key: bytes, reply: Fields | None) -> None:
+    def _on_read(self, key: bytes, reply: Fields | None) -> None:
         if reply is not None and reply["ok"]:
-            self._found[key] = bool(reply["values"])
+            self._exists[key] = bool(reply["values"])

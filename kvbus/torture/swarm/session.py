@@ -39,27 +39,27 @@ class Session:
             self._clients[node] = self._world.open_plain_client(node)
         return self._clients[node]
 
-    def ask(self, node: str, fields: Fields, then: Then) -> None:
-        """Send one request. ``then`` receives the reply, or None if no reply arrives."""
+    def send(self, node: str, fields: Fields, callback: Then) -> None:
+        """Send one request. ``callback`` receives the reply, or None if no reply arrives."""
         request = {**fields, "ks": self.keyspace, "deadline_ms": DEADLINE_MS}
-        self.connection(node).ask(request, then, patience=CLIENT_TIMEOUT_SECONDS)
+        self.connection(node).ask(request, callback, patience=CLIENT_TIMEOUT_SECONDS)
 
-    def ask_batch(self, node: str, fields: Fields, thens: Sequence[Then]) -> None:
-        """Send an ``mget`` or ``mput``. Each function in ``thens`` receives the reply for one key."""
+    def send_batch(self, node: str, fields: Fields, callbacks: Sequence[Then]) -> None:
+        """Send an ``mget`` or ``mput``. Each function in ``callbacks`` receives the reply for one key."""
 
-        def answered(reply: Fields | None) -> None:
+        def on_reply(reply: Fields | None) -> None:
             is_ok = reply is not None and reply["ok"] is True
             errors = dict(cast("list[tuple[int, object]]", reply["errors"])) if reply and is_ok else {}
-            for index, then in enumerate(thens):
+            for index, callback in enumerate(callbacks):
                 if reply is None or not is_ok:
-                    then(reply)
+                    callback(reply)
                 elif index in errors:
-                    then({"ok": False, "error": errors[index]})
+                    callback({"ok": False, "error": errors[index]})
                 else:
                     values = cast("list[object] | None", reply.get("values"))
-                    then({"ok": True, "values": values and values[index]})
+                    callback({"ok": True, "values": values and values[index]})
 
-        self.ask(node, fields, answered)
+        self.send(node, fields, on_reply)
 
 
 def outcome_of(reply: Fields | None) -> tuple[Outcome, str | None]:

@@ -67,14 +67,14 @@ class Typed:
             fields["cl"] = "quorum"
         if operation.kind in ("incr", "add", "set") and self._rng.random() < 0.1:
             fields["ttl_ms"] = _DAY_MS
-        self.session.ask(node, fields, partial(self._answered, operation))
+        self.session.send(node, fields, partial(self._on_reply, operation))
 
-    def _answered(self, operation: TypedOperation, reply: Fields | None) -> None:
+    def _on_reply(self, operation: TypedOperation, reply: Fields | None) -> None:
         operation.outcome, error = outcome_of(reply)
         if reply is not None and error not in (None, *self._expected_errors):
             self._unexpected.append(f"{operation.key}: {operation} failed with {reply['error']}")
         if reply is not None and operation.outcome == "ok":
-            operation.end, operation.found = self._timeline.now, _found(operation, reply)
+            operation.end, operation.found = self._timeline.now, _returned_value(operation, reply)
             operation.has_removed = operation.kind == "remove" and bool(reply["removed"])
             if self._timeline.now < self._end and (following := self._operations.follow_up(operation)):
                 self._send(self.session.choose_node(), following)
@@ -93,7 +93,7 @@ def _arguments(operation: TypedOperation) -> Fields:
     return {"op": "update", "fields": [[slot, operation.value.encode() or None]]}
 
 
-def _found(operation: TypedOperation, reply: Fields) -> int | dict[str, str] | None:
+def _returned_value(operation: TypedOperation, reply: Fields) -> int | dict[str, str] | None:
     if operation.kind == "incr":
         return cast("int", reply["number"])
     if operation.kind != "read":

@@ -45,18 +45,18 @@ class RegisterClient:
         self._timeline = timeline
         self._recorder = recorder
         self._keys = keys
-        self._values = self._open = 0
-        self._begun = timeline.now
+        self._values = self._in_flight = 0
+        self._started_at = timeline.now
 
     def work(self, seconds: float, rate: float) -> None:
         """Issue about ``rate`` operations per second for ``seconds``, or fewer while replies are outstanding."""
-        self._begun = self._timeline.now
-        self._schedule_next(self._begun + seconds, rate)
+        self._started_at = self._timeline.now
+        self._schedule_next(self._started_at + seconds, rate)
 
-    def get(self, key: str, then: Callable[[int], object] = lambda rev: None, *, final: bool = False) -> None:
-        """Read a key. If the read succeeds, ``then`` receives the revision."""
+    def get(self, key: str, callback: Callable[[int], object] = lambda rev: None, *, final: bool = False) -> None:
+        """Read a key. If the read succeeds, ``callback`` receives the revision."""
         number = self._begin("get", key, final=final)
-        self._ask({"op": "get", "key": key.encode()}, partial(self._got, number, then))
+        self._send({"op": "get", "key": key.encode()}, partial(self._on_read, number, callback))
 
     def scan(self, keys: list[str]) -> None:
         """Read ``keys`` with a paginated scan, and record one final get per key."""
@@ -66,16 +66,16 @@ class RegisterClient:
     def _schedule_next(self, end: float, rate: float) -> None:
         wait = self._rng.expovariate(rate)
         if self._timeline.now + wait < end:
-            self._timeline.at(self._timeline.now + wait, partial(self._act, end, rate))
+            self._timeline.at(self._timeline.now + wait, partial(self._on_timer, end, rate))
 
-    def _act(self, end: float, rate: float) -> None:
-        if self._open < _MAX_IN_FLIGHT:
+    def _on_timer(self, end: float, rate: float) -> None:
+        if self._in_flight < _MAX_IN_FLIGHT:
             self._random_operation()
         self._schedule_next(end, rate)
 
     def _random_operation(self) -> None:
         rng = self._rng
-        era = int((self._timeline.now - self._begun) / _KEY_SECONDS)
+        era = int((self._timeline.now - self._started_at) / _KEY_SECONDS)
         keys = [f"{era}-{number}" for number in rng.sample(range(self._keys), min(3, self._keys))]
         draw = rng.random()
         if draw < 0.35:
@@ -101,64 +101,64 @@ class RegisterClient:
         if expected is not None:
             fields["rev"] = expected
         number = self._begin(op, key, value=value, expected=expected)
-        self._ask(fields, partial(self._written, number))
+        self._send(fields, partial(self._on_write, number))
 
     def _mput(self, keys: list[str]) -> None:
         values = [self._new_value() for _ in keys]
         numbers = [self._begin("put", key, value=value) for key, value in zip(keys, values, strict=True)]
         fields = {"op": "mput", "keys": [key.encode() for key in keys], "values": [value.encode() for value in values]}
-        self._ask(fields, partial(self._on_batch_reply, numbers, self._written))
+        self._send(fields, partial(self._on_batch_reply, numbers, self._on_write))
 
     def _mget(self, keys: list[str]) -> None:
         numbers = [self._begin("get", key) for key in keys]
-        one = partial(self._got, then=lambda rev: None)
+        one = partial(self._on_read, callback=lambda rev: None)
         fields = {"op": "mget", "keys": [key.encode() for key in keys]}
-        self._ask(fields, partial(self._on_batch_reply, numbers, lambda number, reply: one(number, reply=reply)))
+        self._send(fields, partial(self._on_batch_reply, numbers, lambda number, reply: one(number, reply=reply)))
 
     def _on_batch_reply(
-        self, numbers: list[int], take: Callable[[int, Fields | None], object], reply: Fields | None
+        self, numbers: list[int], callback: Callable[[int, Fields | None], object], reply: Fields | None
     ) -> None:
         """Split the reply to a batch into one reply per operation."""
         if reply is None or reply["ok"] is not True:
             for number in numbers:
-                take(number, reply)
+                callback(number, reply)
             return
         errors = dict(cast("list[tuple[int, object]]", reply["errors"]))
         revisions = cast("list[int]", reply["revs"])
         values = cast("list[object]", reply.get("values", revisions))
         for index, number in enumerate(numbers):
             answer = {"ok": True, "rev": revisions[index], "values": values[index]}
-            take(number, {"ok": False, "error": errors[index]} if index in errors else answer)
+            callback(number, {"ok": False, "error": errors[index]} if index in errors else answer)
 
-    def _next_page(self, numbers: Mapping[str, int], found: dict[str, str], cursor: object) -> None:
+    def _next_page(self, numbers: Mapping[str, int], scanned: dict[str, str], cursor: object) -> None:
         fields: dict[str, object] = {"op": "scan", "with_values": True, "limit": 10}
         if cursor is not None:
             fields["cursor"] = cursor
-        self._ask(fields, partial(self._take_page, numbers, found))
+        self._send(fields, partial(self._on_page, numbers, scanned))
 
-    def _take_page(self, numbers: Mapping[str, int], found: dict[str, str], reply: Fields | None) -> None:
+    def _on_page(self, numbers: Mapping[str, int], scanned: dict[str, str], reply: Fields | None) -> None:
         if reply is None or reply["ok"] is not True:
             for number in numbers.values():
                 self._fail(number, reply)
             return
         keys, values = cast("list[bytes]", reply["keys"]), cast("list[list[bytes]]", reply["values"])
-        found.update((key.decode(), each[0].decode()) for key, each in zip(keys, values, strict=True))
+        scanned.update((key.decode(), each[0].decode()) for key, each in zip(keys, values, strict=True))
         if reply["cursor"] is not None:
-            self._next_page(numbers, found, reply["cursor"])
+            self._next_page(numbers, scanned, reply["cursor"])
             return
         for key, number in numbers.items():
-            self._recorder.end(number, self._timeline.now, "ok", found=[found[key]] if key in found else [])
+            self._recorder.end(number, self._timeline.now, "ok", found=[scanned[key]] if key in scanned else [])
 
-    def _got(self, number: int, then: Callable[[int], object], reply: Fields | None) -> None:
+    def _on_read(self, number: int, callback: Callable[[int], object], reply: Fields | None) -> None:
         if reply is None or reply["ok"] is not True:
             self._fail(number, reply)
             return
         rev = cast("int", reply["rev"])
         values = [value.decode() for value in cast("list[bytes]", reply["values"])]
         self._recorder.end(number, self._timeline.now, "ok", found=values, rev=rev)
-        then(rev)
+        callback(rev)
 
-    def _written(self, number: int, reply: Fields | None) -> None:
+    def _on_write(self, number: int, reply: Fields | None) -> None:
         if reply is None or reply["ok"] is not True:
             self._fail(number, reply)
         else:
@@ -174,13 +174,13 @@ class RegisterClient:
         rev = cast("int", error["rev"]) if code == "conflict" else None
         self._recorder.end(number, self._timeline.now, outcome, error=code, rev=rev)
 
-    def _ask(self, fields: Fields, then: Callable[[Fields | None], object]) -> None:
-        def answered(reply: Fields | None) -> None:
-            self._open -= 1
-            then(reply)
+    def _send(self, fields: Fields, callback: Callable[[Fields | None], object]) -> None:
+        def on_reply(reply: Fields | None) -> None:
+            self._in_flight -= 1
+            callback(reply)
 
-        self._open += 1
-        self._client.ask({**fields, **self._options}, answered, patience=CLIENT_TIMEOUT_SECONDS)
+        self._in_flight += 1
+        self._client.ask({**fields, **self._options}, on_reply, patience=CLIENT_TIMEOUT_SECONDS)
 
     def _new_value(self) -> str:
         self._values += 1

@@ -48,19 +48,19 @@ class Runner:
 
     def _resume(self, outcome: Outcome | None) -> None:
         try:
-            wanted = self._script.send(outcome)
+            step = self._script.send(outcome)
         except StopIteration:
             return
-        if isinstance(wanted, Operation):
-            cast("ScriptOperation", wanted).resume = self._resume
-            self._shell.submit(wanted)
-        elif isinstance(wanted, list):
-            self._run_together(wanted)
-        elif isinstance(wanted, Generator):
-            Runner(self._timeline, self._shell, wanted)
+        if isinstance(step, Operation):
+            cast("ScriptOperation", step).resume = self._resume
+            self._shell.submit(step)
+        elif isinstance(step, list):
+            self._run_together(step)
+        elif isinstance(step, Generator):
+            Runner(self._timeline, self._shell, step)
             self._resume(None)
         else:
-            self._timeline.at(self._timeline.now + wanted, lambda: self._resume(None))
+            self._timeline.at(self._timeline.now + step, lambda: self._resume(None))
 
     def _run_together(self, operations: list[Operation]) -> None:
         outcomes: dict[int, Outcome] = {}

@@ -34,14 +34,14 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError
 from kvbus.sim.timeline import Timeline
 from kvbus.testing.history import Kind
-from kvbus.testing.history import Outcome as Told
+from kvbus.testing.history import Outcome as RecordedOutcome
 from kvbus.testing.recorder import Recorder
 from kvbus.torture.checks.availability import STRICT_KEYS
 from kvbus.torture.checks.ledger import Ledger
 from kvbus.torture.workloads.script import Reading, Script, ScriptOperation, Writing
 
 DEADLINE_MS = 2000
-SET_KEYS, OWN_KEYS = "set-", "own-"
+SET_KEYS, OWNED_KEYS = "set-", "own-"
 REPLACED_KEYS = f"{STRICT_KEYS}own-"
 _SEPARATOR = b","
 _PAGE_KEYS = 10
@@ -67,14 +67,14 @@ class SetSettings:
         keys: The number of shared keys of each kind.
         quorum: The strict quorum for ``firm-`` keys.
         replicas: The replication factor.
-        doubled: Whether messages may be duplicated (see :attr:`kvbus.torture.plan.Plan.duplicates_messages`). A put may
-            then leave a second version on some replicas, which the context in the put's reply does not include.
+        has_duplicates: Whether messages may be duplicated (see :attr:`kvbus.torture.plan.Plan.duplicates_messages`).
+            A put may then leave a second version on some replicas, which the context in its reply does not include.
     """
 
     keys: int
     quorum: int
     replicas: int = 3
-    doubled: bool = False
+    has_duplicates: bool = False
 
 
 class SetClient:
@@ -88,7 +88,7 @@ class SetClient:
         timeline: Timeline,
         recorder: Recorder,
         ledger: Ledger,
-        habits: SetSettings,
+        settings: SetSettings,
     ) -> None:
         """Create a client that sends all requests to ``node``, or routes them itself if ``node`` is None."""
         self._number = number
@@ -97,11 +97,11 @@ class SetClient:
         self._timeline = timeline
         self._recorder = recorder
         self._ledger = ledger
-        self._habits = habits
-        self._firm = {"r": habits.quorum, "w": habits.quorum}
-        self._terms = RequestParams(DEFAULT_KEYSPACE, DEADLINE_MS, NO_OPTIONS)
+        self._settings = settings
+        self._strict_quorums = {"r": settings.quorum, "w": settings.quorum}
+        self._params = RequestParams(DEFAULT_KEYSPACE, DEADLINE_MS, NO_OPTIONS)
         self._elements = 0
-        self._own: list[OwnedKey] = []
+        self._owned_keys: list[OwnedKey] = []
         # The keys that are written without a context, with their current elements.
         self._replaced: list[tuple[str, str | None]] = []
         self._last: dict[str, tuple[bytes, bytes | None]] = {}
@@ -118,7 +118,7 @@ class SetClient:
 
     def _random_action(self) -> Script:
         rng = self._rng
-        key = rng.choice((SET_KEYS, STRICT_KEYS)) + str(rng.randrange(self._habits.keys))
+        key = rng.choice((SET_KEYS, STRICT_KEYS)) + str(rng.randrange(self._settings.keys))
         draw = rng.random()
         if draw < 0.4:
             return self.read(key)
@@ -128,50 +128,50 @@ class SetClient:
             return self._add_after_own_write(key)
         if draw < 0.8:
             return self._add_blindly(key)
-        if draw < 0.85 and not self._habits.doubled:
-            return self._replace_own()
-        if draw < 0.92 or not self._own:
-            return self._put_own()
-        return self._delete_own(self._own.pop(rng.randrange(len(self._own))))
+        if draw < 0.85 and not self._settings.has_duplicates:
+            return self._replace_owned()
+        if draw < 0.92 or not self._owned_keys:
+            return self._put_owned()
+        return self._delete_owned(self._owned_keys.pop(rng.randrange(len(self._owned_keys))))
 
-    def read(self, key: str, *, final: bool = False, **demand: int) -> Script:
+    def read(self, key: str, *, final: bool = False, **quorums: int) -> Script:
         """Read all elements of a key. A final read must return every acknowledged element."""
-        yield from self._read(key, demand or self._strict_quorum(key, "r"), final=final)
+        yield from self._read(key, quorums or self._strict_quorum(key, "r"), final=final)
 
-    def scan(self, keys: list[str], **demand: int) -> Script:
+    def scan(self, keys: list[str], **quorums: int) -> Script:
         """Read ``keys`` with a scan, and record one final read per key. A key that the scan omits counts as empty."""
         numbers = {key: self._begin("read", key, final=True) for key in keys}
-        pages = Scan(self._terms, b"", True, _PAGE_KEYS, demand)
-        met: dict[str, list[bytes]] = {}
+        pages = Scan(self._params, b"", True, _PAGE_KEYS, quorums)
+        scanned: dict[str, list[bytes]] = {}
         while not pages.finished:
             result = yield pages.next_page(ScriptOperation)
             if result is None or isinstance(result, ClientError):
                 for number in numbers.values():
                     self._fail(number, result)
                 return
-            met.update((entry.key.decode(), entry.values) for entry in pages.on_page(cast("Fields", result)))
+            scanned.update((entry.key.decode(), entry.values) for entry in pages.on_page(cast("Fields", result)))
         for key, number in numbers.items():
-            self._recorder.end(number, self._timeline.now, "ok", found=elements_of(met.get(key, [])))
+            self._recorder.end(number, self._timeline.now, "ok", found=elements_of(scanned.get(key, [])))
 
-    def _read(self, key: str, demand: dict[str, int], *, final: bool = False) -> Reading:
+    def _read(self, key: str, quorums: dict[str, int], *, final: bool = False) -> Reading:
         number = self._begin("read", key, final=final)
-        found = yield requests.get(ScriptOperation, self._terms, key.encode(), demand)
-        if not isinstance(found, GetReply):
-            self._fail(number, found)
+        reply = yield requests.get(ScriptOperation, self._params, key.encode(), quorums)
+        if not isinstance(reply, GetReply):
+            self._fail(number, reply)
             return None
-        elements = elements_of(found.values)
-        self._recorder.end(number, self._timeline.now, "ok", found=elements, degraded=found.degraded)
+        elements = elements_of(reply.values)
+        self._recorder.end(number, self._timeline.now, "ok", found=elements, degraded=reply.degraded)
         # Do not record a final read with the keyspace's default R, because it may miss data on another replica. Only a
         # read of all replicas must return all data.
-        if not key.startswith(OWN_KEYS) and (demand or not final):
-            self._ledger.record_read(key, found.values, elements, is_final=final)
-        return found
+        if not key.startswith(OWNED_KEYS) and (quorums or not final):
+            self._ledger.record_read(key, reply.values, elements, is_final=final)
+        return reply
 
     def _add(self, key: str) -> Script:
         """Read the set and write it back with a new element."""
-        found = yield from self._read(key, self._strict_quorum(key, "r"))
-        if found is not None:
-            yield from self._add_to(key, found.values, found.ctx)
+        reply = yield from self._read(key, self._strict_quorum(key, "r"))
+        if reply is not None:
+            yield from self._add_to(key, reply.values, reply.ctx)
 
     def _add_blindly(self, key: str) -> Script:
         yield from self._add_to(key, [], b"")
@@ -192,32 +192,32 @@ class SetClient:
             self._last[key] = (value, result.ctx)
             self._ledger.record_replaced(key, seen)
 
-    def _put_own(self) -> Script:
+    def _put_owned(self) -> Script:
         element = self._new_element()
-        key = f"{OWN_KEYS}{element}"
+        key = f"{OWNED_KEYS}{element}"
         result = yield from self._put(key, element, element.encode(), b"")
-        is_alone = self._habits.doubled or self._rng.random() < 0.5
+        is_alone = self._settings.has_duplicates or self._rng.random() < 0.5
         if is_alone or result is None:
-            self._own.append(OwnedKey(key, element, None))
+            self._owned_keys.append(OwnedKey(key, element, None))
             return
-        self._own.append(OwnedKey(key, element, result.ctx))
-        yield from self._put(key, stranger := self._new_element(), stranger.encode(), b"")
+        self._owned_keys.append(OwnedKey(key, element, result.ctx))
+        yield from self._put(key, sibling := self._new_element(), sibling.encode(), b"")
 
-    def _delete_own(self, own: OwnedKey) -> Script:
-        key, element, ctx = own
+    def _delete_owned(self, owned: OwnedKey) -> Script:
+        key, element, ctx = owned
         elements: tuple[str, ...] = (element,)
         if ctx is None:
             # If messages are duplicated, read all replicas, because a smaller quorum might miss a put's second version.
-            found = yield from self._read(key, {"r": self._habits.replicas} if self._habits.doubled else {})
-            if found is None or element not in elements_of(found.values):
-                self._own.append(own)
+            reply = yield from self._read(key, {"r": self._settings.replicas} if self._settings.has_duplicates else {})
+            if reply is None or element not in elements_of(reply.values):
+                self._owned_keys.append(owned)
                 return
-            ctx, elements = found.ctx, elements_of(found.values)
+            ctx, elements = reply.ctx, elements_of(reply.values)
         number = self._begin("remove", key, element=element)
-        result = yield requests.delete(ScriptOperation, self._terms, key.encode(), ctx, {})
-        self._record_write(number, result, found=elements)
+        result = yield requests.delete(ScriptOperation, self._params, key.encode(), ctx, {})
+        self._record_write(number, result, elements=elements)
 
-    def _replace_own(self) -> Script:
+    def _replace_owned(self) -> Script:
         """Replace or delete an element without a context.
 
         A write with an unknown outcome may be applied late and replace newer writes, so its key is not written again.
@@ -227,11 +227,11 @@ class SetClient:
         numbers = [] if element is None else [self._begin("add", key, element=element)]
         if last is not None:
             numbers.append(self._begin("remove", key, element=last))
-        demand, name = self._strict_quorum(key, "w"), key.encode()
+        quorums, name = self._strict_quorum(key, "w"), key.encode()
         if element is None:
-            result = yield requests.delete(ScriptOperation, self._terms, name, None, demand)
+            result = yield requests.delete(ScriptOperation, self._params, name, None, quorums)
         else:
-            result = yield requests.put(ScriptOperation, self._terms, name, element.encode(), None, demand)
+            result = yield requests.put(ScriptOperation, self._params, name, element.encode(), None, quorums)
         for number in numbers:
             self._record_write(number, result)
         if isinstance(result, PutReply):
@@ -242,19 +242,19 @@ class SetClient:
     def _put(self, key: str, element: str, value: bytes, ctx: bytes | None) -> Writing:
         number = self._begin("add", key, element=element)
         result = yield requests.put(
-            ScriptOperation, self._terms, key.encode(), value, ctx, self._strict_quorum(key, "w")
+            ScriptOperation, self._params, key.encode(), value, ctx, self._strict_quorum(key, "w")
         )
         self._record_write(number, result)
         return result if isinstance(result, PutReply) else None
 
-    def _record_write(self, number: int, result: Outcome | None, found: tuple[str, ...] | None = None) -> None:
+    def _record_write(self, number: int, result: Outcome | None, elements: tuple[str, ...] | None = None) -> None:
         if isinstance(result, PutReply):
-            self._recorder.end(number, self._timeline.now, "ok", degraded=result.degraded, found=found)
+            self._recorder.end(number, self._timeline.now, "ok", degraded=result.degraded, found=elements)
         else:
-            self._fail(number, result, found=found)
+            self._fail(number, result, elements=elements)
 
     def _strict_quorum(self, key: str, which: str) -> dict[str, int]:
-        return {which: self._firm[which]} if key.startswith(STRICT_KEYS) else {}
+        return {which: self._strict_quorums[which]} if key.startswith(STRICT_KEYS) else {}
 
     def _new_element(self) -> str:
         self._elements += 1
@@ -264,10 +264,10 @@ class SetClient:
         now = self._timeline.now
         return self._recorder.begin(now, self._number, op, key, element=element, node=self._node, final=final)
 
-    def _fail(self, number: int, result: Outcome | None, found: tuple[str, ...] | None = None) -> None:
+    def _fail(self, number: int, result: Outcome | None, elements: tuple[str, ...] | None = None) -> None:
         definite = isinstance(result, ClientError) and result.definite
-        outcome: Told = "failed" if definite else "unknown"
-        self._recorder.end(number, self._timeline.now, outcome, error=_code(result), found=found)
+        outcome: RecordedOutcome = "failed" if definite else "unknown"
+        self._recorder.end(number, self._timeline.now, outcome, error=_code(result), found=elements)
 
 
 def elements_of(values: list[bytes]) -> tuple[str, ...]:

@@ -18,7 +18,7 @@ from kvbus.torture.workloads.script import Runner, Script, ScriptOperation
 WATCHED_SEEDS = 3
 """A run has a watcher if its seed is a multiple of this number."""
 _PAUSE_SECONDS = 0.2
-_BEAT_SECONDS = 1.0
+_HEARTBEAT_SECONDS = 1.0
 _DEADLINE_MS = 2000
 _DRAIN_SECONDS = 15.0
 
@@ -30,47 +30,47 @@ class Watcher:
         self._prefix = prefix
         self._world = world
         self._mode = mode
-        self._terms = default_params("default", _DEADLINE_MS)
-        self._told: WatchState | None = None
+        self._params = default_params("default", _DEADLINE_MS)
+        self._state: WatchState | None = None
         self._followed: dict[Source, None] = {}
         self._failed_addresses: list[str] = []
         self._known: dict[bytes, Change] = {}
         self._count = 0
-        self._older = ""
+        self._regression = ""
         Runner(world.timeline, world.open_shell(routing="topology"), self._maintain_watches())
 
     def verdict(self) -> Verdict:
         """Compare the watcher's view with a scan. Call this after the cluster has recovered and writes have stopped."""
         self._world.timeline.run(_DRAIN_SECONDS)
-        there = {entry.key: entry.values for entry in self._world.client().scan(self._prefix, with_values=True)}
+        stored = {entry.key: entry.values for entry in self._world.client().scan(self._prefix, with_values=True)}
         known = {key: [*change.values] for key, change in self._known.items() if change.values}
-        wrong = [key for key in sorted(there.keys() | known.keys()) if there.get(key) != known.get(key)]
-        reason = self._older or "the watcher saw the final state of every key"
+        wrong = [key for key in sorted(stored.keys() | known.keys()) if stored.get(key) != known.get(key)]
+        reason = self._regression or "the watcher saw the final state of every key"
         if wrong:
-            reason = f"{wrong[0]!r} has {there.get(wrong[0])}, but the watcher last saw {known.get(wrong[0])}"
-        return Verdict(checker="watched", ok=not (wrong or self._older), reason=reason, judged=self._count)
+            reason = f"{wrong[0]!r} has {stored.get(wrong[0])}, but the watcher last saw {known.get(wrong[0])}"
+        return Verdict(checker="watched", ok=not (wrong or self._regression), reason=reason, judged=self._count)
 
     def _maintain_watches(self) -> Script:
         """Keep a watch open on some node for every partition."""
         while True:
-            topology = yield requests.node_request(ScriptOperation, self._terms, "topology", (), {})
+            topology = yield requests.node_request(ScriptOperation, self._params, "topology", (), {})
             if isinstance(topology, Mapping):
                 count = len(cast("Sequence[object]", topology["owners"]))
-                self._told = self._told or WatchState(self._terms, self._prefix, count, self._is_older)
+                self._state = self._state or WatchState(self._params, self._prefix, count, self._is_older)
                 followed = {partition for source in self._followed for partition in source.partitions}
                 missing = [partition for partition in range(count) if partition not in followed]
-                shunned, self._failed_addresses = self._failed_addresses, []
-                for source in choose_sources(topology, "default", missing, shunned):
+                excluded, self._failed_addresses = self._failed_addresses, []
+                for source in choose_sources(topology, "default", missing, excluded):
                     self._followed[source] = None
                     shell = self._world.open_shell(source.member.name)
-                    Runner(self._world.timeline, shell, self._follow(self._told, source))
+                    Runner(self._world.timeline, shell, self._follow(self._state, source))
             yield _PAUSE_SECONDS
 
     def _follow(self, state: WatchState, source: Source) -> Script:
         """Receive changes from one node until it fails."""
         steps = NodeWatch(
             state, source, ScriptOperation, lambda: self._world.timeline.now, delivers_initial=True
-        ).steps(_BEAT_SECONDS)
+        ).steps(_HEARTBEAT_SECONDS)
         try:
             operations = next(steps)
             while True:
@@ -87,7 +87,9 @@ class Watcher:
             before = self._known.get(key)
             # A deletion has no context once all nodes have garbage-collected its tombstone.
             if before is not None and (change.values or change.ctx) and self._is_regression(before, change):
-                self._older = self._older or f"{key!r}: {change.values} arrived after the newer {before.values}"
+                self._regression = (
+                    self._regression or f"{key!r}: {change.values} arrived after the newer {before.values}"
+                )
             self._known[key] = change
             self._count += 1
         state.pending.clear()

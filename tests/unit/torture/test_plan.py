@@ -102,6 +102,6 @@ def test_the_shrinker_leaves_only_what_the_failure_needs() -> None:
 
 def test_the_shrinker_stops_when_its_tries_are_used_up() -> None:
     plan = draw_plan(8)
-    shorter, tries = shrink(plan, lambda tried: True, tries=3)
+    shorter, tries = shrink(plan, lambda tried: True, max_runs=3)
     assert tries == 3
     assert len(shorter.faults) < len(plan.faults)
