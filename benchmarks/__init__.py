@@ -2,4 +2,6 @@
 
 ``python -m benchmarks`` compares kvbus with other systems. ``python -m benchmarks.placement`` evaluates replica
 placement. ``python -m benchmarks.scaling`` projects the capacity of larger clusters.
+
+Each module of this package is a command, and so is the package ``storage``. The other packages support the commands.
 """

@@ -14,11 +14,10 @@ from typing import Annotated, NoReturn
 import typer
 from rich.console import Console
 
-from benchmarks import slow_disks
-from benchmarks.bars import BARS, Bar, scenarios
-from benchmarks.closed_loop import Run, measure
-from benchmarks.machine import STOLEN_PERCENT, facts
-from benchmarks.measurement import (
+from benchmarks.comparison import slow_disks
+from benchmarks.comparison.closed_loop import Run, measure
+from benchmarks.harness.machine import STOLEN_PERCENT, describe_machine
+from benchmarks.harness.measurement import (
     KEYS,
     OPEN_LOOP_PUT_SHARE,
     OPEN_LOOP_RATE,
@@ -27,9 +26,10 @@ from benchmarks.measurement import (
     Scenario,
     display_name,
 )
-from benchmarks.processes import CHECKOUT, Children
-from benchmarks.report import BarRow, bar_rows, document, scenario_rows
-from benchmarks.tables import print_bars, print_scenarios, print_slow_disks
+from benchmarks.harness.processes import CHECKOUT, Children
+from benchmarks.harness.report import TargetRow, document, scenario_rows, target_rows
+from benchmarks.harness.tables import print_scenarios, print_slow_disks, print_targets
+from benchmarks.harness.targets import TARGETS, Target, scenarios
 
 _FULL = (5, 3.0)
 _QUICK = (2, 1.5)
@@ -59,7 +59,7 @@ class Plan:
     """The scenarios and performance targets to measure, and the number and length of the rounds."""
 
     scenarios: list[Scenario]
-    bars: list[Bar]
+    targets: list[Target]
     disk_cases: list[slow_disks.DiskCase]
     rounds: int
     seconds: float
@@ -69,13 +69,15 @@ class Plan:
         """Select the targets and slow-disk cases whose names contain ``only``. None selects all scenarios."""
         cases = [case for case in slow_disks.CASES if only is None or only in case.name]
         if only is None:
-            return cls(scenarios=scenarios(), bars=list(BARS), disk_cases=cases, rounds=rounds, seconds=seconds)
-        bars = [bar for bar in BARS if only in bar.name or only in display_name(bar.name)]
-        if not bars and not cases:
-            names = "; ".join(display_name(each.name) for each in BARS + slow_disks.CASES)
+            return cls(scenarios=scenarios(), targets=list(TARGETS), disk_cases=cases, rounds=rounds, seconds=seconds)
+        targets = [target for target in TARGETS if only in target.name or only in display_name(target.name)]
+        if not targets and not cases:
+            names = "; ".join(display_name(each.name) for each in TARGETS + slow_disks.CASES)
             raise typer.BadParameter(f"no target's name contains {only!r}; the targets are: {names}")
-        needed = [scenario for scenario in scenarios() if any(scenario in (bar.ours, bar.theirs) for bar in bars)]
-        return cls(scenarios=needed, bars=bars, disk_cases=cases, rounds=rounds, seconds=seconds)
+        needed = [
+            scenario for scenario in scenarios() if any(scenario in (target.ours, target.theirs) for target in targets)
+        ]
+        return cls(scenarios=needed, targets=targets, disk_cases=cases, rounds=rounds, seconds=seconds)
 
 
 def main(
@@ -98,16 +100,16 @@ def main(
     console = Console(width=None if sys.stdout.isatty() else _TERMINAL_COLUMNS)
     signal.signal(signal.SIGTERM, _terminated)
     folder.mkdir(parents=True, exist_ok=True)
-    machine = facts(folder)
+    machine = describe_machine(folder)
     console.print("  ".join(f"{name} {value}" for name, value in machine.items()), highlight=False)
     run = Run()
-    say = partial(console.print, style="dim", highlight=False, markup=False)
+    log = partial(console.print, style="dim", highlight=False, markup=False)
     try:
         if plan.scenarios:
-            with tempfile.TemporaryDirectory(dir=folder) as place, Children(Path(place)) as children:
-                measure(plan.scenarios, children, rounds=plan.rounds, seconds=plan.seconds, say=say, run=run)
+            with tempfile.TemporaryDirectory(dir=folder) as run_folder, Children(Path(run_folder)) as children:
+                measure(plan.scenarios, children, rounds=plan.rounds, seconds=plan.seconds, log=log, run=run)
         if plan.disk_cases:
-            slow_disks.measure(plan.disk_cases, folder, say=say, run=run)
+            slow_disks.measure(plan.disk_cases, folder, log=log, run=run)
     except BenchmarkError as error:
         console.print(str(error), style="red", markup=False)
         sys.exit(2)
@@ -119,12 +121,14 @@ def main(
         sys.exit(1)
 
 
-def _report(console: Console, plan: Plan, run: Run, machine: dict[str, object], json_file: Path | None) -> list[BarRow]:
-    rows = bar_rows(plan.bars, run.results)
+def _report(
+    console: Console, plan: Plan, run: Run, machine: dict[str, object], json_file: Path | None
+) -> list[TargetRow]:
+    rows = target_rows(plan.targets, run.results)
     if plan.scenarios:
         print_scenarios(console, scenario_rows(run.results))
         title = "kvbus compared with its baselines (AP unless marked CP, W = R = 2, with fsync)"
-        print_bars(console, rows, title=title)
+        print_targets(console, rows, title=title)
     if run.disk_results:
         print_slow_disks(console, run.disk_results)
         console.print(_DISK_NOTE, style="dim", highlight=False)

@@ -22,7 +22,7 @@ from tempfile import TemporaryDirectory
 from time import monotonic, perf_counter, sleep
 from typing import NamedTuple
 
-from benchmarks.processes import free_ports
+from benchmarks.harness.processes import free_ports
 from kvbus import Client
 
 _NODES, _PORTS_PER_NODE = 3, 10
@@ -61,13 +61,13 @@ class Cluster:
 
     def measure(self, *arguments: str) -> Cost:
         """Run a command, and return its cost."""
-        begun, nodes_before = monotonic(), self._node_cpu_seconds()
+        started_at, nodes_before = monotonic(), self._node_cpu_seconds()
         process = self.start(*arguments)
         _, process.returncode, usage = os.wait4(process.pid, 0)
         if process.returncode:
             raise RuntimeError(f"kvbus {' '.join(arguments)} failed")
         cpu_seconds = usage.ru_utime + usage.ru_stime + self._node_cpu_seconds() - nodes_before
-        return Cost(monotonic() - begun, cpu_seconds, usage.ru_maxrss / 1024)
+        return Cost(monotonic() - started_at, cpu_seconds, usage.ru_maxrss / 1024)
 
     def nodes(self, field: str) -> list[str]:
         """Return a field of ``cluster.json`` for each node."""
@@ -102,20 +102,20 @@ def _write_records(path: Path, keys: int) -> None:
 def _p99_ms(client: Client, keys: int, is_running: Callable[[], bool]) -> float:
     rng, latencies = Random(2), list[float]()
     while is_running():
-        key, begun = _key(rng.randrange(keys)), perf_counter()
+        key, started_at = _key(rng.randrange(keys)), perf_counter()
         client.get(key)
-        latencies.append(perf_counter() - begun)
+        latencies.append(perf_counter() - started_at)
         sleep(_GET_PAUSE_SECONDS)
     return quantiles(latencies, n=100)[-1] * 1000
 
 
-def _get_latencies(cluster: Cluster, keys: int, place: Path) -> tuple[float, float]:
+def _get_latencies(cluster: Cluster, keys: int, location: Path) -> tuple[float, float]:
     """Return the p99 of gets in milliseconds, without and with a backup."""
     with Client(cluster.nodes("client")) as client:
         client.get(_key(0))
         end = monotonic() + _IDLE_SECONDS
         idle = _p99_ms(client, keys, lambda: monotonic() < end)
-        backup = cluster.start("backup", str(place))
+        backup = cluster.start("backup", str(location))
         during = _p99_ms(client, keys, lambda: backup.poll() is None)
     if backup.returncode:
         raise RuntimeError("kvbus backup failed")
@@ -133,7 +133,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     costs: dict[str, Cost] = {}
     with TemporaryDirectory(prefix="kvbus-backup-") as name:
         folder = Path(name)
-        records, place = folder / "records.jsonl", folder / "backups"
+        records, location = folder / "records.jsonl", folder / "backups"
         _write_records(records, options.keys)
         with _cluster(options.baseline, folder / "baseline", options) as cluster:
             costs["load"] = cluster.measure("load", str(records))
@@ -142,10 +142,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         with _cluster(sys.executable, folder / "source", options) as cluster:
             cluster.run("load", str(records))
             cluster.settle()
-            costs["backup"] = cluster.measure("backup", str(place))
+            costs["backup"] = cluster.measure("backup", str(location))
             idle_ms, during_ms = _get_latencies(cluster, options.keys, folder / "second")
         with _cluster(sys.executable, folder / "target", options) as cluster:
-            costs["restore"] = cluster.measure("restore", str(place))
+            costs["restore"] = cluster.measure("restore", str(location))
     for command, cost in costs.items():
         print(f"{command:8} {cost.seconds:7.1f} s  {cost.cpu_seconds:7.1f} s of CPU  {cost.peak_mib:5.0f} MiB at peak")
     print(f"p99 of gets: {idle_ms:.2f} ms idle, {during_ms:.2f} ms during a backup (bound: twice as long)")

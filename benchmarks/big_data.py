@@ -57,16 +57,16 @@ def key_of(number: int) -> bytes:
 
 @dataclass
 class Bounds:
-    """Checks measurements against their bounds. ``broken`` lists the violated bounds."""
+    """Checks measurements against their bounds. ``violations`` lists the violated bounds."""
 
-    broken: list[str] = field(default_factory=list[str])
+    violations: list[str] = field(default_factory=list[str])
 
-    def check(self, what: str, measured: float, bound: float, *, at_least: bool = False) -> None:
+    def check(self, name: str, measured: float, bound: float, *, at_least: bool = False) -> None:
         """Print a measurement and its bound, and record a violation."""
         holds = measured >= bound if at_least else measured <= bound
-        print(f"  {what}: {measured:,.4g} (bound {bound:,.4g}){'' if holds else '  VIOLATED'}", flush=True)
+        print(f"  {name}: {measured:,.4g} (bound {bound:,.4g}){'' if holds else '  VIOLATED'}", flush=True)
         if not holds:
-            self.broken.append(what)
+            self.violations.append(name)
 
 
 class Memory:
@@ -115,14 +115,14 @@ class Zipf:
     def draw(self, count: int) -> Iterator[int]:
         """Yield ``count`` numbers. Ranks are hashed, so the frequent numbers are spread over the whole range."""
         for _ in range(count):
-            luck = self._rng.random()
-            weight = luck * self._zeta
+            uniform = self._rng.random()
+            weight = uniform * self._zeta
             if weight < 1:
                 rank = 0
             elif weight < 1 + 0.5**_ZIPF:
                 rank = 1
             else:
-                rank = int(self._count * (self._eta * luck - self._eta + 1) ** self._alpha)
+                rank = int(self._count * (self._eta * uniform - self._eta + 1) ** self._alpha)
             yield mmh3.hash64(_NUMBER.pack(rank), signed=False)[0] % self._count
 
 
@@ -137,22 +137,22 @@ def _run(folder: Path, keys: int, gets: int, budget_bytes: int) -> int:
     _read(store, keys, gets, bounds)
     _read_by_zipf(store, keys, gets, bounds)
     memory.stop()
-    shown = " + ".join(f"{part // _MIB}" for part in memory.parts)
-    print(f"peak RssAnon, this process + worker: {shown} MiB")
+    breakdown = " + ".join(f"{part // _MIB}" for part in memory.parts)
+    print(f"peak RssAnon, this process + worker: {breakdown} MiB")
     bounds.check("RssAnon, MiB", memory.peak_bytes / _MIB, (budget_bytes + _BEYOND_BUDGET_BYTES) / _MIB)
     store.close()
-    begun = monotonic()
-    again = EngineStore(folder, workload, memory_bytes=budget_bytes)
-    assert again.get(key_of(1)) is not None
-    bounds.check("time from restart to the first get, s", monotonic() - begun, _RESTART_SECONDS)
-    again.close()
-    print(f"violated: {', '.join(bounds.broken)}" if bounds.broken else "all bounds hold")
-    return 1 if bounds.broken else 0
+    started_at = monotonic()
+    reopened = EngineStore(folder, workload, memory_bytes=budget_bytes)
+    assert reopened.get(key_of(1)) is not None
+    bounds.check("time from restart to the first get, s", monotonic() - started_at, _RESTART_SECONDS)
+    reopened.close()
+    print(f"violated: {', '.join(bounds.violations)}" if bounds.violations else "all bounds hold")
+    return 1 if bounds.violations else 0
 
 
 def _load(store: EngineStore, workload: Workload) -> None:
     values = Values(workload.value_bytes)
-    begun, longest = monotonic(), 0.0
+    started_at, longest = monotonic(), 0.0
     for first in range(0, workload.keys, BATCH_KEYS):
         count = min(BATCH_KEYS, workload.keys - first)
         batch = [key_of(number) for number in range(first, first + count)]
@@ -160,15 +160,15 @@ def _load(store: EngineStore, workload: Workload) -> None:
         store.put(batch, values.batch(first, count))
         longest = max(longest, monotonic() - at)
         if first // _PROGRESS_KEYS != (first + count) // _PROGRESS_KEYS:
-            print(f"  {first + count:,} keys after {monotonic() - begun:.0f} s", flush=True)
-    loaded = monotonic() - begun
+            print(f"  {first + count:,} keys after {monotonic() - started_at:.0f} s", flush=True)
+    loaded = monotonic() - started_at
     store.settle()
     stats = store.engine.stats()
     written = store.own_written_bytes() or 0
     sizes = ", ".join(f"L{level} {stats[f'level{level}_bytes'] // _MIB}" for level in range(4))
     print(
         f"loaded {workload.keys / loaded:,.0f} keys/s, longest put {longest * 1000:.0f} ms, settled after "
-        f"{monotonic() - begun - loaded:.0f} s; MiB: {sizes}; tables {stats['tables']}, "
+        f"{monotonic() - started_at - loaded:.0f} s; MiB: {sizes}; tables {stats['tables']}, "
         f"write amplification {written / workload.user_bytes:.2f}",
         flush=True,
     )
@@ -176,28 +176,28 @@ def _load(store: EngineStore, workload: Workload) -> None:
 
 def _read(store: EngineStore, keys: int, gets: int, bounds: Bounds) -> None:
     rng = Random(1)
-    begun = monotonic()
+    started_at = monotonic()
     for _ in range(gets):
         assert store.get(key_of(rng.randrange(keys))) is not None
-    print(f"random gets of present keys: {gets / (monotonic() - begun):,.0f}/s")
+    print(f"random gets of present keys: {gets / (monotonic() - started_at):,.0f}/s")
     before = store.engine.stats()
-    begun = monotonic()
+    started_at = monotonic()
     for number in range(keys, keys + gets):
         assert store.get(key_of(number)) is None
-    print(f"gets of absent keys: {gets / (monotonic() - begun):,.0f}/s")
+    print(f"gets of absent keys: {gets / (monotonic() - started_at):,.0f}/s")
     after = store.engine.stats()
-    asked, wrong = (after[name] - before[name] for name in ("bloom_probes", "bloom_false_positives"))
-    bounds.check("Bloom filter false positive rate", wrong / asked, 1.5 * _FALSE_POSITIVE_THEORY)
+    probes, false_positives = (after[name] - before[name] for name in ("bloom_probes", "bloom_false_positives"))
+    bounds.check("Bloom filter false positive rate", false_positives / probes, 1.5 * _FALSE_POSITIVE_THEORY)
 
 
 def _read_by_zipf(store: EngineStore, keys: int, gets: int, bounds: Bounds) -> None:
     zipf = Zipf(keys, Random(2))
     _hit_ratio(store, zipf, gets)
     before = _hit_ratio(store, zipf, gets)
-    begun = monotonic()
-    found = store.scan()
-    print(f"full scan: {found / (monotonic() - begun):,.0f} keys/s")
-    assert found == keys
+    started_at = monotonic()
+    scanned = store.scan()
+    print(f"full scan: {scanned / (monotonic() - started_at):,.0f} keys/s")
+    assert scanned == keys
     after = _hit_ratio(store, zipf, gets // 4)
     print(f"Zipf {_ZIPF}: share of gets without a disk read {before:.3f}, right after the scan {after:.3f}")
     bounds.check("hit ratio after / before a full scan", after / before, 0.95, at_least=True)

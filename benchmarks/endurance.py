@@ -17,10 +17,10 @@ from typing import Annotated, cast
 
 import typer
 
-from benchmarks.endurance_load import KEYSPACES, MODES, Load
 from benchmarks.endurance_plot import Report, Sample, draw_or_explain, summary
-from benchmarks.machine import facts
-from benchmarks.measurement import BenchmarkError
+from benchmarks.harness.machine import describe_machine
+from benchmarks.harness.measurement import BenchmarkError
+from benchmarks.loads.endurance import KEYSPACES, MODES, Load
 from kvbus import AsyncClient, ClientError
 from kvbus.local.launch import readiness
 from kvbus.local.temporary import TemporaryCluster
@@ -51,7 +51,7 @@ def main(
     report = Report(machine={}, rate=rate, samples=[], restarts=[], failures={})
     try:
         with TemporaryCluster(3, KEYSPACES) as cluster:
-            report["machine"] = facts(cluster.folder)
+            report["machine"] = describe_machine(cluster.folder)
             # Garbage collection pauses in this process would be measured as cluster latency.
             gc.freeze()
             asyncio.run(_run(cluster, minutes * 60, report))
@@ -134,12 +134,12 @@ async def _sample(cluster: TemporaryCluster, load: Load, seconds: float, report:
 
 def _stats(cluster: TemporaryCluster) -> dict[str, dict[str, int]]:
     """Return the statistics of the nodes that respond. A node that is restarting is left out."""
-    found: dict[str, dict[str, int]] = {}
+    stats_by_node: dict[str, dict[str, int]] = {}
     for name, node in list(cluster.nodes.items()):
         if node.is_running():
             with suppress(ClientError), cluster.client(name, keyspace="cp-locks", deadline_ms=1000) as client:
-                found[name] = cast("dict[str, int]", client.stats())
-    return found
+                stats_by_node[name] = cast("dict[str, int]", client.stats())
+    return stats_by_node
 
 
 def _disk_bytes(folder: Path) -> int:

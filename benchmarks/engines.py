@@ -11,10 +11,10 @@ import tempfile
 from argparse import ArgumentParser
 from pathlib import Path
 
-from benchmarks.kvbus_cluster import Kvbus
-from benchmarks.measurement import BenchmarkError, Op, Scenario
-from benchmarks.processes import CHECKOUT, Children
-from benchmarks.report import Spread
+from benchmarks.harness.measurement import BenchmarkError, Op, Scenario
+from benchmarks.harness.processes import CHECKOUT, Children
+from benchmarks.harness.report import Spread
+from benchmarks.systems.kvbus_cluster import Kvbus
 
 ROUNDS, SECONDS = 9, 1.5
 # The first writes of new keys and the flushes that follow are slower than the steady state.
@@ -26,7 +26,7 @@ _SCENARIOS = [Scenario("kvbus", op, outstanding) for op, outstanding in _LOOPS]
 def measure(clusters: dict[str, Kvbus]) -> dict[Scenario, dict[str, list[float]]]:
     """Return each cluster's throughput in each round, in ops/s. Every other round runs in reverse order."""
     names = list(clusters)
-    found = {scenario: {name: list[float]() for name in names} for scenario in _SCENARIOS}
+    speeds_by_scenario = {scenario: {name: list[float]() for name in names} for scenario in _SCENARIOS}
     for _ in range(_WARM_UP_ROUNDS):
         for name in names:
             clusters[name].measure(_SCENARIOS[0], _WARM_UP_SECONDS)
@@ -36,23 +36,23 @@ def measure(clusters: dict[str, Kvbus]) -> dict[Scenario, dict[str, list[float]]
                 sample = clusters[name].measure(scenario, SECONDS)
                 if sample.errors:
                     raise BenchmarkError(f"{name}: {sample.last_error}")
-                found[scenario][name].append(sample.ops_per_second)
+                speeds_by_scenario[scenario][name].append(sample.ops_per_second)
         print(f"round {number + 1}/{ROUNDS}", file=sys.stderr)
-    return found
+    return speeds_by_scenario
 
 
 def main() -> None:
     """Run the benchmark and print the results."""
     ArgumentParser(prog="python -m benchmarks.engines", description=__doc__).parse_args()
-    place = CHECKOUT / ".bench"
-    place.mkdir(exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=place) as folder, Children(Path(folder)) as children:
+    parent = CHECKOUT / ".bench"
+    parent.mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=parent) as folder, Children(Path(folder)) as children:
         engines = {"lsm": "lsm", "memory": "memory", "control": "memory"}
         clusters = {name: Kvbus(children, name, engine) for name, engine in engines.items()}
         for cluster in clusters.values():
             cluster.start()
-        found = measure(clusters)
-    for scenario, speeds in found.items():
+        speeds_by_scenario = measure(clusters)
+    for scenario, speeds in speeds_by_scenario.items():
         ratios = [
             Spread.of([mine / other for mine, other in zip(speeds[name], speeds["memory"], strict=True)])
             for name in ("lsm", "control")

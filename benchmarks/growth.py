@@ -13,8 +13,8 @@ from typing import Annotated, cast
 
 import typer
 
-from benchmarks.measurement import BenchmarkError
-from benchmarks.steady_load import under_load, wait_for, wait_until_quiet, write_all
+from benchmarks.harness.measurement import BenchmarkError
+from benchmarks.loads.steady import under_load, wait_for, wait_until_quiet, write_all
 from kvbus.local.launch import readiness
 from kvbus.local.temporary import TemporaryCluster
 

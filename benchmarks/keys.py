@@ -11,8 +11,8 @@ import sys
 from argparse import ArgumentParser
 from time import monotonic
 
-from benchmarks.machine import cpu_seconds
-from benchmarks.report import Spread
+from benchmarks.harness.machine import cpu_seconds
+from benchmarks.harness.report import Spread
 from kvbus import AsyncClient
 from kvbus.local.temporary import TemporaryCluster
 

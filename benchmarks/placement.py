@@ -71,7 +71,7 @@ def measure(count: int, partitions: int, racks: int, weights: str, replicas: Rep
     added = perf_counter()
     narrower = place(wider, rest, partitions=partitions, replicas=replicas)
     fair = load_bounds(everyone, partitions=partitions, replicas=replicas)[everyone[-1].name].ruled_share
-    own = sum(everyone[0].name in names for names in wider)
+    removed_replicas = sum(everyone[0].name in names for names in wider)
     after = fullest(narrower, rest, replicas)
     return [
         str(count),
@@ -81,7 +81,7 @@ def measure(count: int, partitions: int, racks: int, weights: str, replicas: Rep
         str(racks),
         *fullest(cold, members, replicas),
         f"{moved(cold, wider)}/{max(1, int(fair))}",
-        f"{moved(wider, narrower)}/{own}",
+        f"{moved(wider, narrower)}/{removed_replicas}",
         f"{after[1]} of {after[3]}",
         f"{(placed - start) * 1e3:.0f}",
         f"{(added - placed) * 1e3:.0f}",

@@ -27,8 +27,8 @@ _BAR_HEIGHT = 0.27
 
 
 def _summary(samples: Sequence[Figures]) -> Figures:
-    found = {figure: median(sample[figure] for sample in samples) for figure in _FIGURES}
-    return {**found, "errors": sum(sample["errors"] for sample in samples)}
+    summary = {figure: median(sample[figure] for sample in samples) for figure in _FIGURES}
+    return {**summary, "errors": sum(sample["errors"] for sample in samples)}
 
 
 def closed_loop_rows(result: dict[str, Any]) -> Rows:
@@ -44,9 +44,9 @@ def closed_loop_rows(result: dict[str, Any]) -> Rows:
             for in_flight in sorted({key[3] for key in medians}):
                 keys = {name: (system, way, op, in_flight) for system, name in _SYSTEMS.items()}
                 keys["etcd"] = ("etcd", "packed", "get" if op == "get" else "put", in_flight)
-                found = {name: medians[key] for name, key in keys.items() if key in medians}
-                if found.keys() - {"etcd"}:
-                    rows[client, op, str(in_flight)] = found
+                by_system = {name: medians[key] for name, key in keys.items() if key in medians}
+                if by_system.keys() - {"etcd"}:
+                    rows[client, op, str(in_flight)] = by_system
     return rows
 
 
@@ -66,13 +66,13 @@ def markdown(heads: Sequence[str], rows: Rows, figures: Sequence[str]) -> str:
     columns = [(system, figure) for figure in figures for system in _COLOURS]
     lines = [[*heads, *(f"{system} {units[figure]}" for system, figure in columns)]]
     lines.append(["---"] * len(heads) + ["---:"] * len(columns))
-    for key, found in rows.items():
-        cells = [_text(_value(found[system], figure)) if system in found else "" for system, figure in columns]
+    for key, by_system in rows.items():
+        cells = [_text(_value(by_system[system], figure)) if system in by_system else "" for system, figure in columns]
         lines.append([*key, *cells])
     failures = [
         f"\n{system} had {sample['errors']} failed operations in this row: {', '.join(key)}.\n"
-        for key, found in rows.items()
-        for system, sample in found.items()
+        for key, by_system in rows.items()
+        for system, sample in by_system.items()
         if sample["errors"]
     ]
     return "".join([*(f"| {' | '.join(line)} |\n" for line in lines), *failures])
@@ -88,7 +88,9 @@ def _text(value: float) -> str:
 
 def _panel(axes: Any, title: str, rows: dict[str, dict[str, Figures]], figure: str) -> None:
     for offset, (system, colour) in enumerate(_COLOURS.items(), -1):
-        values = {at: _value(found[system], figure) for at, found in enumerate(rows.values()) if system in found}
+        values = {
+            at: _value(by_system[system], figure) for at, by_system in enumerate(rows.values()) if system in by_system
+        }
         places = [at + offset * _BAR_HEIGHT for at in values]
         bars = axes.barh(places, list(values.values()), _BAR_HEIGHT, color=colour, label=system)
         axes.bar_label(bars, [_text(value) for value in values.values()], padding=3, fontsize=8)
@@ -104,14 +106,14 @@ def draw(closed_loop: Rows, slow_disks: Rows, path: Path) -> None:
     """Draw the throughput, the latency of single requests and the latency with slow disks, as far as measured."""
     pyplot = import_module("matplotlib.pyplot")
     busy = {
-        f"{op}, {in_flight} in flight\n{client}": found
-        for (client, op, in_flight), found in closed_loop.items()
+        f"{op}, {in_flight} in flight\n{client}": by_system
+        for (client, op, in_flight), by_system in closed_loop.items()
         if in_flight == "64" and op != "mput"
     }
-    single = {op: found for (_, op, in_flight), found in closed_loop.items() if in_flight == "1"}
-    disks = {f"{case}\n{op}": found for (case, op), found in slow_disks.items()}
-    delayed = {label: found for label, found in disks.items() if "stall" not in label}
-    stalled = {label: found for label, found in disks.items() if "stall" in label}
+    single = {op: by_system for (_, op, in_flight), by_system in closed_loop.items() if in_flight == "1"}
+    disks = {f"{case}\n{op}": by_system for (case, op), by_system in slow_disks.items()}
+    delayed = {label: by_system for label, by_system in disks.items() if "stall" not in label}
+    stalled = {label: by_system for label, by_system in disks.items() if "stall" in label}
     panels = [
         ("Operations per second (higher is better)", busy, "ops_per_second"),
         ("Slow disks: p50 latency in ms", delayed, "p50_us"),

@@ -25,9 +25,9 @@ from typing import Annotated, NamedTuple, cast
 
 import typer
 
-from benchmarks.machine import facts
-from benchmarks.measurement import VALUE_BYTES, BenchmarkError
-from benchmarks.processes import CHECKOUT, Children, free_ports, module, run
+from benchmarks.harness.machine import describe_machine
+from benchmarks.harness.measurement import VALUE_BYTES, BenchmarkError
+from benchmarks.harness.processes import CHECKOUT, Children, free_ports, module, run
 from kvbus import AsyncClient, Client, ClientError
 from kvbus.local.folder import PORTS_PER_NODE, ClusterFolder
 
@@ -110,16 +110,16 @@ class Cluster:
         """Return the CPU usage of an average node in the quietest of three seconds."""
         rates: list[float] = []
         for _ in range(3):
-            before, begun = self.cpu_seconds(), monotonic()
+            before, started_at = self.cpu_seconds(), monotonic()
             sleep(1)
-            rates.append((sum(self.cpu_seconds()) - sum(before)) / (monotonic() - begun) / len(before))
+            rates.append((sum(self.cpu_seconds()) - sum(before)) / (monotonic() - started_at) / len(before))
         return min(rates)
 
 
 @contextmanager
 def _new_cluster(parent: Path, size: int, *, copysets: bool) -> Generator[Cluster]:
     """Run a cluster, and write every key to both keyspaces."""
-    with TemporaryDirectory(dir=parent) as place, Children(Path(place)) as children:
+    with TemporaryDirectory(dir=parent) as run_folder, Children(Path(run_folder)) as children:
         folder, settings = children.folder / "cluster", children.folder / "settings.toml"
         settings.write_text(
             f"[cluster]\nraft_groups = {_RAFT_GROUPS[size]}\ncopysets = {json.dumps(copysets)}\n"
@@ -177,9 +177,9 @@ async def _measure_load(
         await send_for(_WARMUP_SECONDS)
         costs: list[list[float]] = []
         for _ in range(rounds):
-            before, begun = cluster.cpu_seconds(), monotonic()
+            before, started_at = cluster.cpu_seconds(), monotonic()
             operations = await send_for(seconds)
-            idle = idle_rate * (monotonic() - begun)
+            idle = idle_rate * (monotonic() - started_at)
             used = [after - first - idle for first, after in zip(before, cluster.cpu_seconds(), strict=True)]
             costs.append([each / operations * 1e6 for each in used])
     return costs, idle_rate
@@ -267,11 +267,11 @@ def main(
     if json_file is not None and not json_file.parent.is_dir():
         raise typer.BadParameter(f"the directory {json_file.parent} does not exist; create it first")
     # Each of the small clients has a connection to every node.
-    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     folder.mkdir(parents=True, exist_ok=True)
-    machine = facts(folder)
+    machine = describe_machine(folder)
     try:
         results = _measure(folder.absolute(), loads, rounds, seconds, copysets=copysets)
     except (BenchmarkError, ClientError) as error:

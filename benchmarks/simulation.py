@@ -33,9 +33,9 @@ def measure_speed(seed: int) -> tuple[float, float]:
         rng = Random(seed * NODES + number)
         shopper = SetClient(number, name, rng, world.timeline, recorder, ledger, habits)
         Runner(world.timeline, world.open_shell(name, beside=name), shopper.work(SECONDS, RATE))
-    begun = perf_counter()
+    started_at = perf_counter()
     world.timeline.run(SECONDS)
-    return SECONDS / (perf_counter() - begun), len(recorder.history().operations) / SECONDS / NODES
+    return SECONDS / (perf_counter() - started_at), len(recorder.history().operations) / SECONDS / NODES
 
 
 def main() -> None:

@@ -16,7 +16,7 @@ from typing import Annotated
 
 import typer
 
-from benchmarks.steady_load import key_of, under_load, value_of, wait_for, wait_until_quiet, write_all
+from benchmarks.loads.steady import key_of, under_load, value_of, wait_for, wait_until_quiet, write_all
 from kvbus import GetReply
 from kvbus.config.data_centres import Sites
 from kvbus.local.temporary import TemporaryCluster
@@ -47,17 +47,17 @@ def main(
 
 
 def _one_at_a_time(cluster: TemporaryCluster, mode: str, count: int) -> None:
-    def typical_ms(ask: Callable[[int], object]) -> float:
+    def median_ms(send: Callable[[int], object]) -> float:
         times: list[float] = []
         for number in range(count):
-            begun = monotonic()
-            ask(number)
-            times.append(monotonic() - begun)
+            started_at = monotonic()
+            send(number)
+            times.append(monotonic() - started_at)
         return median(times) * 1000
 
     with cluster.client("n1") as client:
-        put = typical_ms(lambda number: client.put(key_of(number), value_of(number, 0)))
-        get = typical_ms(lambda number: client.get(key_of(number)))
+        put = median_ms(lambda number: client.put(key_of(number), value_of(number, 0)))
+        get = median_ms(lambda number: client.get(key_of(number)))
     print(f"{mode}, one in flight: puts p50 {put:.1f} ms, gets p50 {get:.1f} ms", flush=True)
 
 
@@ -74,8 +74,8 @@ def _lose_west(cluster: TemporaryCluster, keys: int, away: float) -> None:
         write_all(client, keys, 2)
     print("west down: ", measure(partial(sleep, away), 2), flush=True)
 
-    def come_back() -> None:
-        begun = monotonic()
+    def recover() -> None:
+        started_at = monotonic()
         for name in _WEST:
             cluster.launch(name)
         for name in _WEST:
@@ -83,12 +83,12 @@ def _lose_west(cluster: TemporaryCluster, keys: int, away: float) -> None:
                 client.ping()
         cluster.apply_dc_delay(*_WEST)
         wait_for("the replicas to converge", lambda: not _stale(cluster, range(0, keys, _SAMPLE_STEP)))
-        print(f"a sample of the western replicas is up to date after {monotonic() - begun:.0f} s", flush=True)
+        print(f"a sample of the western replicas is up to date after {monotonic() - started_at:.0f} s", flush=True)
         wait_for("the replicas to converge", lambda: not _stale(cluster, range(keys)))
-        print(f"all western replicas are up to date after {monotonic() - begun:.0f} s", flush=True)
-        sleep(max(0.0, begun + _AFTER_SECONDS - monotonic()))
+        print(f"all western replicas are up to date after {monotonic() - started_at:.0f} s", flush=True)
+        sleep(max(0.0, started_at + _AFTER_SECONDS - monotonic()))
 
-    print("west back: ", measure(come_back, 2), flush=True)
+    print("west back: ", measure(recover, 2), flush=True)
     print(
         f"WAN traffic: {_wan_bytes(cluster) / 1e6:.1f} MB, compared with {one_copy / 1e6:.1f} MB for replicating "
         "the same number of writes normally"
@@ -102,8 +102,8 @@ def _stale(cluster: TemporaryCluster, numbers: Sequence[int]) -> bool:
         with cluster.client(name, deadline_ms=60_000) as client:
             for first in range(0, len(numbers), 1000):
                 chosen = numbers[first : first + 1000]
-                found = client.get_many(map(key_of, chosen), r=1)
-                if [each.values for each in found if isinstance(each, GetReply)] != [
+                replies = client.get_many(map(key_of, chosen), r=1)
+                if [each.values for each in replies if isinstance(each, GetReply)] != [
                     [value_of(at, 2)] for at in chosen
                 ]:
                     return True
@@ -113,10 +113,10 @@ def _stale(cluster: TemporaryCluster, numbers: Sequence[int]) -> bool:
 def _wan_bytes(cluster: TemporaryCluster) -> int:
     """Return the bytes that nodes have sent to the other data centre's peer ports on their current connections."""
     sent = 0
-    for near, far in ((_EAST, _WEST), (_WEST, _EAST)):
-        ports = " or ".join(f"dport = :{cluster.nodes[name].peer.rpartition(':')[2]}" for name in far)
+    for sources, destinations in ((_EAST, _WEST), (_WEST, _EAST)):
+        ports = " or ".join(f"dport = :{cluster.nodes[name].peer.rpartition(':')[2]}" for name in destinations)
         output = subprocess.run(["ss", "-tinpHO", ports], capture_output=True, text=True, check=True).stdout
-        pids = {cluster.nodes[name].pid for name in near}
+        pids = {cluster.nodes[name].pid for name in sources}
         sent += sum(int(size) for pid, size in re.findall(r"pid=(\d+).*bytes_acked:(\d+)", output) if int(pid) in pids)
     return sent
 

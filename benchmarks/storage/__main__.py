@@ -14,18 +14,18 @@ from typing import Annotated, Literal, NoReturn
 import typer
 from rich.console import Console
 
-from benchmarks.machine import STOLEN_PERCENT, facts
-from benchmarks.measurement import BenchmarkError
-from benchmarks.processes import CHECKOUT
-from benchmarks.report import BarRow, bars_document
-from benchmarks.storage.bars import BARS, bar_row
+from benchmarks.harness.machine import STOLEN_PERCENT, describe_machine
+from benchmarks.harness.measurement import BenchmarkError
+from benchmarks.harness.processes import CHECKOUT
+from benchmarks.harness.report import TargetRow, targets_document
+from benchmarks.harness.tables import print_targets
 from benchmarks.storage.rounds import PEER_ROUNDS, Run, measure
 from benchmarks.storage.stall import FULL_STALL, QUICK_STALL, StallPlan
 from benchmarks.storage.store import StoreName, System
 from benchmarks.storage.systems import SYSTEMS
 from benchmarks.storage.tables import print_puts, print_reads, print_settings, print_stalls
+from benchmarks.storage.targets import TARGETS, target_row
 from benchmarks.storage.workload import FULL, QUICK, Workload
-from benchmarks.tables import print_bars
 
 _FULL_ROUNDS, _QUICK_ROUNDS = 7, 1
 _TERMINAL_COLUMNS = 120
@@ -89,20 +89,20 @@ def main(
     progress = Console(stderr=True)
     signal.signal(signal.SIGTERM, _terminated)
     folder.mkdir(parents=True, exist_ok=True)
-    machine = facts(folder)
+    machine = describe_machine(folder)
     run = Run()
     interrupted = False
     try:
-        with tempfile.TemporaryDirectory(dir=folder) as place:
+        with tempfile.TemporaryDirectory(dir=folder) as run_folder:
             measure(
                 plan.systems,
                 plan.workloads,
                 plan.stall,
-                Path(place),
+                Path(run_folder),
                 rounds=plan.rounds,
                 smoke=quick,
-                say=lambda line: progress.print(line, style="dim", highlight=False, markup=False),
-                found=run,
+                log=lambda line: progress.print(line, style="dim", highlight=False, markup=False),
+                results=run,
             )
     except BenchmarkError as error:
         progress.print(str(error), style="red", markup=False)
@@ -110,7 +110,7 @@ def main(
     except KeyboardInterrupt:
         progress.print("interrupted; all processes have been stopped, and partial results follow", style="red")
         interrupted = True
-    rows = [bar_row(bar, run.figures) for bar in BARS]
+    rows = [target_row(target, run.figures) for target in TARGETS]
     if output == "json":
         print(json.dumps(_document(plan, run, rows, machine), indent=2))
     else:
@@ -121,14 +121,14 @@ def main(
         sys.exit(1)
 
 
-def _report(console: Console, plan: Plan, run: Run, rows: Sequence[BarRow], machine: Mapping[str, object]) -> None:
+def _report(console: Console, plan: Plan, run: Run, rows: Sequence[TargetRow], machine: Mapping[str, object]) -> None:
     console.print("  ".join(f"{name} {value}" for name, value in machine.items()), highlight=False)
     print_puts(console, run, plan.workloads)
     for value_bytes in dict.fromkeys(workload.value_bytes for workload in plan.workloads):
         print_reads(console, run, value_bytes)
     print_stalls(console, run)
     meaning = "smoke test, too small to be meaningful" if plan.quick else f"median and range of {run.rounds} rounds"
-    print_bars(console, rows, title=f"kvbus lsm compared with its baselines ({meaning})")
+    print_targets(console, rows, title=f"kvbus lsm compared with its baselines ({meaning})")
     for name, reason in plan.skipped.items():
         console.print(f"{SYSTEMS[name].label} was not measured: {reason}", markup=False)
     print_settings(console, plan.systems)
@@ -143,21 +143,23 @@ def _report(console: Console, plan: Plan, run: Run, rows: Sequence[BarRow], mach
         console.print(f"Load averages before the trials: {min(run.loads):.1f} to {max(run.loads):.1f}.", style="dim")
 
 
-def _document(plan: Plan, run: Run, rows: Sequence[BarRow], machine: Mapping[str, object]) -> dict[str, object]:
+def _document(plan: Plan, run: Run, rows: Sequence[TargetRow], machine: Mapping[str, object]) -> dict[str, object]:
     return {
         "machine": dict(machine),
         "settings": {system.name: system.settings for system in plan.systems},
         "workloads": [asdict(workload) for workload in plan.workloads],
         "stall": None if plan.stall is None else asdict(plan.stall),
         "figures": [
-            {**asdict(cell), "rounds": [asdict(figures) for figures in found]} for cell, found in run.figures.items()
+            {**asdict(cell), "rounds": [asdict(figures) for figures in samples]}
+            for cell, samples in run.figures.items()
         ],
         "amplification": [
-            {**asdict(cell), "rounds": [asdict(each) for each in found]} for cell, found in run.amplifications.items()
+            {**asdict(cell), "rounds": [asdict(each) for each in samples]}
+            for cell, samples in run.amplifications.items()
         ],
         "load_averages": run.loads,
         "disturbed": run.disturbed,
-        "bars": bars_document(rows),
+        "bars": targets_document(rows),
         "skipped": dict(plan.skipped),
     }
 

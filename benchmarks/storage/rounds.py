@@ -10,12 +10,12 @@ from functools import partial
 from pathlib import Path
 from time import monotonic
 
-from benchmarks.machine import least_disturbed
-from benchmarks.processes import module, run
-from benchmarks.storage.bars import BARS
+from benchmarks.harness.machine import least_disturbed
+from benchmarks.harness.processes import module, run
 from benchmarks.storage.figures import RESULT, Amplification, Cell, Figures, TrialResult
 from benchmarks.storage.stall import PLAN, VALUE_BYTES, StallPlan
 from benchmarks.storage.store import StoreName, System
+from benchmarks.storage.targets import TARGETS
 from benchmarks.storage.trial import WORKLOAD
 from benchmarks.storage.workload import Workload
 
@@ -25,7 +25,7 @@ PEER_ROUNDS = 3
 _TRIAL_SECONDS = 900.0
 _MAX_ATTEMPTS = 2
 
-Say = Callable[[str], None]
+Log = Callable[[str], None]
 
 
 @dataclass(slots=True)
@@ -49,7 +49,9 @@ def trials_of(number: int, systems: Sequence[System], workloads: Sequence[Worklo
     Stores that are compared run consecutively. Every other round runs in reverse order, so that drift does not favour
     the first store.
     """
-    compared = {(cell.store, cell.value_bytes, cell.synced) for bar in BARS for cell in (bar.ours, bar.theirs)}
+    compared = {
+        (cell.store, cell.value_bytes, cell.synced) for target in TARGETS for cell in (target.ours, target.theirs)
+    }
     trials = [
         (system, workload)
         for workload in workloads
@@ -67,10 +69,10 @@ def measure(
     *,
     rounds: int,
     smoke: bool,
-    say: Say,
-    found: Run,
+    log: Log,
+    results: Run,
 ) -> None:
-    """Run all rounds. ``found`` receives the results and keeps them if the run is interrupted.
+    """Run all rounds. ``results`` receives the results and keeps them if the run is interrupted.
 
     A trial with high CPU steal is repeated once. A ``smoke`` test repeats nothing, and it does not wait for the
     previous trial's writes to reach the disk.
@@ -78,42 +80,42 @@ def measure(
     Raises:
         BenchmarkError: A trial failed.
     """
-    trial = partial(_trial, found, folder, smoke)
+    trial = partial(_trial, results, folder, smoke)
     for number in range(rounds):
         for system, workload in trials_of(number, systems, workloads):
-            say(f"round {number + 1}/{rounds}  {system.label}, {workload.label}")
+            log(f"round {number + 1}/{rounds}  {system.label}, {workload.label}")
             arguments = (system.name, WORKLOAD.dump_json(workload).decode())
             result = trial("benchmarks.storage.trial", *arguments)
-            _record(found, system.name, workload.value_bytes, workload.synced, result)
+            _record(results, system.name, workload.value_bytes, workload.synced, result)
         if stall is not None:
-            say(f"round {number + 1}/{rounds}  stalls")
+            log(f"round {number + 1}/{rounds}  stalls")
             result = trial("benchmarks.storage.stall", PLAN.dump_json(stall).decode())
-            _record(found, "lsm", VALUE_BYTES, True, result)
-        found.rounds += 1
+            _record(results, "lsm", VALUE_BYTES, True, result)
+        results.rounds += 1
 
 
-def _trial(found: Run, folder: Path, smoke: bool, name: str, *arguments: str) -> TrialResult:
+def _trial(results: Run, folder: Path, smoke: bool, name: str, *arguments: str) -> TrialResult:
     if not smoke:
         os.sync()
-    found.loads.append(os.getloadavg()[0])
+    results.loads.append(os.getloadavg()[0])
     result, disturbed = least_disturbed(
-        partial(_run_once, folder, name, *arguments), most_tries=1 if smoke else _MAX_ATTEMPTS
+        partial(_run_once, folder, name, *arguments), max_attempts=1 if smoke else _MAX_ATTEMPTS
     )
-    found.disturbed += disturbed
+    results.disturbed += disturbed
     return result
 
 
 def _run_once(folder: Path, name: str, *arguments: str) -> TrialResult:
-    place = folder / f"{monotonic():.6f}"
-    place.mkdir()
+    run_folder = folder / f"{monotonic():.6f}"
+    run_folder.mkdir()
     try:
-        return RESULT.validate_json(run(module(name, *arguments, str(place)), _TRIAL_SECONDS))
+        return RESULT.validate_json(run(module(name, *arguments, str(run_folder)), _TRIAL_SECONDS))
     finally:
-        shutil.rmtree(place, ignore_errors=True)
+        shutil.rmtree(run_folder, ignore_errors=True)
 
 
-def _record(found: Run, store: StoreName, value_bytes: int, synced: bool, result: TrialResult) -> None:
+def _record(results: Run, store: StoreName, value_bytes: int, synced: bool, result: TrialResult) -> None:
     for phase, figures in result.phases.items():
-        found.figures.setdefault(Cell(store, phase, value_bytes, synced), []).append(figures)
+        results.figures.setdefault(Cell(store, phase, value_bytes, synced), []).append(figures)
     if result.amplification is not None:
-        found.amplifications.setdefault(Cell(store, "put", value_bytes, synced), []).append(result.amplification)
+        results.amplifications.setdefault(Cell(store, "put", value_bytes, synced), []).append(result.amplification)

@@ -61,37 +61,37 @@ class Load:
         self.taken_us: list[float] = []
         self.seconds = 0.0
 
-    def run_while_worker_busy(self, most: int) -> int:
+    def run_while_worker_busy(self, max_count: int) -> int:
         """Write until the worker has a job, and then at the fixed rate until it is idle.
 
-        Returns the number of measured arrivals. The method stops early when ``most`` arrivals have been measured in
-        total.
+        Returns the number of measured arrivals. The method stops early when ``max_count`` arrivals have been measured
+        in total.
         """
         counted = len(self.taken_us)
         self.taken_us.append(self._put_until_job())
-        begun = due = perf_counter()
+        started_at = due = perf_counter()
         is_busy = True
-        while is_busy and len(self.taken_us) < most:
+        while is_busy and len(self.taken_us) < max_count:
             is_busy = self.store.worker.is_busy
             due = self._write_arrivals(due + PERIOD_SECONDS)
-        self.seconds += perf_counter() - begun
+        self.seconds += perf_counter() - started_at
         return len(self.taken_us) - counted
 
     def run(self, count: int) -> None:
         """Process at least ``count`` arrivals at the fixed rate."""
         wanted = len(self.taken_us) + count
-        begun = due = perf_counter()
+        started_at = due = perf_counter()
         while len(self.taken_us) < wanted:
             due = self._write_arrivals(due + PERIOD_SECONDS)
-        self.seconds += perf_counter() - begun
+        self.seconds += perf_counter() - started_at
 
     def _put_until_job(self) -> float:
         """Write at full speed until the worker has a job, and return the latency of the last put in µs."""
         taken_us = 0.0
         while not self.store.worker.is_busy:
-            begun = perf_counter()
+            started_at = perf_counter()
             self.store.write(*next(self._arrivals))
-            taken_us = (perf_counter() - begun) * 1e6
+            taken_us = (perf_counter() - started_at) * 1e6
             self.store.run_maintenance()
         return taken_us
 

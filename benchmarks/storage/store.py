@@ -83,14 +83,14 @@ def wait_until_quiet(
     Raises:
         TimeoutError: The store did not become idle in time.
     """
-    give_up = monotonic() + _SETTLE_SECONDS
+    deadline = monotonic() + _SETTLE_SECONDS
     # Count polls rather than seconds, because on a loaded machine a single sleep may last for the whole quiet period.
-    looks = ceil(quiet_seconds / _POLL_SECONDS)
-    left = looks
-    while left:
+    polls = ceil(quiet_seconds / _POLL_SECONDS)
+    remaining_polls = polls
+    while remaining_polls:
         pause(_POLL_SECONDS)
-        left -= 1
+        remaining_polls -= 1
         if is_busy():
-            left = looks
-            if monotonic() > give_up:
+            remaining_polls = polls
+            if monotonic() > deadline:
                 raise TimeoutError(f"background work did not finish within {_SETTLE_SECONDS:.0f} s")

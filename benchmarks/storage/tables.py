@@ -9,7 +9,7 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.report import Spread
+from benchmarks.harness.report import Spread
 from benchmarks.storage.figures import PHASES, Cell, Phase
 from benchmarks.storage.rounds import Run
 from benchmarks.storage.store import System
@@ -85,20 +85,20 @@ def _speed(run: Run, cell: Cell) -> tuple[str, str]:
 
 
 def _latencies(run: Run, cell: Cell) -> tuple[str, str, str]:
-    found = run.figures[cell]
+    samples = run.figures[cell]
     return (
-        f"{median(figures.p50_us for figures in found) / 1000:.2f}",
-        f"{median(figures.p99_us for figures in found) / 1000:.2f}",
-        f"{median(figures.worst_us for figures in found) / 1000:.1f}",
+        f"{median(figures.p50_us for figures in samples) / 1000:.2f}",
+        f"{median(figures.p99_us for figures in samples) / 1000:.2f}",
+        f"{median(figures.worst_us for figures in samples) / 1000:.1f}",
     )
 
 
 def _amplification(run: Run, cell: Cell) -> tuple[str, str, str]:
-    found = run.amplifications[cell]
-    written = [each.written for each in found if each.written is not None]
-    own = [each.own_written for each in found if each.own_written is not None]
+    samples = run.amplifications[cell]
+    written = [each.written for each in samples if each.written is not None]
+    self_reported = [each.own_written for each in samples if each.own_written is not None]
     return (
-        f"{median(each.settle_seconds for each in found):.1f}",
-        (f"{median(written):.1f}" if written else "–") + (f" ({median(own):.1f})" if own else ""),
-        f"{median(each.stored for each in found):.2f}",
+        f"{median(each.settle_seconds for each in samples):.1f}",
+        (f"{median(written):.1f}" if written else "–") + (f" ({median(self_reported):.1f})" if self_reported else ""),
+        f"{median(each.stored for each in samples):.2f}",
     )

@@ -42,10 +42,10 @@ def run(system: System, workload: Workload, folder: Path) -> TrialResult:
         tune_gc()
         before = written_bytes(store)
         phases: dict[Phase, Figures] = {"put": _put_all(store, keys, Values(workload.value_bytes))}
-        begun = perf_counter()
+        started_at = perf_counter()
         store.settle()
-        settle_seconds = perf_counter() - begun
-        after, own = written_bytes(store), store.own_written_bytes()
+        settle_seconds = perf_counter() - started_at
+        after, self_reported = written_bytes(store), store.own_written_bytes()
         # Syncing does not affect reads, so reads are measured only for the synced workload.
         if system.reads and workload.synced:
             phases |= _read_all(store, keys, absent, workload)
@@ -58,7 +58,7 @@ def run(system: System, workload: Workload, folder: Path) -> TrialResult:
         phases,
         Amplification(
             written=None if before is None or after is None else (after - before) / user_bytes,
-            own_written=None if own is None else own / user_bytes,
+            own_written=None if self_reported is None else self_reported / user_bytes,
             stored=stored / user_bytes,
             settle_seconds=settle_seconds,
         ),
@@ -96,9 +96,9 @@ def _put_all(store: Store, keys: list[bytes], values: Values) -> Figures:
     put = store.put
     started = perf_counter()
     for batch, records in batches(keys, values):
-        begun = perf_counter()
+        started_at = perf_counter()
         put(batch, records)
-        taken_us.append((perf_counter() - begun) * 1e6)
+        taken_us.append((perf_counter() - started_at) * 1e6)
     return Figures.of(taken_us, len(keys), perf_counter() - started)
 
 
@@ -119,12 +119,12 @@ def _read_all(store: Store, keys: Sequence[bytes], absent: Sequence[bytes], work
 
 def _get_all(store: Store, keys: Sequence[bytes], *, expected: int, wrong: int = 0) -> Figures:
     get = store.get
-    found = 0
+    hits = 0
     started = perf_counter()
     for key in keys:
         if get(key) is not None:
-            found += 1
-    return Figures(len(keys) / (perf_counter() - started), errors=abs(found - expected) + wrong)
+            hits += 1
+    return Figures(len(keys) / (perf_counter() - started), errors=abs(hits - expected) + wrong)
 
 
 def _multi_get_all(store: EngineStore, keys: Sequence[bytes]) -> Figures:

@@ -57,11 +57,11 @@ QUICK = (
 
 def stored_keys(count: int, seed: int = _HIT_SEED) -> list[bytes]:
     """Return ``count`` engine keys in random order: space u32, partition u16 and 16 random bytes."""
-    luck = Random(seed).randbytes(_KEY_BYTES * count)
+    random_bytes = Random(seed).randbytes(_KEY_BYTES * count)
     prefixes = [_PREFIX.pack(_SPACE, partition) for partition in range(_PARTITIONS)]
     return [
-        prefixes[luck[begin] % _PARTITIONS] + luck[begin : begin + _KEY_BYTES]
-        for begin in range(0, len(luck), _KEY_BYTES)
+        prefixes[random_bytes[begin] % _PARTITIONS] + random_bytes[begin : begin + _KEY_BYTES]
+        for begin in range(0, len(random_bytes), _KEY_BYTES)
     ]
 
 
@@ -80,5 +80,5 @@ class Values:
     def batch(self, first: int, count: int) -> list[bytes]:
         """Return the values of ``count`` consecutive keys, starting at index ``first``."""
         pool, length = self._pool, self._value_bytes
-        places = [number * _STRIDE % _POOL_BYTES for number in range(first, first + count)]
-        return [pool[place : place + length] for place in places]
+        offsets = [number * _STRIDE % _POOL_BYTES for number in range(first, first + count)]
+        return [pool[offset : offset + length] for offset in offsets]

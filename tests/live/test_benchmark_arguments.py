@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from benchmarks.processes import CHECKOUT, environment, module
+from benchmarks.harness.processes import CHECKOUT, environment, module
 
 
 @pytest.mark.parametrize("name", ["engines", "keys", "placement", "simulation"])

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.processes import CHECKOUT, environment, module
+from benchmarks.harness.processes import CHECKOUT, environment, module
 from benchmarks.storage.store import System
 from benchmarks.storage.systems import SYSTEMS
 from benchmarks.storage.trial import batches, run, stored_bytes

@@ -6,14 +6,14 @@ import json
 
 import pytest
 
-from benchmarks.bars import BARS, Bar, scenarios
-from benchmarks.machine import CpuTime, least_disturbed
-from benchmarks.measurement import BenchmarkError, Sample, Scenario, SystemName
-from benchmarks.report import bar_row, bar_rows, document, ratios, scenario_rows
+from benchmarks.harness.machine import CpuTime, least_disturbed
+from benchmarks.harness.measurement import BenchmarkError, Sample, Scenario, SystemName
+from benchmarks.harness.report import document, ratios, scenario_rows, target_row, target_rows
+from benchmarks.harness.targets import TARGETS, Target, scenarios
 
 OURS, THEIRS = Scenario("kvbus", "put", 64), Scenario("etcd", "put", 64)
-FASTER = Bar(name="put / etcd put", ours=OURS, theirs=THEIRS, floor=2, goal=4)
-SOONER = Bar(name="p50 / etcd's", ours=OURS, theirs=THEIRS, floor=1.2, goal=0.8, figure="p50_us")
+FASTER = Target(name="put / etcd put", ours=OURS, theirs=THEIRS, floor=2, goal=4)
+SOONER = Target(name="p50 / etcd's", ours=OURS, theirs=THEIRS, floor=1.2, goal=0.8, figure="p50_us")
 
 
 def samples(*speeds: float, errors: int = 0) -> list[Sample]:
@@ -43,7 +43,7 @@ def test_a_ratio_is_taken_within_each_round_and_not_between_medians() -> None:
     # The machine slows down from round to round, which does not affect the ratios.
     results = {OURS: samples(300, 200, 100), THEIRS: samples(100, 50, 50)}
     assert ratios(FASTER, results) == [3.0, 4.0, 2.0]
-    row = bar_row(FASTER, results)
+    row = target_row(FASTER, results)
     assert row.ratio is not None
     assert (row.ratio.median, row.ratio.least, row.ratio.greatest) == (3.0, 2.0, 4.0)
 
@@ -54,31 +54,31 @@ def test_a_round_that_only_one_side_finished_does_not_count() -> None:
 
 @pytest.mark.parametrize(("ours", "verdict"), [(150, "missed"), (200, "met"), (399, "met"), (400, "goal met")])
 def test_more_is_better_for_throughput(ours: float, verdict: str) -> None:
-    assert bar_row(FASTER, {OURS: samples(ours), THEIRS: samples(100)}).verdict == verdict
+    assert target_row(FASTER, {OURS: samples(ours), THEIRS: samples(100)}).verdict == verdict
 
 
 @pytest.mark.parametrize(("ours", "verdict"), [(80, "missed"), (100, "met"), (125, "goal met")])
 def test_less_is_better_for_latency(ours: float, verdict: str) -> None:
-    assert bar_row(SOONER, {OURS: samples(ours), THEIRS: samples(100)}).verdict == verdict
+    assert target_row(SOONER, {OURS: samples(ours), THEIRS: samples(100)}).verdict == verdict
 
 
 def test_zero_latency_counts_as_not_measured() -> None:
-    assert bar_row(SOONER, {OURS: samples(0), THEIRS: samples(100)}).verdict == "not measured"
+    assert target_row(SOONER, {OURS: samples(0), THEIRS: samples(100)}).verdict == "not measured"
 
 
 def test_zero_throughput_misses_the_bar() -> None:
-    assert bar_row(FASTER, {OURS: samples(0), THEIRS: samples(100)}).verdict == "missed"
+    assert target_row(FASTER, {OURS: samples(0), THEIRS: samples(100)}).verdict == "missed"
 
 
 def test_a_bar_without_its_peer_is_not_measured_and_not_passed() -> None:
-    row = bar_row(FASTER, {OURS: samples(300)})
+    row = target_row(FASTER, {OURS: samples(300)})
     assert (row.ratio, row.verdict, row.passed) == (None, "not measured", False)
 
 
 @pytest.mark.parametrize("broken", [OURS, THEIRS])
 def test_failed_operations_on_either_side_void_a_bar(broken: Scenario) -> None:
     results = {OURS: samples(900, 900), THEIRS: samples(100, 100), broken: samples(500, 500, errors=1)}
-    row = bar_row(FASTER, results)
+    row = target_row(FASTER, results)
     assert (row.verdict, row.passed) == ("errors", False)
 
 
@@ -90,7 +90,7 @@ def test_scenario_row_has_medians_and_total_errors() -> None:
 
 def test_every_bar_compares_scenarios_that_are_run() -> None:
     run = scenarios()
-    assert [bar.name for bar in BARS if bar.ours not in run or bar.theirs not in (*run, None)] == []
+    assert [target.name for target in TARGETS if target.ours not in run or target.theirs not in (*run, None)] == []
 
 
 def test_no_scenario_is_run_twice_in_a_round() -> None:
@@ -98,12 +98,12 @@ def test_no_scenario_is_run_twice_in_a_round() -> None:
 
 
 def test_every_goal_is_at_least_as_strict_as_its_floor() -> None:
-    assert [bar.name for bar in BARS if not bar.passes(bar.goal, bar.floor)] == []
+    assert [target.name for target in TARGETS if not target.passes(target.goal, target.floor)] == []
 
 
 def test_the_report_is_json_and_keeps_every_round() -> None:
     results = {OURS: samples(300, 200), THEIRS: samples(100, 100)}
-    found = json.loads(json.dumps(document({}, {}, results, bar_rows([FASTER], results), {"redis": "absent"})))
+    found = json.loads(json.dumps(document({}, {}, results, target_rows([FASTER], results), {"redis": "absent"})))
     assert [sample["ops_per_second"] for sample in found["scenarios"][0]["rounds"]] == [300, 200]
     assert found["bars"][0]["ratio"] == {"median": 2.5, "least": 2.0, "greatest": 3.0}
     assert (found["bars"][0]["verdict"], found["skipped"]) == ("met", {"redis": "absent"})
@@ -136,7 +136,7 @@ class _Steals:
         self.measured += 1
         return samples(self.measured)[0]
 
-    def processor_time(self) -> CpuTime:
+    def cpu_time(self) -> CpuTime:
         return CpuTime(100 * self.measured, self.stolen)
 
 
@@ -146,7 +146,7 @@ class _Steals:
 )
 def test_measurement_with_high_cpu_steal_is_repeated(percents: tuple[int, ...], counts: int, disturbed: int) -> None:
     system = _Steals(*percents)
-    sample, repeated = least_disturbed(lambda: system.measure(OURS, 1.0), processor_time=system.processor_time)
+    sample, repeated = least_disturbed(lambda: system.measure(OURS, 1.0), cpu_time=system.cpu_time)
     assert (sample.ops_per_second, repeated) == (counts, disturbed)
     assert system.measured == len(percents)
 
@@ -158,5 +158,5 @@ def test_cpu_time_is_read_from_the_host() -> None:
 
 
 def test_absolute_target_counts_thousands() -> None:
-    (bar,) = [each for each in BARS if each.theirs is None]
-    assert [bar_row(bar, {bar.ours: [Sample(speed, 1, 1)]}).passed for speed in (4999, 5000)] == [False, True]
+    (target,) = [each for each in TARGETS if each.theirs is None]
+    assert [target_row(target, {target.ours: [Sample(speed, 1, 1)]}).passed for speed in (4999, 5000)] == [False, True]

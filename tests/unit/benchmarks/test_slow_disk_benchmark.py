@@ -8,10 +8,10 @@ from dataclasses import asdict
 import pytest
 
 from benchmarks.__main__ import Plan
-from benchmarks.fsync_delay import FsyncDelay, unsupported
-from benchmarks.measurement import DiskResult, Sample, Scenario
+from benchmarks.comparison.fsync_delay import FsyncDelay, unsupported
+from benchmarks.harness.measurement import DiskResult, Sample, Scenario
+from benchmarks.harness.report import document
 from benchmarks.plot import closed_loop_rows, markdown, slow_disk_rows
-from benchmarks.report import document
 
 TIMED_FSYNC = """
 import os, sys, time

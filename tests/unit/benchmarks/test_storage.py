@@ -9,16 +9,16 @@ from io import StringIO
 import pytest
 from rich.console import Console
 
-from benchmarks.storage.bars import BARS, StorageBar, bar_row
 from benchmarks.storage.figures import RESULT, Amplification, Cell, Figures, TrialResult
 from benchmarks.storage.rounds import PEER_ROUNDS, Run, trials_of
 from benchmarks.storage.store import wait_until_quiet
 from benchmarks.storage.systems import SYSTEMS
 from benchmarks.storage.tables import print_puts, print_reads, print_stalls
+from benchmarks.storage.targets import TARGETS, StorageTarget, target_row
 from benchmarks.storage.workload import FULL, QUICK, Values, Workload, absent_keys, stored_keys
 
 OURS, THEIRS = Cell("lsm", "put", 100, True), Cell("leveldb", "put", 100, True)
-BAR = StorageBar(name="put / LevelDB put", ours=OURS, theirs=THEIRS, floor=1, goal=1.5)
+TARGET = StorageTarget(name="put / LevelDB put", ours=OURS, theirs=THEIRS, floor=1, goal=1.5)
 
 
 def figures(*speeds: float, errors: int = 0) -> list[Figures]:
@@ -59,42 +59,42 @@ def test_percentiles_come_from_the_sorted_batch_latencies() -> None:
 
 
 def test_a_ratio_is_taken_within_each_round() -> None:
-    row = bar_row(BAR, {OURS: figures(300, 200, 100), THEIRS: figures(100, 50, 50)})
+    row = target_row(TARGET, {OURS: figures(300, 200, 100), THEIRS: figures(100, 50, 50)})
     assert row.ratio is not None
     assert (row.ratio.median, row.ratio.least, row.ratio.greatest, row.verdict) == (3.0, 2.0, 4.0, "goal met")
 
 
 @pytest.mark.parametrize(("ours", "verdict"), [(99, "missed"), (100, "met"), (149, "met"), (150, "goal met")])
 def test_more_is_better_for_speed(ours: float, verdict: str) -> None:
-    assert bar_row(BAR, {OURS: figures(ours), THEIRS: figures(100)}).verdict == verdict
+    assert target_row(TARGET, {OURS: figures(ours), THEIRS: figures(100)}).verdict == verdict
 
 
 @pytest.mark.parametrize(("times", "verdict"), [(2.01, "missed"), (2.0, "met"), (1.3, "goal met")])
 def test_less_is_better_for_stalls(times: float, verdict: str) -> None:
-    (bar,) = [bar for bar in BARS if bar.lower_is_better]
-    results = {bar.ours: [Figures(1.0, p99_us=100 * times)], bar.theirs: [Figures(1.0, p99_us=100)]}
-    assert bar_row(bar, results).verdict == verdict
+    (target,) = [target for target in TARGETS if target.lower_is_better]
+    results = {target.ours: [Figures(1.0, p99_us=100 * times)], target.theirs: [Figures(1.0, p99_us=100)]}
+    assert target_row(target, results).verdict == verdict
 
 
 def test_a_bar_without_its_peer_is_not_measured_and_not_passed() -> None:
-    row = bar_row(BAR, {OURS: figures(300)})
+    row = target_row(TARGET, {OURS: figures(300)})
     assert (row.ratio, row.verdict, row.passed) == (None, "not measured", False)
 
 
 @pytest.mark.parametrize("broken", [OURS, THEIRS])
 def test_wrong_answers_on_either_side_void_a_bar(broken: Cell) -> None:
     results = {OURS: figures(300), THEIRS: figures(100), broken: figures(200, errors=1)}
-    assert bar_row(BAR, results).verdict == "errors"
+    assert target_row(TARGET, results).verdict == "errors"
 
 
 def test_every_goal_is_at_least_as_strict_as_its_floor() -> None:
-    assert [bar.name for bar in BARS if not bar.passes(bar.goal, bar.floor)] == []
+    assert [target.name for target in TARGETS if not target.passes(target.goal, target.floor)] == []
 
 
 @pytest.mark.parametrize("workloads", [FULL, QUICK])
 def test_every_bar_compares_measured_workloads(workloads: tuple[Workload, ...]) -> None:
     measured = [(workload.value_bytes, workload.synced) for workload in workloads]
-    cells = [cell for bar in BARS for cell in (bar.ours, bar.theirs)]
+    cells = [cell for target in TARGETS for cell in (target.ours, target.theirs)]
     assert [cell for cell in cells if (cell.value_bytes, cell.synced) not in measured] == []
 
 
@@ -103,7 +103,9 @@ def test_first_rounds_run_all_stores_and_later_ones_only_compared_cells() -> Non
         trials = trials_of(number, list(SYSTEMS.values()), FULL)
         return {(system.name, workload.value_bytes, workload.synced) for system, workload in trials}
 
-    compared = {(cell.store, cell.value_bytes, cell.synced) for bar in BARS for cell in (bar.ours, bar.theirs)}
+    compared = {
+        (cell.store, cell.value_bytes, cell.synced) for target in TARGETS for cell in (target.ours, target.theirs)
+    }
     assert len(cells(PEER_ROUNDS - 1)) == len(SYSTEMS) * len(FULL)
     assert cells(PEER_ROUNDS) == cells(PEER_ROUNDS + 1) == compared
 

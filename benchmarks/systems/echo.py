@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from benchmarks.measurement import GRACE_SECONDS, Sample, Scenario, SystemName
-from benchmarks.processes import Children, LoadProcess, free_ports, module
+from benchmarks.harness.measurement import GRACE_SECONDS, Sample, Scenario, SystemName
+from benchmarks.harness.processes import Children, LoadProcess, free_ports, module
 
 
 class Echo:
@@ -23,15 +23,15 @@ class Echo:
     def start(self) -> None:
         """Start the server and its load generator."""
         port = free_ports(1)
-        server = self._children.spawn("echo", module("benchmarks.echo_server", str(port)))
+        server = self._children.spawn("echo", module("benchmarks.systems.echo_server", str(port)))
         self._children.wait_for_port("echo", server, port)
         self._pids = [server.pid]
-        self._load = LoadProcess(self._children, "echo-load", module("benchmarks.echo_load", str(port)))
+        self._load = LoadProcess(self._children, "echo-load", module("benchmarks.loads.echo", str(port)))
 
     def measure(self, scenario: Scenario, seconds: float) -> Sample:
         assert self._load is not None
         request = {"outstanding": scenario.outstanding, "seconds": seconds}
-        return Sample.from_map(self._load.ask(request, seconds + GRACE_SECONDS))
+        return Sample.from_map(self._load.call(request, seconds + GRACE_SECONDS))
 
     def process_ids(self) -> list[int]:
         """Return the server's process id."""

@@ -1,4 +1,4 @@
-"""A load generator on plain sockets: ``python -m benchmarks.dealer_load ADDRESS,…``.
+"""A load generator on plain sockets: ``python -m benchmarks.loads.dealer ADDRESS,…``.
 
 It represents a minimal client in any language. It has one DEALER socket per node and uses only the documented protocol,
 with no routing table, batching or causal context. Requests go to the nodes in round-robin order, so every node
@@ -18,8 +18,7 @@ from typing import Any
 import cbor2
 import zmq
 
-from benchmarks.load_lines import Request, number, serve_requests
-from benchmarks.measurement import (
+from benchmarks.harness.measurement import (
     KEYS,
     OPEN_LOOP_KEYS,
     OPEN_LOOP_PUT_SHARE,
@@ -29,6 +28,7 @@ from benchmarks.measurement import (
     BenchmarkError,
     Sample,
 )
+from benchmarks.loads.command_loop import Request, number, serve_requests
 
 BATCH_KEYS = 16
 """The number of keys in each ``mput``."""

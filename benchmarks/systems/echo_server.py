@@ -1,4 +1,4 @@
-"""An echo server on a plain ROUTER socket: ``python -m benchmarks.echo_server PORT``.
+"""An echo server on a plain ROUTER socket: ``python -m benchmarks.systems.echo_server PORT``.
 
 Like a node, it waits on the socket's file descriptor and then drains the socket.
 """
@@ -11,8 +11,8 @@ import sys
 
 import zmq
 
-from benchmarks.event_loop import run
-from benchmarks.processes import HOST
+from benchmarks.harness.event_loop import run
+from benchmarks.harness.processes import HOST
 
 
 async def serve(port: int) -> None:

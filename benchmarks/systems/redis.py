@@ -6,9 +6,9 @@ import shutil
 import socket
 from time import monotonic, sleep
 
-from benchmarks.go_driver import GoDriver, has_go
-from benchmarks.measurement import BenchmarkError, Sample, Scenario, SystemName
-from benchmarks.processes import HOST, Children, free_ports
+from benchmarks.harness.measurement import BenchmarkError, Sample, Scenario, SystemName
+from benchmarks.harness.processes import HOST, Children, free_ports
+from benchmarks.systems.go_driver import GoDriver, has_go
 
 _SERVERS = 3
 _READY_SECONDS = 20.0
@@ -27,8 +27,8 @@ class Redis:
 
     def missing(self) -> str | None:
         """Report which of Redis and the Go compiler are not installed."""
-        found = {"redis-server": shutil.which("redis-server"), "go": has_go()}
-        absent = [what for what, there in found.items() if not there]
+        requirements = {"redis-server": shutil.which("redis-server"), "go": has_go()}
+        absent = [name for name, is_installed in requirements.items() if not is_installed]
         return f"no {', no '.join(absent)}; on Debian: apt-get install redis-server golang-go" if absent else None
 
     def start(self) -> None:
@@ -61,11 +61,11 @@ class Redis:
 
 def _wait_for_replicas(port: int) -> None:
     """Wait until the primary reports that all replicas are online."""
-    give_up = monotonic() + _READY_SECONDS
-    while monotonic() < give_up:
-        with socket.create_connection((HOST, port), timeout=5) as asked:
-            asked.sendall(b"INFO replication\r\n")
-            if asked.recv(65_536).count(b"state=online") == _SERVERS - 1:
+    deadline = monotonic() + _READY_SECONDS
+    while monotonic() < deadline:
+        with socket.create_connection((HOST, port), timeout=5) as output:
+            output.sendall(b"INFO replication\r\n")
+            if output.recv(65_536).count(b"state=online") == _SERVERS - 1:
                 return
         sleep(_POLL_SECONDS)
     raise BenchmarkError(f"the Redis replicas did not come online within {_READY_SECONDS:.0f} s")

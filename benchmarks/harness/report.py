@@ -7,8 +7,8 @@ from dataclasses import asdict, dataclass
 from statistics import median
 from typing import Literal
 
-from benchmarks.bars import Bar, Bounds
-from benchmarks.measurement import Sample, Scenario
+from benchmarks.harness.measurement import Sample, Scenario
+from benchmarks.harness.targets import Bounds, Target
 
 Verdict = Literal["goal met", "met", "missed", "errors", "not measured"]
 Results = Mapping[Scenario, Sequence[Sample]]
@@ -30,10 +30,10 @@ class Spread:
 
 
 @dataclass(frozen=True, slots=True)
-class BarRow:
+class TargetRow:
     """The result for one performance target. ``ratio`` is None if it was not measured."""
 
-    bar: Bounds
+    target: Bounds
     ratio: Spread | None
     verdict: Verdict
 
@@ -55,39 +55,43 @@ class ScenarioRow:
     last_error: str
 
 
-def ratios(bar: Bar, results: Results) -> list[float]:
+def ratios(target: Target, results: Results) -> list[float]:
     """Return ours / theirs for each round in which both were measured. A latency of 0 counts as not measured."""
-    ours = [getattr(sample, bar.figure) for sample in results.get(bar.ours, ())]
-    if bar.theirs is None:
+    ours = [getattr(sample, target.figure) for sample in results.get(target.ours, ())]
+    if target.theirs is None:
         return [figure / 1000 for figure in ours]
-    theirs = [getattr(sample, bar.figure) for sample in results.get(bar.theirs, ())]
+    theirs = [getattr(sample, target.figure) for sample in results.get(target.theirs, ())]
     pairs = zip(ours, theirs, strict=False)
-    return [mine / other for mine, other in pairs if other and (mine or not bar.lower_is_better)]
+    return [
+        numerator / denominator
+        for numerator, denominator in pairs
+        if denominator and (numerator or not target.lower_is_better)
+    ]
 
 
-def bar_row(bar: Bar, results: Results) -> BarRow:
+def target_row(target: Target, results: Results) -> TargetRow:
     """Evaluate one performance target against the ratios of its rounds."""
     errors = any(
-        sample.errors for scenario in filter(None, (bar.ours, bar.theirs)) for sample in results.get(scenario, ())
+        sample.errors for scenario in filter(None, (target.ours, target.theirs)) for sample in results.get(scenario, ())
     )
-    return evaluate(bar, ratios(bar, results), errors=errors)
+    return evaluate(target, ratios(target, results), errors=errors)
 
 
-def evaluate(bar: Bounds, found: Sequence[float], *, errors: bool) -> BarRow:
-    """Evaluate a target against the median of the ratios ``found``. A run with failed operations never passes."""
-    if not found:
-        return BarRow(bar, None, "not measured")
-    ratio = Spread.of(found)
+def evaluate(target: Bounds, round_ratios: Sequence[float], *, errors: bool) -> TargetRow:
+    """Evaluate a target against the median of ``round_ratios``. A run with failed operations never passes."""
+    if not round_ratios:
+        return TargetRow(target, None, "not measured")
+    ratio = Spread.of(round_ratios)
     if errors:
-        return BarRow(bar, ratio, "errors")
-    if bar.passes(ratio.median, bar.goal):
-        return BarRow(bar, ratio, "goal met")
-    return BarRow(bar, ratio, "met" if bar.passes(ratio.median, bar.floor) else "missed")
+        return TargetRow(target, ratio, "errors")
+    if target.passes(ratio.median, target.goal):
+        return TargetRow(target, ratio, "goal met")
+    return TargetRow(target, ratio, "met" if target.passes(ratio.median, target.floor) else "missed")
 
 
-def bar_rows(bars: Iterable[Bar], results: Results) -> list[BarRow]:
+def target_rows(targets: Iterable[Target], results: Results) -> list[TargetRow]:
     """Evaluate all performance targets, in order."""
-    return [bar_row(bar, results) for bar in bars]
+    return [target_row(target, results) for target in targets]
 
 
 def scenario_rows(results: Results) -> list[ScenarioRow]:
@@ -110,7 +114,7 @@ def document(
     machine: Mapping[str, object],
     settings: Mapping[str, object],
     results: Results,
-    rows: Sequence[BarRow],
+    rows: Sequence[TargetRow],
     skipped: Mapping[str, str],
 ) -> dict[str, object]:
     """Return the whole report for JSON output. ``skipped`` maps each skipped system to the reason."""
@@ -121,20 +125,20 @@ def document(
             {**asdict(scenario), "rounds": [asdict(sample) for sample in samples]}
             for scenario, samples in results.items()
         ],
-        "bars": bars_document(rows),
+        "bars": targets_document(rows),
         "skipped": dict(skipped),
     }
 
 
-def bars_document(rows: Sequence[BarRow]) -> list[dict[str, object]]:
+def targets_document(rows: Sequence[TargetRow]) -> list[dict[str, object]]:
     """Return the results of the performance targets for JSON output."""
     return [
         {
-            "name": row.bar.name,
-            "figure": row.bar.figure,
+            "name": row.target.name,
+            "figure": row.target.figure,
             "ratio": None if row.ratio is None else asdict(row.ratio),
-            "floor": row.bar.floor,
-            "goal": row.bar.goal,
+            "floor": row.target.floor,
+            "goal": row.target.goal,
             "verdict": row.verdict,
         }
         for row in rows

@@ -12,8 +12,8 @@ from random import Random
 from statistics import quantiles
 from time import monotonic, sleep
 
-from benchmarks.machine import cpu_seconds
-from benchmarks.measurement import VALUE_BYTES, BenchmarkError
+from benchmarks.harness.machine import cpu_seconds
+from benchmarks.harness.measurement import VALUE_BYTES, BenchmarkError
 from kvbus import AsyncClient, Client, ClientError
 from kvbus.local.temporary import TemporaryCluster
 
@@ -39,18 +39,18 @@ def write_all(client: Client, keys: int, generation: int = 0) -> None:
         client.put_many({key_of(at): value_of(at, generation) for at in range(first, min(first + _BATCH_KEYS, keys))})
 
 
-def wait_for(what: str, is_so: Callable[[], bool]) -> float:
-    """Poll ``is_so`` once per second until it is true, and return the elapsed seconds.
+def wait_for(description: str, condition: Callable[[], bool]) -> float:
+    """Poll ``condition`` once per second until it is true, and return the elapsed seconds.
 
     Raises:
         BenchmarkError: The wait timed out after twenty minutes.
     """
-    begun = monotonic()
-    while not is_so():
-        if monotonic() > begun + _TIMEOUT_SECONDS:
-            raise BenchmarkError(f"timed out waiting for {what}")
+    started_at = monotonic()
+    while not condition():
+        if monotonic() > started_at + _TIMEOUT_SECONDS:
+            raise BenchmarkError(f"timed out waiting for {description}")
         sleep(1)
-    return monotonic() - begun
+    return monotonic() - started_at
 
 
 def wait_until_quiet(cluster: TemporaryCluster) -> None:
@@ -99,7 +99,7 @@ async def _generate_load(
     times, random = Latencies(), Random()
 
     async def one(client: AsyncClient) -> None:
-        number, is_put, asked_at = random.randrange(keys), random.random() < _PUT_SHARE, monotonic()
+        number, is_put, sent_at = random.randrange(keys), random.random() < _PUT_SHARE, monotonic()
         try:
             if is_put:
                 await client.put(key_of(number), value_of(number, generation))
@@ -107,14 +107,14 @@ async def _generate_load(
                 times.failed += 1
         except ClientError:
             times.failed += 1
-        (times.puts if is_put else times.gets).append((monotonic() - asked_at) * 1000)
+        (times.puts if is_put else times.gets).append((monotonic() - sent_at) * 1000)
 
     async with AsyncClient(list(addresses)) as client, asyncio.TaskGroup() as tasks:
         await client.get(key_of(0))
-        due = begun = monotonic()
+        due = started_at = monotonic()
         while not is_over():
             tasks.create_task(one(client))
             due += random.expovariate(RATE)
             await asyncio.sleep(due - monotonic())
-    times.seconds = monotonic() - begun
+    times.seconds = monotonic() - started_at
     return times

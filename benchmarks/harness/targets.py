@@ -1,11 +1,11 @@
-"""The benchmark scenarios, and the performance targets ("bars") for the ratios between them."""
+"""The benchmark scenarios, and the performance targets for the ratios between them."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import Literal
 
-from benchmarks.measurement import Op, Scenario, SystemName, Way
+from benchmarks.harness.measurement import Op, Scenario, SystemName, Way
 
 _OUTSTANDING = (1, 64, 512)
 _OPS: tuple[Op, ...] = ("put", "get")
@@ -35,7 +35,7 @@ class Bounds:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Bar(Bounds):
+class Target(Bounds):
     """A performance target for ``figure`` in the scenario ``ours``, divided by ``figure`` in ``theirs``.
 
     Without ``theirs``, the target is absolute, and the figure is divided by 1,000.
@@ -58,10 +58,10 @@ def _kvbus_cp(op: Op, outstanding: int, way: Way = "packed") -> Scenario:
     return Scenario("kvbus CP", op, outstanding, way)
 
 
-def _plain_socket_cp(op: Op, outstanding: int, *, floor: float, goal: float) -> Bar:
+def _plain_socket_cp(op: Op, outstanding: int, *, floor: float, goal: float) -> Target:
     """Return the target that compares a CP keyspace, accessed through plain sockets, with etcd."""
     theirs: Op = "get" if op == "get" else "put"
-    return Bar(
+    return Target(
         name=f"CP {op}, bare DEALERs / etcd {theirs}, {outstanding}",
         ours=_kvbus_cp(op, outstanding, "bare DEALERs"),
         theirs=_etcd(theirs, outstanding),
@@ -71,15 +71,15 @@ def _plain_socket_cp(op: Op, outstanding: int, *, floor: float, goal: float) -> 
 
 
 _ECHO = Scenario("echo", "echo", 64)
-_TAG_BARS = (
-    Bar(
+_TAG_TARGETS = (
+    Target(
         name="tags: txn / etcd txn, 64",
         ours=Scenario("kvbus tags", "txn", 64),
         theirs=_etcd("txn", 64),
         floor=1,
         goal=1.5,
     ),
-    Bar(
+    Target(
         name="tags: scan p50 / get p50, 1 (less is better)",
         ours=Scenario("kvbus tags", "scan", 1),
         theirs=Scenario("kvbus tags", "get", 1),
@@ -88,8 +88,8 @@ _TAG_BARS = (
         figure="p50_us",
     ),
 )
-_GATEWAY_BARS = tuple(
-    Bar(
+_GATEWAY_TARGETS = tuple(
+    Target(
         name=f"gateway {mode}{command} / Python client {op}, 512",
         ours=scenario(op, 512, "gateway"),
         theirs=scenario(op, 512, "packed"),
@@ -101,31 +101,31 @@ _GATEWAY_BARS = tuple(
 )
 _HOT_COUNTER = _kvbus("incr", 64)
 
-BARS = (
-    Bar(name="put / etcd put, 64", ours=_kvbus("put", 64), theirs=_etcd("put", 64), floor=2.5, goal=4),
-    Bar(
+TARGETS = (
+    Target(name="put / etcd put, 64", ours=_kvbus("put", 64), theirs=_etcd("put", 64), floor=2.5, goal=4),
+    Target(
         name="put / etcd put, 64, unpacked",
         ours=_kvbus("put", 64, "unpacked"),
         theirs=_etcd("put", 64),
         floor=2,
         goal=3,
     ),
-    Bar(name="put / etcd put, 512", ours=_kvbus("put", 512), theirs=_etcd("put", 512), floor=6, goal=12),
-    Bar(
+    Target(name="put / etcd put, 512", ours=_kvbus("put", 512), theirs=_etcd("put", 512), floor=6, goal=12),
+    Target(
         name="put, bare DEALERs / etcd put, 64",
         ours=_kvbus("put", 64, "bare DEALERs"),
         theirs=_etcd("put", 64),
         floor=1.5,
         goal=2,
     ),
-    Bar(
+    Target(
         name="mput, bare DEALERs / etcd put, 64",
         ours=_kvbus("mput", 64, "bare DEALERs"),
         theirs=_etcd("put", 64),
         floor=2.5,
         goal=4,
     ),
-    Bar(
+    Target(
         name="put, bare DEALERs / etcd put, 512",
         ours=_kvbus("put", 512, "bare DEALERs"),
         theirs=_etcd("put", 512),
@@ -133,7 +133,7 @@ BARS = (
         goal=6,
     ),
     *(
-        Bar(
+        Target(
             name=f"put / put with ctx, {outstanding}",
             ours=_kvbus("put", outstanding),
             theirs=_kvbus("put", outstanding, "with ctx"),
@@ -142,14 +142,14 @@ BARS = (
         )
         for outstanding in (64, 512)
     ),
-    Bar(
+    Target(
         name="get / etcd get, 64",
         ours=_kvbus("get", 64),
         theirs=_etcd("get", 64),
         floor=3,
         goal=6,
     ),
-    Bar(
+    Target(
         name="put p50 / etcd put p50, 1 (less is better)",
         ours=_kvbus("put", 1),
         theirs=_etcd("put", 1),
@@ -158,7 +158,7 @@ BARS = (
         figure="p50_us",
     ),
     *(
-        Bar(
+        Target(
             name=f"CP {op} p50 / etcd {op} p50, 1 (less is better)",
             ours=_kvbus_cp(op, 1),
             theirs=_etcd(op, 1),
@@ -169,7 +169,7 @@ BARS = (
         for op in _OPS
     ),
     *(
-        Bar(
+        Target(
             name=f"CP {op} / etcd {op}, {outstanding}",
             ours=_kvbus_cp(op, outstanding),
             theirs=_etcd(op, outstanding),
@@ -182,12 +182,14 @@ BARS = (
     _plain_socket_cp("mput", 64, floor=1.5, goal=2.5),
     _plain_socket_cp("put", 512, floor=2.5, goal=5),
     _plain_socket_cp("get", 64, floor=2.5, goal=4),
-    *_TAG_BARS,
-    *_GATEWAY_BARS,
-    Bar(name="hot counter, 64 (thousands of increments per second)", ours=_HOT_COUNTER, theirs=None, floor=5, goal=10),
-    Bar(name="put / ROUTER echo, 64", ours=_kvbus("put", 64), theirs=_ECHO, floor=0.15, goal=0.3),
-    Bar(name="get / ROUTER echo, 64", ours=_kvbus("get", 64), theirs=_ECHO, floor=0.4, goal=0.8),
-    Bar(
+    *_TAG_TARGETS,
+    *_GATEWAY_TARGETS,
+    Target(
+        name="hot counter, 64 (thousands of increments per second)", ours=_HOT_COUNTER, theirs=None, floor=5, goal=10
+    ),
+    Target(name="put / ROUTER echo, 64", ours=_kvbus("put", 64), theirs=_ECHO, floor=0.15, goal=0.3),
+    Target(name="get / ROUTER echo, 64", ours=_kvbus("get", 64), theirs=_ECHO, floor=0.4, goal=0.8),
+    Target(
         name="put / Redis put, 64",
         ours=_kvbus("put", 64),
         theirs=Scenario("redis", "put", 64),
@@ -199,25 +201,25 @@ BARS = (
 
 def scenarios() -> list[Scenario]:
     """Return all scenarios, ordered so that scenarios that are compared with each other are adjacent."""
-    found: list[Scenario] = []
+    result: list[Scenario] = []
     systems: tuple[SystemName, ...] = ("etcd", "kvbus")
     for outstanding in _OUTSTANDING:
         for op in _OPS:
-            found += [Scenario(system, op, outstanding) for system in systems]
+            result += [Scenario(system, op, outstanding) for system in systems]
             if outstanding in (1, 512) or (op, outstanding) in _CP_WORKLOADS:
-                found.append(_kvbus_cp(op, outstanding))
+                result.append(_kvbus_cp(op, outstanding))
             if outstanding > 1:
-                found.append(_kvbus(op, outstanding, "unpacked"))
+                result.append(_kvbus(op, outstanding, "unpacked"))
             if outstanding > 1 and op == "put":
-                found += [_kvbus(op, outstanding, "with ctx"), _kvbus(op, outstanding, "bare DEALERs")]
-                found.append(_kvbus("mput", outstanding, "bare DEALERs"))
-                found += [_kvbus_cp(each, outstanding, "bare DEALERs") for each in ("put", "mput")]
+                result += [_kvbus(op, outstanding, "with ctx"), _kvbus(op, outstanding, "bare DEALERs")]
+                result.append(_kvbus("mput", outstanding, "bare DEALERs"))
+                result += [_kvbus_cp(each, outstanding, "bare DEALERs") for each in ("put", "mput")]
             if (op, outstanding) == ("get", 64):
-                found += [_kvbus(op, outstanding, "bare DEALERs"), _kvbus_cp(op, outstanding, "bare DEALERs")]
+                result += [_kvbus(op, outstanding, "bare DEALERs"), _kvbus_cp(op, outstanding, "bare DEALERs")]
             if outstanding == 512:
-                found += [_kvbus(op, outstanding, "gateway"), _kvbus_cp(op, outstanding, "gateway")]
+                result += [_kvbus(op, outstanding, "gateway"), _kvbus_cp(op, outstanding, "gateway")]
             if outstanding == 64:
-                found.append(Scenario("redis", op, outstanding))
+                result.append(Scenario("redis", op, outstanding))
             if op == "put":
-                found.append(Scenario("echo", "echo", outstanding))
-    return [*found, *[each for bar in _TAG_BARS for each in (bar.theirs, bar.ours) if each], _HOT_COUNTER]
+                result.append(Scenario("echo", "echo", outstanding))
+    return [*result, *[each for target in _TAG_TARGETS for each in (target.theirs, target.ours) if each], _HOT_COUNTER]

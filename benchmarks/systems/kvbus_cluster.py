@@ -6,8 +6,16 @@ import json
 from pathlib import Path
 from typing import cast
 
-from benchmarks.measurement import GRACE_SECONDS, KEYS, OPEN_LOOP_KEYS, Sample, Scenario, SystemName, parse_open_loop
-from benchmarks.processes import HOST, Children, LoadProcess, free_ports, module, run
+from benchmarks.harness.measurement import (
+    GRACE_SECONDS,
+    KEYS,
+    OPEN_LOOP_KEYS,
+    Sample,
+    Scenario,
+    SystemName,
+    parse_open_loop,
+)
+from benchmarks.harness.processes import HOST, Children, LoadProcess, free_ports, module, run
 
 _NODES = 3
 _PORTS_PER_NODE = 10
@@ -16,15 +24,15 @@ _COMMAND_SECONDS = 60.0
 
 
 class Kvbus:
-    """A cluster and its load generators. ``place`` names its directory, and ``engine`` is its storage engine."""
+    """A cluster and its load generators. ``folder_name`` names its directory, and ``engine`` is its storage engine."""
 
     name: SystemName = "kvbus"
     mode = "ap"
     _keyspace_settings = ""
 
-    def __init__(self, children: Children, place: str = "kvbus", engine: str = "lsm") -> None:
+    def __init__(self, children: Children, folder_name: str = "kvbus", engine: str = "lsm") -> None:
         self._children = children
-        self._folder = children.folder / place
+        self._folder = children.folder / folder_name
         self._engine = engine
         self._load: LoadProcess | None = None
         self._dealers: LoadProcess | None = None
@@ -38,18 +46,18 @@ class Kvbus:
     def start(self) -> None:
         """Start three nodes and write every key once."""
         self._start_nodes()
-        self._load = self._start_load("kvbus_load", KEYS)
-        self._dealers = self._start_load("dealer_load", KEYS)
+        self._load = self._start_load("client", KEYS)
+        self._dealers = self._start_load("dealer", KEYS)
 
     def start_for_open_loop(self) -> None:
         """Start three nodes and write the keys of the open-loop load."""
         self._start_nodes()
-        self._dealers = self._start_load("dealer_load", OPEN_LOOP_KEYS)
+        self._dealers = self._start_load("dealer", OPEN_LOOP_KEYS)
 
     def measure_open_loop(self, seconds: float) -> tuple[Sample, Sample]:
         """Return the samples of the gets and of the puts. The requests go to all nodes through plain sockets."""
         assert self._dealers is not None
-        return parse_open_loop(self._dealers.ask({"op": "mixed", "seconds": seconds}, seconds + GRACE_SECONDS))
+        return parse_open_loop(self._dealers.call({"op": "mixed", "seconds": seconds}, seconds + GRACE_SECONDS))
 
     def folder_to_stall(self) -> Path:
         """Return the first node's data directory. In a CP cluster, every node leads some of the Raft groups."""
@@ -66,7 +74,7 @@ class Kvbus:
             "way": scenario.way,
             "seconds": seconds,
         }
-        return Sample.from_map(load.ask(request, seconds + GRACE_SECONDS))
+        return Sample.from_map(load.call(request, seconds + GRACE_SECONDS))
 
     def process_ids(self) -> list[int]:
         """Return the nodes' process ids."""
@@ -83,8 +91,8 @@ class Kvbus:
 
     def _start_load(self, name: str, keys: int) -> LoadProcess:
         addresses = ",".join(str(node["client"]) for node in self._nodes())
-        load = LoadProcess(self._children, f"{self._folder.name}-{name}", module(f"benchmarks.{name}", addresses))
-        load.ask({"op": "fill", "keys": keys}, _FILL_SECONDS)
+        load = LoadProcess(self._children, f"{self._folder.name}-{name}", module(f"benchmarks.loads.{name}", addresses))
+        load.call({"op": "fill", "keys": keys}, _FILL_SECONDS)
         return load
 
     def _start_gateway(self) -> LoadProcess:
@@ -92,8 +100,8 @@ class Kvbus:
         name, port = f"{self._folder.name}-gateway", free_ports(1)
         command = module("kvbus", "gateway", "--redis", f"{HOST}:{port}", "--dir", str(self._folder))
         self._children.wait_for_port(name, self._children.spawn(name, command), port)
-        load = LoadProcess(self._children, f"{name}_load", module("benchmarks.gateway_load", str(port)))
-        load.ask({"op": "fill"}, _FILL_SECONDS)
+        load = LoadProcess(self._children, f"{name}_load", module("benchmarks.loads.gateway", str(port)))
+        load.call({"op": "fill"}, _FILL_SECONDS)
         return load
 
     def _nodes(self) -> list[dict[str, object]]:
@@ -128,4 +136,4 @@ class KvbusTags(Kvbus):
     def start(self) -> None:
         """Start three nodes and write every key once."""
         self._start_nodes()
-        self._load = self._start_load("tags_load", KEYS)
+        self._load = self._start_load("tags", KEYS)

@@ -8,9 +8,9 @@ from http.client import HTTPConnection
 from pathlib import Path
 from subprocess import Popen
 
-from benchmarks.go_driver import GoDriver, has_go, has_package
-from benchmarks.measurement import KEYS, OPEN_LOOP_KEYS, Sample, Scenario, SystemName
-from benchmarks.processes import HOST, Children, free_ports
+from benchmarks.harness.measurement import KEYS, OPEN_LOOP_KEYS, Sample, Scenario, SystemName
+from benchmarks.harness.processes import HOST, Children, free_ports
+from benchmarks.systems.go_driver import GoDriver, has_go, has_package
 
 _MEMBERS = 3
 _GO_CLIENT = "go.etcd.io/etcd/clientv3"
@@ -29,8 +29,12 @@ class Etcd:
 
     def missing(self) -> str | None:
         """Report which of etcd, the Go compiler and etcd's Go client are not installed."""
-        found = {"etcd": shutil.which("etcd"), "go": has_go(), f"Go package {_GO_CLIENT}": has_package(_GO_CLIENT)}
-        absent = [what for what, there in found.items() if not there]
+        requirements = {
+            "etcd": shutil.which("etcd"),
+            "go": has_go(),
+            f"Go package {_GO_CLIENT}": has_package(_GO_CLIENT),
+        }
+        absent = [name for name, is_installed in requirements.items() if not is_installed]
         if not absent:
             return None
         return f"no {', no '.join(absent)}; on Debian: apt-get install etcd-server golang-go golang-etcd-server-dev"

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import asdict
 from typing import cast
 
-from benchmarks.measurement import Sample
+from benchmarks.harness.measurement import Sample
 
 Request = Mapping[str, object]
 

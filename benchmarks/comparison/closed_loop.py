@@ -7,19 +7,19 @@ from dataclasses import dataclass, field
 from functools import partial
 from time import sleep
 
-from benchmarks.echo import Echo
-from benchmarks.etcd import Etcd
-from benchmarks.kvbus_cluster import Kvbus, KvbusCp, KvbusTags
-from benchmarks.machine import cpu_seconds, least_disturbed
-from benchmarks.measurement import DiskResult, Sample, Scenario, System, SystemName
-from benchmarks.processes import Children
-from benchmarks.redis import Redis
+from benchmarks.harness.machine import cpu_seconds, least_disturbed
+from benchmarks.harness.measurement import DiskResult, Sample, Scenario, System, SystemName
+from benchmarks.harness.processes import Children
+from benchmarks.systems.echo import Echo
+from benchmarks.systems.etcd import Etcd
+from benchmarks.systems.kvbus_cluster import Kvbus, KvbusCp, KvbusTags
+from benchmarks.systems.redis import Redis
 
 # Loading the keys triggers background work, such as log rewrites in the other systems.
 _SETTLE_SECONDS = 2.0
 _IDLE_SECONDS = 1.0
 
-Say = Callable[[str], None]
+Log = Callable[[str], None]
 
 
 @dataclass(slots=True)
@@ -42,7 +42,7 @@ def systems(children: Children) -> list[System]:
 
 
 def measure(
-    scenarios: Sequence[Scenario], children: Children, *, rounds: int, seconds: float, say: Say, run: Run
+    scenarios: Sequence[Scenario], children: Children, *, rounds: int, seconds: float, log: Log, run: Run
 ) -> None:
     """Measure ``scenarios`` in interleaved rounds. ``run`` receives the results and keeps them if interrupted.
 
@@ -60,21 +60,21 @@ def measure(
             reason = system.missing()
             if reason is not None:
                 run.skipped[system.name] = reason
-                say(f"skipped {system.name}: {reason}")
+                log(f"skipped {system.name}: {reason}")
                 continue
-            say(f"starting {system.name}")
+            log(f"starting {system.name}")
             system.start()
             running[system.name] = system
     run.idle_percent = _idle_percent(list(running.values()))
-    there = [scenario for scenario in scenarios if scenario.system in running]
-    run.results = {scenario: [] for scenario in there}
+    available = [scenario for scenario in scenarios if scenario.system in running]
+    run.results = {scenario: [] for scenario in available}
     for number in range(rounds):
-        for scenario in there if number % 2 == 0 else reversed(there):
+        for scenario in available if number % 2 == 0 else reversed(available):
             sample, disturbed = least_disturbed(partial(running[scenario.system].measure, scenario, seconds))
             run.disturbed += disturbed
             run.results[scenario].append(sample)
             speed = f"{sample.ops_per_second:,.0f} ops/s"
-            say(f"round {number + 1}/{rounds}  {scenario.label}, {scenario.outstanding} in flight: {speed}")
+            log(f"round {number + 1}/{rounds}  {scenario.label}, {scenario.outstanding} in flight: {speed}")
 
 
 def _idle_percent(running: Sequence[System]) -> dict[SystemName, float]:

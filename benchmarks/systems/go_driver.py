@@ -8,7 +8,7 @@ import shutil
 from pathlib import Path
 from typing import cast
 
-from benchmarks.measurement import (
+from benchmarks.harness.measurement import (
     KEYS,
     OPEN_LOOP_PUT_SHARE,
     OPEN_LOOP_RATE,
@@ -18,7 +18,7 @@ from benchmarks.measurement import (
     Sample,
     parse_open_loop,
 )
-from benchmarks.processes import run
+from benchmarks.harness.processes import run
 
 _SOURCES = Path(__file__).parent / "peer_load"
 # Debian's golang-*-dev packages install their sources here.
@@ -71,8 +71,8 @@ class GoDriver:
             "rate": OPEN_LOOP_RATE, "put-share": OPEN_LOOP_PUT_SHARE,
         }  # fmt: skip
         command = [str(self._binary), *(f"-{name}={value}" for name, value in options.items())]
-        printed = run(command, limit_seconds)
+        stdout = run(command, limit_seconds)
         try:
-            return cast("dict[str, object]", json.loads(printed))
+            return cast("dict[str, object]", json.loads(stdout))
         except ValueError:
-            raise BenchmarkError(f"{self._binary.name} printed no JSON: {printed!r}") from None
+            raise BenchmarkError(f"{self._binary.name} printed no JSON: {stdout!r}") from None

@@ -1,4 +1,4 @@
-"""The echo's closed-loop load generator, which uses one DEALER socket: ``python -m benchmarks.echo_load PORT``."""
+"""The echo's closed-loop load generator, which uses one DEALER socket: ``python -m benchmarks.loads.echo PORT``."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from time import perf_counter
 
 import zmq
 
-from benchmarks.event_loop import run
-from benchmarks.load_lines import Request, number, serve_requests
-from benchmarks.measurement import WARMUP_SECONDS, Sample
-from benchmarks.processes import HOST
+from benchmarks.harness.event_loop import run
+from benchmarks.harness.measurement import WARMUP_SECONDS, Sample
+from benchmarks.harness.processes import HOST
+from benchmarks.loads.command_loop import Request, number, serve_requests
 
 MESSAGE_BYTES = 150
 
@@ -46,10 +46,10 @@ class EchoLoad:
         try:
             while True:
                 message = receive(zmq.NOBLOCK)
-                now, begun = perf_counter(), sent_at.popleft()
+                now, started_at = perf_counter(), sent_at.popleft()
                 if now < self._until:
                     if now >= self._from:
-                        self._latencies_us.append((now - begun) * 1e6)
+                        self._latencies_us.append((now - started_at) * 1e6)
                     sent_at.append(now)
                     send(message, zmq.NOBLOCK)
                 elif not sent_at:

@@ -1,4 +1,4 @@
-"""A closed-loop load of pipelined GET and SET commands: ``python -m benchmarks.gateway_load PORT``.
+"""A closed-loop load of pipelined GET and SET commands: ``python -m benchmarks.loads.gateway PORT``.
 
 Each connection sends a pipeline and waits for all its replies, as ``redis-benchmark -P`` does. The requests are encoded
 in advance, and the replies are compared with the expected bytes, so that this process needs little CPU time.
@@ -12,10 +12,10 @@ from contextlib import closing
 from random import Random
 from time import perf_counter
 
-from benchmarks.event_loop import run
-from benchmarks.load_lines import Request, number, serve_requests
-from benchmarks.measurement import GRACE_SECONDS, KEYS, VALUE_BYTES, WARMUP_SECONDS, BenchmarkError, Sample
-from benchmarks.processes import HOST
+from benchmarks.harness.event_loop import run
+from benchmarks.harness.measurement import GRACE_SECONDS, KEYS, VALUE_BYTES, WARMUP_SECONDS, BenchmarkError, Sample
+from benchmarks.harness.processes import HOST
+from benchmarks.loads.command_loop import Request, number, serve_requests
 
 PIPELINE = 64
 _VALUE = b"$%d\r\n%b\r\n" % (VALUE_BYTES, b"v" * VALUE_BYTES)
@@ -50,10 +50,10 @@ class GatewayLoad:
             choices = Random().choices
             reader, writer = await asyncio.open_connection(HOST, self._port)
             with closing(writer):
-                while (begun := perf_counter()) < start + seconds:
+                while (started_at := perf_counter()) < start + seconds:
                     await _exchange(reader, writer, op, choices(requests, k=PIPELINE))
                     if start <= (now := perf_counter()) < start + seconds:
-                        latencies_us.extend([(now - begun) * 1e6] * PIPELINE)
+                        latencies_us.extend([(now - started_at) * 1e6] * PIPELINE)
 
         async with asyncio.timeout(seconds + GRACE_SECONDS):
             await asyncio.gather(*(work(self._requests[op][first::connections]) for first in range(connections)))

@@ -8,12 +8,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Protocol
 
-from benchmarks.closed_loop import Run, Say
-from benchmarks.etcd import Etcd
-from benchmarks.fsync_delay import FsyncDelay, unsupported
-from benchmarks.kvbus_cluster import Kvbus, KvbusCp
-from benchmarks.measurement import DiskResult, Sample, SystemName
-from benchmarks.processes import Children
+from benchmarks.comparison.closed_loop import Log, Run
+from benchmarks.comparison.fsync_delay import FsyncDelay, unsupported
+from benchmarks.harness.measurement import DiskResult, Sample, SystemName
+from benchmarks.harness.processes import Children
+from benchmarks.systems.etcd import Etcd
+from benchmarks.systems.kvbus_cluster import Kvbus, KvbusCp
 
 SECONDS = 7.0
 # The load generator must be running when the stall begins.
@@ -58,7 +58,7 @@ class DiskSystem(Protocol):
         ...
 
 
-def measure(cases: Sequence[DiskCase], folder: Path, *, say: Say, run: Run) -> None:
+def measure(cases: Sequence[DiskCase], folder: Path, *, log: Log, run: Run) -> None:
     """Measure each case once for each system, and add the results to ``run``. Only one system runs at a time.
 
     Raises:
@@ -68,12 +68,12 @@ def measure(cases: Sequence[DiskCase], folder: Path, *, say: Say, run: Run) -> N
         run.skipped["slow disks"] = reason
         return
     for make in (Kvbus, KvbusCp, Etcd):
-        with TemporaryDirectory(dir=folder) as place, Children(Path(place)) as children:
+        with TemporaryDirectory(dir=folder) as run_folder, Children(Path(run_folder)) as children:
             system: DiskSystem = make(children)
             if (reason := system.missing()) is not None:
                 run.skipped[system.name] = reason
                 continue
-            say(f"starting {system.name} with slow disks")
+            log(f"starting {system.name} with slow disks")
             delay = FsyncDelay()
             children.cleanup.callback(delay.close)
             delay.start(system.start_for_open_loop)
@@ -82,4 +82,4 @@ def measure(cases: Sequence[DiskCase], folder: Path, *, say: Say, run: Run) -> N
                 delay.stall(system.folder_to_stall(), after=_STALL_AFTER_SECONDS, seconds=case.stall_seconds)
                 gets, puts = system.measure_open_loop(SECONDS)
                 run.disk_results.append(DiskResult(case.name, system.name, gets, puts))
-                say(f"{system.name}, {case.name}: p99 of gets {gets.p99_us / 1000:.1f} ms")
+                log(f"{system.name}, {case.name}: p99 of gets {gets.p99_us / 1000:.1f} ms")

@@ -17,10 +17,10 @@ from time import monotonic, sleep
 from types import TracebackType
 from typing import cast
 
-from benchmarks.measurement import BenchmarkError
+from benchmarks.harness.measurement import BenchmarkError
 
 HOST = "127.0.0.1"
-CHECKOUT = Path(__file__).resolve().parents[1]
+CHECKOUT = Path(__file__).resolve().parents[2]
 _STOP_SECONDS = 5.0
 _POLL_SECONDS = 0.05
 # This range is below the ephemeral ports that operating systems use for outgoing connections.
@@ -48,14 +48,14 @@ class Children:
             for number, handler in before.items():
                 signal.signal(number, handler)
 
-    def spawn(self, name: str, command: Sequence[str], *, speaks: bool = False) -> subprocess.Popen[bytes]:
-        """Start ``command`` with its output in ``name.log``. With ``speaks``, standard input and output are pipes."""
+    def spawn(self, name: str, command: Sequence[str], *, has_pipes: bool = False) -> subprocess.Popen[bytes]:
+        """Start ``command`` with its output in ``name.log``. With ``has_pipes``, stdin and stdout are pipes."""
         with self.log(name).open("ab") as log:
             # A new session keeps Ctrl-C from reaching the child, so that this process can stop the children in order.
             process = subprocess.Popen(
                 command,
-                stdin=subprocess.PIPE if speaks else subprocess.DEVNULL,
-                stdout=subprocess.PIPE if speaks else log,
+                stdin=subprocess.PIPE if has_pipes else subprocess.DEVNULL,
+                stdout=subprocess.PIPE if has_pipes else log,
                 stderr=log,
                 env=environment(),
                 cwd=self.folder,
@@ -74,12 +74,12 @@ class Children:
         Raises:
             BenchmarkError: The process exited, or the wait timed out. The message includes the end of its log.
         """
-        give_up = monotonic() + seconds
+        deadline = monotonic() + seconds
         while True:
             try:
                 socket.create_connection((HOST, port), timeout=1).close()
             except OSError:
-                if process.poll() is not None or monotonic() >= give_up:
+                if process.poll() is not None or monotonic() >= deadline:
                     raise BenchmarkError(f"{name} is not listening on port {port}:\n{tail(self.log(name))}") from None
                 sleep(_POLL_SECONDS)
             else:
@@ -92,9 +92,9 @@ class LoadProcess:
     def __init__(self, children: Children, name: str, command: Sequence[str]) -> None:
         self._name = name
         self._log = children.log(name)
-        self._process = children.spawn(name, command, speaks=True)
+        self._process = children.spawn(name, command, has_pipes=True)
 
-    def ask(self, request: Mapping[str, object], seconds: float) -> dict[str, object]:
+    def call(self, request: Mapping[str, object], seconds: float) -> dict[str, object]:
         """Send ``request`` and wait for the reply.
 
         Raises:
@@ -134,14 +134,14 @@ def run(command: Sequence[str], seconds: float) -> str:
         cwd=CHECKOUT,
     )
     try:
-        printed, said = process.communicate(timeout=seconds)
+        stdout, stderr = process.communicate(timeout=seconds)
     except subprocess.TimeoutExpired:
         raise BenchmarkError(f"{' '.join(command)} did not finish within {seconds:.0f} s") from None
     finally:
         _interrupt(process)
     if process.returncode:
-        raise BenchmarkError(f"{' '.join(command)} failed ({process.returncode}):\n{said[-2000:]}{printed[-500:]}")
-    return printed
+        raise BenchmarkError(f"{' '.join(command)} failed ({process.returncode}):\n{stderr[-2000:]}{stdout[-500:]}")
+    return stdout
 
 
 def module(name: str, *arguments: str) -> list[str]:
@@ -151,9 +151,9 @@ def module(name: str, *arguments: str) -> list[str]:
 
 def environment() -> dict[str, str]:
     """Return this process's environment without kvbus settings and with the checkout's sources on PYTHONPATH."""
-    kept = {name: value for name, value in os.environ.items() if not name.startswith("KVBUS_")}
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("KVBUS_")}
     roots = [str(CHECKOUT / root) for root in (".", "modes", "storage")]
-    return {**kept, "PYTHONPATH": os.pathsep.join([*roots, *filter(None, [kept.get("PYTHONPATH")])])}
+    return {**inherited, "PYTHONPATH": os.pathsep.join([*roots, *filter(None, [inherited.get("PYTHONPATH")])])}
 
 
 def free_ports(count: int) -> int:
@@ -162,9 +162,9 @@ def free_ports(count: int) -> int:
     Raises:
         BenchmarkError: No such range was found.
     """
-    luck = SystemRandom()
+    rng = SystemRandom()
     for _ in range(100):
-        first = luck.randrange(_FIRST_PORT, _LAST_PORT - count)
+        first = rng.randrange(_FIRST_PORT, _LAST_PORT - count)
         if all(_is_free(port) for port in range(first, first + count)):
             return first
     raise BenchmarkError(f"no {count} consecutive ports are free between {_FIRST_PORT} and {_LAST_PORT}; free some")

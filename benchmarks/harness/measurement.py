@@ -74,7 +74,7 @@ class Sample:
         return cls(count / seconds, ordered[count // 2], ordered[count * 99 // 100], errors, last_error)
 
     @classmethod
-    def from_map(cls, found: Mapping[str, object]) -> Sample:
+    def from_map(cls, fields: Mapping[str, object]) -> Sample:
         """Parse the output of a load generator.
 
         Raises:
@@ -82,12 +82,12 @@ class Sample:
         """
         figures: list[float] = []
         for name in ("ops_per_second", "p50_us", "p99_us", "errors"):
-            value = found.get(name)
+            value = fields.get(name)
             if not isinstance(value, int | float):
-                raise BenchmarkError(f"the load generator printed no {name}: {dict(found)!r}")
+                raise BenchmarkError(f"the load generator printed no {name}: {dict(fields)!r}")
             figures.append(value)
         ops_per_second, p50_us, p99_us, errors = figures
-        return cls(ops_per_second, p50_us, p99_us, int(errors), str(found.get("last_error", "")))
+        return cls(ops_per_second, p50_us, p99_us, int(errors), str(fields.get("last_error", "")))
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,9 +100,9 @@ class DiskResult:
     puts: Sample
 
 
-def parse_open_loop(found: Mapping[str, object]) -> tuple[Sample, Sample]:
+def parse_open_loop(fields: Mapping[str, object]) -> tuple[Sample, Sample]:
     """Parse the output of an open-loop load generator into the samples of the gets and of the puts."""
-    gets, puts = (Sample.from_map(cast("Mapping[str, object]", found.get(op, {}))) for op in ("get", "put"))
+    gets, puts = (Sample.from_map(cast("Mapping[str, object]", fields.get(op, {}))) for op in ("get", "put"))
     return gets, puts
 
 

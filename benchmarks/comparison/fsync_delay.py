@@ -21,7 +21,7 @@ from threading import Thread
 from time import monotonic
 from typing import TypeVar
 
-from benchmarks.measurement import BenchmarkError
+from benchmarks.harness.measurement import BenchmarkError
 
 _T = TypeVar("_T")
 

@@ -13,7 +13,7 @@ from random import choice
 from time import monotonic
 from uuid import uuid4
 
-from benchmarks.measurement import VALUE_BYTES, BenchmarkError
+from benchmarks.harness.measurement import VALUE_BYTES, BenchmarkError
 from kvbus import AsyncClient
 from kvbus.errors import KvbusError
 

@@ -12,18 +12,18 @@ from statistics import median
 from time import perf_counter
 from typing import TypeVar
 
-from benchmarks.event_loop import uvloop_version
+from benchmarks.harness.event_loop import uvloop_version
 
 _SYNCS = 50
 _RECORD_BYTES = 200
-_TRIES = 3
+_MAX_ATTEMPTS = 3
 STOLEN_PERCENT = 5.0
 """The CPU steal, in percent, above which a measurement on a virtual machine is repeated."""
 
-Found = TypeVar("Found")
+Result = TypeVar("Result")
 
 
-def facts(folder: Path) -> dict[str, object]:
+def describe_machine(folder: Path) -> dict[str, object]:
     """Return the core count, software versions, load average and the fsync latency in ``folder``."""
     return {
         "cores": os.cpu_count(),
@@ -38,14 +38,14 @@ def facts(folder: Path) -> dict[str, object]:
 def sync_us(folder: Path) -> float:
     """Return the median time in µs to append and sync a small record. A few µs indicate that there is no real disk."""
     sync = getattr(os, "fdatasync", os.fsync)
-    taken: list[float] = []
+    times_us: list[float] = []
     with tempfile.TemporaryFile(dir=folder) as file:
         for _ in range(_SYNCS):
-            begun = perf_counter()
+            started_at = perf_counter()
             os.write(file.fileno(), bytes(_RECORD_BYTES))
             sync(file.fileno())
-            taken.append((perf_counter() - begun) * 1e6)
-    return median(taken)
+            times_us.append((perf_counter() - started_at) * 1e6)
+    return median(times_us)
 
 
 def cpu_seconds(process_ids: Sequence[int]) -> float | None:
@@ -79,27 +79,27 @@ class CpuTime:
 
     def stolen_percent_since(self, before: CpuTime) -> float:
         """Return the CPU steal between two readings, as a percentage of all cores."""
-        passed = self.all - before.all
-        return 100 * (self.stolen - before.stolen) / passed if passed > 0 else 0.0
+        elapsed = self.all - before.all
+        return 100 * (self.stolen - before.stolen) / elapsed if elapsed > 0 else 0.0
 
 
 def least_disturbed(
-    measure: Callable[[], Found],
+    measure: Callable[[], Result],
     *,
-    processor_time: Callable[[], CpuTime] = CpuTime.read,
-    most_tries: int = _TRIES,
-) -> tuple[Found, int]:
+    cpu_time: Callable[[], CpuTime] = CpuTime.read,
+    max_attempts: int = _MAX_ATTEMPTS,
+) -> tuple[Result, int]:
     """Repeat a measurement while CPU steal is high, and return the result and the number of discarded attempts.
 
     The choice depends only on CPU steal, never on the result. If all attempts exceed the limit, the one with the least
     steal is returned.
     """
-    tries: list[tuple[float, Found]] = []
-    while len(tries) < most_tries:
-        before = processor_time()
-        found = measure()
-        stolen_percent = processor_time().stolen_percent_since(before)
-        tries.append((stolen_percent, found))
+    attempts: list[tuple[float, Result]] = []
+    while len(attempts) < max_attempts:
+        before = cpu_time()
+        result = measure()
+        stolen_percent = cpu_time().stolen_percent_since(before)
+        attempts.append((stolen_percent, result))
         if stolen_percent <= STOLEN_PERCENT:
             break
-    return min(tries, key=lambda tried: tried[0])[1], len(tries) - 1
+    return min(attempts, key=lambda attempt: attempt[0])[1], len(attempts) - 1

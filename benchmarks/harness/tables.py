@@ -8,8 +8,8 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.measurement import DiskResult, display_name
-from benchmarks.report import BarRow, ScenarioRow, Verdict
+from benchmarks.harness.measurement import DiskResult, display_name
+from benchmarks.harness.report import ScenarioRow, TargetRow, Verdict
 
 _STYLES: dict[Verdict, str] = {
     "goal met": "bold green",
@@ -64,7 +64,7 @@ def print_slow_disks(console: Console, results: Sequence[DiskResult]) -> None:
     console.print(table)
 
 
-def print_bars(console: Console, rows: Sequence[BarRow], *, title: str) -> None:
+def print_targets(console: Console, rows: Sequence[TargetRow], *, title: str) -> None:
     """Print each performance target with its median ratio, range and verdict."""
     table = Table(title=title, box=box.SIMPLE, title_justify="left")
     table.add_column("ratio")
@@ -74,11 +74,11 @@ def print_bars(console: Console, rows: Sequence[BarRow], *, title: str) -> None:
     for row in rows:
         ratio = row.ratio
         table.add_row(
-            display_name(row.bar.name),
+            display_name(row.target.name),
             "–" if ratio is None else f"{ratio.median:.2f}",
             "–" if ratio is None else f"{ratio.least:.2f}–{ratio.greatest:.2f}",
-            f"{row.bar.floor:g}",
-            f"{row.bar.goal:g}",
+            f"{row.target.floor:g}",
+            f"{row.target.goal:g}",
             f"[{_STYLES[row.verdict]}]{row.verdict}[/]",
         )
     console.print(table)

@@ -1,4 +1,4 @@
-"""A closed-loop load generator for a CP keyspace with hash tags: ``python -m benchmarks.tags_load ADDRESS,…``.
+"""A closed-loop load generator for a CP keyspace with hash tags: ``python -m benchmarks.loads.tags ADDRESS,…``.
 
 A transaction checks the revisions of the two keys of a tag and overwrites both. No two workers use the same tag, so
 transactions never conflict. A scan returns the last ten keys of one large tag with their values, and a get reads a
@@ -13,9 +13,9 @@ from random import randrange
 from time import perf_counter
 from typing import cast
 
-from benchmarks.event_loop import run
-from benchmarks.load_lines import Request, number, serve_requests
-from benchmarks.measurement import KEYS, VALUE_BYTES, WARMUP_SECONDS, BenchmarkError, Sample
+from benchmarks.harness.event_loop import run
+from benchmarks.harness.measurement import KEYS, VALUE_BYTES, WARMUP_SECONDS, BenchmarkError, Sample
+from benchmarks.loads.command_loop import Request, number, serve_requests
 from kvbus import AsyncClient
 from kvbus.client.replies import PutReply
 from kvbus.errors import ClientError
@@ -56,14 +56,14 @@ class TagsLoad:
         end = start + seconds
 
         async def work(worker: int) -> None:
-            while (begun := perf_counter()) < end:
+            while (started_at := perf_counter()) < end:
                 try:
                     await operation(worker, outstanding)
                 except (ClientError, BenchmarkError) as error:
                     errors.append(str(error))
                 else:
                     if start <= (now := perf_counter()) < end:
-                        latencies_us.append((now - begun) * 1e6)
+                        latencies_us.append((now - started_at) * 1e6)
 
         await asyncio.gather(*map(work, range(outstanding)))
         return Sample.of(latencies_us, seconds, len(errors), errors[-1] if errors else "")

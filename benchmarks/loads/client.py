@@ -1,4 +1,4 @@
-"""A closed-loop load generator that uses the Python client: ``python -m benchmarks.kvbus_load ADDRESS,…``.
+"""A closed-loop load generator that uses the Python client: ``python -m benchmarks.loads.client ADDRESS,…``.
 
 Each worker has one operation in flight. A put overwrites its key, with or without the context of this client's last put
 to that key. No two workers write the same key, so puts to a key are never concurrent.
@@ -14,9 +14,9 @@ import sys
 from random import Random
 from time import perf_counter
 
-from benchmarks.event_loop import run
-from benchmarks.load_lines import Request, number, serve_requests
-from benchmarks.measurement import KEYS, VALUE_BYTES, WARMUP_SECONDS, Sample
+from benchmarks.harness.event_loop import run
+from benchmarks.harness.measurement import KEYS, VALUE_BYTES, WARMUP_SECONDS, Sample
+from benchmarks.loads.command_loop import Request, number, serve_requests
 from kvbus import AsyncClient
 from kvbus.errors import ClientError
 
@@ -71,7 +71,7 @@ class KvbusLoad:
     async def _put(self, worker: int, workers: int) -> None:
         client, keys, contexts = self._client, self._keys, self._contexts
         random, share, with_ctx = self._random, len(keys) // workers, self._with_ctx
-        while (begun := perf_counter()) < self._until:
+        while (started_at := perf_counter()) < self._until:
             index = worker + workers * int(random() * share)
             try:
                 ctx = contexts[index] if with_ctx else None
@@ -79,18 +79,18 @@ class KvbusLoad:
             except ClientError as error:
                 self._failed(error)
             else:
-                self._answered(begun)
+                self._answered(started_at)
 
     async def _get(self, worker: int, workers: int) -> None:
         client, keys = self._client, self._keys
         random, count = self._random, len(keys)
-        while (begun := perf_counter()) < self._until:
+        while (started_at := perf_counter()) < self._until:
             try:
                 values = (await client.get(keys[int(random() * count)])).values
             except ClientError as error:
                 self._failed(error)
             else:
-                self._answered(begun)
+                self._answered(started_at)
                 if len(values) != 1:
                     self._errors += 1
                     self._last_error = f"a key has {len(values)} values instead of one"
@@ -104,14 +104,14 @@ class KvbusLoad:
         self._increments = 0
 
     async def _increment(self, worker: int, workers: int) -> None:
-        while (begun := perf_counter()) < self._until:
+        while (started_at := perf_counter()) < self._until:
             try:
                 await self._client.incr(_COUNTER_KEY, keyspace=_COUNTERS)
             except ClientError as error:
                 self._failed(error)
             else:
                 self._increments += 1
-                self._answered(begun)
+                self._answered(started_at)
 
     async def _check_counter(self) -> None:
         number = int((await self._client.get(_COUNTER_KEY, keyspace=_COUNTERS)).value or 0)
@@ -119,10 +119,10 @@ class KvbusLoad:
             self._errors += 1
             self._last_error = f"the counter is {number} after {self._increments} increments"
 
-    def _answered(self, begun: float) -> None:
+    def _answered(self, started_at: float) -> None:
         now = perf_counter()
         if self._from <= now < self._until:
-            self._latencies_us.append((now - begun) * 1e6)
+            self._latencies_us.append((now - started_at) * 1e6)
 
     def _failed(self, error: ClientError) -> None:
         self._errors += 1

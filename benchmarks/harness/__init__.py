@@ -1,0 +1,1 @@
+"""The parts that all benchmarks share: child processes, measurements, performance targets and reports."""

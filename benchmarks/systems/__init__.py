@@ -1,0 +1,1 @@
+"""The systems that the main benchmark starts and compares."""
