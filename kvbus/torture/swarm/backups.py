@@ -29,6 +29,7 @@ from kvbus.torture.swarm.session import Session
 
 CHECKER = "backups"
 _PREFIX = b"chain/"
+_DAY_MS = 86_400_000
 _POLL_SECONDS, _SLOW_SECONDS = 0.01, 0.2
 _BURST_SECONDS = 0.12
 """How long the chain is written at full speed after a backup has asked a node to pause its writes."""
@@ -107,7 +108,9 @@ class Backups:
                 self.chain[position] = self.chain[position]._replace(acknowledged_at=timeline.now)
             timeline.at(timeline.now + (0.0 if is_acknowledged else _POLL_SECONDS), partial(self.write_chain, end))
 
-        put = {"op": "put", "key": _PREFIX + b"%d" % position, "value": b"x"}
+        # A node whose clock is ahead sees these TTLs as expired, and must export the records all the same.
+        ttl = {"ttl_ms": _DAY_MS} if position % 2 else {}
+        put = {"op": "put", "key": _PREFIX + b"%d" % position, "value": b"x", **ttl}
         session.ask(session.choose_member(), put if session.mode == "cp" else {**put, "cl": "quorum"}, answered)
 
     def take(self) -> None:

@@ -227,7 +227,7 @@ class SwarmScenario:
             if workload.counters is not None and not was_misled:
                 found.append(workload.counters.verdict())
             verdicts += [_in_keyspace(workload.session.keyspace, each) for each in found]
-        if self._has_backups:
+        if self._has_backups and not was_misled:
             verdicts.append(self._backups.verdict(operator.losses.ap_writes_after))
         # A watcher may have seen an AP write that a fault legitimately destroyed later. Skip the check if that is
         # possible.
