@@ -166,7 +166,8 @@ class TwoRounds(ABC):
             self._agreed, self._second_round_at = _Agreed(), inf
             self._begin(partial(self._first_round, proposal, self._agreed, self._replica.rollbacks), out)
         elif self._second_round_at == inf:
-            self._second_round_at = tick.now + self._pause_seconds
+            # The pause ends at a run of the periodic job. The tolerance keeps timer jitter from adding another run.
+            self._second_round_at = tick.now + 0.99 * self._pause_seconds
             self._asked_at[self._context.me] = tick.now
         elif tick.now >= self._second_round_at and self._has_delivered(self._context.me):
             agreed, self._agreed = self._agreed, _Agreed()
