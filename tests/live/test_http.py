@@ -37,6 +37,8 @@ FAMILIES = {
     "kvbus_hint_replays": "counter",
     "kvbus_merkle_exchanges": "counter",
     "kvbus_merkle_keys_repaired": "counter",
+    "kvbus_clock_confirmed": "gauge",
+    "kvbus_clock_offset_seconds": "gauge",
     "kvbus_collected_keys": "counter",
     "kvbus_collection_lag_seconds": "gauge",
     "kvbus_pruned_actors": "counter",
