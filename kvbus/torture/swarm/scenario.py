@@ -229,7 +229,7 @@ class SwarmScenario:
             if workload.counters is not None and not has_served_wrong_time:
                 results.append(workload.counters.verdict())
             verdicts += [_in_keyspace(workload.session.keyspace, each) for each in results]
-        if self._has_backups:
+        if self._has_backups and not has_served_wrong_time:
             verdicts.append(self._backups.verdict(operator.losses.ap_writes_after))
         # A watcher may have seen an AP write that a fault legitimately destroyed later. Skip the check if that is
         # possible.
