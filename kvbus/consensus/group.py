@@ -33,13 +33,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
+from enum import Enum
 from random import Random
 
 from kvbus.consensus.catch_up import CatchUp
-from kvbus.consensus.leader import Leader, Timing
+from kvbus.consensus.leader import LeaderState, Timing
 from kvbus.consensus.log import GroupLog
 from kvbus.consensus.messages import (
-    AT_ONCE,
+    IMMEDIATELY,
     AppendEntries,
     AppendResponse,
     Heartbeat,
@@ -52,26 +53,43 @@ from kvbus.consensus.messages import (
     VoteResponse,
 )
 from kvbus.consensus.quorum import VoteTally
-from kvbus.core.types import Lsn, NodeIndex
+from kvbus.core.types import Lsn, NodeIndex, NodeMask
 from kvbus.errors import ReadOnly
 from kvbus.ports.raft_log import RaftLog
 
 _LEADER_MESSAGES = (AppendEntries, Heartbeat)
 
 
+class Role(Enum):
+    """The role of a replica in its group. The module's docstring describes each role."""
+
+    FOLLOWER = "follower"
+    PRE_CANDIDATE = "pre-candidate"
+    CANDIDATE = "candidate"
+    LEADER = "leader"
+
+
 class Group:
     """One replica of a Raft group.
 
+    Invariants:
+
+    - ``role`` is ``LEADER`` exactly if ``leader_state`` is set, and exactly if ``leader`` is this replica.
+    - A leader stays in the term in which it was elected, and only appends to its log.
+    - While the log is complete, ``log.applied_index <= commit_index``. A leader also has ``commit_index <=
+      log.last_index``. A follower may not, because a snapshot can restart its log below its commit index.
+    - ``commit_index`` decreases only if an append is rolled back or the replica discards its data.
+
     Args:
         members: All replicas, including this one. Members that come earlier in the list have shorter election timeouts.
-        start: A number that increases with each restart of the node, even if the disk was replaced.
-        place: Identifies the rebalancing move that brought the replica to this node, or is 0 if there was no move. See
-            :class:`.GroupLog`.
+        incarnation: A number that increases with each restart of the node, even if the disk was replaced.
+        move_epoch: Identifies the rebalancing move that brought the replica to this node, or is 0 if there was no move.
+            See :class:`.GroupLog`.
     """
 
     def __init__(
         self,
-        number: int,
+        group_id: int,
         me: NodeIndex,
         members: Sequence[NodeIndex],
         log: RaftLog,
@@ -79,163 +97,190 @@ class Group:
         *,
         random: Random,
         timing: Timing,
-        start: int = 1,
-        place: int = 0,
+        incarnation: int = 1,
+        move_epoch: int = 0,
     ) -> None:
-        self.number = number
-        self.log = GroupLog(log, number, start, place)
+        self.group_id = group_id
+        self.log = GroupLog(log, group_id, incarnation, move_epoch)
+        self.role = Role.FOLLOWER
         self.leader: NodeIndex | None = None
         self.leader_changes = 0
-        self.commit = self.log.applied
-        self.lead: Leader | None = None
+        self.commit_index = self.log.applied_index
+        self.leader_state: LeaderState | None = None
         self.me, self._peers = me, tuple(member for member in members if member != me)
         self._rank, self._size = list(members).index(me), len(members)
         self._random, self._timing = random, timing
         # The time of the last contact with a leader, and the last time at which a leader was known to have a majority.
-        self._heard_at, self._led_at = now - timing.election, now
-        # The votes received so far. It is None unless a pre-vote or an election is in progress.
-        self._ballot: VoteTally | None = None
-        self.confirmed: deque[tuple[int, list[object]]] = deque()
+        self._leader_contact_at, self._leader_active_at = now - timing.election_seconds, now
+        # The votes received as a pre-candidate or a candidate.
+        self._votes = VoteTally(self._size)
+        # The read index and the tokens of the reads that a quorum has confirmed and that wait for entries to apply.
+        self.confirmed_reads: deque[tuple[int, list[object]]] = deque()
         # None once this replica has had every committed entry. The only replica of a group always has them.
-        self._catch_up = CatchUp(self.log, timing.election) if self._peers else None
+        self._catch_up = CatchUp(self.log, timing.election_seconds) if self._peers else None
         self._election_at = self._election_timeout = 0.0
         self._reset_election_timer(now)
 
-    def set_members(self, members: Sequence[NodeIndex], now: float, out: Output) -> None:
+    def set_members(self, members: Sequence[NodeIndex], now: float, output: Output) -> None:
         """Change the group's members.
 
         A new member must either have the state of the replica that it replaces, or be a learner.
         """
         peers = tuple(member for member in members if member != self.me)
         if set(peers) != set(self._peers):
-            self._peers, self._size, self._ballot = peers, len(members), None
-            if self.lead is not None:
-                self.lead.set_followers(peers, now)
+            self._peers, self._size = peers, len(members)
+            self._abandon_election()
+            if self.leader_state is not None:
+                self.leader_state.set_followers(peers, now)
                 for peer in peers:
-                    self._append_to(peer, out, even_empty=True)
+                    self._send_append(peer, output, send_if_empty=True)
         self._rank = list(members).index(self.me)
 
-    def stop(self, now: float, out: Output) -> None:
+    def stop(self, now: float, output: Output) -> None:
         """Stop participating in the group, because another node has replaced this replica."""
-        self._become_follower(now, None, out)
+        self._become_follower(now, None, output)
+
+    def check_invariants(self) -> None:
+        """Assert the invariants of this class. Only the simulator calls this, because a faulty peer can break some."""
+        log, leader_state = self.log, self.leader_state
+        log.check_invariants()
+        assert (self.role is Role.LEADER) == (leader_state is not None) == (self.leader == self.me), "roles disagree"
+        assert not log.is_complete or log.applied_index <= self.commit_index, "only committed entries are applied"
+        if self.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
+            assert self.leader is None, "a replica that campaigns follows no leader"
+        if self.role in (Role.CANDIDATE, Role.LEADER):
+            assert log.vote == self.me + 1, "a candidate has voted for itself"
+        if leader_state is not None:
+            assert leader_state.term == log.term == log.term_at(log.last_index), "a leader's log ends in its term"
+            assert leader_state.noop_index <= log.last_index, "a leader never truncates its log"
+            assert self.commit_index <= log.last_index, "a leader has every committed entry"
+            assert set(leader_state.progress) == set(self._peers), "a leader tracks every peer"
+            for follower in leader_state.progress.values():
+                assert follower.match_index <= log.last_index, "a follower matches only entries that the leader has"
 
     # ── timers and persistence ──
 
-    def tick(self, now: float, out: Output) -> float:
+    def tick(self, now: float, output: Output) -> float:
         """Send heartbeats, start a pre-vote or step down if that is due, and return when to call again.
 
         The caller must also call this method after it has submitted new reads.
         """
-        self._report_applicable(out)
+        self._report_applicable(output)
         if self.log.pins:
             self._advance_pins(now)
-        lead = self.lead
-        if lead is None:
+        leader_state = self.leader_state
+        if leader_state is None:
             if now >= self._election_at:
-                self._start_pre_vote(now, out)
-        elif self.log.learner > lead.learner or lead.heard_at(now) < now - self._timing.election:
-            self._become_follower(now, None, out)
-        elif now >= lead.beat_at or lead.has_new_reads:
-            for peer, beat in lead.start_heartbeat_round(now, self._timing, self.commit):
-                self._send(out, peer, beat)
-            self._promote_learners(lead, now, out)
-            self._advance_commit_and_reads(out)
-        return self._election_at if self.lead is None else self.lead.beat_at
+                self._start_pre_vote(now, output)
+        elif (
+            self.log.learner_id > leader_state.learner_id
+            or leader_state.quorum_contact_at(now) < now - self._timing.election_seconds
+        ):
+            self._become_follower(now, None, output)
+        elif now >= leader_state.heartbeat_at or leader_state.has_new_reads:
+            for peer, heartbeat in leader_state.start_heartbeat_round(now, self._timing, self.commit_index):
+                self._send(output, peer, heartbeat)
+            self._promote_learners(leader_state, now, output)
+            self._advance_commit_and_reads(output)
+        return self._election_at if self.leader_state is None else self.leader_state.heartbeat_at
 
     def _advance_pins(self, now: float) -> None:
         """Advance each follower's pin as the follower catches up from the log, and release stalled pins.
 
         A pin prevents trimming of the log entries that a follower will need after it has installed a snapshot.
         """
-        followers = {} if self.lead is None else self.lead.followers
+        progress = {} if self.leader_state is None else self.leader_state.progress
         for peer, (index, _) in list(self.log.pins.items()):
-            if peer in followers and followers[peer].match > index:
-                self.log.pin(peer, followers[peer].match, now)
+            if peer in progress and progress[peer].match_index > index:
+                self.log.pin(peer, progress[peer].match_index, now)
         self.log.expire_pins(now)
 
-    def persisted(self, lsn: Lsn, now: float, out: Output) -> None:
+    def persisted(self, lsn: Lsn, now: float, output: Output) -> None:
         """Record that the node's commit log is durable up to ``lsn``."""
         self.log.persisted(lsn)
-        if self._ballot is not None and not self._ballot.is_trial and self.log.state_lsn <= lsn:
-            self._count_vote(self.me, self.log.learner > 0, now, out)
-        self._advance_commit_and_reads(out)
-        self._report_applicable(out)
+        if self.role is Role.CANDIDATE and self.log.state_lsn <= lsn:
+            self._count_vote(self.me, self.log.learner_id > 0, now, output)
+        self._advance_commit_and_reads(output)
+        self._report_applicable(output)
 
-    def append_failed(self, now: float, out: Output) -> None:
+    def append_failed(self, now: float, output: Output) -> None:
         """Reload the log after an append failed because the disk was full."""
         # The reload restores entries that the failed append had overwritten. Those entries were never committed, so the
         # commit index must not stay above the durable index.
-        self.commit = min(self.commit, self.log.durable)
+        self.commit_index = min(self.commit_index, self.log.durable_index)
         self.log.reload()
-        self.commit = max(self.commit, self.log.applied)
+        self.commit_index = max(self.commit_index, self.log.applied_index)
         # Followers may have an entry that the leader has lost. The leader steps down, because it could otherwise append
         # a different entry with the same index and term.
-        if self._peers or self.lead is None or self.log.last < self.lead.start:
-            self._become_follower(now, None, out)
+        if self._peers or self.leader_state is None or self.log.last_index < self.leader_state.noop_index:
+            self._become_follower(now, None, output)
 
-    def reconnected(self, peer: NodeIndex, out: Output) -> None:
+    def reconnected(self, peer: NodeIndex, output: Output) -> None:
         """Probe ``peer`` again after a reconnect, because messages in flight on the old link may be lost."""
-        if self.lead is not None and peer in self.lead.followers:
-            self.lead.restart_probing(peer)
-            self._append_to(peer, out, even_empty=True)
+        if self.leader_state is not None and peer in self.leader_state.progress:
+            self.leader_state.restart_probing(peer)
+            self._send_append(peer, output, send_if_empty=True)
 
     # ── requests from the node ──
 
-    def propose(self, entries: Sequence[bytes], out: Output) -> int:
+    def propose(self, entries: Sequence[bytes], output: Output) -> int:
         """Append and replicate ``entries``, and return the index of the first one. The replica must be the leader.
 
         Raises:
             ReadOnly: The disk is full. Nothing was appended.
         """
-        lead = self.lead
-        assert lead is not None, "only a leader proposes"
-        first = self.log.last + 1
-        self.log.append(first, [lead.term] * len(entries), entries)
-        lead.replicate(self.number, first, entries[0], self.commit, out)
+        leader_state = self.leader_state
+        assert leader_state is not None, "only a leader proposes"
+        assert leader_state.term == self.log.term, "a leader steps down when its term ends"
+        first = self.log.last_index + 1
+        self.log.append(first, [leader_state.term] * len(entries), entries)
+        leader_state.replicate(self.group_id, first, entries[0], self.commit_index, output)
         return first
 
-    def read(self, token: object) -> None:
+    def request_read_index(self, token: object) -> None:
         """Start a linearizable read (ReadIndex). The replica must be the leader.
 
-        ``token`` appears in ``Output.reads`` as soon as a local read sees every entry that was committed before this
-        call.
+        ``token`` appears in ``Output.ready_reads`` as soon as a local read sees every entry that was committed before
+        this call.
         """
-        assert self.lead is not None, "only a leader confirms reads"
-        self.lead.read(token)
+        assert self.leader_state is not None, "only a leader confirms reads"
+        self.leader_state.queue_read(token)
 
     @property
-    def applicable(self) -> int:
+    def applicable_index(self) -> int:
         """The highest index that is committed and is in this replica's log, and can therefore be applied."""
         log = self.log
-        return min(self.commit, log.last) if log.is_whole else 0
+        return min(self.commit_index, log.last_index) if log.is_complete else 0
 
     @property
     def has_caught_up(self) -> bool:
         """Whether this replica has had every committed entry at some time since it started."""
         return self._catch_up is None
 
-    def applied(self, out: Output) -> None:
+    def release_reads(self, output: Output) -> None:
         """Release the confirmed reads whose read index has been applied. Call this after applying entries."""
-        while self.confirmed and self.confirmed[0][0] <= self.log.applied:
-            out.reads += self.confirmed.popleft()[1]
+        while self.confirmed_reads and self.confirmed_reads[0][0] <= self.log.applied_index:
+            output.ready_reads += self.confirmed_reads.popleft()[1]
 
     def accepts_proposals(self, now: float) -> bool:
         """Return whether this replica is the leader and no leader transfer is in progress."""
-        return self.lead is not None and now >= self.lead.transfer_deadline
+        return self.leader_state is not None and now >= self.leader_state.transfer_deadline
 
-    def is_rebuilding(self, peers: int) -> bool:
-        """Return whether this replica is the leader and a follower in the bit mask ``peers`` needs a snapshot."""
-        followers = {} if self.lead is None else self.lead.followers
-        return any(peers >> peer & 1 and follower.next < self.log.first for peer, follower in followers.items())
+    def has_follower_needing_snapshot(self, peers: NodeMask) -> bool:
+        """Return whether this replica is the leader and a follower in ``peers`` needs a snapshot."""
+        progress = {} if self.leader_state is None else self.leader_state.progress
+        return any(
+            peers >> peer & 1 and follower.next_index < self.log.first_index for peer, follower in progress.items()
+        )
 
-    def led_at(self, now: float) -> float:
+    def leader_active_at(self, now: float) -> float:
         """Return the last time at which this replica knew of a leader that was in contact with a majority.
 
         If the replica has never known such a leader, return the time at which the replica started.
         """
-        return self._led_at if self.lead is None else self.lead.heard_at(now)
+        return self._leader_active_at if self.leader_state is None else self.leader_state.quorum_contact_at(now)
 
-    def transfer_leadership(self, target: NodeIndex, now: float, out: Output) -> bool:
+    def transfer_leadership(self, target: NodeIndex, now: float, output: Output) -> bool:
         """Start a leader transfer to ``target``, and return whether it was started.
 
         The target must be a voter that is nearly up to date. The leader stops accepting proposals, and sends TimeoutNow
@@ -243,271 +288,279 @@ class Group:
 
         Source: Ongaro's thesis, 3.10.
         """
-        lead = self.lead
-        if lead is None or not self.accepts_proposals(now) or not lead.is_nearly_caught_up(target):
+        leader_state = self.leader_state
+        if leader_state is None or not self.accepts_proposals(now) or not leader_state.is_nearly_caught_up(target):
             return False
-        lead.transfer_deadline, lead.transfer_target = now + self._timing.election, target
-        self._send_timeout_now_message(lead, out)
+        leader_state.transfer_deadline, leader_state.transfer_target = now + self._timing.election_seconds, target
+        self._maybe_send_timeout_now(leader_state, output)
         return True
 
-    def _send_timeout_now_message(self, lead: Leader, out: Output) -> None:
-        if lead.transfer_target is not None and lead.followers[lead.transfer_target].match >= self.log.last:
-            self._send(out, lead.transfer_target, TimeoutNow(lead.term))
-            lead.transfer_target = None
+    def _maybe_send_timeout_now(self, leader_state: LeaderState, output: Output) -> None:
+        target = leader_state.transfer_target
+        if target is not None and leader_state.progress[target].match_index >= self.log.last_index:
+            self._send(output, target, TimeoutNow(leader_state.term))
+            leader_state.transfer_target = None
 
     # ── messages ──
 
-    def step(self, peer: NodeIndex, message: Message, now: float, out: Output) -> None:
+    def step(self, peer: NodeIndex, message: Message, now: float, output: Output) -> None:
         """Handle a message from another replica."""
         try:
-            self._step(peer, message, now, out)
+            self._step(peer, message, now, output)
         except ReadOnly:
             # The disk is full. Treat the message as lost, with no state change and no response. A message from the
             # leader still counts as contact with the leader.
             if isinstance(message, _LEADER_MESSAGES):
-                self._record_leader_contact(peer, now, out)
+                self._record_leader_contact(peer, now, output)
 
-    def _step(self, peer: NodeIndex, message: Message, now: float, out: Output) -> None:
-        if type(message) is AppendResponse and self.lead is not None and message.term == self.log.term:
-            self._handle_response(self.lead, peer, message, now, out)
+    def _step(self, peer: NodeIndex, message: Message, now: float, output: Output) -> None:
+        if type(message) is AppendResponse and self.leader_state is not None and message.term == self.log.term:
+            self._handle_response(self.leader_state, peer, message, now, output)
             return
         if isinstance(message, RequestVote):
-            self._handle_vote_request(peer, message, now, out)
+            self._handle_vote_request(peer, message, now, output)
             return
-        if isinstance(message, VoteResponse) and message.is_trial and message.is_given:
-            if self._ballot is not None and self._ballot.is_trial and message.term == self.log.term + 1:
-                self._count_vote(peer, message.learner > 0, now, out)
+        if isinstance(message, VoteResponse) and message.is_pre_vote and message.is_granted:
+            if self.role is Role.PRE_CANDIDATE and message.term == self.log.term + 1:
+                self._count_vote(peer, message.learner_id > 0, now, output)
             return
         if message.term < self.log.term:
             if isinstance(message, _LEADER_MESSAGES):
                 # The newer term in the response makes the stale leader step down.
-                self._send(
-                    out, peer, AppendResponse(self.log.term, 0, False, learner=self.log.learner), self.log.state_lsn
-                )
+                rejection = AppendResponse(self.log.term, 0, False, learner_id=self.log.learner_id)
+                self._send(output, peer, rejection, self.log.state_lsn)
             return
         if message.term > self.log.term:
-            self.log.save(message.term, 0)
-            self._become_follower(now, None, out)
+            self.log.save_hard_state(message.term, 0)
+            self._become_follower(now, None, output)
         if isinstance(message, _LEADER_MESSAGES):
-            self._follow(peer, message, now, out)
+            self._step_follower(peer, message, now, output)
         elif isinstance(message, VoteResponse):
-            if message.is_given and self._ballot is not None and not self._ballot.is_trial:
-                self._count_vote(peer, message.learner > 0, now, out)
+            if message.is_granted and self.role is Role.CANDIDATE:
+                self._count_vote(peer, message.learner_id > 0, now, output)
         elif isinstance(message, TimeoutNow):
-            if self.log.is_whole:
-                self._campaign(now, out, is_handover=True)
-        elif self.lead is not None:
-            self._handle_response(self.lead, peer, message, now, out)
+            if self.log.is_complete:
+                self._campaign(now, output, is_leader_transfer=True)
+        elif self.leader_state is not None:
+            self._handle_response(self.leader_state, peer, message, now, output)
 
-    def _follow(self, leader: NodeIndex, message: AppendEntries | Heartbeat, now: float, out: Output) -> None:
-        self._record_leader_contact(leader, now, out)
+    def _step_follower(self, leader: NodeIndex, message: AppendEntries | Heartbeat, now: float, output: Output) -> None:
+        self._record_leader_contact(leader, now, output)
+        assert self.role is Role.FOLLOWER, "only a follower lets another replica change its log"
         if self._catch_up is not None:
-            self._catch_up.expect(message)
-        answer, known, after = _handle_leader_message(self.log, leader, message, self.commit)
-        self._send(out, leader, answer, after)
-        self._commit_to(known, out)
-        if isinstance(message, Heartbeat):
-            self.log.trim_if_worthwhile(message.dispensable)
-        if self._catch_up is not None and self._catch_up.is_complete(message, now):
+            self._catch_up.observe(message)
+        if isinstance(message, AppendEntries):
+            self._handle_append_entries(leader, message, output)
+        else:
+            self._handle_heartbeat(leader, message, output)
+        if self._catch_up is not None and self._catch_up.has_caught_up(message, now):
             self._catch_up = None
 
-    def _record_leader_contact(self, leader: NodeIndex, now: float, out: Output) -> None:
+    def _handle_append_entries(self, leader: NodeIndex, message: AppendEntries, output: Output) -> None:
+        """Append the leader's entries if the log matches at ``previous_index``, and reject them otherwise."""
+        log, previous_index = self.log, message.previous_index
+        if not log.match_term(previous_index, message.previous_term):
+            hint = log.find_conflict_by_term(previous_index, message.previous_term, self.commit_index)
+            rejection = AppendResponse(log.term, previous_index, False, hint, log.term_at(hint), log.learner_id)
+            self._send(output, leader, rejection, log.state_lsn)
+            return
+        log.append_from_leader(previous_index, message.terms, message.entries, self.commit_index)
+        match_index = previous_index + len(message.terms)
+        response = AppendResponse(log.term, match_index, True, 0, 0, log.learner_id)
+        self._send(output, leader, response, max(log.state_lsn, log.append_lsn))
+        self._commit_to(min(message.commit, match_index), output)
+
+    def _handle_heartbeat(self, leader: NodeIndex, message: Heartbeat, output: Output) -> None:
+        log = self.log
+        if log.learner_id and log.learner_id == message.promoted_learner_id:
+            if not log.vote:
+                # This replica may have voted for another candidate in this term and lost the record of that vote.
+                log.save_hard_state(message.term, leader + 1)
+            log.promote()
+        self._send(output, leader, HeartbeatResponse(message.term, message.round, log.learner_id), log.state_lsn)
+        # A learner ignores the heartbeat's commit index. The leader derives that index from what the replica once
+        # acknowledged, but the learner may have lost those entries or been restored with different ones.
+        if not log.learner_id:
+            self._commit_to(message.commit, output)
+        log.maybe_trim(message.trim_index)
+
+    def _record_leader_contact(self, leader: NodeIndex, now: float, output: Output) -> None:
         if self.leader != leader:
-            self._become_follower(now, leader, out)
+            self._become_follower(now, leader, output)
             self.leader_changes += 1
-        self._heard_at = self._led_at = now
+        self._leader_contact_at = self._leader_active_at = now
         self._election_at = now + self._election_timeout
 
     def _handle_response(
-        self, lead: Leader, peer: NodeIndex, message: AppendResponse | HeartbeatResponse, now: float, out: Output
+        self,
+        leader_state: LeaderState,
+        peer: NodeIndex,
+        message: AppendResponse | HeartbeatResponse,
+        now: float,
+        output: Output,
     ) -> None:
-        if not lead.record_response(peer, message.learner, now):
+        if not leader_state.record_response(peer, message.learner_id, now):
             return
-        follower = lead.followers[peer]
+        follower = leader_state.progress[peer]
         if isinstance(message, AppendResponse):
-            lead.handle_append_response(peer, message)
-            if follower.next <= self.log.last:
-                self._append_to(peer, out)
-            if now < lead.transfer_deadline:
-                self._send_timeout_now_message(lead, out)
+            leader_state.handle_append_response(peer, message)
+            if follower.next_index <= self.log.last_index:
+                self._send_append(peer, output)
+            if now < leader_state.transfer_deadline:
+                self._maybe_send_timeout_now(leader_state, output)
         else:
             follower.round = max(follower.round, message.round)
-            if follower.match < self.log.last:
+            if follower.match_index < self.log.last_index:
                 # The entries that the follower lacks are either in flight or lost. Send an append to find out which,
                 # even if the append is empty. The follower rejects the append if the entries were lost.
-                self._append_to(peer, out, even_empty=True)
-            if not lead.has_reads:
+                self._send_append(peer, output, send_if_empty=True)
+            if not leader_state.has_pending_reads:
                 return
-        self._advance_commit_and_reads(out)
+        self._advance_commit_and_reads(output)
 
-    def _handle_vote_request(self, peer: NodeIndex, message: RequestVote, now: float, out: Output) -> None:
-        log, is_newer = self.log, message.term > self.log.term
-        is_led = self.lead is not None or now < self._heard_at + self._timing.election
-        is_heard = message.is_handover or not is_led
-        is_granted = is_heard and log.grant_vote(peer, message)
-        if is_heard and not message.is_trial:
-            if is_newer:
-                self._become_follower(now, None, out, keeps_waiting=True)
+    def _handle_vote_request(self, peer: NodeIndex, message: RequestVote, now: float, output: Output) -> None:
+        log, has_newer_term = self.log, message.term > self.log.term
+        is_in_lease = self.leader_state is not None or now < self._leader_contact_at + self._timing.election_seconds
+        is_considered = message.is_leader_transfer or not is_in_lease
+        is_granted = is_considered and log.grant_vote(peer, message)
+        if is_considered and not message.is_pre_vote:
+            if has_newer_term:
+                self._become_follower(now, None, output, keep_timer=True)
             if is_granted:
                 self._reset_election_timer(now)
         term = message.term if is_granted else log.term
-        self._send(out, peer, VoteResponse(term, is_granted, message.is_trial, log.learner), log.state_lsn)
+        self._send(output, peer, VoteResponse(term, is_granted, message.is_pre_vote, log.learner_id), log.state_lsn)
 
     # ── elections ──
 
-    def _start_pre_vote(self, now: float, out: Output) -> None:
+    def _start_pre_vote(self, now: float, output: Output) -> None:
         """Start a pre-vote, which keeps a replica that rejoins the group from disrupting a working leader."""
-        self._become_follower(now, None, out)
+        self._become_follower(now, None, output)
         if not self._peers:
             with suppress(ReadOnly):
                 self.log.resume_after_applied()
-        if not self.log.is_whole:
+        if not self.log.is_complete:
             return
-        self._ballot = VoteTally(self._size, is_trial=True)
+        self.role, self._votes = Role.PRE_CANDIDATE, VoteTally(self._size)
         log = self.log
-        request = RequestVote(log.term + 1, log.last, log.term_at(log.last), is_trial=True)
+        request = RequestVote(log.term + 1, log.last_index, log.term_at(log.last_index), is_pre_vote=True)
         for peer in self._peers:
-            self._send(out, peer, request, log.state_lsn)
-        self._count_vote(self.me, log.learner > 0, now, out)
+            self._send(output, peer, request, log.state_lsn)
+        self._count_vote(self.me, log.learner_id > 0, now, output)
 
-    def _campaign(self, now: float, out: Output, *, is_handover: bool = False) -> None:
+    def _campaign(self, now: float, output: Output, *, is_leader_transfer: bool = False) -> None:
         log = self.log
         try:
-            log.save(log.term + 1, self.me + 1)
+            log.save_hard_state(log.term + 1, self.me + 1)
         except ReadOnly:
-            self._ballot = None
+            self._abandon_election()
             return
-        self._become_follower(now, None, out)
-        self._ballot = VoteTally(self._size, is_trial=False)
-        request = RequestVote(log.term, log.last, log.term_at(log.last), is_handover=is_handover)
+        self._become_follower(now, None, output)
+        self.role, self._votes = Role.CANDIDATE, VoteTally(self._size)
+        request = RequestVote(
+            log.term, log.last_index, log.term_at(log.last_index), is_leader_transfer=is_leader_transfer
+        )
         for peer in self._peers:
-            self._send(out, peer, request, log.state_lsn)
+            self._send(output, peer, request, log.state_lsn)
 
-    def _count_vote(self, voter: NodeIndex, is_learner: bool, now: float, out: Output) -> None:
+    def _count_vote(self, voter: NodeIndex, is_learner: bool, now: float, output: Output) -> None:
         """Count a vote. In an election, this replica's own vote is counted only after it is durable."""
-        if not self.log.is_whole:
+        if not self.log.is_complete:
             # The replica has discarded its data since it requested the votes, so it cannot serve as the leader.
-            self._ballot = None
-        if self._ballot is not None and self._ballot.add_vote(voter, is_learner):
-            if self._ballot.is_trial:
-                self._campaign(now, out)
+            self._abandon_election()
+        elif self._votes.add_vote(voter, is_learner):
+            if self.role is Role.PRE_CANDIDATE:
+                self._campaign(now, output)
             else:
-                self._become_leader(now, out)
+                self._become_leader(now, output)
 
-    def _become_leader(self, now: float, out: Output) -> None:
-        assert self.log.is_whole, "a leader has all its data"
-        self._ballot = None
-        lead = Leader(self.log, self._peers, now)
+    def _abandon_election(self) -> None:
+        """Return a pre-candidate or a candidate to the follower role. Its election timer keeps running."""
+        if self.role is not Role.LEADER:
+            self.role = Role.FOLLOWER
+
+    def _become_leader(self, now: float, output: Output) -> None:
+        assert self.log.is_complete, "a leader has all its data"
+        assert self.role is Role.CANDIDATE, "only a candidate becomes the leader"
+        assert self.log.vote == self.me + 1, "a leader has voted for itself"
+        leader_state = LeaderState(self.log, self._peers, now)
         try:
-            self.log.append(lead.start, [lead.term], [b""])
+            self.log.append(leader_state.noop_index, [leader_state.term], [b""])
         except ReadOnly:
-            self._reset_election_timer(now)
+            self._become_follower(now, None, output)
             return
-        self.lead, self.leader = lead, self.me
+        self.role, self.leader_state, self.leader = Role.LEADER, leader_state, self.me
         self.leader_changes += 1
         for peer in self._peers:
-            self._append_to(peer, out)
+            self._send_append(peer, output)
 
     def _become_follower(
-        self, now: float, leader: NodeIndex | None, out: Output, *, keeps_waiting: bool = False
+        self, now: float, leader: NodeIndex | None, output: Output, *, keep_timer: bool = False
     ) -> None:
-        if self.lead is not None:
-            self._led_at = self.lead.heard_at(now)
-            out.lost_reads += self.lead.drain_reads()
-            self.lead = None
-        self.leader, self._ballot = leader, None
-        if not keeps_waiting:
+        if self.leader_state is not None:
+            self._leader_active_at = self.leader_state.quorum_contact_at(now)
+            output.dropped_reads += self.leader_state.drain_reads()
+            self.leader_state = None
+        self.role, self.leader = Role.FOLLOWER, leader
+        if not keep_timer:
             self._reset_election_timer(now)
 
     def _reset_election_timer(self, now: float) -> None:
         """Choose a randomized election timeout and restart the timer. The first member's timeout is the shortest."""
-        self._election_timeout = self._timing.election * (1 + (self._rank + self._random.random()) / self._size)
+        self._election_timeout = self._timing.election_seconds * (1 + (self._rank + self._random.random()) / self._size)
         self._election_at = now + self._election_timeout
 
     # ── leader ──
 
-    def _promote_learners(self, lead: Leader, now: float, out: Output) -> None:
+    def _promote_learners(self, leader_state: LeaderState, now: float, output: Output) -> None:
         """If there are new learners, append an empty entry. The learners become voters when that entry is committed.
 
-        See :meth:`.Follower.is_promoted`.
+        See :meth:`.Progress.is_promoted`.
         """
-        if self.accepts_proposals(now) and (newcomers := lead.new_learners()):
+        if self.accepts_proposals(now) and (learners := leader_state.new_learners()):
             with suppress(ReadOnly):
-                index = self.propose([b""], out)
-                for follower in newcomers:
-                    follower.admitted_by = index
+                index = self.propose([b""], output)
+                for follower in learners:
+                    follower.promotion_index = index
 
-    def _advance_commit_and_reads(self, out: Output) -> None:
+    def _advance_commit_and_reads(self, output: Output) -> None:
         """Advance the commit index and confirm reads according to the responses of a quorum."""
-        lead = self.lead
-        if lead is None:
+        leader_state = self.leader_state
+        if leader_state is None:
             return
-        if self.commit < self.log.last:
-            self._commit_to(lead.quorum_commit_index(), out)
-        if self._catch_up is not None and self.commit >= lead.start:
+        if self.commit_index < self.log.last_index:
+            self._commit_to(leader_state.quorum_commit_index(), output)
+        if self._catch_up is not None and self.commit_index >= leader_state.noop_index:
             self._catch_up = None
-        if 0 < self.log.learner == lead.learner and self.commit >= lead.start:
+        if 0 < self.log.learner_id == leader_state.learner_id and self.commit_index >= leader_state.noop_index:
             with suppress(ReadOnly):
                 self.log.promote()
-        if lead.has_reads and self.commit >= lead.start and (tokens := lead.confirmed_reads()):
-            self.confirmed.append((self.commit, tokens))
-            self.applied(out)
-            self._report_applicable(out)
+        if (
+            leader_state.has_pending_reads
+            and self.commit_index >= leader_state.noop_index
+            and (tokens := leader_state.pop_confirmed_reads())
+        ):
+            self.confirmed_reads.append((self.commit_index, tokens))
+            self.release_reads(output)
+            self._report_applicable(output)
 
-    def _commit_to(self, index: int, out: Output) -> None:
-        if index > self.commit:
-            self.commit = index
-            self._report_applicable(out)
+    def _commit_to(self, index: int, output: Output) -> None:
+        if index > self.commit_index:
+            self.commit_index = index
+            self._report_applicable(output)
 
-    def _report_applicable(self, out: Output) -> None:
-        """Report in ``out`` that this group has entries to apply.
+    def _report_applicable(self, output: Output) -> None:
+        """Report in ``output`` that this group has entries to apply.
 
         The report is repeated until the entries are applied. On a full disk, an attempt to apply them can fail or be
         rolled back.
         """
-        if self.applicable > self.log.applied:
-            out.advanced[self.number] = None
+        if self.applicable_index > self.log.applied_index:
+            output.groups_to_apply[self.group_id] = None
 
-    def _append_to(self, peer: NodeIndex, out: Output, *, even_empty: bool = False) -> None:
-        assert self.lead is not None, "only a leader appends elsewhere"
-        self.lead.append_to(self.number, peer, self.commit, out, even_empty=even_empty)
+    def _send_append(self, peer: NodeIndex, output: Output, *, send_if_empty: bool = False) -> None:
+        assert self.leader_state is not None, "only a leader sends entries"
+        self.leader_state.send_append(self.group_id, peer, self.commit_index, output, send_if_empty=send_if_empty)
 
-    def _send(self, out: Output, peer: NodeIndex, message: Message, after: Lsn = AT_ONCE) -> None:
-        out.messages.append(Outgoing(self.number, peer, message, after))
-
-
-def _handle_leader_message(
-    log: GroupLog, leader: NodeIndex, message: AppendEntries | Heartbeat, commit: int
-) -> tuple[AppendResponse | HeartbeatResponse, int, Lsn]:
-    """Handle a message from the leader, given this replica's commit index ``commit``.
-
-    Returns:
-        The response, the commit index that the message establishes for this replica, and the LSN that must be durable
-            before the response is sent.
-
-    Raises:
-        ReadOnly: The disk is full. Nothing was changed.
-    """
-    if isinstance(message, AppendEntries):
-        return _handle_append(log, message, commit)
-    if message.admitted and message.admitted == log.learner:
-        if not log.vote:
-            # This replica may have voted for another candidate in this term and lost the record of that vote.
-            log.save(message.term, leader + 1)
-        log.promote()
-    # A learner ignores the heartbeat's commit index. The leader derives that index from what the replica once
-    # acknowledged, but the learner may have lost those entries or been restored with different ones.
-    confirmed = 0 if log.learner else message.commit
-    return HeartbeatResponse(message.term, message.round, log.learner), confirmed, log.state_lsn
-
-
-def _handle_append(log: GroupLog, message: AppendEntries, commit: int) -> tuple[AppendResponse, int, Lsn]:
-    """Append the leader's entries if the log matches at ``previous_index``, and reject them otherwise."""
-    previous, terms = message.previous_index, message.terms
-    if not log.has(previous, message.previous_term):
-        hint = log.hint(previous, message.previous_term, commit)
-        return AppendResponse(log.term, previous, False, hint, log.term_at(hint), log.learner), commit, log.state_lsn
-    log.append_from_leader(previous, terms, message.entries, commit)
-    last = previous + len(terms)
-    after = max(log.state_lsn, log.append_lsn)
-    return AppendResponse(log.term, last, True, 0, 0, log.learner), min(message.commit, last), after
+    def _send(self, output: Output, peer: NodeIndex, message: Message, after_lsn: Lsn = IMMEDIATELY) -> None:
+        output.messages.append(Outgoing(self.group_id, peer, message, after_lsn))

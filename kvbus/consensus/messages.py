@@ -1,7 +1,7 @@
 """The messages between the replicas of a Raft group. Every message carries a term.
 
-The ``learner`` field of a response is 0 if the sender is a voter. Otherwise it is a number that increases each time
-that the sender loses its state. See :mod:`.quorum`.
+The ``learner_id`` of a response is 0 if the sender is a voter. Otherwise it is a number that increases each time that
+the sender loses its state. See :mod:`.quorum`.
 """
 
 from __future__ import annotations
@@ -10,31 +10,32 @@ from typing import NamedTuple, TypeAlias
 
 from kvbus.core.types import Lsn, NodeIndex
 
-AT_ONCE = Lsn(0)
+IMMEDIATELY = Lsn(0)
+"""The ``after_lsn`` of a message that need not wait for an fsync."""
 
 
 class RequestVote(NamedTuple):
     """A request for a vote in ``term``.
 
     Attributes:
-        is_trial: This is a pre-vote, which changes no state on the receiver.
-        is_handover: The election is part of a leader transfer, so voters need not wait for an election timeout.
+        is_pre_vote: This is a pre-vote, which changes no state on the receiver.
+        is_leader_transfer: The election is part of a leader transfer, so voters need not wait for an election timeout.
     """
 
     term: int
     last_index: int
     last_term: int
-    is_trial: bool = False
-    is_handover: bool = False
+    is_pre_vote: bool = False
+    is_leader_transfer: bool = False
 
 
 class VoteResponse(NamedTuple):
     """The response to RequestVote. ``term`` is the requested term if the vote is granted, else the sender's term."""
 
     term: int
-    is_given: bool
-    is_trial: bool
-    learner: int = 0
+    is_granted: bool
+    is_pre_vote: bool
+    learner_id: int = 0
 
 
 class AppendEntries(NamedTuple):
@@ -51,17 +52,17 @@ class AppendEntries(NamedTuple):
 class AppendResponse(NamedTuple):
     """The response to AppendEntries.
 
-    If the append was accepted, the follower's log durably matches the leader's up to ``at``. If it was rejected, ``at``
-    is the index at which the consistency check failed. ``hint`` is then the highest index that could match, and
-    ``hint_term`` is the term of the follower's entry at that index.
+    If the append was accepted, the follower's log durably matches the leader's up to ``log_index``. If it was rejected,
+    ``log_index`` is the index at which the consistency check failed. ``hint_index`` is then the highest index that
+    could match, and ``hint_term`` is the term of the follower's entry at that index.
     """
 
     term: int
-    at: int
+    log_index: int
     is_accepted: bool
-    hint: int = 0
+    hint_index: int = 0
     hint_term: int = 0
-    learner: int = 0
+    learner_id: int = 0
 
 
 class Heartbeat(NamedTuple):
@@ -69,16 +70,16 @@ class Heartbeat(NamedTuple):
 
     Attributes:
         round: The number of the heartbeat round within this term.
-        dispensable: The follower may trim its log up to this index, because no replica needs those entries.
-        admitted: If the heartbeat promotes a learner to a voter, the ``learner`` number that the learner reported.
+        trim_index: The follower may trim its log up to this index, because no replica needs those entries.
+        promoted_learner_id: If the heartbeat promotes a learner to a voter, the id that the learner reported.
             Otherwise 0.
     """
 
     term: int
     round: int
     commit: int
-    dispensable: int
-    admitted: int = 0
+    trim_index: int
+    promoted_learner_id: int = 0
 
 
 class HeartbeatResponse(NamedTuple):
@@ -86,7 +87,7 @@ class HeartbeatResponse(NamedTuple):
 
     term: int
     round: int
-    learner: int = 0
+    learner_id: int = 0
 
 
 class TimeoutNow(NamedTuple):
@@ -101,29 +102,29 @@ Message: TypeAlias = (
 
 
 class Outgoing(NamedTuple):
-    """A message that may be sent once the commit log is durable up to ``after``, or immediately if that is 0."""
+    """A message that may be sent once the commit log is durable up to ``after_lsn``, or immediately if that is 0."""
 
     group: int
     peer: NodeIndex
     message: Message
-    after: Lsn
+    after_lsn: Lsn
 
 
 class Output:
-    """The output of all Raft groups of a node during one step.
+    """The output of all Raft groups of a node during one step. It corresponds to ``Ready`` in etcd.
 
     Attributes:
-        advanced: The groups that have more entries to apply.
-        lacking: A (group, follower) pair for each follower that needs a snapshot.
-        reads: The tokens of the reads that can now be served from the applied state.
-        lost_reads: The tokens of the reads that this node can no longer serve.
+        groups_to_apply: The groups that have more entries to apply.
+        needs_snapshot: A (group, follower) pair for each follower that needs a snapshot.
+        ready_reads: The tokens of the reads that can now be served from the applied state.
+        dropped_reads: The tokens of the reads that this node can no longer serve.
     """
 
-    __slots__ = ("advanced", "lacking", "lost_reads", "messages", "reads")
+    __slots__ = ("dropped_reads", "groups_to_apply", "messages", "needs_snapshot", "ready_reads")
 
     def __init__(self) -> None:
         self.messages: list[Outgoing] = []
-        self.advanced: dict[int, None] = {}
-        self.lacking: dict[tuple[int, NodeIndex], None] = {}
-        self.reads: list[object] = []
-        self.lost_reads: list[object] = []
+        self.groups_to_apply: dict[int, None] = {}
+        self.needs_snapshot: dict[tuple[int, NodeIndex], None] = {}
+        self.ready_reads: list[object] = []
+        self.dropped_reads: list[object] = []

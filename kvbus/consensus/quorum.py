@@ -15,25 +15,24 @@ _Number = TypeVar("_Number", int, float)
 
 def quorum_value(values: Sequence[_Number], learners: Sequence[bool]) -> _Number:
     """Return the highest value that a quorum has reached. Both arguments have one item per member."""
-    needed = len(values) // 2
+    majority_offset = len(values) // 2
     if True not in learners:
-        return sorted(values)[~needed]
+        return sorted(values)[~majority_offset]
     voters = sorted((value for value, is_learner in zip(values, learners, strict=True) if not is_learner), reverse=True)
-    everywhere = min(values)
-    return max(everywhere, voters[needed]) if len(voters) > needed else everywhere
+    on_all_members = min(values)
+    return max(on_all_members, voters[majority_offset]) if len(voters) > majority_offset else on_all_members
 
 
 class VoteTally:
     """The votes that a candidate has received in an election, or in a pre-vote, which changes no terms."""
 
-    def __init__(self, members: int, *, is_trial: bool) -> None:
-        self.is_trial = is_trial
-        self._members = members
+    def __init__(self, member_count: int) -> None:
+        self._member_count = member_count
         # Maps each member that granted its vote to whether that member is a learner.
-        self._given: dict[int, bool] = {}
+        self._granted: dict[int, bool] = {}
 
     def add_vote(self, member: int, is_learner: bool) -> bool:
         """Count a member's vote, and return whether the candidate now has a quorum."""
-        self._given[member] = is_learner
-        voters = sum(not each for each in self._given.values())
-        return 2 * voters > self._members or len(self._given) == self._members
+        self._granted[member] = is_learner
+        voters = sum(not each for each in self._granted.values())
+        return 2 * voters > self._member_count or len(self._granted) == self._member_count

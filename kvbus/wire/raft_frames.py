@@ -23,18 +23,18 @@ from kvbus.core.columns import ColumnError, pack_full_column, unpack_full_column
 from kvbus.errors import PeerProtocolError
 
 _APPEND = 1
-_FIXED: Mapping[int, tuple[type[Message], Struct]] = {
+_FIXED_SIZE: Mapping[int, tuple[type[Message], Struct]] = {
     2: (AppendResponse, Struct("<QQ?QQQ")),
     3: (RequestVote, Struct("<QQQ??")),
     4: (VoteResponse, Struct("<Q??Q")),
     5: (TimeoutNow, Struct("<Q")),
 }
-_NUMBERS: Mapping[type, int] = {kind: number for number, (kind, _) in _FIXED.items()}
+_TYPE_CODES: Mapping[type, int] = {kind: type_code for type_code, (kind, _) in _FIXED_SIZE.items()}
 _APPEND_HEAD = Struct("<BQQQQI")
 _APPEND_ONE = Struct("<BQQQQIQII")
 """The header of an append with a single entry, up to the bytes of that entry."""
-_BEAT = Struct("<IQQQQQ")
-_BEAT_ANSWER = Struct("<IQQQ")
+_HEARTBEAT = Struct("<IQQQQQ")
+_HEARTBEAT_RESPONSE = Struct("<IQQQ")
 
 
 def pack_message(message: Message) -> bytes:
@@ -49,8 +49,8 @@ def pack_message(message: Message) -> bytes:
             )
         head = _APPEND_HEAD.pack(_APPEND, term, previous_index, previous_term, commit, count)
         return head + pack(f"<{count}Q", *terms) + pack_full_column(entries)
-    number = _NUMBERS[type(message)]
-    return number.to_bytes() + _FIXED[number][1].pack(*message)
+    type_code = _TYPE_CODES[type(message)]
+    return type_code.to_bytes() + _FIXED_SIZE[type_code][1].pack(*message)
 
 
 def unpack_message(data: bytes) -> Message:
@@ -61,54 +61,56 @@ def unpack_message(data: bytes) -> Message:
     """
     try:
         if data[0] == _APPEND and len(data) >= _APPEND_ONE.size:
-            _, term, previous_index, previous_term, commit, count, its_term, items, size = _APPEND_ONE.unpack_from(data)
+            _, term, previous_index, previous_term, commit, count, entry_term, items, size = _APPEND_ONE.unpack_from(
+                data
+            )
             if count == items == 1 and len(data) == _APPEND_ONE.size + size:
                 return AppendEntries(
-                    term, previous_index, previous_term, (its_term,), (data[_APPEND_ONE.size :],), commit
+                    term, previous_index, previous_term, (entry_term,), (data[_APPEND_ONE.size :],), commit
                 )
         if data[0] == _APPEND:
             _, term, previous_index, previous_term, commit, count = _APPEND_HEAD.unpack_from(data)
-            begin = _APPEND_HEAD.size
-            terms = unpack_from(f"<{count}Q", data, begin)
-            entries, end = unpack_full_column(data, begin + 8 * count)
+            offset = _APPEND_HEAD.size
+            terms = unpack_from(f"<{count}Q", data, offset)
+            entries, end = unpack_full_column(data, offset + 8 * count)
             if len(entries) != count or end != len(data):
                 raise PeerProtocolError("an append must have one term per entry and no trailing bytes")
             return AppendEntries(term, previous_index, previous_term, terms, tuple(entries), commit)
-        kind, form = _FIXED[data[0]]
-        if len(data) != 1 + form.size:
+        kind, layout = _FIXED_SIZE[data[0]]
+        if len(data) != 1 + layout.size:
             raise PeerProtocolError(f"invalid Raft message length: {len(data)} bytes")
-        return kind._make(form.unpack_from(data, 1))
+        return kind._make(layout.unpack_from(data, 1))
     except (struct_error, ColumnError, LookupError) as error:
         raise PeerProtocolError(f"not a Raft message: {error}") from error
 
 
-def pack_beats(beats: Iterable[tuple[int, Heartbeat]]) -> bytes:
+def pack_heartbeats(heartbeats: Iterable[tuple[int, Heartbeat]]) -> bytes:
     """Encode heartbeats, each with its group."""
-    return b"".join([_BEAT.pack(group, *beat) for group, beat in beats])
+    return b"".join([_HEARTBEAT.pack(group_id, *heartbeat) for group_id, heartbeat in heartbeats])
 
 
-def unpack_beats(data: bytes) -> list[tuple[int, Heartbeat]]:
+def unpack_heartbeats(data: bytes) -> list[tuple[int, Heartbeat]]:
     """Decode heartbeats.
 
     Raises:
         PeerProtocolError: The length is not a multiple of the size of a heartbeat.
     """
-    if len(data) % _BEAT.size:
+    if len(data) % _HEARTBEAT.size:
         raise PeerProtocolError(f"invalid length of heartbeats: {len(data)} bytes")
-    return [(group, Heartbeat(*rest)) for group, *rest in _BEAT.iter_unpack(data)]
+    return [(group_id, Heartbeat(*rest)) for group_id, *rest in _HEARTBEAT.iter_unpack(data)]
 
 
-def pack_beat_answers(answers: Iterable[tuple[int, HeartbeatResponse]]) -> bytes:
+def pack_heartbeat_responses(responses: Iterable[tuple[int, HeartbeatResponse]]) -> bytes:
     """Encode heartbeat responses, each with its group."""
-    return b"".join([_BEAT_ANSWER.pack(group, *answer) for group, answer in answers])
+    return b"".join([_HEARTBEAT_RESPONSE.pack(group_id, *response) for group_id, response in responses])
 
 
-def unpack_beat_answers(data: bytes) -> list[tuple[int, HeartbeatResponse]]:
+def unpack_heartbeat_responses(data: bytes) -> list[tuple[int, HeartbeatResponse]]:
     """Decode heartbeat responses.
 
     Raises:
         PeerProtocolError: The length is not a multiple of the size of a response.
     """
-    if len(data) % _BEAT_ANSWER.size:
+    if len(data) % _HEARTBEAT_RESPONSE.size:
         raise PeerProtocolError(f"invalid length of heartbeat responses: {len(data)} bytes")
-    return [(group, HeartbeatResponse(*rest)) for group, *rest in _BEAT_ANSWER.iter_unpack(data)]
+    return [(group_id, HeartbeatResponse(*rest)) for group_id, *rest in _HEARTBEAT_RESPONSE.iter_unpack(data)]

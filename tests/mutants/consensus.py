@@ -7,12 +7,12 @@ from typing import Any
 
 from kvbus.consensus import quorum
 from kvbus.consensus.group import Group
-from kvbus.consensus.leader import Leader
+from kvbus.consensus.leader import LeaderState
 from kvbus.consensus.messages import AppendResponse, HeartbeatResponse, Message, Output, VoteResponse
 from kvbus.core.types import Lsn, NodeIndex
-from kvbus_modes.cp.mode import CpMode
 from kvbus_modes.cp.raft import entries, snapshots
-from kvbus_modes.cp.requests.dispatch import Requests
+from kvbus_modes.cp.requests.dispatch import Dispatcher
+from kvbus_modes.cp.requests.forward_server import ForwardServer
 from kvbus_modes.cp.requests.local_reads import LocalReads
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
@@ -38,10 +38,10 @@ def _send_at_once(kind: type[Message]) -> Callable[[], None]:
 def reads_unconfirmed() -> None:
     """A leader serves reads without confirming that it is still the leader."""
 
-    def confirmed_reads(self: Leader) -> list[object]:
+    def pop_confirmed_reads(self: LeaderState) -> list[object]:
         return self.drain_reads()
 
-    replace_method(Leader, "confirmed_reads", confirmed_reads)
+    replace_method(LeaderState, "pop_confirmed_reads", pop_confirmed_reads)
 
 
 def follower_reads_behind() -> None:
@@ -64,10 +64,10 @@ def any_answer_confirms() -> None:
     """A response to an earlier heartbeat confirms a read that was requested later."""
     original = Group._handle_response
 
-    def take_answer(self: Group, lead: Leader, peer: NodeIndex, message: Any, *given: Any) -> None:
+    def take_answer(self: Group, leader_state: LeaderState, peer: NodeIndex, message: Any, *given: Any) -> None:
         if isinstance(message, HeartbeatResponse):
-            message = message._replace(round=lead.round)
-        original(self, lead, peer, message, *given)
+            message = message._replace(round=leader_state.round)
+        original(self, leader_state, peer, message, *given)
 
     replace_method(Group, "_handle_response", take_answer)
 
@@ -77,10 +77,10 @@ def read_before_own_commit() -> None:
     original = Group._advance_commit_and_reads
 
     def tally(self: Group, out: Output) -> None:
-        lead = self.lead
-        if lead is not None and (tokens := lead.confirmed_reads()):
-            self.confirmed.append((self.commit, tokens))
-            self.applied(out)
+        leader_state = self.leader_state
+        if leader_state is not None and (tokens := leader_state.pop_confirmed_reads()):
+            self.confirmed_reads.append((self.commit_index, tokens))
+            self.release_reads(out)
         original(self, out)
 
     replace_method(Group, "_advance_commit_and_reads", tally)
@@ -89,10 +89,10 @@ def read_before_own_commit() -> None:
 def one_copy_is_enough() -> None:
     """An entry counts as committed as soon as it is durable on the leader."""
 
-    def committed(self: Leader) -> int:
-        return self._log.durable if self._log.durable >= self.start else 0
+    def committed(self: LeaderState) -> int:
+        return self._log.durable_index if self._log.durable_index >= self.noop_index else 0
 
-    replace_method(Leader, "quorum_commit_index", committed)
+    replace_method(LeaderState, "quorum_commit_index", committed)
 
 
 def learners_count() -> None:
@@ -120,32 +120,32 @@ def cas_unchecked() -> None:
 
 def write_repeated() -> None:
     """A forwarded write is sent to the next leader after the link to the previous leader is lost."""
-    original = Requests.links_lost
+    original = Dispatcher.links_lost
 
-    def links_lost(self: Requests, peers: Any, now: float, output: Output, out: Any) -> None:
+    def links_lost(self: Dispatcher, peers: Any, now: float, out: Any) -> None:
         for batch, request in list(self._forwarded.items()):
-            if request.peer in peers and request.number in self.in_flight:
+            if request.peer in peers and request.request_id in self.in_flight:
                 del self._forwarded[batch]
-                self._dispatch(request, now, output, out)
-        original(self, peers, now, output, out)
+                self._dispatch(request, now, out)
+        original(self, peers, now, out)
 
-    replace_method(Requests, "links_lost", links_lost)
+    replace_method(Dispatcher, "links_lost", links_lost)
 
 
 def forwarded_twice() -> None:
     """A forwarded write that arrives twice is applied twice."""
-    original = CpMode._serve_forward
+    original = ForwardServer.serve
 
-    def serve_forward(self: CpMode, *given: Any) -> None:
-        self._forwards._windows.clear()
+    def serve_forward(self: ForwardServer, *given: Any) -> None:
+        self._forward_filter._windows.clear()
         original(self, *given)
 
-    replace_method(CpMode, "_serve_forward", serve_forward)
+    replace_method(ForwardServer, "serve", serve_forward)
 
 
 def snapshot_taken_again() -> None:
     """A replica installs a snapshot although its log already extends beyond the snapshot."""
-    replace_function(snapshots._covers_snapshot, lambda group, place, index_term: False)
+    replace_function(snapshots._covers_snapshot, lambda group, position, last_term: False)
 
 
 MUTANTS = [

@@ -44,9 +44,9 @@ def carried_without_vote() -> None:
         self: target.TransferTarget, number: int, copy: target.IncomingReplica, payload: bytes, now: float
     ) -> None:
         original(self, number, copy, payload, now)
-        if copy.is_final and not copy.is_forgetful:
+        if copy.is_final and not copy.has_lost_votes:
             log: GroupLog = copy.log
-            log.save(log.term, 0)
+            log.replace_hard_state(log.term, 0)
 
     replace_method(target.TransferTarget, "_store_entries", take_entries)
 

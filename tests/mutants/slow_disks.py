@@ -6,7 +6,7 @@ from collections.abc import Generator
 from typing import Any
 
 from kvbus.consensus.group import Group
-from kvbus.consensus.leader import Leader
+from kvbus.consensus.leader import LeaderState
 from kvbus.consensus.quorum import quorum_value
 from kvbus_modes.ap.coordinator.reads import ReadBatch
 from kvbus_modes.ap.repair import durability
@@ -44,17 +44,19 @@ def unsynced_records_are_compared() -> None:
 def leader_counts_its_unsynced_log() -> None:
     """A leader counts its own copy of an entry before that copy is durable."""
 
-    def quorum_commit_index(self: Leader) -> int:
-        index = quorum_value([self._log.last, *(each.match for each in self.followers.values())], self._learners())
-        return index if index >= self.start else 0
+    def quorum_commit_index(self: LeaderState) -> int:
+        index = quorum_value(
+            [self._log.last_index, *(each.match_index for each in self.progress.values())], self._learner_flags()
+        )
+        return index if index >= self.noop_index else 0
 
-    replace_method(Leader, "quorum_commit_index", quorum_commit_index)
+    replace_method(LeaderState, "quorum_commit_index", quorum_commit_index)
 
 
 def uncommitted_entries_are_applied() -> None:
     """A replica applies every entry that is durable on its own disk, even if no majority has it."""
-    applicable: Any = property(lambda self: max(self.commit, self.log.durable))
-    replace_method(Group, "applicable", applicable)
+    applicable: Any = property(lambda self: max(self.commit_index, self.log.durable_index))
+    replace_method(Group, "applicable_index", applicable)
 
 
 MUTANTS = [

@@ -8,7 +8,6 @@ from unittest.mock import patch
 
 from kvbus.cluster.change_requests import ChangeFunction, ChangeRequests
 from kvbus.cluster.clock import ClusterClock
-from kvbus.consensus.messages import Output
 from kvbus.core import keyspace
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology, changes, replication_factor
@@ -21,9 +20,9 @@ from kvbus_modes.ap.repair.background import Work
 from kvbus_modes.ap.versions import record
 from kvbus_modes.cp.frames import GroupRequest
 from kvbus_modes.cp.raft.entries import Change
-from kvbus_modes.cp.raft.receipt_keys import ReceiptKeys
+from kvbus_modes.cp.raft.receipts import ReceiptKeys
 from kvbus_modes.cp.requests import counters
-from kvbus_modes.cp.requests.dispatch import Requests
+from kvbus_modes.cp.requests.dispatch import Dispatcher
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
 
@@ -106,15 +105,15 @@ def founding_replicas_are_forgotten() -> None:
 
 def backup_does_not_pause() -> None:
     """A leader keeps proposing writes between the two rounds of a backup."""
-    original = Requests.propose
+    original = Dispatcher.propose
 
-    def propose(self: Requests, now: float, output: Output, out: Effects) -> None:
+    def propose(self: Dispatcher, now: float, out: Effects) -> None:
         with patch.object(self, "paused_until", 0.0):
-            original(self, now, output, out)
+            original(self, now, out)
         if now >= self.paused_until:
             self.paused_until = 0.0
 
-    replace_method(Requests, "propose", propose)
+    replace_method(Dispatcher, "propose", propose)
 
 
 def backup_trusts_one_owner() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvbus.torture.plan import SWARM
 from kvbus_modes.cp.requests import counters, transactions
-from kvbus_modes.cp.requests.dispatch import Requests
+from kvbus_modes.cp.requests.dispatch import Dispatcher
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
 
@@ -12,23 +12,25 @@ def evaluates_applied_records() -> None:
     """The leader evaluates a transaction against the applied records, and ignores the entries that precede it."""
     original = transactions.evaluate
 
-    def evaluate(request, ahead, receipt_keys, index, time_ms):
-        return original(request, counters.PendingRecords([], index, ahead._find), receipt_keys, index, time_ms)
+    def evaluate(request, pending_records, receipt_keys, index, time_ms):
+        return original(
+            request, counters.PendingRecords([], index, pending_records._get_records), receipt_keys, index, time_ms
+        )
 
     replace_function(original, evaluate)
 
 
 def replies_before_the_commit() -> None:
     """The leader replies to a transaction as soon as it has appended the entry."""
-    original = Requests._append
+    original = Dispatcher._append
 
-    def append(self, group, requests, now, output, out):
-        original(self, group, requests, now, output, out)
+    def append(self, group, requests, now, out):
+        original(self, group, requests, now, out)
         for request in requests:
-            if request.asked.kind == "txn" and request.answers and request.number in self.in_flight:
-                self._complete(request, request.answers, group.log.term, now, out)
+            if request.group_request.kind == "txn" and request.results and request.request_id in self.in_flight:
+                self._complete(request, request.results, group.log.term, now, out)
 
-    replace_method(Requests, "_append", append)
+    replace_method(Dispatcher, "_append", append)
 
 
 def ignores_the_id() -> None:

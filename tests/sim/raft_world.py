@@ -62,11 +62,11 @@ class RaftWorld:
         members = [NodeIndex(each) for each in range(len(self.disks))]
         self.groups[i] = self._make(
             GROUP, NodeIndex(i), members, self.engines[i].raft_log, self.time.now,
-            random=Random(f"{self.rng.random()}"), timing=self._timing(), start=self.starts[i],
+            random=Random(f"{self.rng.random()}"), timing=self._timing(), incarnation=self.starts[i],
         )  # fmt: skip
         self._held[i] = []
         self._syncing.pop(i, None)
-        self.applied[i] = self.history[: self.groups[i].log.applied]
+        self.applied[i] = self.history[: self.groups[i].log.applied_index]
         del self.down[i]
         for other in self.groups:
             if other != i and other not in self.down:
@@ -80,7 +80,7 @@ class RaftWorld:
 
     def leader(self) -> int | None:
         """Return the leader with the highest term, or None if there is no leader."""
-        leading = [(group.log.term, i) for i, group in self.groups.items() if i not in self.down and group.lead]
+        leading = [(group.log.term, i) for i, group in self.groups.items() if i not in self.down and group.leader_state]
         return max(leading)[1] if leading else None
 
     def wait_for_leader(self, seconds: float = 10.0) -> int:
@@ -88,8 +88,12 @@ class RaftWorld:
 
         def has_one() -> bool:
             found = self.leader()
-            lead = None if found is None else self.groups[found].lead
-            return found is not None and lead is not None and self.groups[found].commit >= lead.start
+            leader_state = None if found is None else self.groups[found].leader_state
+            return (
+                found is not None
+                and leader_state is not None
+                and self.groups[found].commit_index >= leader_state.noop_index
+            )
 
         self.time.run(seconds, until=has_one)
         assert has_one(), f"no leader within {seconds} s"
@@ -105,7 +109,7 @@ class RaftWorld:
 
     def ask(self, i: int, token: object) -> None:
         """Request a read from the leader ``i``. A confirmed read is added to ``read`` with the applied index."""
-        self._do(i, lambda group, out: group.read(token))
+        self._do(i, lambda group, out: group.request_read_index(token))
 
     def _timing(self) -> Any:
         from kvbus.consensus.leader import Timing
@@ -122,13 +126,13 @@ class RaftWorld:
             return
         out, group = Output(), self.groups[i]
         act(group, out)
-        while out.advanced:
-            out.advanced = {}
+        while out.groups_to_apply:
+            out.groups_to_apply = {}
             self._apply(i)
-            group.applied(out)
+            group.release_reads(out)
         self._held[i] += out.messages
-        self.read += [(i, token, len(self.applied[i])) for token in out.reads]
-        self.lost += out.lost_reads
+        self.read += [(i, token, len(self.applied[i])) for token in out.ready_reads]
+        self.lost += out.dropped_reads
         self._release(i)
         if i not in self._syncing and self.engines[i].applied_lsn > self.engines[i].durable_lsn:
             self._syncing[i] = None
@@ -139,7 +143,7 @@ class RaftWorld:
 
     def _apply(self, i: int) -> None:
         group, log = self.groups[i], self.engines[i].raft_log
-        first, last = group.log.applied + 1, group.applicable
+        first, last = group.log.applied_index + 1, group.applicable_index
         for index, entry in enumerate(group.log.entries(first, last), first):
             self.applied[i].append((index, entry))
             if len(self.history) < index:
@@ -153,7 +157,7 @@ class RaftWorld:
         try:
             self.engines[i].commit()
         except ReadOnly:
-            self._held[i] = [each for each in self._held[i] if each.after <= self.engines[i].durable_lsn]
+            self._held[i] = [each for each in self._held[i] if each.after_lsn <= self.engines[i].durable_lsn]
             self._do(i, lambda group, out: group.append_failed(self.time.now, out))
             return
         self._do(i, lambda group, out: group.persisted(self.engines[i].durable_lsn, self.time.now, out))
@@ -161,14 +165,14 @@ class RaftWorld:
     def _release(self, i: int) -> None:
         durable = self.engines[i].durable_lsn
         for each in self._held[i]:
-            if each.after <= durable and self.rng.random() >= self.loss:
+            if each.after_lsn <= durable and self.rng.random() >= self.loss:
                 arrival = self.time.now + self.rng.uniform(0.0001, 0.002)
                 start = self.starts[each.peer]
                 self.time.at(arrival, partial(self._arrive, i, each.peer, each.message, start))
                 if self.doubled and isinstance(each.message, HeartbeatResponse) and self.rng.random() < self.doubled:
                     late = arrival + self.rng.uniform(0, 3)
                     self.time.at(late, partial(self._take, i, each.peer, each.message, start))
-        self._held[i] = [each for each in self._held[i] if each.after > durable]
+        self._held[i] = [each for each in self._held[i] if each.after_lsn > durable]
 
     def _arrive(self, sender: int, i: int, message: Message, start: int) -> None:
         if frozenset((sender, i)) not in self.cut:
@@ -183,7 +187,10 @@ class RaftWorld:
         for i, group in self.groups.items():
             if i in self.down:
                 continue
-            if group.lead is not None:
-                assert self.leaders.setdefault(group.lead.term, i) == i, f"two leaders in term {group.lead.term}"
-                assert group.log.last >= len(self.history) or group.log.term < max(self.leaders)
+            group.check_invariants()
+            if group.leader_state is not None:
+                assert self.leaders.setdefault(group.leader_state.term, i) == i, (
+                    f"two leaders in term {group.leader_state.term}"
+                )
+                assert group.log.last_index >= len(self.history) or group.log.term < max(self.leaders)
             assert self.applied[i] == self.history[: len(self.applied[i])]

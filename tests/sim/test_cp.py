@@ -96,7 +96,7 @@ def test_majority_elects_all_leaders_at_the_first_attempt() -> None:
     cut_off(world, 1, False)
     world.time.run(2.2)
     one, other = (cast("Any", world.nodes[node]).modes["cp"].groups for node in (0, 2))
-    assert [number for number in one if not (one[number].lead or other[number].lead)] == []
+    assert [number for number in one if not (one[number].leader_state or other[number].leader_state)] == []
 
 
 def test_batches_and_scans_span_all_partitions() -> None:
@@ -172,7 +172,7 @@ def test_leader_with_corrupt_data_steps_down_and_stays_up() -> None:
     first = world.ask(0, "put", key=b"k", value=b"0")
     replicas: Any = [node.modes["cp"] for node in world.nodes.values()]
     group = world.topology.raft_group_of[partition_of(key_hash("default", b"k"), world.topology.shift)]
-    led = next(i for i, mode in enumerate(replicas) if mode.groups[group].lead)
+    led = next(i for i, mode in enumerate(replicas) if mode.groups[group].leader_state)
     replicas[led]._replicas.engine = Damaged(world.engines[led])
     # The old leader cannot know whether this cas was applied.
     assert world.ask(led, "cas", key=b"k", value=b"1", rev=first["rev"], deadline_ms=1000)["error"]["code"] == "timeout"
@@ -268,7 +268,7 @@ def test_one_failed_link_leaves_all_keys_available_on_all_nodes() -> None:
 
 def test_writes_of_one_tick_reach_each_follower_in_one_message() -> None:
     world = cluster(partitions=1)
-    leader = next(i for i, node in world.nodes.items() if cast("Any", node.modes["cp"]).groups[0].lead)
+    leader = next(i for i, node in world.nodes.items() if cast("Any", node.modes["cp"]).groups[0].leader_state)
     appended: list[int] = []
 
     def tap(way: tuple[int, int], frames: list[bytes]) -> None:

@@ -8,9 +8,8 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.errors import Conflict
 from kvbus.sim.client import SimClient
 from kvbus.sim.world import World
-from kvbus_modes.cp.raft import expiry
-from kvbus_modes.cp.raft.expiry import Expiry
-from kvbus_modes.cp.requests import counters
+from kvbus_modes.cp.raft import expiry, receipts
+from kvbus_modes.cp.raft.expiry import ExpiryCollector
 
 
 def cluster() -> World:
@@ -53,7 +52,7 @@ def test_expired_value_does_not_reappear_under_a_leader_with_a_slow_clock(
     reads: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Disable background expiry, so that only a request that finds an expired value removes it.
-    monkeypatch.setattr(Expiry, "poll", lambda *_: (0, []))
+    monkeypatch.setattr(ExpiryCollector, "poll", lambda *_: (0, []))
     world = cluster()
     keys = [b"%d" % number for number in range(20)]
     with world.client("n1") as client:
@@ -113,13 +112,15 @@ def test_removal_keeps_up_with_20_000_expiries_per_second() -> None:
 
 
 def test_receipts_are_removed_while_keys_keep_expiring(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(counters, "_REMOVAL_BATCH_KEYS", 2)
+    monkeypatch.setattr(receipts, "_REMOVAL_BATCH_KEYS", 2)
     world = one_leader()
     with world.client("n1") as client:
         for number in range(100):
             client.incr(b"counter", id=str(number))
     # Every step finds an expired key to remove.
-    monkeypatch.setattr(Expiry, "poll", lambda *_: (0, [Keyspace(name="default", mode="cp").engine_head(0) + b"k"]))
+    monkeypatch.setattr(
+        ExpiryCollector, "poll", lambda *_: (0, [Keyspace(name="default", mode="cp").engine_head(0) + b"k"])
+    )
     world.processes["n1"].clock.jump_ms(3 * 3_600_000)
     world.timeline.run(3)
     assert stored(world) == 1

@@ -18,7 +18,7 @@ def one_group(nodes: int = 3) -> tuple[World, list[int]]:
     world.time.run(5)
     assert world.ask(0, "put", key=b"k", value=b"old")["ok"]
     world.time.run(1)
-    return world, sorted(range(nodes), key=lambda node: group_at(world, node).lead is None)
+    return world, sorted(range(nodes), key=lambda node: group_at(world, node).leader_state is None)
 
 
 def group_at(world: World, node: int) -> Group:
@@ -56,7 +56,7 @@ def test_replica_that_may_be_in_a_later_term_confirms_no_read(doubt: str) -> Non
     world.network.silence(away, leader, asked)
     log = group_at(world, asked).log
     if doubt == "term":
-        log.save(log.term + 1, away + 1)
+        log.save_hard_state(log.term + 1, away + 1)
     else:
         log.demote()
     assert not world.ask(leader, "get", key=b"k", deadline_ms=300)["ok"]
@@ -78,12 +78,12 @@ def test_unconfirmed_get_is_rejected_within_its_deadline(deadline_ms: int) -> No
 
 
 def test_older_members_are_sent_no_unsupported_frames(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(frames, "KNOWS_READ_INDEX", 0)
+    monkeypatch.setattr(frames, "SUPPORTS_READ_INDEX", 0)
     world, nodes = one_group()
     kinds = kinds_sent(world)
     assert [world.ask(node, "get", key=b"k")["values"] for node in nodes] == [[b"old"]] * 3
     assert frames.READ_INDEX not in kinds
-    assert frames.pack_answer([(7, [])], 1, 0)[0] != frames.SHORT
+    assert frames.pack_forward_response([(7, [])], 1, 0)[0] != frames.SHORT
 
 
 def test_writes_of_one_tick_share_an_entry_and_each_has_its_own_outcome() -> None:

@@ -7,7 +7,7 @@ import pytest
 from kvbus.sim.disk import MemoryDisk
 from kvbus_modes.cp.raft import log_budget
 from kvbus_modes.cp.raft.corrupt_replicas import CorruptReplicas
-from kvbus_modes.cp.rebalancing.replica_moves import ReplicaMoves
+from kvbus_modes.cp.rebalancing.rebalancer import CpRebalancer
 from tests.sim.rebalancing import (
     VALUES,
     assert_replicas_have,
@@ -114,9 +114,9 @@ def test_a_corrupt_target_copies_the_replica_again(no_rebuild, monkeypatch):
     world = cluster("cp")
     (leader, _, source), target = roles(world)
     with monkeypatch.context() as patch:
-        patch.setattr(ReplicaMoves, "has_copied", lambda *given: False)
+        patch.setattr(CpRebalancer, "has_copied", lambda *given: False)
         leave(world, source)
-        wait_for(world, lambda: replicas_of(world, target).moves.target.has_copied(0))
+        wait_for(world, lambda: replicas_of(world, target).rebalancer.target.has_copied(0))
         corrupt(world, target)
         with world.client(leader) as client:
             for key in list(VALUES)[::4]:
@@ -130,10 +130,10 @@ def test_a_corrupt_leader_lets_another_member_send_the_snapshot(monkeypatch):
     world = cluster("cp", 3)
     leader, _, emptied = world.owners("default", b"any")
     corrupt(world, leader)
-    wait_for(world, lambda: replicas_of(world, leader).groups and replicas_of(world, leader).groups[0].lead)
+    wait_for(world, lambda: replicas_of(world, leader).groups and replicas_of(world, leader).groups[0].leader_state)
     # The search for expired keys reads a group only once, so it misses corruption that appears later.
-    monkeypatch.setattr(replicas_of(world, leader)._expiry, "poll", lambda *given: (0, []))
-    replicas_of(world, leader).corrupt._scans.clear()
+    monkeypatch.setattr(replicas_of(world, leader)._expiry_collector, "poll", lambda *given: (0, []))
+    replicas_of(world, leader).corrupt_replicas._scans.clear()
     world.kill(emptied)
     world.processes[emptied].disk = MemoryDisk()
     world.timeline.run(16)

@@ -47,7 +47,7 @@ def learners(world: World) -> dict[str, object]:
 
 def entries_kept(world: World, name: str) -> int:
     mode: Any = world.processes[name].node.modes["cp"]
-    return sum(group.log.last - group.log.first + 1 for group in mode._replicas.groups.values())
+    return sum(group.log.last_index - group.log.first_index + 1 for group in mode._replicas.groups.values())
 
 
 def bytes_kept(world: World, name: str) -> int:

@@ -8,7 +8,7 @@ import pytest
 
 from kvbus.plugins import mode_plugin
 from kvbus_modes.cp import frames
-from kvbus_modes.cp.requests import dispatch, leader_reads
+from kvbus_modes.cp.requests import dispatch, engine_reads
 from tests.sim.test_cp_fast_paths import one_group
 from tests.sim.world import World
 
@@ -65,9 +65,9 @@ def test_pages_return_each_key_once(limit):
 
 def test_scan_works_with_leaders_that_read_one_partition_per_request(monkeypatch):
     def read_as_earlier_version(engine, request, wall_ms):
-        return leader_reads.read_local(engine, request._replace(ttl_ms=0), wall_ms)
+        return engine_reads.read_from_engine(engine, request._replace(ttl_ms=0), wall_ms)
 
-    monkeypatch.setattr(dispatch, "read_local", read_as_earlier_version)
+    monkeypatch.setattr(dispatch, "read_from_engine", read_as_earlier_version)
     assert scan(loaded(6), 0, limit=7) == KEYS
 
 

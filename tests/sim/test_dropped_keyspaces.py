@@ -173,7 +173,7 @@ def test_drop_during_a_snapshot_keeps_the_other_keyspace_complete(monkeypatch):
     wait_for(world, lambda: bool(replicas_of(world, "n3").snapshots._stored))
     drop(world)
     wait_for(world, world.is_agreed)
-    assert not replicas_of(world, "n3").groups[0].log.is_whole
+    assert not replicas_of(world, "n3").groups[0].log.is_complete
     world.timeline.run(30)
     digests = world.digests("default")
     assert digests["n3"] == digests["n1"]

@@ -10,9 +10,10 @@ from kvbus.ports import range_removal
 from kvbus.ports.engine import EngineSettings
 from kvbus.sim import process
 from kvbus.sim.world import World
-from kvbus_modes.cp.raft import expiry, log_budget, replicas, snapshots
+from kvbus_modes.cp import replicas
+from kvbus_modes.cp.raft import expiry, log_budget, snapshots
 from kvbus_modes.cp.rebalancing import source
-from kvbus_modes.cp.requests import leader_reads
+from kvbus_modes.cp.requests import engine_reads
 from kvbus_storage import sorted_keys
 from kvbus_storage.lsm.engine import LsmEngine
 from kvbus_storage.memory_engine import MemoryEngine
@@ -71,7 +72,7 @@ def meter(monkeypatch):
     monkeypatch.setattr(snapshots, "_PART_BYTES", 4000)
     monkeypatch.setattr(snapshots, "_MAX_PURGED_KEYS", 200)
     monkeypatch.setattr(dropped_data, "_PURGED_KEYS", 200)
-    monkeypatch.setattr(leader_reads, "MAX_EXPIRED_KEYS", 200)
+    monkeypatch.setattr(engine_reads, "MAX_EXPIRED_KEYS", 200)
     monkeypatch.setattr(source, "_MAX_TOMBSTONES", 1000)
     monkeypatch.setattr(sorted_keys, "_PAGE_KEYS", 64)
     return Meter(monkeypatch)
@@ -109,8 +110,8 @@ def test_a_replica_moves_and_is_removed_from_its_source(monkeypatch, meter, engi
     world = cluster(monkeypatch, meter, engine, 4)
     (_, _, old), new = roles(world)
     leave(world, old)
-    wait_for(world, lambda: replicas_of(world, old).moves.source.left_over)
-    wait_for(world, lambda: not replicas_of(world, old).moves.source.left_over)
+    wait_for(world, lambda: replicas_of(world, old).rebalancer.source.pending_removals)
+    wait_for(world, lambda: not replicas_of(world, old).rebalancer.source.pending_removals)
     assert stored(world, old) == []
     finish(world)
     assert stored(world, new) == KEYS
@@ -143,7 +144,9 @@ def test_a_target_starts_again_after_an_interrupted_move(monkeypatch, meter, eng
     forbid_range_deletions(monkeypatch)
     (leader, _, old), new = roles(world)
     leave(world, old)
-    wait_for(world, lambda: any(copy.parts > 15 for copy in replicas_of(world, new).moves.target.transfers.values()))
+    wait_for(
+        world, lambda: any(copy.parts > 15 for copy in replicas_of(world, new).rebalancer.target.transfers.values())
+    )
     world.kill(new)
     world.client(leader).delete(KEYS[0])
     world.start(new)
@@ -163,7 +166,7 @@ def test_a_dropped_keyspace_is_removed(monkeypatch, meter, engine):
 
 @pytest.mark.parametrize("stale", [False, True])
 def test_a_scan_crosses_many_expired_keys(monkeypatch, meter, stale):
-    monkeypatch.setattr(expiry.Expiry, "poll", lambda *_: (0, []))
+    monkeypatch.setattr(expiry.ExpiryCollector, "poll", lambda *_: (0, []))
     world = cluster(monkeypatch, meter, "lsm", keys=[])
     live = [KEYS[0], KEYS[2000], KEYS[-1]]
     world.client(keyspace="other").put_many(dict.fromkeys(live, b"v"))
@@ -188,7 +191,7 @@ def test_an_expiry_reads_only_a_part_of_the_group(monkeypatch, meter, most_spans
         read = meter.total
         assert key not in stored(world, "n1")
     assert read < len(KEYS) // 2
-    assert len(replicas_of(world, world.owners("default", b"")[0])._expiry._spans[0].starts) <= most_spans + 1
+    assert len(replicas_of(world, world.owners("default", b"")[0])._expiry_collector._spans[0].starts) <= most_spans + 1
     assert meter.most <= MOST_PER_STEP
 
 

@@ -13,7 +13,7 @@ def test_leader_that_stops_under_writes_transfers_leadership_and_all_writes_succ
     world.settle()
     world.timeline.run(10)
     modes: dict[str, Any] = {name: process.node.modes["cp"] for name, process in world.processes.items()}
-    (leader,) = [name for name, mode in modes.items() if mode.groups[0].lead]
+    (leader,) = [name for name, mode in modes.items() if mode.groups[0].leader_state]
     clients = [world.open_plain_client(name) for name in world.names if name != leader]
     world.timeline.run(1)
     outcomes: list[str] = []

@@ -17,7 +17,7 @@ from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
 from kvbus_modes.ap.versions.expiry import dead_since
 from kvbus_modes.cp.raft import entries, log_budget
-from kvbus_modes.cp.raft.receipt_keys import ReceiptKeys
+from kvbus_modes.cp.raft.receipts import ReceiptKeys
 from kvbus_storage.log.format import Kind, segment_name, segment_number
 from kvbus_storage.log.payload import decode_batch, decode_entries, decode_keys, decode_state
 from kvbus_storage.log.reader import read_records
@@ -149,7 +149,7 @@ class Run:
             process = self.world.processes[name]
             mode = process.node.modes["cp"]
             if process is not victim:
-                mode.groups[0].transfer_leadership(victim.index, process.clock.monotonic(), mode._output)
+                mode.groups[0].transfer_leadership(victim.index, process.clock.monotonic(), mode._replicas.output)
         return victim.node.modes["cp"].status()["leaders"]
 
     def check(self):

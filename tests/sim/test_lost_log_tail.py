@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvbus.sim.world import World
-from kvbus_modes.cp.rebalancing.replica_moves import ReplicaMoves
+from kvbus_modes.cp.rebalancing.rebalancer import CpRebalancer
 from kvbus_modes.cp.rebalancing.target import TransferTarget
 from kvbus_storage.log.format import HEADER_BYTES
 from tests.sim.rebalancing import (
@@ -73,22 +73,22 @@ def test_a_source_that_may_have_lost_votes_passes_on_its_writes_but_not_its_vote
     world = cluster("cp", 2, replicas=1)
     (source,), target = roles(world)
     leave(world, source)
-    wait_for(world, lambda: replicas_of(world, target).moves.has_copied(0))
+    wait_for(world, lambda: replicas_of(world, target).rebalancer.has_copied(0))
     with monkeypatch.context() as patch:
         patch.setattr(TransferTarget, "handle_response", lambda *given: None)
         write(world, NEWER, source)
-        wait_for(world, lambda: replicas_of(world, source).moves.source.stopped)
+        wait_for(world, lambda: replicas_of(world, source).rebalancer.source.stopped)
         world.kill(source)
         world.processes[source].disk.stamped = "restored from a backup"
         world.start(source)
     wait_for(world, lambda: replicas_of(world, target).groups)
-    assert replicas_of(world, target).groups[0].log.learner
+    assert replicas_of(world, target).groups[0].log.learner_id
     finish(world)
     assert_readable(world, VALUES | NEWER)
 
 
 def test_a_target_that_lost_its_votes_does_not_take_over_the_vote_of_its_source_again(monkeypatch):
-    monkeypatch.setattr(ReplicaMoves, "has_taken", lambda *given: False)
+    monkeypatch.setattr(CpRebalancer, "has_taken", lambda *given: False)
     world = cluster("cp")
     (*others, source), target = roles(world)
     leave(world, source)
@@ -101,4 +101,4 @@ def test_a_target_that_lost_its_votes_does_not_take_over_the_vote_of_its_source_
     world.kill(target)
     world.start(target)
     world.timeline.run(5)
-    assert replicas_of(world, target).groups[0].log.learner
+    assert replicas_of(world, target).groups[0].log.learner_id

@@ -190,7 +190,7 @@ def test_interrupted_snapshot_transfer_to_a_new_owner_restarts(monkeypatch: pyte
     world.timeline.run(30, until=lambda: "n4" in world.processes and world.processes["n4"].is_up)
 
     def copies() -> dict[int, IncomingReplica]:
-        return cast("CpMode", world.processes["n4"].node.modes["cp"])._replicas.moves.target.transfers
+        return cast("CpMode", world.processes["n4"].node.modes["cp"])._replicas.rebalancer.target.transfers
 
     world.timeline.run(30, until=lambda: any(copy.parts > 1 for copy in copies().values()))
     copy = next(copy for copy in copies().values() if copy.parts > 1)

@@ -12,7 +12,7 @@ from kvbus.torture.workloads.watcher import Watcher
 from kvbus.transfer.dump_info import Dumps, with_dump_info
 from kvbus.transfer.records import Record
 from kvbus_modes.cp.raft import log_budget, snapshots
-from kvbus_modes.cp.requests import ranges
+from kvbus_modes.cp.requests import engine_reads
 from kvbus_storage.lsm.engine import LsmEngine
 from tests.sim.test_members import ask, refusal
 
@@ -90,8 +90,8 @@ def test_a_reverse_scan_merges_replicas_that_have_diverged():
 @pytest.mark.parametrize("stale", [False, True])
 @pytest.mark.parametrize("reverse", [False, True])
 def test_cp_pages_skip_expired_keys_and_receipts(monkeypatch, reverse, stale):
-    monkeypatch.setattr(ranges, "MAX_EXPIRED_KEYS", 3)
-    monkeypatch.setattr("kvbus_modes.cp.raft.expiry.Expiry.poll", lambda *given: (0, []))
+    monkeypatch.setattr(engine_reads, "MAX_EXPIRED_KEYS", 3)
+    monkeypatch.setattr("kvbus_modes.cp.raft.expiry.ExpiryCollector.poll", lambda *given: (0, []))
     world = cluster("cp", "one")
     client = world.client()
     client.put_many(dict.fromkeys(ORDERS[1:-1], b"v"), ttl_ms=100)

@@ -22,7 +22,7 @@ def small_slices(monkeypatch):
     monkeypatch.setattr(partition_streaming, "_BATCH_KEYS", 4)
     monkeypatch.setattr(snapshots, "_SMALL_PART_KEYS", 4)
     monkeypatch.setattr(snapshots, "_PART_BYTES", 4400)
-    monkeypatch.setattr(log, "_TRIMMED_ENTRIES", 1)
+    monkeypatch.setattr(log, "_MIN_TRIM_ENTRIES", 1)
 
 
 def loaded(mode, nodes, share):

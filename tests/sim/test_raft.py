@@ -53,4 +53,4 @@ def test_all_replicas_apply_one_history_under_random_faults(seed: int) -> None:
     assert len(world.history) > 20
     for group in world.groups.values():
         log = group.log
-        assert log.size_bytes == sum(64 + len(entry) for entry in log.entries(log.first, log.last))
+        assert log.size_bytes == sum(64 + len(entry) for entry in log.entries(log.first_index, log.last_index))

@@ -65,7 +65,7 @@ def test_reads_right_after_an_election_see_all_committed_entries(seed: int) -> N
         new = world.leader()
         assert new is not None
         for _ in range(10):
-            if world.groups[new].lead is not None:
+            if world.groups[new].leader_state is not None:
                 world.ask(new, len(world.history))
             world.time.run(0.002)
         world.cut = set()
@@ -87,7 +87,7 @@ def test_late_and_duplicate_heartbeat_responses_confirm_no_read(seed: int) -> No
         world.propose(world.wait_for_leader(), b"new")
         for _ in range(10):
             world.time.run(0.1)
-            if world.groups[old].lead is not None:
+            if world.groups[old].leader_state is not None:
                 world.ask(old, len(world.history))
         world.cut = set()
         world.time.run(1)

@@ -69,12 +69,12 @@ def test_restarted_node_is_ready_only_when_it_has_every_committed_entry(monkeypa
     world.timeline.run(5)
     write(world, "n2", 60)
     world.timeline.run(1)
-    committed = {number: group.commit for number, group in groups(world, "n2").items()}
+    committed = {number: group.commit_index for number, group in groups(world, "n2").items()}
     world.start(restarted)
     wait_until_ready(world, restarted)
     for number, group in groups(world, restarted).items():
-        assert group.log.is_whole
-        assert group.log.last >= committed[number]
+        assert group.log.is_complete
+        assert group.log.last_index >= committed[number]
 
 
 def test_node_that_restarts_without_a_majority_is_not_ready_until_the_majority_returns():

@@ -21,7 +21,7 @@ from kvbus_modes.cp.rebalancing.target import TransferTarget
 def few_keys_take_long(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(merkle_trees, "_SLICE_KEYS", 16)
     monkeypatch.setattr(snapshots, "_SMALL_PART_KEYS", 8)
-    monkeypatch.setattr(log, "_TRIMMED_ENTRIES", 1)
+    monkeypatch.setattr(log, "_MIN_TRIM_ENTRIES", 1)
 
 
 def join_under_writes(mode: str, nodes: int) -> None:
@@ -65,7 +65,7 @@ def test_replicas_are_compared_if_the_source_has_lost_its_list_of_writes(monkeyp
 def test_cp_target_requests_data_again_that_its_full_disk_rejected(
     monkeypatch: pytest.MonkeyPatch, by_snapshot: bool
 ) -> None:
-    monkeypatch.setattr(log, "_TRIMMED_ENTRIES", 1 if by_snapshot else 1000)
+    monkeypatch.setattr(log, "_MIN_TRIM_ENTRIES", 1 if by_snapshot else 1000)
     world = World(3, seed=1, keyspaces={"default": Keyspace(name="default", mode="cp")}, partitions=2, raft_groups=2)
     world.settle()
     world.client("n1").put_many({b"%d" % number: bytes(100) for number in range(300)})

@@ -24,7 +24,7 @@ def test_a_leader_survives_the_removal_of_the_follower_that_receives_its_snapsho
     write(world, VALUES)
     world.timeline.run(3)
     world.start(follower)
-    wait_for(world, lambda: replicas_of(world, leader).snapshots._sending is not None)
+    wait_for(world, lambda: replicas_of(world, leader).snapshots._outgoing is not None)
     world.kill(follower)
     leave(world, follower, lost=True)
     finish(world)
@@ -35,12 +35,12 @@ def test_a_source_closes_its_snapshot_when_the_target_is_removed():
     world = cluster("cp")
     (_, _, source), target = roles(world)
     leave(world, source)
-    transfer_source = replicas_of(world, source).moves.source
-    wait_for(world, lambda: transfer_source._sending is not None)
+    transfer_source = replicas_of(world, source).rebalancer.source
+    wait_for(world, lambda: transfer_source._outgoing is not None)
     world.kill(target)
     leave(world, target, lost=True)
     world.timeline.run(10)
-    assert transfer_source._sending is None
+    assert transfer_source._outgoing is None
 
 
 def test_hints_for_a_removed_node_are_discarded():

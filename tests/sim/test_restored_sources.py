@@ -83,7 +83,7 @@ def test_restored_sole_replica_serves_no_request_until_a_peer_accepts_it(mode):
 
 def test_restored_sole_replica_does_not_elect_itself_under_its_old_topology():
     world, old = restored_former_sole_owner("cp")
-    assert replicas_of(world, old).leading() == 0
+    assert replicas_of(world, old).led_group_count() == 0
 
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])

@@ -70,13 +70,13 @@ def test_one_of_three_nodes_has_every_acknowledged_write_and_revisions_keep_grow
         restart(world, "n1")
         world.timeline.run(3)
     groups = world.processes["n1"].node.modes["cp"].groups.values()
-    applied = [group.log.applied for group in groups]
-    assert applied != [group.log.last for group in groups]
+    applied = [group.log.applied_index for group in groups]
+    assert applied != [group.log.last_index for group in groups]
     entries, found = salvage(world)
     assert found["default"] == rows["default"]
     assert {*rows["bank"], *((key, b"v", 0) for key in revisions)} <= {*found["bank"]}
     assert [(each.is_degraded, each.missing_partitions) for each in entries.values()] == [(True, ())] * 2
-    assert ([group.log.applied for group in groups], pins(world)) == (applied, 0)
+    assert ([group.log.applied_index for group in groups], pins(world)) == (applied, 0)
     replacement = cluster(seed=seed + 10)
     prepare(replacement, entries["bank"])
     assert ask(replacement, "n1", "put", ks="bank", key=b"lock", value=b"v")["rev"] > max(revisions.values()) + 10**9

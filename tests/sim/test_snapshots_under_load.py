@@ -7,7 +7,7 @@ import pytest
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.network import BadLine
 from kvbus_modes.cp.raft import log_budget, snapshots
-from kvbus_modes.cp.rebalancing.replica_moves import ReplicaMoves
+from kvbus_modes.cp.rebalancing.rebalancer import CpRebalancer
 from tests.sim.rebalancing import VALUES, assert_replicas_have, cluster, leave, replicas_of, roles, wait_for
 
 BUDGET_BYTES = 50_000
@@ -63,11 +63,11 @@ def test_a_source_returns_to_its_budget_when_the_target_dies():
 
 
 def test_a_target_that_waits_for_its_takeover_stays_within_the_budget(monkeypatch):
-    monkeypatch.setattr(ReplicaMoves, "has_copied", lambda *given: False)
+    monkeypatch.setattr(CpRebalancer, "has_copied", lambda *given: False)
     world = cluster("cp")
     (leader, _, source), target = roles(world)
     leave(world, source)
-    transfer_target = replicas_of(world, target).moves.target
+    transfer_target = replicas_of(world, target).rebalancer.target
     wait_for(world, lambda: transfer_target.has_copied(0))
     write_until(world, leader, lambda: False, 3)
     world.timeline.run(1)

@@ -47,7 +47,9 @@ def client(world):
 
 
 def leader(world):
-    return next(name for name, each in world.processes.items() if each.is_up and each.node.modes["cp"].groups[0].lead)
+    return next(
+        name for name, each in world.processes.items() if each.is_up and each.node.modes["cp"].groups[0].leader_state
+    )
 
 
 def values(client, *keys, **options):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Protocol, cast
 
 from kvbus.consensus.group import Group
@@ -10,6 +11,7 @@ from kvbus.sim.world import World
 from kvbus.testing.verdict import Verdict
 
 _POLL_SECONDS = 0.02
+_ASSERTION_SECONDS = 0.1
 
 
 class _RaftMode(Protocol):
@@ -19,6 +21,18 @@ class _RaftMode(Protocol):
     def groups(self) -> Mapping[int, Group]:
         """The node's replicas, by Raft group number."""
         ...
+
+    def check_invariants(self) -> None:
+        """Raise ``AssertionError`` if the state of one of the node's replicas is invalid."""
+        ...
+
+
+def assert_replica_invariants(world: World) -> None:
+    """Make every running node check its own Raft replicas, now and periodically for the rest of the run."""
+    for process in world.processes.values():
+        if process.is_up and "cp" in process.node.modes:
+            cast("_RaftMode", process.node.modes["cp"]).check_invariants()
+    world.timeline.at(world.timeline.now + _ASSERTION_SECONDS, partial(assert_replica_invariants, world))
 
 
 class RaftInvariants:
@@ -31,29 +45,30 @@ class RaftInvariants:
         self._checked_count = 0
         self._lost_entries: list[str] = []
         self._poll()
+        assert_replica_invariants(world)
 
     def _poll(self) -> None:
         name_of = self._world.name_of
         running = {name: process for name, process in self._world.processes.items() if process.is_up}
         groups = {name: cast("_RaftMode", process.node.modes["cp"]).groups for name, process in running.items()}
         for name, replicas in groups.items():
-            for number, group in replicas.items():
-                if group.lead is None:
+            for group_id, group in replicas.items():
+                if group.leader_state is None:
                     continue
-                term = group.lead.term
-                if (first := self._leaders.setdefault((number, term), name)) != name:
-                    self._duplicate_leaders.append(f"group {number}, term {term}: both {first} and {name} lead")
-                for peer, follower in group.lead.followers.items():
-                    replica = groups.get(name_of(peer), {}).get(number)
-                    # A replica that has lost log entries tells its leader by increasing the number ``log.learner``.
+                term = group.leader_state.term
+                if (first := self._leaders.setdefault((group_id, term), name)) != name:
+                    self._duplicate_leaders.append(f"group {group_id}, term {term}: both {first} and {name} lead")
+                for peer, follower in group.leader_state.progress.items():
+                    replica = groups.get(name_of(peer), {}).get(group_id)
+                    # A replica that has lost log entries tells its leader by increasing the number ``log.learner_id``.
                     # Until the leader has received that number, it still counts the lost entries, so skip the replica.
-                    if replica is None or replica.log.learner > follower.start:
+                    if replica is None or replica.log.learner_id > follower.last_learner_id:
                         continue
                     self._checked_count += 1
-                    if replica.log.last < follower.match:
+                    if replica.log.last_index < follower.match_index:
                         self._lost_entries.append(
-                            f"group {number}, term {term}: leader {name} expects {name_of(peer)} to have entry "
-                            f"{follower.match}, but that log ends at {replica.log.last}"
+                            f"group {group_id}, term {term}: leader {name} expects {name_of(peer)} to have entry "
+                            f"{follower.match_index}, but that log ends at {replica.log.last_index}"
                         )
         self._world.timeline.at(self._world.timeline.now + _POLL_SECONDS, self._poll)
 

@@ -20,6 +20,7 @@ from kvbus.testing.recorder import Recorder
 from kvbus.testing.revisions import growing_revisions
 from kvbus.testing.verdict import Verdict
 from kvbus.torture.checks import invariants
+from kvbus.torture.checks.raft_invariants import assert_replica_invariants
 from kvbus.torture.plan import Plan
 from kvbus.torture.swarm.backups import Backups
 from kvbus.torture.swarm.bank import BANK_KEYSPACE, Bank
@@ -137,6 +138,7 @@ class SwarmScenario:
     def run(self) -> None:
         """Run the plan up to the final reads."""
         plan, world, operator, timeline = self._plan, self._world, self._operator, self._world.timeline
+        assert_replica_invariants(world)
         self._connect()
         if not self._recover("at the first start"):
             return

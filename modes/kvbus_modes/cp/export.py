@@ -20,18 +20,18 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from kvbus.consensus.group import Role
 from kvbus.consensus.log import GroupLog
-from kvbus.consensus.messages import Output
 from kvbus.core.backup.page import Page
 from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace
 from kvbus.core.tick import Effects
 from kvbus.errors import ClientError, Overloaded
 from kvbus.ports.export import PinRequest, Prepared
 from kvbus.ports.mode import ModeContext
-from kvbus_modes.cp.frames import Answer, GroupRequest, NotLeader
+from kvbus_modes.cp.frames import GroupRequest, NotLeader, OperationResult
 from kvbus_modes.cp.raft.entries import apply, expiry_of, read_record
-from kvbus_modes.cp.raft.replicas import Replicas
-from kvbus_modes.cp.requests.dispatch import Requests
+from kvbus_modes.cp.replicas import Replicas
+from kvbus_modes.cp.requests.dispatch import Dispatcher
 
 PAUSE_SECONDS = 0.25
 _CONFIRMATION_MS = 2000
@@ -47,7 +47,7 @@ class _Confirmation:
     """
 
     request: PinRequest
-    done: Callable[[Prepared], None]
+    on_prepared: Callable[[Prepared], None]
     terms: Mapping[int, int]
     remaining: int
     failure: str = ""
@@ -56,8 +56,8 @@ class _Confirmation:
 class CpExporter:
     """See :class:`kvbus.ports.export.Salvager`."""
 
-    def __init__(self, context: ModeContext, replicas: Replicas, requests: Requests, output: Output) -> None:
-        self._topology, self._replicas, self._requests, self._output = context.topology, replicas, requests, output
+    def __init__(self, context: ModeContext, replicas: Replicas, dispatcher: Dispatcher) -> None:
+        self._topology, self._replicas, self._dispatcher = context.topology, replicas, dispatcher
         self._engine, self._me = context.engine, context.me
         # The number of the latest pause, and the terms of the groups that this node led when that pause began.
         self._pause = context.incarnation << _PAUSE_BITS
@@ -70,9 +70,9 @@ class CpExporter:
 
     def pause(self, now: float) -> tuple[int, Mapping[int, int]]:
         """Hold new writes for at most ``PAUSE_SECONDS``."""
-        if self._requests.paused_until:
+        if self._dispatcher.paused_until:
             raise Overloaded("another backup has paused this node's writes; try again")
-        self._requests.paused_until = now + PAUSE_SECONDS
+        self._dispatcher.paused_until = now + PAUSE_SECONDS
         self._pause += 1
         self._paused_terms = self._led_terms()
         group_of = self._topology.raft_group_of
@@ -81,14 +81,14 @@ class CpExporter:
     def prepare(self, request: PinRequest, done: Callable[[Prepared], None], now: float, out: Effects) -> None:
         """Confirm the leadership of the partitions' groups with a linearizable read in each of them."""
         groups = list(dict.fromkeys(self._topology.raft_group_of[partition] for partition in request.partitions))
-        known = self._led_terms() if request.pause is None else self._paused_terms
-        confirmation = _Confirmation(request, done, {group: known.get(group, -1) for group in groups}, len(groups))
+        terms = self._led_terms() if request.pause is None else self._paused_terms
+        confirmation = _Confirmation(request, done, {group: terms.get(group, -1) for group in groups}, len(groups))
         for group in groups:
             # No user key is empty, so the read finds nothing. The read is marked as coming from a peer, so that it is
             # not forwarded if this node is no longer the leader.
             key = request.keyspace.engine_head(group)
             read = GroupRequest("get", request.keyspace.space, group, [key], [None], [None], _CONFIRMATION_MS)
-            self._requests.begin(read, partial(self._confirmed, confirmation), now, self._output, out, from_peer=True)
+            self._dispatcher.begin(read, partial(self._confirmed, confirmation), now, out, from_peer=True)
 
     def add_rows(self, page: Page, keyspace: Keyspace, pairs: Sequence[tuple[bytes, bytes]], wall_ms: int) -> None:
         """Add each record that exists, even if it looks expired."""
@@ -100,8 +100,8 @@ class CpExporter:
     def remains(self) -> dict[int, tuple[int, int, int]]:
         """Rank this node's replicas as a Raft election would: by the term and the index of their last entries."""
         ranks = {
-            number: (1, log.term_at(log.last), max(log.last, log.applied))
-            for number, log in self._intact_logs().items()
+            group_id: (1, log.term_at(log.last_index), max(log.last_index, log.applied_index))
+            for group_id, log in self._intact_logs().items()
         }
         return {
             partition: ranks[group] for partition, group in enumerate(self._topology.raft_group_of) if group in ranks
@@ -110,10 +110,10 @@ class CpExporter:
     def unapplied(self, partitions: Sequence[int]) -> dict[bytes, bytes]:
         """Return the records that the rest of each group's log would write, whether it is committed or not."""
         logs, records = self._intact_logs(), dict[bytes, bytes]()
-        for number in dict.fromkeys(self._topology.raft_group_of[partition] for partition in partitions):
-            log = logs[number]
-            if (first := log.applied + 1) <= log.last:
-                records |= apply(log.entries(first, log.last), first, self._engine.multi_get).records
+        for group_id in dict.fromkeys(self._topology.raft_group_of[partition] for partition in partitions):
+            log = logs[group_id]
+            if (first := log.applied_index + 1) <= log.last_index:
+                records |= apply(log.entries(first, log.last_index), first, self._engine.multi_get).records
         return records
 
     def _intact_logs(self) -> dict[int, GroupLog]:
@@ -124,41 +124,46 @@ class CpExporter:
         """
         if self._topology.witnesses >> self._me & 1:
             return {}
-        logs = {number: group.log for number, group in self._replicas.moves.replicas_with_votes().items()}
+        logs = {group_id: group.log for group_id, group in self._replicas.rebalancer.replicas_with_votes().items()}
         return {
-            number: log
-            for number, log in logs.items()
-            if log.first - 1 <= log.applied
-            and (log.last or log.applied or not log.learner)
-            and not self._replicas.snapshots.is_removing(number)
+            group_id: log
+            for group_id, log in logs.items()
+            if log.first_index - 1 <= log.applied_index
+            and (log.last_index or log.applied_index or not log.learner_id)
+            and not self._replicas.snapshots.is_removing(group_id)
         }
 
     def _confirmed(
-        self, confirmation: _Confirmation, answers: Sequence[Answer] | NotLeader, term: int, now: float, out: Effects
+        self,
+        confirmation: _Confirmation,
+        results: Sequence[OperationResult] | NotLeader,
+        term: int,
+        now: float,
+        out: Effects,
     ) -> None:
-        if isinstance(answers, NotLeader):
+        if isinstance(results, NotLeader):
             confirmation.failure = _NOT_LEADER
-        elif isinstance(answers[0], ClientError):
-            confirmation.failure = answers[0].message
+        elif isinstance(results[0], ClientError):
+            confirmation.failure = results[0].message
         confirmation.remaining -= 1
         if confirmation.remaining:
             return
-        request, failure = confirmation.request, confirmation.failure or self._objection(confirmation, now)
-        confirmation.done(Prepared((), reason=failure) if failure else Prepared(request.partitions))
-        if request.pause == self._pause and now < self._requests.paused_until:
-            self._requests.paused_until = now
+        request, failure = confirmation.request, confirmation.failure or self._invalid_reason(confirmation, now)
+        confirmation.on_prepared(Prepared((), reason=failure) if failure else Prepared(request.partitions))
+        if request.pause == self._pause and now < self._dispatcher.paused_until:
+            self._dispatcher.paused_until = now
             out.wake(now)
 
-    def _objection(self, confirmation: _Confirmation, now: float) -> str:
+    def _invalid_reason(self, confirmation: _Confirmation, now: float) -> str:
         """Return why a snapshot that is taken now would be invalid, or an empty string."""
         if not confirmation.terms.items() <= self._led_terms().items():
             return _NOT_LEADER
         pause = confirmation.request.pause
-        if pause is not None and (pause != self._pause or now >= self._requests.paused_until):
+        if pause is not None and (pause != self._pause or now >= self._dispatcher.paused_until):
             return f"the leaders could not all be confirmed within {PAUSE_SECONDS * 1000:.0f} ms"
         return ""
 
     def _led_terms(self) -> dict[int, int]:
         """Return the term of each group that this node leads and whose data it has."""
-        groups = map(self._replicas.serving, self._replicas.groups)
-        return {group.number: group.log.term for group in groups if group is not None and group.lead is not None}
+        groups = map(self._replicas.data_replica, self._replicas.groups)
+        return {group.group_id: group.log.term for group in groups if group is not None and group.role is Role.LEADER}

@@ -13,14 +13,14 @@ from kvbus.wire.client_replies import error_map
 FRAME_KINDS = range(0x20, 0x30)
 
 RAFT = 0x20
-BEATS = 0x21
-BEAT_ANSWERS = 0x22
+HEARTBEATS = 0x21
+HEARTBEAT_ANSWERS = 0x22
 FORWARD = 0x23
 FORWARD_ANSWER = 0x24
 SNAPSHOT = 0x25
 SNAPSHOT_ANSWER = 0x26
-CARRY = 0x27
-CARRIED = 0x28
+TRANSFER = 0x27
+TRANSFER_ANSWER = 0x28
 INCREMENT = 0x29
 READ_INDEX = 0x2A
 READ_INDEX_ANSWER = 0x2B
@@ -38,17 +38,20 @@ FORWARD_KINDS = {
 }
 """The operations that have their own frame kind, because older releases would misread them in a FORWARD."""
 
-KNOWS_READ_INDEX = 1
-"""A flag of RAFT, BEATS and BEAT_ANSWERS: the sender supports READ_INDEX. Older releases ignore the flag."""
+SUPPORTS_READ_INDEX = 1
+"""A flag of RAFT, HEARTBEATS and HEARTBEAT_ANSWERS: the sender supports READ_INDEX. Older releases ignore the flag."""
 SHORT = 1
 """A flag for short responses, which carry one revision for all operations.
 
 On a FORWARD, the flag means that the sender accepts a short response. On a FORWARD_ANSWER, the flag means that the
 response is short.
 """
-_SHORT_ANSWER = Struct("<QQ")
+_SHORT_RESPONSE = Struct("<QQ")
 _FORWARD_TYPES = [str, int, int, list, list, list, int, bool, int]
 _BYTES, _OPTIONAL_BYTES = {bytes}, {bytes, type(None)}
+
+BATCH_COUNTER_BITS = 38
+"""The low bits of a batch id, which count a node's requests. The higher bits hold the node's incarnation."""
 
 MAX_SCAN_PARTITIONS = 64
 """The maximum number of partitions that a scan reads in one step. The node serves no other requests meanwhile."""
@@ -56,13 +59,13 @@ MAX_SCAN_PARTITIONS = 64
 WITH_TTL = b"life"
 """A ``get`` puts this marker in its ``values`` to request the remaining TTLs."""
 
-Found: TypeAlias = tuple[int, list[bytes]]
+Success: TypeAlias = tuple[int, list[bytes]]
 """The result of an operation: a revision and a list of values.
 
 In the result of a scan, the number is not a revision. It counts the partitions that the scan has read to their end.
 """
 
-Answer: TypeAlias = Found | ClientError
+OperationResult: TypeAlias = Success | ClientError
 
 
 class GroupRequest(NamedTuple):
@@ -88,7 +91,7 @@ class GroupRequest(NamedTuple):
     values: Sequence[bytes | None]
     expected: Sequence[bytes | None]
     deadline_ms: int
-    relays: bool = False
+    may_relay: bool = False
     """Whether a receiver that is not the leader may forward the request to the leader."""
     ttl_ms: int = 0
     """The TTL of the written values, or 0 if they never expire."""
@@ -102,9 +105,9 @@ class GroupRequest(NamedTuple):
         """Return a copy of a scan that may read ``count`` consecutive partitions."""
         return self._replace(ttl_ms=count - 1)
 
-    def encode(self, deadline_ms: int, relays: bool) -> bytes:
+    def encode(self, deadline_ms: int, may_relay: bool) -> bytes:
         """Return the payload of a FORWARD with ``deadline_ms`` as the remaining time."""
-        return dumps({"_": [*self[:6], deadline_ms, relays, self.ttl_ms]})
+        return dumps({"_": [*self[:6], deadline_ms, may_relay, self.ttl_ms]})
 
 
 class NotLeader(NamedTuple):
@@ -125,7 +128,7 @@ def read_forward(payload: bytes) -> GroupRequest:
     Raises:
         PeerProtocolError: The payload is malformed.
     """
-    items = _decoded(payload)
+    items = _decode_list(payload)
     if [*map(type, items)] != _FORWARD_TYPES:
         raise PeerProtocolError("a FORWARD must have a kind, numbers, three columns and a flag")
     request = GroupRequest._make(items)
@@ -137,54 +140,54 @@ def read_forward(payload: bytes) -> GroupRequest:
     return request
 
 
-def pack_answer(answers: Sequence[Answer] | NotLeader, term: int, flags: int) -> tuple[int, bytes]:
+def pack_forward_response(results: Sequence[OperationResult] | NotLeader, term: int, flags: int) -> tuple[int, bytes]:
     """Return the flags and payload of the response to a FORWARD with ``flags``. ``term`` is the leader's term."""
-    if isinstance(answers, NotLeader):
-        return 0, dumps({"_": [*answers]})
-    first = answers[0]
-    if flags & SHORT and isinstance(first, tuple) and not first[1] and answers.count(first) == len(answers):
-        return SHORT, _SHORT_ANSWER.pack(first[0], term)
-    encoded = [error_map(each) if isinstance(each, ClientError) else [*each] for each in answers]
+    if isinstance(results, NotLeader):
+        return 0, dumps({"_": [*results]})
+    first = results[0]
+    if flags & SHORT and isinstance(first, tuple) and not first[1] and results.count(first) == len(results):
+        return SHORT, _SHORT_RESPONSE.pack(first[0], term)
+    encoded = [error_map(each) if isinstance(each, ClientError) else [*each] for each in results]
     return 0, dumps({"_": [encoded, term]})
 
 
-def read_answer(payload: bytes, count: int, flags: int) -> tuple[list[Answer], int] | NotLeader:
+def read_forward_response(payload: bytes, count: int, flags: int) -> tuple[list[OperationResult], int] | NotLeader:
     """Decode the response to a FORWARD of ``count`` operations into one result each and the leader's term.
 
     Raises:
         PeerProtocolError: The payload is malformed.
     """
-    if flags & SHORT and len(payload) == _SHORT_ANSWER.size:
-        revision, term = _SHORT_ANSWER.unpack(payload)
-        one: list[Answer] = [(revision, [])]
-        return one * count, term
-    items = _decoded(payload)
+    if flags & SHORT and len(payload) == _SHORT_RESPONSE.size:
+        revision, term = _SHORT_RESPONSE.unpack(payload)
+        single: list[OperationResult] = [(revision, [])]
+        return single * count, term
+    items = _decode_list(payload)
     if len(items) == 2:
         first, second = items
         if type(second) is bool and (first is None or type(first) is int):
             return NotLeader(first, second)
         if type(second) is int and type(first) is list and len(cast("list[object]", first)) == count:
-            return [_answer(item) for item in cast("list[object]", first)], second
+            return [_read_result(item) for item in cast("list[object]", first)], second
     raise PeerProtocolError(f"a FORWARD_ANSWER does not answer {count} operations")
 
 
-def _answer(item: object) -> Answer:
+def _read_result(item: object) -> OperationResult:
     if type(item) is dict:
         return error_from_map(cast("dict[str, object]", item))
-    found = cast("list[object]", item) if type(item) is list else []
-    if [*map(type, found)] == [int, list]:
-        revision, values = cast("tuple[int, list[bytes]]", found)
+    fields = cast("list[object]", item) if type(item) is list else []
+    if [*map(type, fields)] == [int, list]:
+        revision, values = cast("tuple[int, list[bytes]]", fields)
         if {*map(type, values)} <= {bytes}:
             return revision, values
     raise PeerProtocolError("a FORWARD_ANSWER must have a revision and values, or an error, for each operation")
 
 
-def _decoded(payload: bytes) -> list[object]:
+def _decode_list(payload: bytes) -> list[object]:
     """Decode a payload that holds a list. The list is wrapped in a map, because the codec accepts only maps."""
     try:
-        found = decode_map(payload).get("_")
+        items = decode_map(payload).get("_")
     except CborError as error:
         raise PeerProtocolError(f"invalid payload of a forwarded request: {error}") from error
-    if type(found) is not list:
+    if type(items) is not list:
         raise PeerProtocolError("the payload of a forwarded request must be a list")
-    return cast("list[object]", found)
+    return cast("list[object]", items)

@@ -21,13 +21,13 @@ def beat_times(leader: Replica, seconds: float) -> list[float]:
 
 def test_idle_leader_sends_three_heartbeats_per_timeout_and_updates_at_once() -> None:
     leader = Replica()
-    term = leader.lead()
+    term = leader.leader_state()
     for peer in (1, 2):
-        leader.hear(peer, AppendResponse(term, leader.group.log.last, True))
+        leader.hear(peer, AppendResponse(term, leader.group.log.last_index, True))
     beat_times(leader, 1.0)
     assert 9 <= len(beat_times(leader, 3.0)) <= 11
     leader.propose(b"news")
     leader.commit()
     for peer in (1, 2):
-        leader.hear(peer, AppendResponse(term, leader.group.log.last, True))
+        leader.hear(peer, AppendResponse(term, leader.group.log.last_index, True))
     assert beat_times(leader, 0.3)[0] == pytest.approx(0.1)

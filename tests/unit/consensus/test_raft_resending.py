@@ -16,7 +16,7 @@ def entries(sent: Sent) -> int:
 
 def led() -> tuple[Replica, int]:
     replica = Replica()
-    term = replica.lead()
+    term = replica.leader_state()
     for peer in (1, 2):
         replica.hear(peer, AppendResponse(term, 1, True))
     return replica, term

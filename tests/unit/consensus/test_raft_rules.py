@@ -74,7 +74,7 @@ class Replica:
         self.group.propose(entries, self.out)
         return self._sent()
 
-    def lead(self) -> int:
+    def leader_state(self) -> int:
         """Win an election unanimously and return the term."""
         self.wait(3.0)
         term = self.group.log.term + 1
@@ -83,7 +83,7 @@ class Replica:
         self.commit()
         for peer in range(1, self.size):
             self.hear(peer, VoteResponse(term, True, False))
-        assert self.group.lead is not None
+        assert self.group.leader_state is not None
         self.commit()
         return term
 
@@ -95,8 +95,8 @@ class Replica:
         waiting, self._held = [*self._held, *self.out.messages], []
         self.out.messages.clear()
         durable = self.engine.durable_lsn
-        self._held = [each for each in waiting if each.after > durable]
-        return [(each.peer, each.message) for each in waiting if each.after <= durable]
+        self._held = [each for each in waiting if each.after_lsn > durable]
+        return [(each.peer, each.message) for each in waiting if each.after_lsn <= durable]
 
 
 def only(sent: Sent) -> Any:
@@ -108,18 +108,18 @@ def ask_vote(replica: Replica, peer: int, vote: RequestVote) -> bool:
     replica.hear(peer, vote)
     # Any other waiting messages are sent with it.
     answers = [each for to, each in [*replica.commit()] if to == peer and isinstance(each, VoteResponse)]
-    return answers[-1].is_given
+    return answers[-1].is_granted
 
 
 # ── elections ──
 
 
 @pytest.mark.parametrize(
-    ("last_term", "last_index", "is_given"), [(1, 9, False), (2, 2, False), (2, 3, True), (2, 4, True), (3, 1, True)]
+    ("last_term", "last_index", "is_granted"), [(1, 9, False), (2, 2, False), (2, 3, True), (2, 4, True), (3, 1, True)]
 )
-def test_vote_is_granted_only_to_an_up_to_date_log(last_term: int, last_index: int, is_given: bool) -> None:
+def test_vote_is_granted_only_to_an_up_to_date_log(last_term: int, last_index: int, is_granted: bool) -> None:
     """5.4.1, "Election restriction"."""
-    assert ask_vote(Replica(log=(1, 2, 2)), 1, RequestVote(7, last_index, last_term)) is is_given
+    assert ask_vote(Replica(log=(1, 2, 2)), 1, RequestVote(7, last_index, last_term)) is is_granted
 
 
 def test_replica_votes_once_per_term_even_across_a_restart() -> None:
@@ -145,15 +145,15 @@ def test_a_candidates_own_vote_counts_when_it_is_durable() -> None:
     replica.wait(3.0)
     assert replica.hear(1, VoteResponse(1, True, True)) == []
     replica.hear(1, VoteResponse(1, True, False))
-    assert replica.group.lead is None
+    assert replica.group.leader_state is None
     replica.commit()
-    assert replica.group.lead is not None
+    assert replica.group.leader_state is not None
 
 
 def test_election_starts_only_after_a_pre_vote_majority() -> None:
     """Thesis 9.6, "Preventing disruptions when a server rejoins the cluster" (PreVote)."""
     replica = Replica(size=5)
-    assert {each for _, each in replica.wait(3.0)} == {RequestVote(1, 0, 0, is_trial=True)}
+    assert {each for _, each in replica.wait(3.0)} == {RequestVote(1, 0, 0, is_pre_vote=True)}
     replica.hear(1, VoteResponse(1, True, True))
     assert (replica.group.log.term, replica.group.log.vote) == (0, 0)
     replica.hear(2, VoteResponse(1, True, True))
@@ -165,24 +165,24 @@ def test_follower_of_a_live_leader_denies_pre_votes_and_votes() -> None:
     replica = Replica()
     replica.hear(1, Heartbeat(4, 1, 0, 0))
     replica.commit()
-    assert replica.hear(2, RequestVote(5, 9, 9, is_trial=True)) == [(2, VoteResponse(4, False, True))]
+    assert replica.hear(2, RequestVote(5, 9, 9, is_pre_vote=True)) == [(2, VoteResponse(4, False, True))]
     assert replica.hear(2, RequestVote(5, 9, 9)) == [(2, VoteResponse(4, False, False))]
     replica.now += 1.01
-    assert replica.hear(2, RequestVote(5, 9, 9, is_trial=True)) == [(2, VoteResponse(5, True, True))]
+    assert replica.hear(2, RequestVote(5, 9, 9, is_pre_vote=True)) == [(2, VoteResponse(5, True, True))]
     assert replica.group.log.term == 4
 
 
 def test_a_leader_without_a_majority_steps_down() -> None:
     """Thesis 6.2, "Routing requests to the leader" (CheckQuorum)."""
     replica = Replica(size=5)
-    term = replica.lead()
+    term = replica.leader_state()
     for number in range(20):
         replica.wait(0.1)
         for peer in (1, 2) if number < 10 else (1,):
             replica.hear(peer, HeartbeatResponse(term, number))
-        assert replica.group.lead is not None or number >= 19
+        assert replica.group.leader_state is not None or number >= 19
     replica.wait(0.2)
-    assert replica.group.lead is None
+    assert replica.group.leader_state is None
 
 
 # ── the log ──
@@ -205,42 +205,42 @@ def test_stale_append_does_not_truncate_the_log() -> None:
     replica.hear(1, AppendEntries(1, 0, 0, (1, 1, 1), (b"a", b"b", b"c"), 0))
     replica.commit()
     assert only(replica.hear(1, AppendEntries(1, 0, 0, (1,), (b"a",), 0))) == AppendResponse(1, 1, True)
-    assert replica.group.log.last == 3
+    assert replica.group.log.last_index == 3
 
 
 def test_old_term_entry_commits_only_with_an_entry_of_the_current_term() -> None:
     """5.4.2 and figure 8."""
     replica = Replica(size=5, log=(1, 2))
-    term = replica.lead()
+    term = replica.leader_state()
     for peer in (1, 2, 3):
         replica.hear(peer, AppendResponse(term, 2, True))
-    assert replica.group.commit == 0
+    assert replica.group.commit_index == 0
     replica.hear(1, AppendResponse(term, 3, True))
-    assert replica.group.commit == 0
+    assert replica.group.commit_index == 0
     replica.hear(2, AppendResponse(term, 3, True))
-    assert replica.group.commit == 3
+    assert replica.group.commit_index == 3
 
 
 def test_leaders_own_entry_counts_once_it_is_durable() -> None:
     """Thesis 10.2.1, "Writing to the leader's disk in parallel"."""
     replica = Replica()
-    term = replica.lead()
+    term = replica.leader_state()
     assert {each.entries for _, each in replica.propose(b"x") if isinstance(each, AppendEntries)} <= {(b"x",)}
     replica.hear(1, AppendResponse(term, 2, True))
-    assert replica.group.applicable == 1
+    assert replica.group.applicable_index == 1
     replica.commit()
-    assert replica.group.applicable == 2
+    assert replica.group.applicable_index == 2
 
 
 def test_restarted_follower_catches_up_although_the_log_is_trimmed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(log_module, "_TRIMMED_ENTRIES", 4)
+    monkeypatch.setattr(log_module, "_MIN_TRIM_ENTRIES", 4)
     replica = Replica(log=(1,) * 9)
     replica.engine.raft_log.apply(GROUP, 8, [], [])
     replica.engine.raft_log.trim(GROUP, 8, 1)
     replica.commit()
-    term = replica.lead()
+    term = replica.leader_state()
     replica.group.reconnected(NodeIndex(1), replica.out)
     asked = only(replica._sent())
     assert (asked.previous_index, asked.entries) == (10, ())
@@ -250,12 +250,12 @@ def test_restarted_follower_catches_up_although_the_log_is_trimmed(
 
 def test_fully_replicated_large_entries_are_trimmed_at_the_next_heartbeat() -> None:
     replica = Replica(size=1)
-    replica.lead()
+    replica.leader_state()
     replica.propose(*[bytes(1_000_000)] * 3)
     replica.commit()
     replica.engine.raft_log.apply(GROUP, 4, [], [])
     replica.wait(0.1)
-    assert (replica.group.log.first, replica.group.log.size_bytes) == (5, 0)
+    assert (replica.group.log.first_index, replica.group.log.size_bytes) == (5, 0)
 
 
 # ── reads ──
@@ -263,7 +263,7 @@ def test_fully_replicated_large_entries_are_trimmed_at_the_next_heartbeat() -> N
 
 def leader_with_commit() -> tuple[Replica, int]:
     replica = Replica()
-    term = replica.lead()
+    term = replica.leader_state()
     replica.hear(1, AppendResponse(term, 1, True))
     replica.engine.raft_log.apply(GROUP, 1, [], [])
     return replica, term
@@ -277,37 +277,37 @@ def test_a_read_waits_for_a_round_that_began_after_it() -> None:
     """Thesis 6.4, "Processing read-only queries more efficiently" (ReadIndex); etcd #20418: late answers."""
     replica, term = leader_with_commit()
     (earlier,) = rounds(replica.wait(0.1))
-    replica.group.read("r")
+    replica.group.request_read_index("r")
     assert replica.hear(1, HeartbeatResponse(term, earlier)) == []
-    assert replica.out.reads == []
+    assert replica.out.ready_reads == []
     (later,) = rounds(replica.wait(0.0))
     replica.hear(2, HeartbeatResponse(term, earlier))
-    assert replica.out.reads == []
+    assert replica.out.ready_reads == []
     replica.hear(2, HeartbeatResponse(term, later))
-    assert replica.out.reads == ["r"]
+    assert replica.out.ready_reads == ["r"]
 
 
 def test_no_read_is_confirmed_before_an_entry_of_the_leaders_term_is_committed() -> None:
     """Thesis 6.4, step 1; etcd #7331."""
     replica = Replica()
-    term = replica.lead()
-    replica.group.read("r")
+    term = replica.leader_state()
+    replica.group.request_read_index("r")
     (begun,) = rounds(replica.wait(0.1))
     replica.hear(1, HeartbeatResponse(term, begun))
-    assert replica.out.reads == []
+    assert replica.out.ready_reads == []
     replica.hear(1, AppendResponse(term, 1, True))
     # The read also waits until that entry is applied.
-    assert replica.out.reads == []
+    assert replica.out.ready_reads == []
     replica.engine.raft_log.apply(GROUP, 1, [], [])
-    replica.group.applied(replica.out)
-    assert replica.out.reads == ["r"]
+    replica.group.release_reads(replica.out)
+    assert replica.out.ready_reads == ["r"]
 
 
 def test_deposed_leader_returns_its_pending_reads() -> None:
     replica, term = leader_with_commit()
-    replica.group.read("r")
+    replica.group.request_read_index("r")
     replica.hear(2, Heartbeat(term + 1, 1, 0, 0))
-    assert (replica.out.reads, replica.out.lost_reads) == ([], ["r"])
+    assert (replica.out.ready_reads, replica.out.dropped_reads) == ([], ["r"])
 
 
 # ── leader transfer ──
@@ -320,13 +320,13 @@ def test_leader_transfer_target_catches_up_and_campaigns_immediately() -> None:
     assert replica.group.transfer_leadership(NodeIndex(1), replica.now, replica.out)
     assert (1, TimeoutNow(term)) in replica._sent()
     assert not replica.group.accepts_proposals(replica.now)
-    assert ask_vote(replica, 1, RequestVote(term + 1, 1, term, is_handover=True))
-    assert replica.group.lead is None
+    assert ask_vote(replica, 1, RequestVote(term + 1, 1, term, is_leader_transfer=True))
+    assert replica.group.leader_state is None
 
     heir = Replica()
     heir.hear(1, Heartbeat(4, 1, 0, 0))
     heir.hear(1, TimeoutNow(4))
-    assert (2, RequestVote(5, 0, 0, is_handover=True)) in heir.commit()
+    assert (2, RequestVote(5, 0, 0, is_leader_transfer=True)) in heir.commit()
 
 
 def test_failed_leader_transfer_is_aborted_after_an_election_timeout() -> None:
@@ -352,12 +352,12 @@ def fail_to_commit(replica: Replica) -> None:
 @pytest.mark.parametrize(("size", "still_leads"), [(3, False), (1, True)])
 def test_leader_steps_down_if_followers_may_have_an_entry_it_failed_to_append(size: int, still_leads: bool) -> None:
     replica = Replica(size)
-    replica.lead()
+    replica.leader_state()
     fill(replica)
     replica.propose(b"x" * 5000)
     fail_to_commit(replica)
-    assert (replica.group.lead is not None) is still_leads
-    assert replica.group.log.last == 1
+    assert (replica.group.leader_state is not None) is still_leads
+    assert replica.group.log.last_index == 1
 
 
 def test_follower_with_a_full_disk_still_learns_the_leader() -> None:
@@ -377,7 +377,7 @@ def test_entries_restored_by_a_full_disk_rollback_are_not_committed() -> None:
     replica.hear(2, AppendEntries(2, 0, 0, (2, 2, 2), (b"x" * 5000, b"y", b"z"), 3))
     fail_to_commit(replica)
     assert [replica.group.log.term_at(index) for index in (1, 2, 3)] == [1, 1, 1]
-    assert replica.group.applicable == 0
+    assert replica.group.applicable_index == 0
 
 
 def test_entries_are_reapplied_after_a_full_disk_rollback() -> None:
@@ -389,9 +389,9 @@ def test_entries_are_reapplied_after_a_full_disk_rollback() -> None:
     replica.engine.raft_log.apply(GROUP, 2, [b"k"], [b"v" * 5000])
     fill(replica)
     fail_to_commit(replica)
-    replica.out.advanced.clear()
+    replica.out.groups_to_apply.clear()
     replica.wait(0.05)
-    assert replica.out.advanced == {GROUP: None}
+    assert replica.out.groups_to_apply == {GROUP: None}
 
 
 @pytest.mark.parametrize("is_pre_vote", [True, False])
@@ -403,9 +403,9 @@ def test_candidate_that_discards_its_data_abandons_the_election(is_pre_vote):
         replica.hear(1, VoteResponse(term, True, True))
     replica.commit()
     replica.group.log.begin_snapshot(3, 1)
-    for is_trial in (True, False):
+    for is_pre_vote_response in (True, False):
         for peer in (1, 2):
-            replica.hear(peer, VoteResponse(term, True, is_trial))
+            replica.hear(peer, VoteResponse(term, True, is_pre_vote_response))
         replica.commit()
-    assert replica.group.lead is None
-    assert replica.group.log.last == 3
+    assert replica.group.leader_state is None
+    assert replica.group.log.last_index == 3

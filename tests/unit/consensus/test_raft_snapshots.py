@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvbus.consensus.group import Group
-from kvbus.consensus.leader import Leader, Timing
+from kvbus.consensus.leader import LeaderState, Timing
 from kvbus.consensus.log import GroupLog
 from kvbus.consensus.messages import AppendEntries, AppendResponse, Heartbeat, Output, RequestVote, VoteResponse
 from kvbus.core.columns import pack_full_column
@@ -49,7 +49,9 @@ class Follower:
         if is_voter:
             GroupLog(self.engine.raft_log, 0, 1).promote()
         members = [NodeIndex(node) for node in range(3)]
-        self.group = Group(0, ME, members, self.engine.raft_log, 0.0, random=Random(1), timing=Timing(), start=1 << 16)
+        self.group = Group(
+            0, ME, members, self.engine.raft_log, 0.0, random=Random(1), timing=Timing(), incarnation=1 << 16
+        )
         nodes = [Member(name=f"n{number}", client="", peer="", gossip="") for number in range(3)]
         topology = Topology.first(members=nodes, partitions=1, replicas=3)
         self.snapshots = Snapshots(self.engine, {0: self.group}, [SPACE], topology)
@@ -72,7 +74,7 @@ class Follower:
         self.engine.commit()
         tick.persisted = self.engine.durable_lsn
         self.group.persisted(self.engine.durable_lsn, 1.0, Output())
-        self.snapshots.committed(tick, effects)
+        self.snapshots.handle_commit(tick, effects)
         return effects
 
     @property
@@ -84,10 +86,10 @@ def test_repeated_snapshot_discards_no_entries() -> None:
     follower = Follower()
     follower.take(part(0, b"k"))
     follower.commit()
-    assert follower.hear(AppendEntries(5, 10, 5, (5,), (b"",), 10)).at == 11
+    assert follower.hear(AppendEntries(5, 10, 5, (5,), (b"",), 10)).log_index == 11
     (again,) = follower.take(part(0, b"k")).messages
-    assert again.message == AppendResponse(5, 10, True, learner=follower.group.log.learner)
-    assert follower.group.log.last == 11
+    assert again.message == AppendResponse(5, 10, True, learner_id=follower.group.log.learner_id)
+    assert follower.group.log.last_index == 11
     assert follower.keys == [b"k"]
 
 
@@ -105,15 +107,15 @@ def test_voter_receiving_a_snapshot_votes_but_does_not_campaign_or_append() -> N
     follower.commit()
     for each in (follower, Follower(follower.disk.crash(Random(2)))):
         log = each.group.log
-        assert (log.learner, log.is_whole, log.last) == (0, False, 10)
+        assert (log.learner_id, log.is_complete, log.last_index) == (0, False, 10)
         refusal = each.hear(AppendEntries(5, 10, 5, (5,), (b"",), 10))
-        assert (refusal.is_accepted, refusal.hint) == (False, 0)
+        assert (refusal.is_accepted, refusal.hint_index) == (False, 0)
         out = Output()
         each.group.tick(100.0, out)
-        assert (out.messages, each.group.applicable) == ([], 0)
-        for last_index, is_given in ((9, False), (10, True)):
-            each.group.step(NodeIndex(1), RequestVote(6, last_index, 5, is_trial=True), 100.0, out)
-            assert out.messages[-1].message == VoteResponse(6 if is_given else 5, is_given, True)
+        assert (out.messages, each.group.applicable_index) == ([], 0)
+        for last_index, is_granted in ((9, False), (10, True)):
+            each.group.step(NodeIndex(1), RequestVote(6, last_index, 5, is_pre_vote=True), 100.0, out)
+            assert out.messages[-1].message == VoteResponse(6 if is_granted else 5, is_granted, True)
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -130,44 +132,44 @@ def test_voter_never_treats_a_partial_snapshot_as_complete_after_a_power_cut(see
         if random.random() < 0.5:
             follower.commit()
     again = Follower(follower.disk.crash(random))
-    whole = again.group.log.applied
+    whole = again.group.log.applied_index
     assert again.keys == ([b"a", b"b", b"c"] if whole == 10 else [b"old"] if whole == 3 else [])
-    assert whole in (3, 10) or again.group.log.learner or not again.group.log.is_whole
+    assert whole in (3, 10) or again.group.log.learner_id or not again.group.log.is_complete
 
 
 def test_learner_reports_lost_entries() -> None:
     follower = Follower()
-    first = follower.hear(AppendEntries(5, 0, 0, (5, 5), (b"", b""), 0)).learner
+    first = follower.hear(AppendEntries(5, 0, 0, (5, 5), (b"", b""), 0)).learner_id
     follower.take(part(0, b"k"))
-    assert follower.group.log.learner > first
+    assert follower.group.log.learner_id > first
 
 
 def test_leader_resends_acknowledged_entries_that_a_follower_lost() -> None:
     engine = engine_plugin("memory")(MemoryDisk(), EngineSettings(), worker=NO_WORKER, clock=lambda: 0.0)
     log = GroupLog(engine.raft_log, 0, 1)
-    log.save(5, 1)
+    log.save_hard_state(5, 1)
     log.append(1, [5] * 20, [b""] * 20)
-    lead = Leader(log, [ME], 0.0)
-    lead.handle_append_response(ME, AppendResponse(5, 20, True))
-    lead.handle_append_response(ME, AppendResponse(5, 20, False, hint=10, hint_term=5))
-    message = lead.next_append(ME, 0)
+    leader_state = LeaderState(log, [ME], 0.0)
+    leader_state.handle_append_response(ME, AppendResponse(5, 20, True))
+    leader_state.handle_append_response(ME, AppendResponse(5, 20, False, hint_index=10, hint_term=5))
+    message = leader_state.next_append(ME, 0)
     assert isinstance(message, AppendEntries)
     assert (message.previous_index, len(message.entries)) == (10, 10)
-    assert lead.followers[ME].match == 10
+    assert leader_state.progress[ME].match_index == 10
 
 
 def test_promoted_learner_votes_for_no_other_leader_in_its_term() -> None:
     follower = Follower()
-    follower.hear(Heartbeat(5, 1, 0, 0, follower.group.log.learner))
-    assert (follower.group.log.learner, follower.group.log.vote) == (0, LEADER + 1)
+    follower.hear(Heartbeat(5, 1, 0, 0, follower.group.log.learner_id))
+    assert (follower.group.log.learner_id, follower.group.log.vote) == (0, LEADER + 1)
 
 
 def test_learner_is_promoted_despite_a_late_response_from_before_its_restart():
     log, start = Follower(is_voter=True).group.log, 77
-    leader = Leader(log, [LEADER], 0.0)
+    leader = LeaderState(log, [LEADER], 0.0)
     assert leader.record_response(LEADER, start, 1.0)
-    follower = leader.followers[LEADER]
-    follower.admitted_by = follower.match = 1
+    follower = leader.progress[LEADER]
+    follower.promotion_index = follower.match_index = 1
     leader.record_response(LEADER, 0, 1.1)
     ((_, heartbeat),) = leader.start_heartbeat_round(1.2, Timing(), commit=1)
-    assert heartbeat.admitted == start
+    assert heartbeat.promoted_learner_id == start

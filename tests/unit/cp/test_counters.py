@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from kvbus.core.keyspace import Keyspace
 from kvbus_modes.cp.frames import GroupRequest
 from kvbus_modes.cp.raft.entries import apply
-from kvbus_modes.cp.raft.receipt_keys import ReceiptKeys
+from kvbus_modes.cp.raft.receipts import ReceiptKeys
 from kvbus_modes.cp.requests.counters import PendingRecords, increments
 
 HOUR_MS = 3_600_000

@@ -27,10 +27,10 @@ def test_largest_logs_drop_their_older_halves_until_all_fit_the_budget(monkeypat
     monkeypatch.setattr(log_budget, "_MAX_BYTES", 500_000)
     logs = logs_of([1000, 5000, 2000, 100], applied=100)
     keep_within_budget(logs)
-    assert [log.first for log in logs] == [1, 51, 51, 1]
+    assert [log.first_index for log in logs] == [1, 51, 51, 1]
     assert sum(log.size_bytes for log in logs) <= 500_000
     keep_within_budget(logs)
-    assert [log.first for log in logs] == [1, 51, 51, 1]
+    assert [log.first_index for log in logs] == [1, 51, 51, 1]
 
 
 def test_unapplied_entries_are_kept_regardless_of_size(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -38,4 +38,4 @@ def test_unapplied_entries_are_kept_regardless_of_size(monkeypatch: pytest.Monke
     logs = logs_of([1000, 2000], applied=3)
     for _ in range(9):
         keep_within_budget(logs)
-    assert [log.first for log in logs] == [4, 4]
+    assert [log.first_index for log in logs] == [4, 4]

@@ -30,7 +30,7 @@ def test_puts_under_load_wait_ten_milliseconds_and_keep_order_and_options() -> N
     gathering.add(puts(b"a"), 1.009)
     assert taken(gathering, 32, 1.009) == []
     assert taken(gathering, 32, 1.011) == [[b"b", b"a"], [b"c"]]
-    assert gathering.since == 1.0
+    assert gathering.oldest_at == 1.0
 
 
 def test_puts_are_released_when_they_far_outnumber_those_in_flight() -> None:

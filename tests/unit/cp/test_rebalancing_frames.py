@@ -15,7 +15,7 @@ TOLD = Entries(7, 9, 3, 2, FINAL | MORE, [3, 3], [b"", b"entry"])
 
 
 def test_both_frames_round_trip() -> None:
-    asked = TransferRequest(last=7, last_term=3, applied=5, snapshot=0, parts=2)
+    asked = TransferRequest(last_index=7, last_term=3, applied_index=5, snapshot_index=0, parts=2)
     assert read_transfer_request(asked.encode()) == asked
     assert read_entries(TOLD.encode()) == TOLD
 

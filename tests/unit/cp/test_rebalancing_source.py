@@ -40,13 +40,13 @@ def test_leftover_data_are_removed_incrementally_without_rescanning(monkeypatch:
     source = TransferSource(
         NodeIndex(0), topology, engine, {}, snapshots, lambda number, place: GroupLog(engine.raft_log, number, 1, place)
     )
-    source.left_over[GROUP] = None
+    source.pending_removals[GROUP] = None
     turns = 0
-    while source.left_over:
-        source.remove_some(source.due_at(), Effects())
+    while source.pending_removals:
+        source.remove_batch(source.due_at(), Effects())
         engine.commit()
         turns += 1
     assert turns > 3
     assert starts == sorted(set(starts))
     assert not snapshots.has_records(GROUP)
-    assert GROUP in source.absent
+    assert GROUP in source.known_empty

@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
 
-from kvbus.consensus.group import Group
+from kvbus.consensus.group import Group, Role
 from kvbus.consensus.messages import Output
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES, after_partition
 from kvbus.core.tick import Effects
@@ -31,12 +31,12 @@ from kvbus.ports.range_removal import may_drop_range
 from kvbus.wire.peer_frames import Head, pack_head
 from kvbus_modes.cp import frames
 
-_SCANNED_RECORDS = 512
+_SCAN_BATCH_RECORDS = 512
 """The number of records scanned in one step, which takes about two milliseconds."""
 _RETRY_SECONDS = 1.0
 _GRANT_SECONDS = 5.0
 """How long a REBUILD_GRANT is valid. The leader waits twice as long before it sends a grant to another follower."""
-_REMEMBER_SECONDS = 30.0
+_HEALTH_VALID_SECONDS = 30.0
 """How long a leader relies on a scan of its own data, and on a follower's report of corruption."""
 
 
@@ -58,14 +58,14 @@ class _Health:
 class CorruptReplicas:
     """Finds and repairs the corrupt replicas in ``groups``.
 
-    The callback ``heads`` returns the prefixes under which the engine stores a group's records.
+    The callback ``prefixes`` returns the prefixes under which the engine stores a group's records.
     """
 
     def __init__(
-        self, context: ModeContext, groups: Mapping[int, Group], heads: Callable[[int], Sequence[bytes]]
+        self, context: ModeContext, groups: Mapping[int, Group], prefixes: Callable[[int], Sequence[bytes]]
     ) -> None:
         self._engine, self._topology, self._links = context.engine, context.topology, context.links
-        self._groups, self._heads = groups, heads
+        self._groups, self._prefixes = groups, prefixes
         self._health: dict[int, _Health] = {}
         # Maps each group that is being scanned to the keys at which the scan continues, one for each unfinished
         # partition.
@@ -76,35 +76,38 @@ class CorruptReplicas:
         """Whether :meth:`poll` has more records to read."""
         return bool(self._scans)
 
-    def suspect(self, number: int) -> None:
+    def suspect(self, group_id: int) -> None:
         """Schedule a scan of a group in which a read may have encountered corruption."""
-        if not self._health.setdefault(number, _Health()).is_corrupt and number not in self._scans:
-            self._health[number].intact_at = -inf
-            self._scans[number] = list(self._heads(number))
+        if not self._health.setdefault(group_id, _Health()).is_corrupt and group_id not in self._scans:
+            self._health[group_id].intact_at = -inf
+            self._scans[group_id] = list(self._prefixes(group_id))
 
     def poll(self, now: float, output: Output, out: Effects) -> list[int]:
         """Perform one step of scanning and repair, and return the groups whose replicas were discarded."""
-        for number, replica in self._groups.items():
+        for group_id, replica in self._groups.items():
             # A snapshot cannot be installed over corrupt data, so an unfinished snapshot may indicate corruption.
-            if not replica.log.is_whole and now >= self._health.get(number, _Health()).intact_at + _REMEMBER_SECONDS:
-                self.suspect(number)
+            if (
+                not replica.log.is_complete
+                and now >= self._health.get(group_id, _Health()).intact_at + _HEALTH_VALID_SECONDS
+            ):
+                self.suspect(group_id)
         if self._scans:
             self._scan(next(iter(self._scans)), now, out)
         discarded: list[int] = []
-        for number, health in list(self._health.items()):
-            group = self._groups.get(number)
+        for group_id, health in list(self._health.items()):
+            group = self._groups.get(group_id)
             if group is None:
-                del self._health[number]
-                self._scans.pop(number, None)
+                del self._health[group_id]
+                self._scans.pop(group_id, None)
             elif not health.is_corrupt:
                 continue
-            elif now < health.discard_until and group.lead is None:
+            elif now < health.discard_until and group.role is not Role.LEADER:
                 if self._discard(group, now, output, out):
-                    del self._health[number]
-                    discarded.append(number)
+                    del self._health[group_id]
+                    discarded.append(group_id)
             elif now >= health.retry_at:
                 health.retry_at = now + _RETRY_SECONDS
-                self._seek_repair(group, health, now, output, out)
+                self._request_repair(group, health, now, output, out)
         return discarded
 
     def handle_frame(self, peer: NodeIndex, head: Head, now: float, out: Effects) -> None:
@@ -112,42 +115,44 @@ class CorruptReplicas:
         group = self._groups.get(head.space)
         if group is None or (head.batch, head.epoch) != (group.log.term, self._topology.epoch):
             return
-        health = self._health.setdefault(group.number, _Health())
+        health = self._health.setdefault(group.group_id, _Health())
         if head.kind == frames.REBUILD_REQUEST:
             health.reported_at[peer] = now
-            self._consider_grant(group, health, peer, now, out)
+            self._maybe_grant(group, health, peer, now, out)
         elif health.is_corrupt and peer == group.leader:
             health.discard_until = now + _GRANT_SECONDS
 
-    def _scan(self, number: int, now: float, out: Effects) -> None:
-        starts, health = self._scans[number], self._health[number]
+    def _scan(self, group_id: int, now: float, out: Effects) -> None:
+        starts, health = self._scans[group_id], self._health[group_id]
         if not starts:
-            del self._scans[number]
+            del self._scans[group_id]
             health.intact_at = now
             return
         start = starts.pop()
         try:
-            records, has_more = read_slice(self._engine, start, start[:ENGINE_HEAD_BYTES] + AFTER_ALL, _SCANNED_RECORDS)
+            records, has_more = read_slice(
+                self._engine, start, start[:ENGINE_HEAD_BYTES] + AFTER_ALL, _SCAN_BATCH_RECORDS
+            )
         except CorruptionError as error:
-            del self._scans[number]
+            del self._scans[group_id]
             health.is_corrupt = True
             out.trace("damaged", reason=str(error))
             return
         if has_more:
             starts.append(records[-1][0] + b"\0")
 
-    def _seek_repair(self, group: Group, health: _Health, now: float, output: Output, out: Effects) -> None:
-        if group.lead is None:
+    def _request_repair(self, group: Group, health: _Health, now: float, output: Output, out: Effects) -> None:
+        if group.leader_state is None:
             if group.leader is not None:
                 self._send(group.leader, frames.REBUILD_REQUEST, group, out)
             return
         # Give corrupt followers time to report their corruption to a new leader. Otherwise the leadership would pass
         # from one corrupt replica to the next.
-        if now < group.lead.since + 2 * _RETRY_SECONDS:
+        if now < group.leader_state.elected_at + 2 * _RETRY_SECONDS:
             return
         responsive = self._links.responsive(now)
-        for peer in self._topology.raft_owners[group.number]:
-            is_suspect = now < health.reported_at.get(peer, -inf) + _REMEMBER_SECONDS
+        for peer in self._topology.raft_owners[group.group_id]:
+            is_suspect = now < health.reported_at.get(peer, -inf) + _HEALTH_VALID_SECONDS
             if (
                 peer != group.me
                 and responsive >> peer & 1
@@ -156,25 +161,26 @@ class CorruptReplicas:
             ):
                 return
 
-    def _consider_grant(self, group: Group, health: _Health, peer: NodeIndex, now: float, out: Effects) -> None:
-        lead = group.lead
+    def _maybe_grant(self, group: Group, health: _Health, peer: NodeIndex, now: float, out: Effects) -> None:
+        leader_state = group.leader_state
         # A witness votes but stores no data, so it cannot rebuild another replica.
-        if lead is None or peer not in lead.followers or self._topology.witnesses >> group.me & 1:
+        if leader_state is None or peer not in leader_state.progress or self._topology.witnesses >> group.me & 1:
             return
         responsive = self._links.responsive(now)
-        others = [other for other in lead.followers if other != peer]
-        if group.log.learner or not all(
-            responsive >> other & 1 and lead.is_nearly_caught_up(other) for other in others
+        others = [other for other in leader_state.progress if other != peer]
+        if group.log.learner_id or not all(
+            responsive >> other & 1 and leader_state.is_nearly_caught_up(other) for other in others
         ):
             return
-        if now >= health.intact_at + _REMEMBER_SECONDS:
-            self.suspect(group.number)
+        if now >= health.intact_at + _HEALTH_VALID_SECONDS:
+            self.suspect(group.group_id)
         elif peer == health.granted_to or now >= health.granted_at + 2 * _GRANT_SECONDS:
             health.granted_to, health.granted_at = peer, now
             self._send(peer, frames.REBUILD_GRANT, group, out)
 
     def _discard(self, group: Group, now: float, output: Output, out: Effects) -> bool:
         """Drop the replica's data and make it a learner. Return False if the engine cannot drop the data yet."""
+        assert group.role is not Role.LEADER, "a leader transfers its leadership before it discards its data"
         engine, log = self._engine, group.log
         if engine.read_only or not may_drop_range(engine):
             return False
@@ -183,15 +189,15 @@ class CorruptReplicas:
             log.demote()
             # Begin a snapshot and leave it unfinished. This marks the data as incomplete, even if the node restarts
             # after dropping only some of the ranges.
-            log.begin_snapshot(log.last, log.term_at(log.last))
-            for head in self._heads(group.number):
+            log.begin_snapshot(log.last_index, log.term_at(log.last_index))
+            for head in self._prefixes(group.group_id):
                 engine.drop_range(head, after_partition(head))
         except ReadOnly:
             group.append_failed(now, output)
             return False
-        group.commit = 0
-        out.trace("corrupt_replica_discarded", group=group.number)
+        group.commit_index = 0
+        out.trace("corrupt_replica_discarded", group=group.group_id)
         return True
 
     def _send(self, peer: NodeIndex, kind: int, group: Group, out: Effects) -> None:
-        out.send_peer(peer, pack_head(kind, space=group.number, batch=group.log.term, epoch=self._topology.epoch))
+        out.send_peer(peer, pack_head(kind, space=group.group_id, batch=group.log.term, epoch=self._topology.epoch))

@@ -37,7 +37,7 @@ from kvbus.errors import ClientError, Conflict
 _HEAD = Struct("<BQQ")
 _VERSION = 2
 _TOUCHES = 3
-_OWN_EXPIRIES = 4
+_PER_KEY_EXPIRIES = 4
 _ABSENT = ABSENT.to_bytes(4, "little")
 _REVISION = Struct("<Q")
 REVISION_BYTES = _REVISION.size
@@ -70,7 +70,7 @@ class Change(NamedTuple):
 
     def encode(self) -> bytes:
         if self.expiries:
-            head = _HEAD.pack(_OWN_EXPIRIES, self.time_ms, self.expires_at_ms)
+            head = _HEAD.pack(_PER_KEY_EXPIRIES, self.time_ms, self.expires_at_ms)
             expiries = pack(f"<{len(self.keys)}Q", *self.expiries)
             return head + pack_full_column(self.keys) + pack_column(self.values) + expiries
         head = _HEAD.pack(_TOUCHES if self.is_touch else _VERSION, self.time_ms, self.expires_at_ms)
@@ -85,16 +85,16 @@ def decode(entry: bytes) -> Change:
     """
     if not entry:
         return Change((), (), ())
-    if entry[0] not in (1, _VERSION, _TOUCHES, _OWN_EXPIRIES):
+    if entry[0] not in (1, _VERSION, _TOUCHES, _PER_KEY_EXPIRIES):
         raise ValueError(f"a log entry of version {entry[0]}; this software knows versions 1 to 4")
     _, time_ms, expires_at_ms = _HEAD.unpack_from(entry) if entry[0] > 1 else (1, 0, 0)
     keys, end = unpack_full_column(entry, _HEAD.size if entry[0] > 1 else 1)
     values, end = unpack_column(entry, end)
-    if entry[0] == _OWN_EXPIRIES:
+    if entry[0] == _PER_KEY_EXPIRIES:
         expiries = unpack_from(f"<{len(keys)}Q", entry, end)
         return Change(keys, values, [None] * len(keys), time_ms, expires_at_ms, False, expiries)
-    is_blind = entry[end + 4 :] == _ABSENT * len(keys)
-    expected: Sequence[bytes | None] = [None] * len(keys) if is_blind else unpack_column(entry, end)[0]
+    is_unconditional = entry[end + 4 :] == _ABSENT * len(keys)
+    expected: Sequence[bytes | None] = [None] * len(keys) if is_unconditional else unpack_column(entry, end)[0]
     return Change(keys, values, expected, time_ms, expires_at_ms, entry[0] == _TOUCHES)
 
 
@@ -154,11 +154,13 @@ class Applied(NamedTuple):
         return [key for key, record in self.records.items() if not record]
 
 
-def apply(entries: Sequence[bytes], first: int, find: Callable[[Sequence[bytes]], Sequence[bytes | None]]) -> Applied:
-    """Compute the effects of ``entries``, which start at index ``first``. ``find`` looks up the current records."""
+def apply(
+    entries: Sequence[bytes], first: int, get_records: Callable[[Sequence[bytes]], Sequence[bytes | None]]
+) -> Applied:
+    """Compute the effects of ``entries``, which start at index ``first``. ``get_records`` reads current records."""
     changes = [decode(entry) for entry in entries]
-    guarded = [change for change in changes if not change.is_unconditional]
-    present = _expected_records(guarded, find) if guarded else {}
+    conditional = [change for change in changes if not change.is_unconditional]
+    stored = _expected_records(conditional, get_records) if conditional else {}
     records: dict[bytes, bytes] = {}
     outcomes: list[list[Outcome]] = []
     expires_at_ms = inf
@@ -170,37 +172,37 @@ def apply(entries: Sequence[bytes], first: int, find: Callable[[Sequence[bytes]]
                 records[key] = b"" if value is None else _record(index, value, expiry)
             outcomes.append([index] * len(change.keys))
             continue
-        if not guarded or change.is_unconditional:
+        if not conditional or change.is_unconditional:
             head = _record(index, b"", change.expires_at_ms)
             for key, value in zip(change.keys, change.values, strict=True):
                 records[key] = b"" if value is None else head + value
             outcomes.append([index] * len(change.keys))
             continue
-        found: list[Outcome] = []
+        entry_outcomes: list[Outcome] = []
         for key, value, expected in zip(change.keys, change.values, change.expected, strict=True):
             if expected is not None or change.is_touch:
-                record = records.get(key, present[key])
+                record = records.get(key, stored[key])
                 revision, current = read_record(record, change.time_ms)
                 if expected not in (None, _REVISION.pack(revision)) or (change.is_touch and not revision):
                     if record is not None and not revision:
                         records[key] = b""
-                    found.append(conflict(revision))
+                    entry_outcomes.append(conflict(revision))
                     continue
                 if change.is_touch:
                     records[key] = _record(revision, current[0], change.expires_at_ms)
-                    found.append(index)
+                    entry_outcomes.append(index)
                     continue
             records[key] = b"" if value is None else _record(index, value, change.expires_at_ms)
-            found.append(index)
-        outcomes.append(found)
+            entry_outcomes.append(index)
+        outcomes.append(entry_outcomes)
     return Applied(records, outcomes, expires_at_ms)
 
 
 def _expected_records(
-    changes: Sequence[Change], find: Callable[[Sequence[bytes]], Sequence[bytes | None]]
+    changes: Sequence[Change], get_records: Callable[[Sequence[bytes]], Sequence[bytes | None]]
 ) -> dict[bytes, bytes | None]:
     """Return the current records of the keys that ``changes`` touch or write conditionally."""
-    names = sorted(
+    keys = sorted(
         {
             key
             for change in changes
@@ -208,7 +210,7 @@ def _expected_records(
             if expected or change.is_touch
         }
     )
-    return dict(zip(names, find(names), strict=True))
+    return dict(zip(keys, get_records(keys), strict=True))
 
 
 def conflict(revision: int) -> Conflict:

@@ -42,49 +42,50 @@ class _Spans:
         sizes: The number of records in each span when it was last read. It is infinite before the first read.
     """
 
-    def __init__(self, heads: Sequence[bytes]) -> None:
-        self.starts = sorted(heads)
-        self.due_ms = [0.0] * len(heads)
-        self.sizes = [inf] * len(heads)
+    def __init__(self, prefixes: Sequence[bytes]) -> None:
+        self.starts = sorted(prefixes)
+        self.due_ms = [0.0] * len(prefixes)
+        self.sizes = [inf] * len(prefixes)
 
     def record_expiry(self, key: bytes, expires_at_ms: int) -> None:
-        at, head = bisect_right(self.starts, key) - 1, key[:ENGINE_HEAD_BYTES]
-        if at < 0 or not self.starts[at].startswith(head):
+        position, head = bisect_right(self.starts, key) - 1, key[:ENGINE_HEAD_BYTES]
+        if position < 0 or not self.starts[position].startswith(head):
             # The keyspace was added after this node became the leader.
-            self.insert(at + 1, head, expires_at_ms)
-        elif expires_at_ms < self.due_ms[at]:
-            self.due_ms[at] = expires_at_ms
+            self.insert(position + 1, head, expires_at_ms)
+        elif expires_at_ms < self.due_ms[position]:
+            self.due_ms[position] = expires_at_ms
 
     def lag_ms(self, wall_ms: int) -> float:
         """Return how long the earliest known expiry time is in the past. Spans that were never read have none."""
         return wall_ms - min(filter(None, self.due_ms), default=wall_ms)
 
-    def end_of(self, at: int) -> bytes:
+    def end_of(self, position: int) -> bytes:
         # Stop at the end of the user keys. The records that deduplicate increments (receipts) sort after them, and must
         # outlive the TTL of their counters.
-        return min([self.starts[at][:ENGINE_HEAD_BYTES] + AFTER_KEYS, *self.starts[at + 1 : at + 2]])
+        return min([self.starts[position][:ENGINE_HEAD_BYTES] + AFTER_KEYS, *self.starts[position + 1 : position + 2]])
 
-    def insert(self, at: int, start: bytes, due_ms: float) -> None:
-        self.starts.insert(at, start)
-        self.due_ms.insert(at, due_ms)
-        self.sizes.insert(at, inf)
+    def insert(self, position: int, start: bytes, due_ms: float) -> None:
+        self.starts.insert(position, start)
+        self.due_ms.insert(position, due_ms)
+        self.sizes.insert(position, inf)
 
     def merge_smallest(self) -> None:
         """Merge the two neighbouring spans of one partition that have the fewest records."""
         starts, sums = self.starts, map(add, self.sizes, self.sizes[1:])
-        size, at = min(
-            ((size, at) for at, size in enumerate(sums) if len(starts[at + 1]) > ENGINE_HEAD_BYTES), default=(inf, 0)
+        size, position = min(
+            ((size, position) for position, size in enumerate(sums) if len(starts[position + 1]) > ENGINE_HEAD_BYTES),
+            default=(inf, 0),
         )
         if size < inf:
-            self.due_ms[at : at + 2] = [min(self.due_ms[at : at + 2])]
-            self.sizes[at : at + 2] = [size]
-            del starts[at + 1]
+            self.due_ms[position : position + 2] = [min(self.due_ms[position : position + 2])]
+            self.sizes[position : position + 2] = [size]
+            del starts[position + 1]
 
 
-class Expiry:
+class ExpiryCollector:
     """Scans for expired records.
 
-    The callback ``heads`` returns the prefixes under which the engine stores a group's records. The callback
+    The callback ``prefixes`` returns the prefixes under which the engine stores a group's records. The callback
     ``on_corrupt`` receives the number of a group whose data is unreadable.
 
     Attributes:
@@ -92,9 +93,9 @@ class Expiry:
     """
 
     def __init__(
-        self, engine: Engine, heads: Callable[[int], Sequence[bytes]], on_corrupt: Callable[[int], object]
+        self, engine: Engine, prefixes: Callable[[int], Sequence[bytes]], on_corrupt: Callable[[int], object]
     ) -> None:
-        self._engine, self._heads, self._on_corrupt = engine, heads, on_corrupt
+        self._engine, self._prefixes, self._on_corrupt = engine, prefixes, on_corrupt
         # The spans of each group that this node leads.
         self._spans: dict[int, _Spans] = {}
         self.is_scanning = False
@@ -109,65 +110,67 @@ class Expiry:
         oldest = max((spans.lag_ms(wall_ms) for spans in self._spans.values()), default=0.0)
         return max(0.0, min(oldest, wall_ms - self._scanning_since_ms))
 
-    def record_writes(self, group: int, keys: Sequence[bytes], records: Sequence[bytes]) -> None:
+    def record_writes(self, group_id: int, keys: Sequence[bytes], records: Sequence[bytes]) -> None:
         """Record the expiry times of records that were stored in a group."""
-        if (spans := self._spans.get(group)) is not None:
+        if (spans := self._spans.get(group_id)) is not None:
             for key, record in zip(keys, records, strict=True):
                 if expiry := expiry_of(record):
                     spans.record_expiry(key, expiry)
 
-    def poll(self, led: Sequence[int], wall_ms: int) -> tuple[int, list[bytes]]:
+    def poll(self, led_groups: Sequence[int], wall_ms: int) -> tuple[int, list[bytes]]:
         """Read the due spans of the group that has waited the longest, and return the group and the keys to remove.
 
-        ``led`` lists the groups that this node leads.
+        ``led_groups`` lists the groups that this node leads.
         """
-        self._spans = {each: self._spans.get(each) or _Spans(self._heads(each)) for each in led}
-        due_ms, group = self._earliest()
+        self._spans = {each: self._spans.get(each) or _Spans(self._prefixes(each)) for each in led_groups}
+        due_ms, group_id = self._earliest()
         if not self.is_scanning:
             self._scanning_since_ms = wall_ms
         if due_ms > wall_ms:
             self.is_scanning = False
             return 0, []
-        spans, found = self._spans[group], list[bytes]()
+        spans, expired_keys = self._spans[group_id], list[bytes]()
         is_urgent = min(wall_ms - self._scanning_since_ms, spans.lag_ms(wall_ms)) > _URGENT_LAG_MS
         scanned = size = 0
         for _ in range(_MAX_READS):
-            records, expired = self._read(group, spans.due_ms.index(due_ms), wall_ms)
-            found += expired
+            records, expired = self._read(group_id, spans.due_ms.index(due_ms), wall_ms)
+            expired_keys += expired
             scanned += len(records)
             size += sum(len(record) for _, record in records)
             due_ms = min(spans.due_ms)
-            is_worthwhile = is_urgent or scanned < _FEW_RECORDS + _RECORDS_PER_EXPIRED * len(found)
+            is_worthwhile = is_urgent or scanned < _FEW_RECORDS + _RECORDS_PER_EXPIRED * len(expired_keys)
             if due_ms > wall_ms or size >= _MAX_STEP_BYTES or not is_worthwhile:
                 break
         self.is_scanning = self._earliest()[0] <= wall_ms
-        return group, found
+        return group_id, expired_keys
 
     def _earliest(self) -> tuple[float, int]:
-        return min(((min(spans.due_ms, default=inf), group) for group, spans in self._spans.items()), default=(inf, 0))
+        return min(
+            ((min(spans.due_ms, default=inf), group_id) for group_id, spans in self._spans.items()), default=(inf, 0)
+        )
 
-    def _read(self, group: int, at: int, wall_ms: int) -> tuple[list[tuple[bytes, bytes]], list[bytes]]:
+    def _read(self, group_id: int, position: int, wall_ms: int) -> tuple[list[tuple[bytes, bytes]], list[bytes]]:
         """Read the start of a span, and return its records and expired keys. The rest becomes a span of its own."""
-        spans = self._spans[group]
+        spans = self._spans[group_id]
         try:
-            records, has_more = read_slice(self._engine, spans.starts[at], spans.end_of(at), _RECORDS)
+            records, has_more = read_slice(self._engine, spans.starts[position], spans.end_of(position), _RECORDS)
         except CorruptionError:
             # Skip this span. A corrupt leader transfers its leadership, and the next leader removes the expired
             # records.
-            self._on_corrupt(group)
+            self._on_corrupt(group_id)
             records, has_more = [], False
-        found, due_ms = list[bytes](), inf
+        expired_keys, due_ms = list[bytes](), inf
         for key, record in records:
             expiry = expiry_of(record)
             if not record or 0 < expiry <= wall_ms:
                 # An empty record remains when a power cut interrupts a delete.
-                found.append(key)
+                expired_keys.append(key)
                 expiry = wall_ms + _VERIFY_MS
             if expiry:
                 due_ms = min(due_ms, expiry)
         if has_more:
-            spans.insert(at + 1, records[-1][0] + b"\0", spans.due_ms[at])
-        spans.due_ms[at], spans.sizes[at] = due_ms, len(records)
+            spans.insert(position + 1, records[-1][0] + b"\0", spans.due_ms[position])
+        spans.due_ms[position], spans.sizes[position] = due_ms, len(records)
         if len(spans.starts) > _MAX_SPANS:
             spans.merge_smallest()
-        return records, found
+        return records, expired_keys

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from math import inf
 
-from kvbus.consensus.group import Group
+from kvbus.consensus.group import Group, Role
 from kvbus.consensus.messages import Output
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.ports.mode import ModeContext
 
 _RETURN_SECONDS = 5.0
-_SECOND_RETURN_SECONDS = 60.0
+_REPEAT_RETURN_SECONDS = 60.0
 _MIN_TENURE_SECONDS = 2.0
 """How long a new leader waits before it returns the leadership to the preferred leader.
 
@@ -39,17 +39,17 @@ class LeaderTransfer:
         """
         return bool(self._topology.witnesses >> self._me & 1)
 
-    def transfer_away(self, number: int, now: float, output: Output) -> bool:
+    def transfer_away(self, group_id: int, now: float, output: Output) -> bool:
         """Transfer the leadership of a group that this node cannot serve, and return whether a transfer started."""
-        group = self._groups[number]
+        group = self._groups[group_id]
         # Transfers are rate-limited only within one term. The next leader may soon hand the leadership back, and this
         # node must then be able to transfer it again.
-        term, tried_at = self._transferred_away.get(number, (0, -inf))
-        if group.lead is None or (group.log.term == term and now < tried_at + _RETURN_SECONDS):
+        term, tried_at = self._transferred_away.get(group_id, (0, -inf))
+        if group.role is not Role.LEADER or (group.log.term == term and now < tried_at + _RETURN_SECONDS):
             return False
-        if not any(group.transfer_leadership(other, now, output) for other in self._candidates(number, now)):
+        if not any(group.transfer_leadership(other, now, output) for other in self._candidates(group_id, now)):
             return False
-        self._transferred_away[number] = group.log.term, now
+        self._transferred_away[group_id] = group.log.term, now
         return True
 
     def return_to_preferred(self, now: float, output: Output) -> None:
@@ -63,38 +63,38 @@ class LeaderTransfer:
             return
         self._return_at = now + _RETURN_SECONDS
         responsive = self._links.responsive(now)
-        for number, group in self._groups.items():
-            first = self._preferred_leader(number, responsive)
-            is_settled = group.lead is not None and now >= group.lead.since + _MIN_TENURE_SECONDS
-            is_away = is_settled and first != self._me and responsive >> first & 1
-            is_away = is_away and first in self._topology.state.goal[number]
+        for group_id, group in self._groups.items():
+            preferred = self._preferred_leader(group_id, responsive)
+            is_settled = group.leader_state is not None and now >= group.leader_state.elected_at + _MIN_TENURE_SECONDS
+            should_return = is_settled and preferred != self._me and responsive >> preferred & 1
+            should_return = should_return and preferred in self._topology.state.goal[group_id]
             # Do not transfer while a follower needs a snapshot. The new leader would have to restart the snapshot, and
             # the new leader's data may be corrupt.
-            is_away = is_away and not group.is_rebuilding(responsive)
+            should_return = should_return and not group.has_follower_needing_snapshot(responsive)
             # Each transfer briefly pauses writes. If the preferred leader did not take or keep the leadership last
             # time, wait before trying again.
-            is_due = now >= self._returned_at.get(number, -inf) + _SECOND_RETURN_SECONDS
-            if is_away and is_due and group.transfer_leadership(first, now, output):
-                self._returned_at[number] = now
+            is_due = now >= self._returned_at.get(group_id, -inf) + _REPEAT_RETURN_SECONDS
+            if should_return and is_due and group.transfer_leadership(preferred, now, output):
+                self._returned_at[group_id] = now
 
-    def _preferred_leader(self, number: int, responsive: int) -> NodeIndex:
+    def _preferred_leader(self, group_id: int, responsive: NodeMask) -> NodeIndex:
         """Return a group's preferred leader.
 
         This is the first responsive owner in the data centre ``leader_dc``. If there is none, it is the first owner.
         """
-        owners, members, dc = self._topology.raft_owners[number], self._topology.members, self._topology.leader_dc
+        owners, members, dc = self._topology.raft_owners[group_id], self._topology.members, self._topology.leader_dc
         return next((owner for owner in owners if responsive >> owner & 1 and members[owner].dc == dc), owners[0])
 
     def transfer_all(self, now: float, output: Output) -> int:
         """Start transferring all leaderships to other members, and return how many groups this node still leads."""
-        leading = 0
-        for number, group in self._groups.items():
-            if group.lead is not None:
-                leading += 1
-                any(group.transfer_leadership(other, now, output) for other in self._candidates(number, now))
-        return leading
+        led_count = 0
+        for group_id, group in self._groups.items():
+            if group.role is Role.LEADER:
+                led_count += 1
+                any(group.transfer_leadership(other, now, output) for other in self._candidates(group_id, now))
+        return led_count
 
-    def _candidates(self, number: int, now: float) -> list[NodeIndex]:
+    def _candidates(self, group_id: int, now: float) -> list[NodeIndex]:
         """Return the other responsive members that can lead a group, in order of preference."""
         responsive = self._links.responsive(now) & ~(1 << self._me)
-        return [owner for owner in self._topology.raft_owners[number] if responsive >> owner & 1]
+        return [owner for owner in self._topology.raft_owners[group_id] if responsive >> owner & 1]

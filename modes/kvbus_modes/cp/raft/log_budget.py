@@ -25,14 +25,14 @@ def keep_within_budget(logs: Iterable[GroupLog]) -> bool:
     others: list[GroupLog] = []
     for log in logs:
         (pinned if log.pins else others).append(log)
-    _shrink(pinned, _MAX_BYTES - sum(log.size_bytes for log in others), lambda log: log.unpinned)
-    left_bytes = max(_MAX_BYTES - sum(log.size_bytes for log in pinned), _MAX_BYTES // 2)
-    others_fit = _shrink(others, left_bytes, lambda log: log.applied)
-    return _shrink(pinned, _MAX_PINNED_BYTES, lambda log: log.applied) and others_fit
+    _shrink(pinned, _MAX_BYTES - sum(log.size_bytes for log in others), lambda log: log.unpinned_index)
+    remaining_bytes = max(_MAX_BYTES - sum(log.size_bytes for log in pinned), _MAX_BYTES // 2)
+    others_fit = _shrink(others, remaining_bytes, lambda log: log.applied_index)
+    return _shrink(pinned, _MAX_PINNED_BYTES, lambda log: log.applied_index) and others_fit
 
 
-def _shrink(logs: Sequence[GroupLog], most_bytes: int, limit: Callable[[GroupLog], int]) -> bool:
-    excess_bytes = sum(log.size_bytes for log in logs) - most_bytes
+def _shrink(logs: Sequence[GroupLog], max_bytes: int, limit: Callable[[GroupLog], int]) -> bool:
+    excess_bytes = sum(log.size_bytes for log in logs) - max_bytes
     for log in sorted(logs, key=lambda log: log.size_bytes, reverse=True):
         if excess_bytes <= 0:
             break

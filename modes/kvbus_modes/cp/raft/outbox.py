@@ -12,7 +12,7 @@ from kvbus.core.topology import Topology
 from kvbus.core.types import Lsn, NodeIndex
 from kvbus.ports.engine import Engine
 from kvbus.wire.peer_frames import pack_head
-from kvbus.wire.raft_frames import pack_beat_answers, pack_beats, pack_message
+from kvbus.wire.raft_frames import pack_heartbeat_responses, pack_heartbeats, pack_message
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.raft.snapshots import send_if_durable
 
@@ -26,30 +26,36 @@ class Outbox:
 
     def send(self, messages: Sequence[Outgoing], out: Effects) -> None:
         """Send the messages of one step."""
-        beats: dict[NodeIndex, list[tuple[int, Heartbeat]]] = {}
-        answers: dict[tuple[NodeIndex, Lsn], list[tuple[int, HeartbeatResponse]]] = {}
-        durable, frame = self._engine.durable_lsn, b""
+        heartbeats_by_peer: dict[NodeIndex, list[tuple[int, Heartbeat]]] = {}
+        responses_by_peer: dict[tuple[NodeIndex, Lsn], list[tuple[int, HeartbeatResponse]]] = {}
+        durable_lsn, frame = self._engine.durable_lsn, b""
         packed: Message | None = None
-        for group, peer, message, after in messages:
+        for group_id, peer, message, after_lsn in messages:
             if type(message) is Heartbeat:
-                beats.setdefault(peer, []).append((group, message))
+                heartbeats_by_peer.setdefault(peer, []).append((group_id, message))
             elif type(message) is HeartbeatResponse:
-                answers.setdefault((peer, max(after, durable)), []).append((group, message))
+                responses_by_peer.setdefault((peer, max(after_lsn, durable_lsn)), []).append((group_id, message))
             else:
                 # All up-to-date followers receive the same message, so it is encoded only once.
                 if message is not packed:
-                    packed, frame = message, self._head(frames.RAFT, group) + pack_message(message)
-                self._send(peer, frame, after, durable, out)
-        for peer, sent in beats.items():
-            out.send_peer(peer, self._head(frames.BEATS, 0) + pack_beats(sent))
-        for (peer, after), responses in answers.items():
-            self._send(peer, self._head(frames.BEAT_ANSWERS, 0) + pack_beat_answers(responses), after, durable, out)
+                    packed, frame = message, self._head(frames.RAFT, group_id) + pack_message(message)
+                self._send(peer, frame, after_lsn, durable_lsn, out)
+        for peer, heartbeats in heartbeats_by_peer.items():
+            out.send_peer(peer, self._head(frames.HEARTBEATS, 0) + pack_heartbeats(heartbeats))
+        for (peer, after_lsn), responses in responses_by_peer.items():
+            self._send(
+                peer,
+                self._head(frames.HEARTBEAT_ANSWERS, 0) + pack_heartbeat_responses(responses),
+                after_lsn,
+                durable_lsn,
+                out,
+            )
 
-    def _send(self, peer: NodeIndex, frame: bytes, after: Lsn, durable: Lsn, out: Effects) -> None:
-        if after <= durable:
+    def _send(self, peer: NodeIndex, frame: bytes, after_lsn: Lsn, durable_lsn: Lsn, out: Effects) -> None:
+        if after_lsn <= durable_lsn:
             out.send_peer(peer, frame)
         else:
-            self.waiters.when_durable(after, partial(send_if_durable, peer, frame))
+            self.waiters.when_durable(after_lsn, partial(send_if_durable, peer, frame))
 
-    def _head(self, kind: int, group: int) -> bytes:
-        return pack_head(kind, space=group, batch=0, epoch=self._topology.epoch, flags=frames.KNOWS_READ_INDEX)
+    def _head(self, kind: int, group_id: int) -> bytes:
+        return pack_head(kind, space=group_id, batch=0, epoch=self._topology.epoch, flags=frames.SUPPORTS_READ_INDEX)

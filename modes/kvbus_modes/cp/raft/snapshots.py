@@ -20,7 +20,7 @@ from struct import Struct
 from struct import error as struct_error
 from typing import NamedTuple
 
-from kvbus.consensus.group import Group
+from kvbus.consensus.group import Group, Role
 from kvbus.consensus.messages import AppendResponse, Outgoing, Output
 from kvbus.core.change_log import ChangeLog
 from kvbus.core.columns import ColumnError, pack_full_column, unpack_full_column
@@ -36,7 +36,7 @@ from kvbus.ports.engine_ranges import iterate
 from kvbus.ports.range_removal import RangeRemoval, may_drop_range
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.cp import frames
-from kvbus_modes.cp.raft.receipt_keys import ReceiptKeys
+from kvbus_modes.cp.raft.receipts import ReceiptKeys
 
 _PART_BYTES = 128 << 10
 _SMALL_PART_KEYS = 256
@@ -59,35 +59,35 @@ class SnapshotPosition(NamedTuple):
     """Identifies a snapshot part by the leader's term, the snapshot's last index and the zero-based part number."""
 
     term: int
-    last: int
+    last_index: int
     part: int
 
 
-_PLACE = Struct("<QQI")
-_REST = Struct("<Q?")
+_POSITION = Struct("<QQI")
+_PART_HEADER = Struct("<Q?")
 
 
 class OutgoingSnapshot:
     """A snapshot that is being sent to ``peer``."""
 
     def __init__(
-        self, group: Group, peer: NodeIndex, snapshot: Snapshot, heads: Iterable[bytes], receipt_keys: ReceiptKeys
+        self, group: Group, peer: NodeIndex, snapshot: Snapshot, prefixes: Iterable[bytes], receipt_keys: ReceiptKeys
     ) -> None:
         self.group, self.peer, self._snapshot = group, peer, snapshot
-        index = group.log.applied
-        self.place, self._index_term = SnapshotPosition(group.log.term, index, 0), group.log.term_at(index)
+        index = group.log.applied_index
+        self.position, self._last_term = SnapshotPosition(group.log.term, index, 0), group.log.term_at(index)
         # Skip the empty records that an interrupted delete leaves behind. They would crash a node that runs an older
         # release.
-        records = (found for head in heads for found in snapshot.scan(head, head + AFTER_ALL) if found[1])
+        records = (record for head in prefixes for record in snapshot.scan(head, head + AFTER_ALL) if record[1])
         self._records = receipt_keys.for_peer(peer, records)
         self.is_last = False
         self.sent_at = 0.0
         # The earliest time at which the next part may be read.
-        self.next_at = 0.0
+        self.next_part_at = 0.0
 
     def pace(self, pacer: Pacer, now: float) -> None:
         """Schedule the next part. There is no pause while writes are outpacing the snapshot."""
-        self.next_at = now if self.group.log.size_bytes >= _BACKLOG_BYTES else pacer.charge(now, PART_SLICES)
+        self.next_part_at = now if self.group.log.size_bytes >= _BACKLOG_BYTES else pacer.charge(now, PART_SLICES)
 
     def next_part(self, *, is_small: bool = False) -> bytes:
         """Return the payload of the next part.
@@ -100,25 +100,25 @@ class OutgoingSnapshot:
         keys: list[bytes] = []
         records: list[bytes] = []
         scale = _BACKLOG_PART_SCALE if self.group.log.size_bytes >= _BACKLOG_BYTES else 1
-        size, most_bytes = 0, scale * _PART_BYTES
-        most_keys = scale * _SMALL_PART_KEYS if is_small else most_bytes
-        while size < most_bytes and len(keys) < most_keys and (found := next(self._records, None)):
-            keys.append(found[0])
-            records.append(found[1])
-            size += len(found[0]) + len(found[1])
-        self.is_last = size < most_bytes and len(keys) < most_keys
-        rest = _REST.pack(self._index_term, self.is_last)
-        return _PLACE.pack(*self.place) + rest + pack_full_column(keys) + pack_full_column(records)
+        size, max_bytes = 0, scale * _PART_BYTES
+        max_keys = scale * _SMALL_PART_KEYS if is_small else max_bytes
+        while size < max_bytes and len(keys) < max_keys and (record := next(self._records, None)):
+            keys.append(record[0])
+            records.append(record[1])
+            size += len(record[0]) + len(record[1])
+        self.is_last = size < max_bytes and len(keys) < max_keys
+        header = _PART_HEADER.pack(self._last_term, self.is_last)
+        return _POSITION.pack(*self.position) + header + pack_full_column(keys) + pack_full_column(records)
 
     def is_obsolete(self) -> bool:
         """Return whether the snapshot is no longer needed.
 
         This is the case if this node's term as leader is over, or if the follower has caught up or has left the group.
         """
-        lead = self.group.lead
-        if lead is None or lead.term != self.place.term or self.peer not in lead.followers:
+        leader_state = self.group.leader_state
+        if leader_state is None or leader_state.term != self.position.term or self.peer not in leader_state.progress:
             return True
-        return lead.followers[self.peer].match >= self.place.last
+        return leader_state.progress[self.peer].match_index >= self.position.last_index
 
     def close(self) -> None:
         """Release the engine's files."""
@@ -132,7 +132,7 @@ class Snapshots:
         self,
         engine: Engine,
         groups: Mapping[int, Group],
-        spaces: Sequence[Keyspace],
+        keyspaces: Sequence[Keyspace],
         topology: Topology,
         changes: ChangeLog | None = None,
         pacer: Pacer | None = None,
@@ -142,10 +142,10 @@ class Snapshots:
         self._engine, self._groups, self._topology = engine, groups, topology
         self._changes = changes or ChangeLog()
         self.receipt_keys = receipt_keys or ReceiptKeys(topology.partitions)
-        self._heads: dict[int, list[bytes]] = {number: [] for number in topology.raft_group_of}
-        for keyspace in spaces:
+        self._prefixes: dict[int, list[bytes]] = {group_id: [] for group_id in topology.raft_group_of}
+        for keyspace in keyspaces:
             self.open(keyspace)
-        self._sending: OutgoingSnapshot | None = None
+        self._outgoing: OutgoingSnapshot | None = None
         self.pacer = pacer or Pacer()
         # The time at which the next part is sent. It is infinite unless the previous part has been acknowledged.
         self.due_at = inf
@@ -160,20 +160,20 @@ class Snapshots:
         self._waiters = CommitWaiters(engine)
         # The groups in which reading a snapshot encountered corruption. The caller removes a group from this dict when
         # it handles the corruption.
-        self.corrupt: dict[int, None] = {}
+        self.corrupt_groups: dict[int, None] = {}
 
     def open(self, keyspace: Keyspace) -> None:
         """Include another keyspace's records in snapshots."""
-        for partition, number in enumerate(self._topology.raft_group_of):
+        for partition, group_id in enumerate(self._topology.raft_group_of):
             head = keyspace.engine_head(partition)
-            self._heads[number] += [head, *self.receipt_keys.extra_heads(head)]
+            self._prefixes[group_id] += [head, *self.receipt_keys.extra_heads(head)]
 
     def exclude(self, keyspace: Keyspace) -> None:
         """Leave a dropped keyspace's records out of later snapshots."""
         # The lists are replaced, because a snapshot in flight is iterating over one of them.
-        self._heads = {
-            number: [head for head in heads if space_of_key(head) != keyspace.space]
-            for number, heads in self._heads.items()
+        self._prefixes = {
+            group_id: [head for head in prefixes if space_of_key(head) != keyspace.space]
+            for group_id, prefixes in self._prefixes.items()
         }
 
     def without_dropped(self, keys: list[bytes], records: list[bytes]) -> tuple[list[bytes], list[bytes]]:
@@ -181,102 +181,105 @@ class Snapshots:
         dropped = self._topology.dropped_spaces
         if not dropped or dropped.isdisjoint(map(space_of_key, keys)):
             return keys, records
-        kept = [at for at, key in enumerate(keys) if space_of_key(key) not in dropped]
-        return [keys[at] for at in kept], [records[at] for at in kept]
+        positions = [at for at, key in enumerate(keys) if space_of_key(key) not in dropped]
+        return [keys[at] for at in positions], [records[at] for at in positions]
 
     # ── the leader ──
 
-    def send(self, lacking: Iterable[tuple[int, NodeIndex]], now: float, out: Effects) -> None:
-        """Start sending a snapshot to one of the followers in ``lacking``, unless a snapshot is already in flight."""
-        if self._sending is not None:
-            if not self._sending.is_obsolete() and now < self._sending.sent_at + _TIMEOUT_SECONDS:
+    def send(self, followers: Iterable[tuple[int, NodeIndex]], now: float, out: Effects) -> None:
+        """Start sending a snapshot to one of ``followers``, unless a snapshot is already in flight."""
+        if self._outgoing is not None:
+            if not self._outgoing.is_obsolete() and now < self._outgoing.sent_at + _TIMEOUT_SECONDS:
                 return
             self._stop_sending(now)
         if now < self._paused_until:
             return
+        assert self._outgoing is None, "only one snapshot is sent at a time"
         witnesses = self._topology.witnesses
-        for number, peer in lacking:
-            group = self._groups[number]
-            if group.lead is not None and not witnesses >> group.me & 1:
-                heads = () if witnesses >> peer & 1 else self.key_prefixes(number)
-                self._sending = OutgoingSnapshot(group, peer, self._engine.snapshot(), heads, self.receipt_keys)
-                self._send_part(self._sending, now, out)
+        for group_id, peer in followers:
+            group = self._groups[group_id]
+            if group.role is Role.LEADER and not witnesses >> group.me & 1:
+                prefixes = () if witnesses >> peer & 1 else self.key_prefixes(group_id)
+                self._outgoing = OutgoingSnapshot(group, peer, self._engine.snapshot(), prefixes, self.receipt_keys)
+                self._send_part(self._outgoing, now, out)
                 return
 
-    def handle_ack(self, peer: NodeIndex, number: int, payload: bytes, now: float, out: Effects) -> None:
+    def handle_ack(self, peer: NodeIndex, group_id: int, payload: bytes, now: float, out: Effects) -> None:
         """Handle the acknowledgement of a part, and schedule the next part.
 
         Raises:
             PeerProtocolError: The acknowledgement is malformed.
         """
-        sending = self._sending
-        if len(payload) != _PLACE.size:
+        outgoing = self._outgoing
+        if len(payload) != _POSITION.size:
             raise PeerProtocolError(f"invalid SNAPSHOT_ANSWER length: {len(payload)} bytes")
-        if sending is None or (peer, number) != (sending.peer, sending.group.number):
+        if outgoing is None or (peer, group_id) != (outgoing.peer, outgoing.group.group_id):
             return
-        place = SnapshotPosition(*_PLACE.unpack(payload))
-        if place != sending.place or self.due_at < inf:
+        position = SnapshotPosition(*_POSITION.unpack(payload))
+        if position != outgoing.position or self.due_at < inf:
             return
-        sending.group.log.pin(peer, place.last, now)
-        if sending.is_last:
-            self._stop_sending(now, rest=0.0)
+        outgoing.group.log.pin(peer, position.last_index, now)
+        if outgoing.is_last:
+            self._stop_sending(now, pause_seconds=0.0)
         else:
-            sending.place = place._replace(part=place.part + 1)
-            self.due_at = sending.next_at
+            outgoing.position = position._replace(part=position.part + 1)
+            self.due_at = outgoing.next_part_at
             self.send_due_part(now, out)
 
     def send_due_part(self, now: float, out: Effects) -> None:
         """Send the next part if the pause after the previous part is over."""
-        if self._sending is not None and now >= self.due_at:
+        if self._outgoing is not None and now >= self.due_at:
             self.due_at = inf
-            self._send_part(self._sending, now, out)
+            self._send_part(self._outgoing, now, out)
 
-    def _send_part(self, sending: OutgoingSnapshot, now: float, out: Effects) -> None:
+    def _send_part(self, outgoing: OutgoingSnapshot, now: float, out: Effects) -> None:
         try:
-            payload = sending.next_part()
+            payload = outgoing.next_part()
         except CorruptionError:
-            self.corrupt[sending.group.number] = None
+            self.corrupt_groups[outgoing.group.group_id] = None
             self._stop_sending(now)
             return
-        sending.sent_at = now
-        sending.pace(self.pacer, now)
-        head = pack_head(frames.SNAPSHOT, space=sending.group.number, batch=0, epoch=self._topology.epoch)
-        out.send_peer(sending.peer, head + payload)
+        outgoing.sent_at = now
+        outgoing.pace(self.pacer, now)
+        head = pack_head(frames.SNAPSHOT, space=outgoing.group.group_id, batch=0, epoch=self._topology.epoch)
+        out.send_peer(outgoing.peer, head + payload)
 
-    def _stop_sending(self, now: float, rest: float = _TIMEOUT_SECONDS) -> None:
-        assert self._sending is not None, "a snapshot is being sent"
-        self._sending.close()
-        self._sending, self._paused_until, self.due_at = None, now + rest, inf
+    def _stop_sending(self, now: float, pause_seconds: float = _TIMEOUT_SECONDS) -> None:
+        assert self._outgoing is not None, "a snapshot is being sent"
+        self._outgoing.close()
+        self._outgoing, self._paused_until, self.due_at = None, now + pause_seconds, inf
 
     # ── the follower ──
 
-    def handle_part(self, peer: NodeIndex, number: int, payload: bytes, output: Output, out: Effects) -> None:
+    def handle_part(self, peer: NodeIndex, group_id: int, payload: bytes, output: Output, out: Effects) -> None:
         """Store and acknowledge a part. An out-of-order part is ignored, and the leader restarts the snapshot.
 
         Raises:
             PeerProtocolError: The part is malformed or contains keys of another group.
         """
-        group = self._groups.get(number)
-        place, index_term, is_last, keys, records = read_part(payload)
+        group = self._groups.get(group_id)
+        position, last_term, is_last, keys, records = read_part(payload)
         keys, records = self.without_dropped(keys, records)
-        heads = tuple(self.key_prefixes(number))
-        if not all(key.startswith(heads) for key in keys):
-            raise PeerProtocolError(f"a snapshot of group {number} contains keys of another group")
-        if group is None or place.term != group.log.term or group.leader != peer:
+        prefixes = tuple(self.key_prefixes(group_id))
+        if not all(key.startswith(prefixes) for key in keys):
+            raise PeerProtocolError(f"a snapshot of group {group_id} contains keys of another group")
+        if group is None or position.term != group.log.term or group.leader != peer:
             return
-        if _covers_snapshot(group, place, index_term):
-            self._accept(group, peer, place, output)
+        if _covers_snapshot(group, position, last_term):
+            self._acknowledge_snapshot(group, peer, position, output)
             return
-        before = self._stored.pop(number, None)
-        if place.part and before != place._replace(part=place.part - 1):
+        assert group.role is Role.FOLLOWER, "only a follower installs a snapshot"
+        previous = self._stored.pop(group_id, None)
+        if position.part and previous != position._replace(part=position.part - 1):
             return
         try:
-            if place.part == 0:
-                group.log.begin_snapshot(place.last, index_term)
-                if not self.drop(number):
-                    self._deferred[number] = peer, payload
+            if position.part == 0:
+                group.log.begin_snapshot(position.last_index, last_term)
+                if not self.drop(group_id):
+                    self._deferred[group_id] = peer, payload
                     out.commit = True
                     return
+            assert not self.is_removing(group_id), "the old records are gone before a part is stored"
             self._engine.apply(keys, records)
             if is_last:
                 group.log.end_snapshot()
@@ -284,12 +287,12 @@ class Snapshots:
         except (ReadOnly, CorruptionError):
             return
         if is_last:
-            self._accept(group, peer, place, output)
+            self._acknowledge_snapshot(group, peer, position, output)
         else:
-            self._stored[number] = place
-        head = pack_head(frames.SNAPSHOT_ANSWER, space=number, batch=0, epoch=self._topology.epoch)
-        answer = partial(send_if_durable, peer, head + _PLACE.pack(*place))
-        self._waiters.when_durable(self._engine.applied_lsn, answer)
+            self._stored[group_id] = position
+        head = pack_head(frames.SNAPSHOT_ANSWER, space=group_id, batch=0, epoch=self._topology.epoch)
+        acknowledge = partial(send_if_durable, peer, head + _POSITION.pack(*position))
+        self._waiters.when_durable(self._engine.applied_lsn, acknowledge)
         out.commit = True
 
     def removal_due_at(self) -> float:
@@ -300,17 +303,17 @@ class Snapshots:
         """Remove more of one group's old data, if the pause after the previous step is over."""
         if self._removals and now >= self._remove_at:
             self._remove_at = self.pacer.charge(now, _PURGE_SLICES)
-            number, removal = next(iter(self._removals.items()))
-            self._advance(number, removal.step, output, out)
+            group_id, removal = next(iter(self._removals.items()))
+            self._advance_removal(group_id, removal.step, output, out)
             out.commit = True
 
     def try_range_deletions(self, output: Output, out: Effects) -> None:
         """Finish a removal at once if possible. Call this after a commit, when it is likely that no write is queued."""
         if self._removals:
-            number, removal = next(iter(self._removals.items()))
-            self._advance(number, removal.drop_ranges, output, out)
+            group_id, removal = next(iter(self._removals.items()))
+            self._advance_removal(group_id, removal.drop_ranges, output, out)
 
-    def _advance(self, number: int, remove: Callable[[], bool], output: Output, out: Effects) -> None:
+    def _advance_removal(self, group_id: int, remove: Callable[[], bool], output: Output, out: Effects) -> None:
         try:
             if not remove():
                 return
@@ -318,20 +321,20 @@ class Snapshots:
             return
         except CorruptionError:
             # The next call to ``drop`` starts again and raises the error to a caller that can handle it.
-            self._deferred.pop(number, None)
-        del self._removals[number]
-        if number in self._deferred:
-            peer, payload = self._deferred.pop(number)
-            self.handle_part(peer, number, payload, output, out)
+            self._deferred.pop(group_id, None)
+        del self._removals[group_id]
+        if group_id in self._deferred:
+            peer, payload = self._deferred.pop(group_id)
+            self.handle_part(peer, group_id, payload, output, out)
 
-    def _accept(self, group: Group, peer: NodeIndex, place: SnapshotPosition, output: Output) -> None:
+    def _acknowledge_snapshot(self, group: Group, peer: NodeIndex, position: SnapshotPosition, output: Output) -> None:
         """Report that the log matches the leader's up to the end of the snapshot, so that replication resumes there."""
-        group.commit = max(group.commit, place.last)
-        accepted = AppendResponse(place.term, place.last, True, learner=group.log.learner)
-        after = max(group.log.state_lsn, group.log.append_lsn)
-        output.messages.append(Outgoing(group.number, peer, accepted, after))
+        group.commit_index = max(group.commit_index, position.last_index)
+        accepted = AppendResponse(position.term, position.last_index, True, learner_id=group.log.learner_id)
+        after_lsn = max(group.log.state_lsn, group.log.append_lsn)
+        output.messages.append(Outgoing(group.group_id, peer, accepted, after_lsn))
 
-    def committed(self, tick: Tick, out: Effects) -> None:
+    def handle_commit(self, tick: Tick, out: Effects) -> None:
         """Acknowledge the parts that have become durable. After a failed log append, snapshots must be resent."""
         self._waiters.take(tick, out)
         if tick.append_failed:
@@ -352,26 +355,26 @@ class Snapshots:
         """
         if term < group.log.term:
             return True
-        if not group.log.is_whole:
+        if not group.log.is_complete:
             group.log.clear()
-            group.commit = 0
+            group.commit_index = 0
         try:
-            return bool(group.log.applied) or self.drop(group.number)
+            return bool(group.log.applied_index) or self.drop(group.group_id)
         except CorruptionError:
-            return self.drop_unread(group.number)
+            return self.drop_without_reading(group.group_id)
 
-    def recover(self, number: int) -> None:
+    def recover(self, group_id: int) -> None:
         """Drop the data of an incomplete snapshot when a replica starts.
 
         Raises:
             ReadOnly: The disk is full.
             CorruptionError: The data to drop is corrupt.
         """
-        log = self._groups[number].log
-        if log.applied < log.first - 1 or (log.learner and not log.applied):
-            self.drop(number)
+        log = self._groups[group_id].log
+        if log.applied_index < log.first_index - 1 or (log.learner_id and not log.applied_index):
+            self.drop(group_id)
 
-    def drop(self, number: int) -> bool:
+    def drop(self, group_id: int) -> bool:
         """Start removing all local records of a group, and return whether none is left.
 
         If the result is False, the removal continues in the background. Nothing may be stored in the group while
@@ -381,20 +384,20 @@ class Snapshots:
             ReadOnly: The disk is full.
             CorruptionError: The data to drop is corrupt.
         """
-        self._stored.pop(number, None)
-        self._deferred.pop(number, None)
-        if number not in self._removals:
-            removal = RangeRemoval(self._engine, self.key_ranges(number), _MAX_PURGED_KEYS, many_keys=1)
+        self._stored.pop(group_id, None)
+        self._deferred.pop(group_id, None)
+        if group_id not in self._removals:
+            removal = RangeRemoval(self._engine, self.key_ranges(group_id), _MAX_PURGED_KEYS, many_keys=1)
             if removal.step():
                 return True
-            self._removals[number] = removal
+            self._removals[group_id] = removal
         return False
 
-    def is_removing(self, number: int) -> bool:
+    def is_removing(self, group_id: int) -> bool:
         """Return whether a group's old records are being removed."""
-        return number in self._removals
+        return group_id in self._removals
 
-    def drop_unread(self, number: int) -> bool:
+    def drop_without_reading(self, group_id: int) -> bool:
         """Remove a group's records without reading them. Do nothing and return False if writes are still queued.
 
         Raises:
@@ -402,38 +405,38 @@ class Snapshots:
         """
         if not may_drop_range(self._engine):
             return False
-        for start, end in self.key_ranges(number):
+        for start, end in self.key_ranges(group_id):
             self._engine.drop_range(start, end)
         return True
 
-    def has_records(self, group: int) -> bool:
+    def has_records(self, group_id: int) -> bool:
         """Return whether this node has any record of the group. Also return True if corruption prevents the check."""
-        ranges = (iterate(self._engine, head, head + AFTER_ALL) for head in self.key_prefixes(group))
+        ranges = (iterate(self._engine, head, head + AFTER_ALL) for head in self.key_prefixes(group_id))
         try:
-            return any(next(found, None) is not None for found in ranges)
+            return any(next(records, None) is not None for records in ranges)
         except CorruptionError:
             return True
 
-    def key_ranges(self, group: int) -> list[tuple[bytes, bytes]]:
+    def key_ranges(self, group_id: int) -> list[tuple[bytes, bytes]]:
         """Return the ranges of engine keys that hold the group's records. Adjacent partitions share a range."""
         ranges: list[tuple[bytes, bytes]] = []
-        for head in sorted(self.key_prefixes(group)):
+        for head in sorted(self.key_prefixes(group_id)):
             start = ranges.pop()[0] if ranges and ranges[-1][1] == head else head
             ranges.append((start, after_partition(head)))
         return ranges
 
-    def key_prefixes(self, group: int) -> Sequence[bytes]:
+    def key_prefixes(self, group_id: int) -> Sequence[bytes]:
         """Return the prefixes under which the engine stores the group's records."""
-        return self._heads.get(group, ())
+        return self._prefixes.get(group_id, ())
 
-    def user_prefixes(self, group: int) -> Sequence[bytes]:
+    def user_prefixes(self, group_id: int) -> Sequence[bytes]:
         """Return the prefixes of the group's user keys, which are one head for each keyspace and partition."""
-        return [head for head in self.key_prefixes(group) if not self.receipt_keys.is_receipt(head)]
+        return [head for head in self.key_prefixes(group_id) if not self.receipt_keys.is_receipt(head)]
 
 
-def _covers_snapshot(group: Group, place: SnapshotPosition, index_term: int) -> bool:
+def _covers_snapshot(group: Group, position: SnapshotPosition, last_term: int) -> bool:
     """Return whether the follower's log already has the snapshot's last entry."""
-    return group.log.has(place.last, index_term)
+    return group.log.match_term(position.last_index, last_term)
 
 
 def send_if_durable(peer: NodeIndex, frame: bytes, durable: bool, now: float, out: Effects) -> None:
@@ -449,12 +452,12 @@ def read_part(payload: bytes) -> tuple[SnapshotPosition, int, bool, list[bytes],
         PeerProtocolError: The payload is malformed.
     """
     try:
-        place = SnapshotPosition(*_PLACE.unpack_from(payload))
-        index_term, is_last = _REST.unpack_from(payload, _PLACE.size)
-        keys, end = unpack_full_column(payload, _PLACE.size + _REST.size)
+        position = SnapshotPosition(*_POSITION.unpack_from(payload))
+        last_term, is_last = _PART_HEADER.unpack_from(payload, _POSITION.size)
+        keys, end = unpack_full_column(payload, _POSITION.size + _PART_HEADER.size)
         records, end = unpack_full_column(payload, end)
     except (struct_error, ColumnError) as error:
         raise PeerProtocolError(f"invalid snapshot part: {error}") from error
     if len(keys) != len(records) or end != len(payload):
         raise PeerProtocolError("a snapshot part must have one record per key and no trailing bytes")
-    return place, index_term, is_last, keys, records
+    return position, last_term, is_last, keys, records

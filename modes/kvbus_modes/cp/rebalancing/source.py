@@ -16,7 +16,7 @@ from functools import partial
 from itertools import accumulate
 from math import inf
 
-from kvbus.consensus.group import Group
+from kvbus.consensus.group import Group, Role
 from kvbus.consensus.log import GroupLog
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
@@ -28,10 +28,10 @@ from kvbus.ports.range_removal import RangeRemoval
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.raft.snapshots import OutgoingSnapshot, Snapshots
-from kvbus_modes.cp.rebalancing.frames import FINAL, LEADS, LOST_VOTES, MORE, Entries, TransferRequest
+from kvbus_modes.cp.rebalancing.frames import FINAL, IS_LEADER, LOST_VOTES, MORE, Entries, TransferRequest
 
 _MAX_ENTRIES, _MAX_BYTES = 1024, 1 << 20
-_REMOVED_KEYS = 128
+_REMOVAL_BATCH_KEYS = 128
 """The number of keys removed in one step, which takes about a millisecond."""
 _MAX_TOMBSTONES = 200_000
 """After this many keys, a range deletion removes the rest, because a later scan would have to skip every tombstone.
@@ -64,73 +64,77 @@ class TransferSource:
         engine: Engine,
         groups: Mapping[int, Group],
         snapshots: Snapshots,
-        log_of: Callable[[int, int], GroupLog],
+        open_log: Callable[[int, int], GroupLog],
     ) -> None:
         self._me = me
         self._topology = topology
         self._engine = engine
         self._groups = groups
         self._snapshots = snapshots
-        self._log_of = log_of
+        self._open_log = open_log
         self.stopped: dict[int, Group] = {}
         # Groups that this node has left and whose data it has not removed yet.
-        self.left_over: dict[int, None] = {}
+        self.pending_removals: dict[int, None] = {}
         # Groups known to have no data here. This is cached, because a scan is slow after many deletions.
-        self.absent: dict[int, None] = {}
+        self.known_empty: dict[int, None] = {}
         # The group whose data is being removed, and the progress of that removal.
         self._removal: tuple[int, RangeRemoval] | None = None
-        self._sending: tuple[int, NodeIndex, OutgoingSnapshot] | None = None
+        self._outgoing: tuple[int, NodeIndex, OutgoingSnapshot] | None = None
         self._payload = b""
         # A request for the next snapshot part that arrived during the pause between parts. The tuple holds the time at
         # which to serve the request and the function that serves it.
         self._deferred: tuple[float, Callable[[float, Effects], None]] | None = None
         self._remove_at = 0.0
         # Maps each group whose snapshot encountered corruption to the time at which the next snapshot may be tried.
-        self._corrupt: dict[int, float] = {}
+        self._corrupt_until: dict[int, float] = {}
 
     def handle_request(
         self,
         peer: NodeIndex,
-        number: int,
+        group_id: int,
         request: TransferRequest,
-        step_down: Callable[[int], object],
+        transfer_leadership: Callable[[int], object],
         now: float,
         out: Effects,
     ) -> None:
         """Send a target node the data that it lacks.
 
-        If the replica that is moving away leads its group, the callback ``step_down`` transfers the leadership.
+        If the replica that is moving away leads its group, the callback ``transfer_leadership`` transfers the
+        leadership.
         """
-        if self._sending is not None and self._sending[:2] == (number, peer):
+        if self._outgoing is not None and self._outgoing[:2] == (group_id, peer):
             self._deferred = None
-            if request.parts and now < (next_at := self._sending[2].next_at):
-                self._deferred = next_at, partial(self.handle_request, peer, number, request, step_down)
+            if request.parts and now < (next_part_at := self._outgoing[2].next_part_at):
+                self._deferred = (
+                    next_part_at,
+                    partial(self.handle_request, peer, group_id, request, transfer_leadership),
+                )
                 return
-        group = self.stopped.get(number) or self._groups.get(number)
+        group = self.stopped.get(group_id) or self._groups.get(group_id)
         if group is None or not self._has_data_for(group, request):
             # This node has nothing to send. If the target already owns the replica, the FINAL flag tells it to stop
             # waiting and to join the group as a learner with the data that it has.
-            move = self._topology.state.moves.get(number)
+            move = self._topology.state.moves.get(group_id)
             is_final = move is not None and (move.source, move.target) == (self._me, peer)
-            self._reject(peer, number, request, FINAL * is_final, out)
+            self._reject(peer, group_id, request, FINAL * is_final, out)
             return
         # A sole replica has no other member to transfer the leadership to.
-        is_leader = group.lead is not None and len(self._topology.raft_owners[number]) > 1
+        is_leader = group.role is Role.LEADER and len(self._topology.raft_owners[group_id]) > 1
         try:
-            has_more = self._supply(peer, group, request, LEADS * is_leader, now, out)
+            has_more = self._send_data(peer, group, request, IS_LEADER * is_leader, now, out)
         except CorruptionError as error:
             self._close_snapshot()
-            self._corrupt[number] = now + _CORRUPT_SECONDS
-            self._snapshots.corrupt[number] = None
+            self._corrupt_until[group_id] = now + _CORRUPT_SECONDS
+            self._snapshots.corrupt_groups[group_id] = None
             out.trace("damaged", reason=str(error))
-            self._reject(peer, number, request, LEADS * is_leader, out)
+            self._reject(peer, group_id, request, IS_LEADER * is_leader, out)
             has_more = False
-        if is_leader and not has_more and may_be_source(self._topology.state, number, peer, self._me):
-            step_down(number)
+        if is_leader and not has_more and may_be_source(self._topology.state, group_id, peer, self._me):
+            transfer_leadership(group_id)
 
     def due_at(self) -> float:
         """Return the time at which a deferred request or the next removal is due."""
-        return min(self._deferred[0] if self._deferred else inf, self._remove_at if self.left_over else inf)
+        return min(self._deferred[0] if self._deferred else inf, self._remove_at if self.pending_removals else inf)
 
     def serve_deferred(self, now: float, out: Effects) -> None:
         """Serve the deferred request for a snapshot part if the pause is over."""
@@ -138,7 +142,7 @@ class TransferSource:
             serve, self._deferred = self._deferred[1], None
             serve(now, out)
 
-    def _supply(
+    def _send_data(
         self, peer: NodeIndex, group: Group, request: TransferRequest, flags: int, now: float, out: Effects
     ) -> bool:
         """Send entries or a part of a snapshot, and return whether this node has more to send.
@@ -146,40 +150,46 @@ class TransferSource:
         Raises:
             CorruptionError: the snapshot cannot be read.
         """
-        number, log, at = group.number, group.log, request.last
-        if self._continues_snapshot(peer, number, request, now):
-            self._send(peer, number, self._payload, out)
+        group_id, log, previous_index = group.group_id, group.log, request.last_index
+        assert group_id not in self.stopped or group.role is Role.FOLLOWER, "a stopped replica does not campaign"
+        if self._continues_snapshot(peer, group_id, request, now):
+            self._send(peer, group_id, self._payload, out)
             return True
-        if not (log.first - 1 <= at <= log.last and log.has(at, request.last_term)):
+        if not (
+            log.first_index - 1 <= previous_index <= log.last_index
+            and log.match_term(previous_index, request.last_term)
+        ):
             # The target's last entry is not in this log. Resume from the target's applied index, because applied
             # entries are committed and therefore identical on both nodes.
-            at = request.applied
-        if number in self._corrupt:
+            previous_index = request.applied_index
+        if group_id in self._corrupt_until:
             # This replica is corrupt, so the target may have fetched committed entries from another owner. Those
             # entries may go beyond the end of this log, and they supersede it.
-            at = min(at, log.last)
+            previous_index = min(previous_index, log.last_index)
         # Send a snapshot if the entries that the target needs are not in the log. Also send one if this replica is a
         # learner and the target is empty, because an empty target does not expect entries from a learner.
-        if not log.first - 1 <= at <= log.last or (log.learner and not at):
-            if now < self._corrupt.get(number, -inf):
-                self._reject(peer, number, request, flags, out)
+        if not log.first_index - 1 <= previous_index <= log.last_index or (log.learner_id and not previous_index):
+            if now < self._corrupt_until.get(group_id, -inf):
+                self._reject(peer, group_id, request, flags, out)
                 return False
-            self._begin_snapshot(peer, number, group, now, out)
+            self._begin_snapshot(peer, group_id, group, now, out)
             return True
-        log.pin(peer, at, now)
-        entries = log.entries(at + 1, min(log.last, at + _MAX_ENTRIES))
+        log.pin(peer, previous_index, now)
+        entries = log.entries(previous_index + 1, min(log.last_index, previous_index + _MAX_ENTRIES))
         if sum(map(len, entries)) > _MAX_BYTES:
             entries = entries[: max(1, sum(size <= _MAX_BYTES for size in accumulate(map(len, entries))))]
-        has_more = at + len(entries) < log.last
-        flags |= FINAL * (number in self.stopped) | MORE * has_more | LOST_VOTES * bool(log.learner)
-        terms = [log.term_at(index) for index in range(at + 1, at + 1 + len(entries))]
-        reply = Entries(at, min(group.commit, log.last), log.term, log.vote, flags, terms, entries)
-        self._send(peer, number, reply.encode(), out)
+        has_more = previous_index + len(entries) < log.last_index
+        flags |= FINAL * (group_id in self.stopped) | MORE * has_more | LOST_VOTES * bool(log.learner_id)
+        terms = [log.term_at(index) for index in range(previous_index + 1, previous_index + 1 + len(entries))]
+        response = Entries(
+            previous_index, min(group.commit_index, log.last_index), log.term, log.vote, flags, terms, entries
+        )
+        self._send(peer, group_id, response.encode(), out)
         return has_more
 
-    def _reject(self, peer: NodeIndex, number: int, request: TransferRequest, flags: int, out: Effects) -> None:
+    def _reject(self, peer: NodeIndex, group_id: int, request: TransferRequest, flags: int, out: Effects) -> None:
         """Notify a target that this node cannot supply the data, so that it asks another owner."""
-        self._send(peer, number, Entries(request.last, 0, 0, 0, LOST_VOTES | flags, (), ()).encode(), out)
+        self._send(peer, group_id, Entries(request.last_index, 0, 0, 0, LOST_VOTES | flags, (), ()).encode(), out)
 
     def _has_data_for(self, group: Group, request: TransferRequest) -> bool:
         """Return whether the local replica has data that it can send to a target node.
@@ -188,24 +198,24 @@ class TransferSource:
         because it may be the only replica with the latest writes.
         """
         log = group.log
-        if log.learner and log.is_whole:
-            return group.number in self.stopped and log.applied > 0 and log.last >= request.applied
-        return log.is_whole
+        if log.learner_id and log.is_complete:
+            return group.group_id in self.stopped and log.applied_index > 0 and log.last_index >= request.applied_index
+        return log.is_complete
 
     def release_transferred(self) -> None:
         """Schedule the removal of each stopped replica whose target node has received everything."""
         moves = self._topology.state.moves
-        for number in list(self.stopped):
-            if number not in moves or moves[number].source != self._me:
-                del self.stopped[number]
-                self.left_over[number] = None
+        for group_id in list(self.stopped):
+            if group_id not in moves or moves[group_id].source != self._me:
+                del self.stopped[group_id]
+                self.pending_removals[group_id] = None
 
-    def cancel_removal(self, number: int) -> bool:
+    def cancel_removal(self, group_id: int) -> bool:
         """Stop removing a group's left-over data, and return whether such a removal was pending."""
-        if number not in self.left_over:
+        if group_id not in self.pending_removals:
             return False
-        del self.left_over[number]
-        if self._removal is not None and self._removal[0] == number:
+        del self.pending_removals[group_id]
+        if self._removal is not None and self._removal[0] == group_id:
             self._removal = None
         return True
 
@@ -214,81 +224,87 @@ class TransferSource:
 
         An open snapshot keeps obsolete tables on disk.
         """
-        if self._sending is not None and now >= self._sending[2].sent_at + _IDLE_TIMEOUT_SECONDS:
+        if self._outgoing is not None and now >= self._outgoing[2].sent_at + _IDLE_TIMEOUT_SECONDS:
             self._close_snapshot()
 
     def _close_snapshot(self) -> None:
-        if self._sending is not None:
-            self._sending[2].close()
-            self._sending = self._deferred = None
+        if self._outgoing is not None:
+            self._outgoing[2].close()
+            self._outgoing = self._deferred = None
 
     def append_failed(self) -> None:
         """Reload the durable state after a failed log append, which may have undone the latest removals."""
         self._removal = None
         for group in self.stopped.values():
-            group.commit = min(group.commit, group.log.durable)
+            group.commit_index = min(group.commit_index, group.log.durable_index)
             group.log.reload()
 
-    def remove_some(self, now: float, out: Effects) -> None:
+    def remove_batch(self, now: float, out: Effects) -> None:
         """Remove one batch of the data left over from replicas that have moved away, if the pause is over."""
         if now < self._remove_at:
             return
-        for number in list(self.left_over)[:1]:
+        for group_id in list(self.pending_removals)[:1]:
             self._remove_at = now + _DISK_FULL_SECONDS
             with suppress(ReadOnly):
                 # Remove the log first, so that partly removed data is never mistaken for the applied state.
-                self._log_of(number, 0).remove()
+                self._open_log(group_id, 0).remove()
                 out.commit = True
-                if self._purge_some(number):
-                    del self.left_over[number]
-                    self._corrupt.pop(number, None)
-                    self.absent[number], self._removal = None, None
+                if self._purge_batch(group_id):
+                    del self.pending_removals[group_id]
+                    self._corrupt_until.pop(group_id, None)
+                    self.known_empty[group_id], self._removal = None, None
                 self._remove_at = self._snapshots.pacer.charge(now, _REMOVAL_SLICES)
 
-    def _purge_some(self, number: int) -> bool:
+    def _purge_batch(self, group_id: int) -> bool:
         """Remove some of a group's records, and return whether none is left.
 
         Raises:
             ReadOnly: the disk is full.
         """
-        if self._removal is None or self._removal[0] != number:
-            ranges = self._snapshots.key_ranges(number)
-            self._removal = number, RangeRemoval(self._engine, ranges, _REMOVED_KEYS, _MAX_TOMBSTONES)
+        if self._removal is None or self._removal[0] != group_id:
+            ranges = self._snapshots.key_ranges(group_id)
+            self._removal = group_id, RangeRemoval(self._engine, ranges, _REMOVAL_BATCH_KEYS, _MAX_TOMBSTONES)
         try:
             return self._removal[1].step()
         except CorruptionError:
-            return self._snapshots.drop_unread(number)
+            return self._snapshots.drop_without_reading(group_id)
 
-    def _continues_snapshot(self, peer: NodeIndex, number: int, request: TransferRequest, now: float) -> bool:
+    def _continues_snapshot(self, peer: NodeIndex, group_id: int, request: TransferRequest, now: float) -> bool:
         """Return whether the request continues the current snapshot. If so, ``_payload`` holds the part to send."""
-        if self._sending is None or self._sending[:2] != (number, peer):
+        if self._outgoing is None or self._outgoing[:2] != (group_id, peer):
             return False
-        sending = self._sending[2]
-        sending.sent_at = now
-        sending.group.log.pin(peer, sending.place.last, now)
-        if request.snapshot == sending.place.last and request.parts == sending.place.part:
+        outgoing = self._outgoing[2]
+        outgoing.sent_at = now
+        outgoing.group.log.pin(peer, outgoing.position.last_index, now)
+        if request.snapshot_index == outgoing.position.last_index and request.parts == outgoing.position.part:
             return True
-        if request.snapshot == sending.place.last and request.parts == sending.place.part + 1 and not sending.is_last:
-            sending.place = sending.place._replace(part=request.parts)
-            self._payload = b"\1" + sending.next_part(is_small=True)
-            sending.pace(self._snapshots.pacer, now)
+        if (
+            request.snapshot_index == outgoing.position.last_index
+            and request.parts == outgoing.position.part + 1
+            and not outgoing.is_last
+        ):
+            outgoing.position = outgoing.position._replace(part=request.parts)
+            self._payload = b"\1" + outgoing.next_part(is_small=True)
+            outgoing.pace(self._snapshots.pacer, now)
             return True
         self._close_snapshot()
         return False
 
-    def _begin_snapshot(self, peer: NodeIndex, number: int, group: Group, now: float, out: Effects) -> None:
-        if self._sending is not None:
-            if now < self._sending[2].sent_at + _IDLE_TIMEOUT_SECONDS and not self._sending[2].is_last:
+    def _begin_snapshot(self, peer: NodeIndex, group_id: int, group: Group, now: float, out: Effects) -> None:
+        if self._outgoing is not None:
+            if now < self._outgoing[2].sent_at + _IDLE_TIMEOUT_SECONDS and not self._outgoing[2].is_last:
                 # Only one snapshot is sent at a time. The target will retry.
                 return
             self._close_snapshot()
-        heads, receipt_keys = self._snapshots.key_prefixes(number), self._snapshots.receipt_keys
-        sending = OutgoingSnapshot(group, peer, self._engine.snapshot(), heads, receipt_keys)
-        sending.sent_at = now
-        self._sending = number, peer, sending
-        group.log.pin(peer, sending.place.last, now)
-        self._payload = b"\1" + sending.next_part(is_small=True)
-        self._send(peer, number, self._payload, out)
+        prefixes, receipt_keys = self._snapshots.key_prefixes(group_id), self._snapshots.receipt_keys
+        outgoing = OutgoingSnapshot(group, peer, self._engine.snapshot(), prefixes, receipt_keys)
+        outgoing.sent_at = now
+        self._outgoing = group_id, peer, outgoing
+        group.log.pin(peer, outgoing.position.last_index, now)
+        self._payload = b"\1" + outgoing.next_part(is_small=True)
+        self._send(peer, group_id, self._payload, out)
 
-    def _send(self, peer: NodeIndex, number: int, payload: bytes, out: Effects) -> None:
-        out.send_peer(peer, pack_head(frames.CARRIED, space=number, batch=0, epoch=self._topology.epoch) + payload)
+    def _send(self, peer: NodeIndex, group_id: int, payload: bytes, out: Effects) -> None:
+        out.send_peer(
+            peer, pack_head(frames.TRANSFER_ANSWER, space=group_id, batch=0, epoch=self._topology.epoch) + payload
+        )

@@ -1,6 +1,9 @@
 """Splits each client request (a *call*) by Raft group, and builds its reply from the groups' results.
 
 The operations arrive in *columns*: batches of one kind of operation, stored as parallel lists.
+
+The revision that a client sees is a log index plus the keyspace's ``rev_base``. A restore raises ``rev_base``, so that
+no earlier revision is issued again. Revision 0 means that a key is absent, and it is never converted.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from typing import cast
 from kvbus.core.keyspace import Keyspace, partition_of_key
 from kvbus.core.locator import Locator
 from kvbus.core.metrics import Metrics
-from kvbus.core.request import DEADLINE_SHARE, Receipt, RequestColumns
+from kvbus.core.request import DEADLINE_SHARE, Receipt, RequestColumns, ScanRequest
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.transaction import TXN, TransactionCall
@@ -20,9 +23,9 @@ from kvbus.core.typed.writes import MAX_ENCODED_BYTES, Result
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ClientError, Conflict
 from kvbus.ports.mode import Limits
-from kvbus_modes.cp.frames import WITH_TTL, Answer, Found, GroupRequest, NotLeader
+from kvbus_modes.cp.frames import WITH_TTL, GroupRequest, NotLeader, OperationResult, Success
+from kvbus_modes.cp.raft.entries import IMPOSSIBLE_REVISION, REVISION_BYTES, conflict
 from kvbus_modes.cp.requests import transactions
-from kvbus_modes.cp.requests.revisions import answer_with_base, expected_indexes, found_with_base
 
 MODE = "cp"
 OPERATIONS: Mapping[str, frozenset[str]] = {
@@ -61,43 +64,51 @@ def split_operations(
     if columns.kind in ("incr", "update"):
         yield from _increments(columns, engine_keys, locator, group_of)
         return
-    most = max(1, _PART_BYTES // (limits.key_bytes + limits.value_bytes + MAX_ENCODED_BYTES * locator.keyspace.typed))
+    limit = max(1, _PART_BYTES // (limits.key_bytes + limits.value_bytes + MAX_ENCODED_BYTES * locator.keyspace.typed))
     space, options = locator.keyspace.space, columns.options
     kind = columns.kind if columns.kind in ("get", "touch") else "put"
     if options.keep_ttl:
         # An entry has one expiry time, so each key needs its own entry.
-        kind, most = "keep_ttl", 1
+        kind, limit = "keep_ttl", 1
     deadline_ms, ttl_ms = int(options.deadline_ms * DEADLINE_SHARE), options.ttl_ms or 0
-    shares: Iterable[tuple[int, list[int]]] = by_group(engine_keys, group_of).items()
+    batches: Iterable[tuple[int, list[int]]] = by_group(engine_keys, group_of).items()
     if kind == "put" and len(set(engine_keys)) < len(engine_keys):
-        shares = [(group, distinct) for group, places in shares for distinct in _each_key_once(places, engine_keys)]
-    if len(engine_keys) > most:
-        shares = [(group, places[at : at + most]) for group, places in shares for at in range(0, len(places), most)]
-    for group, places in shares:
-        part = columns if len(places) == len(engine_keys) else columns.select(places)
-        keys, expected = [engine_keys[at] for at in places], part.contexts or [None] * len(places)
+        batches = [
+            (group, distinct)
+            for group, positions in batches
+            for distinct in _split_repeated_keys(positions, engine_keys)
+        ]
+    if len(engine_keys) > limit:
+        batches = [
+            (group, positions[at : at + limit])
+            for group, positions in batches
+            for at in range(0, len(positions), limit)
+        ]
+    for group, positions in batches:
+        part = columns if len(positions) == len(engine_keys) else columns.select(positions)
+        keys, expected = [engine_keys[at] for at in positions], part.contexts or [None] * len(positions)
         if part.contexts and locator.keyspace.rev_base:
             expected = expected_indexes(expected, locator.keyspace.rev_base)
-        values = part.values or [WITH_TTL if options.with_ttl else None] * len(places)
+        values = part.values or [WITH_TTL if options.with_ttl else None] * len(positions)
         yield part, GroupRequest(kind, space, group, keys, values, expected, deadline_ms, False, ttl_ms)
 
 
 def by_group(engine_keys: Sequence[bytes], group_of: Sequence[int]) -> dict[int, list[int]]:
     """Return the positions in ``engine_keys`` of each Raft group's keys."""
-    places: defaultdict[int, list[int]] = defaultdict(list)
+    positions: defaultdict[int, list[int]] = defaultdict(list)
     for at, key in enumerate(engine_keys):
-        places[group_of[partition_of_key(key)]].append(at)
-    return places
+        positions[group_of[partition_of_key(key)]].append(at)
+    return positions
 
 
-def _each_key_once(places: Sequence[int], keys: Sequence[bytes]) -> Iterable[list[int]]:
+def _split_repeated_keys(positions: Sequence[int], keys: Sequence[bytes]) -> Iterable[list[int]]:
     """Split positions into rounds: each key's first write, each key's second write, and so on."""
-    times: dict[bytes, int] = {}
-    found: defaultdict[int, list[int]] = defaultdict(list)
-    for at in places:
-        time = times[keys[at]] = times.get(keys[at], 0) + 1
-        found[time].append(at)
-    return found.values()
+    counts: dict[bytes, int] = {}
+    rounds: defaultdict[int, list[int]] = defaultdict(list)
+    for at in positions:
+        count = counts[keys[at]] = counts.get(keys[at], 0) + 1
+        rounds[count].append(at)
+    return rounds.values()
 
 
 def _increments(
@@ -105,14 +116,14 @@ def _increments(
 ) -> Iterator[tuple[RequestColumns, GroupRequest]]:
     """Split increments or edits by key. Those of one key form one entry, regardless of the number of clients."""
     kind = "update" if locator.keyspace.typed else "incr"
-    places: dict[bytes, list[int]] = {}
+    positions: dict[bytes, list[int]] = {}
     for index, key in enumerate(engine_keys):
-        places.setdefault(key, []).append(index)
-    shares: Iterable[tuple[bytes, list[int]]] = places.items()
+        positions.setdefault(key, []).append(index)
+    batches: Iterable[tuple[bytes, list[int]]] = positions.items()
     if columns.kind == "update":
-        most = _PART_BYTES // MAX_ENCODED_BYTES
-        shares = [(key, indices[at : at + most]) for key, indices in shares for at in range(0, len(indices), most)]
-    for key, indices in shares:
+        limit = _PART_BYTES // MAX_ENCODED_BYTES
+        batches = [(key, indices[at : at + limit]) for key, indices in batches for at in range(0, len(indices), limit)]
+    for key, indices in batches:
         part, group = columns.select(indices), group_of[partition_of_key(key)]
         deadline_ms, ttl_ms = int(columns.options.deadline_ms * DEADLINE_SHARE), columns.options.ttl_ms or 0
         keys = [key] * len(indices)
@@ -148,46 +159,46 @@ class Calls:
         self._metrics = metrics
         self.pending = self.puts_in_flight = 0
 
-    def answer(
+    def complete(
         self,
         columns: RequestColumns,
         group: int,
-        begun: float,
-        answers: Sequence[Answer] | NotLeader,
+        started_at: float,
+        response: Sequence[OperationResult] | NotLeader,
         term: int,
         now: float,
         out: Effects,
     ) -> None:
         """Deliver the result of each operation in ``columns``."""
-        found = cast("Sequence[Answer]", answers)
+        results = cast("Sequence[OperationResult]", response)
         if columns.kind == "put":
-            self.puts_in_flight -= len(found)
+            self.puts_in_flight -= len(results)
         is_plain = not (columns.options.receipt or columns.options.with_ttl or columns.kind in _WITH_RESULTS)
-        if is_plain and {*map(type, found)} == {tuple}:
-            self.succeed(columns, cast("Sequence[Found]", found), now - begun, out)
+        if is_plain and {*map(type, results)} == {tuple}:
+            self.succeed(columns, cast("Sequence[Success]", results), now - started_at, out)
             return
         self.pending -= len(columns.calls)
-        receipt = self._receipt(group, found, term) if columns.options.receipt else None
+        receipt = self._receipt(group, results, term) if columns.options.receipt else None
         if base := self._rev_base(columns):
-            found = [answer_with_base(answer, base) for answer in found]
+            results = [_result_with_base(result, base) for result in results]
         if columns.kind == TXN:
-            self._answer_transactions(columns, found, now - begun, out)
+            self._complete_transactions(columns, results, now - started_at, out)
             return
-        is_read, done = columns.kind == "get", 0
-        for call, slot, answer in zip(columns.calls, columns.slots, found, strict=True):
-            if columns.kind == "touch" and (isinstance(answer, Conflict) or not isinstance(answer, ClientError)):
-                done += 1
-                call.fields = {"touched": not isinstance(answer, Conflict)}
+        is_read, succeeded = columns.kind == "get", 0
+        for call, slot, result in zip(columns.calls, columns.slots, results, strict=True):
+            if columns.kind == "touch" and (isinstance(result, Conflict) or not isinstance(result, ClientError)):
+                succeeded += 1
+                call.fields = {"touched": not isinstance(result, Conflict)}
                 is_complete = call.settle(slot, None)
-            elif isinstance(answer, ClientError):
-                is_complete = call.refuse(slot, answer)
-                self._metrics.requests(columns.kind, MODE, answer.code).observe(now - begun)
-                if answer.code in ("no_quorum", "timeout"):
-                    self._metrics.quorum_failed(answer.code, 1)
+            elif isinstance(result, ClientError):
+                is_complete = call.refuse(slot, result)
+                self._metrics.requests(columns.kind, MODE, result.code).observe(now - started_at)
+                if result.code in ("no_quorum", "timeout"):
+                    self._metrics.quorum_failed(result.code, 1)
             else:
-                done += 1
-                revision: int | None = answer[0]
-                values = answer[1]
+                succeeded += 1
+                revision: int | None = result[0]
+                values = result[1]
                 if call.view is not None and columns.kind in ("incr", "update"):
                     call.fields, revision = Result.decode(values[0]).reply_fields(columns.kind), revision or None
                 elif columns.kind == "incr":
@@ -200,11 +211,11 @@ class Calls:
                 call.note_receipt(receipt)
             if is_complete:
                 out.reply(call)
-        if done:
-            self._metrics.requests(columns.kind, MODE, "ok").observe(now - begun, done)
+        if succeeded:
+            self._metrics.requests(columns.kind, MODE, "ok").observe(now - started_at, succeeded)
 
     def reject_misplaced(
-        self, columns: RequestColumns, keyspace: Keyspace, begun: float, now: float, out: Effects
+        self, columns: RequestColumns, keyspace: Keyspace, started_at: float, now: float, out: Effects
     ) -> RequestColumns:
         """Fail the transactions whose keys do not share a hash tag, and return the other transactions."""
         valid: list[int] = []
@@ -212,33 +223,33 @@ class Calls:
             if (error := transactions.placement_error(call.transaction, keyspace)) is None:
                 valid.append(at)
             else:
-                self.answer(columns.select([at]), 0, begun, [error], 0, now, out)
+                self.complete(columns.select([at]), 0, started_at, [error], 0, now, out)
         return columns.select(valid)
 
-    def _answer_transactions(
-        self, columns: RequestColumns, answers: Sequence[Answer], seconds: float, out: Effects
+    def _complete_transactions(
+        self, columns: RequestColumns, results: Sequence[OperationResult], seconds: float, out: Effects
     ) -> None:
         """Complete the transactions in ``columns``.
 
-        ``answers`` holds either the results of a single transaction, or one error that applies to all transactions.
+        ``results`` holds either the results of a single transaction, or one error that applies to all transactions.
         """
         for call in cast("list[TransactionCall]", columns.calls):
-            code = transactions.settle(call, answers)
+            code = transactions.settle(call, results)
             self._metrics.requests(TXN, MODE, code).observe(seconds)
             if code in ("no_quorum", "timeout"):
                 self._metrics.quorum_failed(code, 1)
             out.reply(call)
 
-    def succeed(self, columns: RequestColumns, found: Sequence[Found], seconds: float, out: Effects) -> None:
+    def succeed(self, columns: RequestColumns, results: Sequence[Success], seconds: float, out: Effects) -> None:
         """Complete successful operations whose reply contains only a revision and, for a get, the values."""
-        self.pending -= len(found)
+        self.pending -= len(results)
         if base := self._rev_base(columns):
-            found = [found_with_base(each, base) for each in found]
+            results = [_success_with_base(each, base) for each in results]
         is_read, reply = columns.kind == "get", out.replies.append
-        for call, slot, (revision, values) in zip(columns.calls, columns.slots, found, strict=True):
+        for call, slot, (revision, values) in zip(columns.calls, columns.slots, results, strict=True):
             if call.settle(slot, revision, values if is_read else None):
                 reply(call)
-        self._metrics.requests(columns.kind, MODE, "ok").observe(seconds, len(found))
+        self._metrics.requests(columns.kind, MODE, "ok").observe(seconds, len(results))
 
     def fail(self, columns: RequestColumns, error: ClientError, out: Effects) -> None:
         """Fail all operations in ``columns`` with the same error. They must not have been counted as pending."""
@@ -246,16 +257,27 @@ class Calls:
             if call.refuse(slot, error):
                 out.reply(call)
 
+    def complete_scan(
+        self, scan: ScanRequest, error: ClientError | None, started_at: float, now: float, out: Effects
+    ) -> None:
+        """Reply to a scan, whose call already holds the page unless there is an ``error``."""
+        self.pending -= 1
+        self._metrics.requests("scan", MODE, error.code if error else "ok").observe(now - started_at)
+        if error is None:
+            out.reply(scan.call)
+        else:
+            out.fail(scan.call, error)
+
     def _rev_base(self, columns: RequestColumns) -> int:
         keyspace = self._keyspaces.get(columns.keyspace)
         return 0 if keyspace is None else keyspace.rev_base
 
-    def _receipt(self, group: int, answers: Sequence[Answer], term: int) -> Receipt | None:
+    def _receipt(self, group: int, results: Sequence[OperationResult], term: int) -> Receipt | None:
         """Build the consistency report (receipt) for the client.
 
         ``term`` is 0 for a stale read, which is served locally.
         """
-        revisions = [answer[0] for answer in answers if not isinstance(answer, ClientError)]
+        revisions = [result[0] for result in results if not isinstance(result, ClientError)]
         if not revisions:
             return None
         owners = [self._topology.members[owner].name for owner in self._topology.raft_voters[group]]
@@ -272,3 +294,28 @@ class Calls:
             term=term or None,
             log_index=max(revisions) if term else None,
         )
+
+
+def expected_indexes(revisions: Sequence[bytes | None], base: int) -> list[bytes | None]:
+    """Convert the revisions that conditional writes expect into log indexes.
+
+    A revision from 1 to ``base`` was issued before a restore, so it is converted to an index that no record has.
+    """
+    indexes: list[bytes | None] = []
+    for encoded in revisions:
+        revision = int.from_bytes(encoded or b"", "little")
+        index = revision - base if revision > base else IMPOSSIBLE_REVISION
+        indexes.append(index.to_bytes(REVISION_BYTES, "little") if revision else encoded)
+    return indexes
+
+
+def _success_with_base(success: Success, base: int) -> Success:
+    """Return a successful result with the revision that clients see."""
+    return success[0] and success[0] + base, success[1]
+
+
+def _result_with_base(result: OperationResult, base: int) -> OperationResult:
+    """Return a result or an error with the revision that clients see."""
+    if isinstance(result, Conflict) and type(index := result.details.get("rev")) is int and index:
+        return conflict(index + base)
+    return result if isinstance(result, ClientError) else _success_with_base(result, base)

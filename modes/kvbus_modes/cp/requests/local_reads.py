@@ -16,37 +16,37 @@ Source: Ongaro's thesis, 6.4 (ReadIndex); PEER_PROTOCOL.md, "CP frames".
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from struct import pack, unpack
 from typing import NamedTuple
 
 from kvbus.consensus.group import Group
-from kvbus.consensus.messages import Output
 from kvbus.core.request import DEADLINE_SHARE, RequestColumns
 from kvbus.core.tick import Effects
-from kvbus.core.types import BatchId, NodeIndex
-from kvbus.errors import CorruptionError, PeerProtocolError
+from kvbus.core.types import NodeIndex, NodeMask
+from kvbus.errors import Corrupt, CorruptionError, PeerProtocolError
 from kvbus.ports.mode import ModeContext
 from kvbus.wire.peer_frames import Head, pack_head
 from kvbus_modes.cp import frames
+from kvbus_modes.cp.frames import GroupRequest, OperationResult
 from kvbus_modes.cp.raft.entries import read_record
-from kvbus_modes.cp.raft.replicas import Replicas
+from kvbus_modes.cp.replicas import Replicas
 from kvbus_modes.cp.requests.calls import Calls, by_group
+from kvbus_modes.cp.requests.dispatch import Dispatcher
+from kvbus_modes.cp.requests.engine_reads import read_from_engine
+from kvbus_modes.cp.requests.router import Router
 
 _MAX_REPLICAS = 3
 _FALLBACK_SECONDS = 0.5
 
-LeaderFallback = Callable[[RequestColumns, float, float, Effects], None]
-"""Called with gets that cannot be served locally, their arrival time, and the current time."""
-
 
 class ReadIndex(NamedTuple):
-    """The index that a replica must have applied to serve a read, and the leader's clock at the time ``at``."""
+    """The index that a replica must have applied to serve a read, and the leader's clock at ``confirmed_at``."""
 
-    applied: int
+    log_index: int
     wall_ms: int
-    at: float
+    confirmed_at: float
 
 
 OnConfirmed = Callable[[dict[int, ReadIndex | None], float, Effects], None]
@@ -73,7 +73,7 @@ class _Read:
     keys: Sequence[bytes]
     groups: list[int]
     peers: tuple[NodeIndex, ...]
-    begun: float
+    started_at: float
     indexes: Sequence[int] = ()
     wall_ms: int = 0
 
@@ -84,38 +84,39 @@ class LocalReads:
     Attributes:
         awaiting_confirmation: The reads that are waiting for a peer's response.
         confirmed: The reads that are waiting for the local replica to catch up.
-        capable_peers: A bitmask of the peers that have announced READ_INDEX support on their current link.
+        read_index_peers: The peers that have announced READ_INDEX support on their current link.
     """
 
     def __init__(
         self,
         context: ModeContext,
         replicas: Replicas,
+        dispatcher: Dispatcher,
+        router: Router,
         calls: Calls,
-        new_batch: Callable[[], BatchId],
-        fall_back: LeaderFallback,
+        batch_ids: Iterator[int],
     ) -> None:
-        self._topology, self._links = context.topology, context.links
-        self._replicas, self._calls = replicas, calls
-        self._new_batch, self._fall_back = new_batch, fall_back
+        self._topology, self._links, self._engine = context.topology, context.links, context.engine
+        self._replicas, self._dispatcher, self._router, self._calls = replicas, dispatcher, router, calls
+        self._batch_ids = batch_ids
         self.awaiting_confirmation: dict[int, _Read] = {}
         self.confirmed: list[_Read] = []
-        self.capable_peers = 0
+        self.read_index_peers: NodeMask = 0
 
     def begin(self, columns: RequestColumns, keys: Sequence[bytes], now: float, out: Effects) -> None:
         """Start a batch of gets. ``keys`` holds their engine keys."""
         usable = self._usable_peers()
-        shares: dict[tuple[NodeIndex, ...], tuple[list[int], list[int]]] = {}
-        for number, places in by_group(keys, self._topology.raft_group_of).items():
-            groups, chosen = shares.setdefault(self._confirmers(number, usable), ([], []))
-            groups.append(number)
-            chosen += places
-        for peers, (groups, chosen) in shares.items():
+        batches: dict[tuple[NodeIndex, ...], tuple[list[int], list[int]]] = {}
+        for group_id, positions in by_group(keys, self._topology.raft_group_of).items():
+            groups, selected = batches.setdefault(self._confirming_peers(group_id, usable), ([], []))
+            groups.append(group_id)
+            selected += positions
+        for peers, (groups, selected) in batches.items():
             part, part_keys = (
-                (columns, keys) if len(shares) == 1 else (columns.select(chosen), [keys[at] for at in chosen])
+                (columns, keys) if len(batches) == 1 else (columns.select(selected), [keys[at] for at in selected])
             )
             if not peers:
-                self._fall_back(part, now, now, out)
+                self._router.route(part, now, now, out)
                 continue
             self._request_confirmation(_Read(part, part_keys, groups, peers, now), out)
 
@@ -124,32 +125,47 @@ class LocalReads:
     ) -> list[int]:
         """Start confirming a read of ``groups``. Return the groups for which ``on_confirmed`` will be called later."""
         usable = self._usable_peers()
-        shares: dict[tuple[NodeIndex, ...], list[int]] = {}
-        for number in groups:
-            if peers := self._confirmers(number, usable):
-                shares.setdefault(peers, []).append(number)
-        for peers, numbers in shares.items():
-            self._request_confirmation(_Read(_Scan(deadline_ms, on_confirmed), (), numbers, peers, now), out)
-        return [number for numbers in shares.values() for number in numbers]
+        batches: dict[tuple[NodeIndex, ...], list[int]] = {}
+        for group_id in groups:
+            if peers := self._confirming_peers(group_id, usable):
+                batches.setdefault(peers, []).append(group_id)
+        for peers, group_ids in batches.items():
+            self._request_confirmation(_Read(_Scan(deadline_ms, on_confirmed), (), group_ids, peers, now), out)
+        return [group_id for group_ids in batches.values() for group_id in group_ids]
 
-    def _usable_peers(self) -> int:
-        return 0 if self._replicas.leader_transfer.is_witness else self.capable_peers & self._links.reachable()
+    def read_confirmed(self, request: GroupRequest, read_index: ReadIndex, now: float) -> list[OperationResult] | None:
+        """Serve a part of a scan after its read index was confirmed. Return None if the leader must serve it."""
+        replicas, group_id = self._replicas, request.group
+        # The replica may have moved away or lost data since the confirmation.
+        if not replicas.is_voter(group_id) or replicas.groups[group_id].log.applied_index < read_index.log_index:
+            return None
+        wall_ms = read_index.wall_ms + int((now - read_index.confirmed_at) * 1000)
+        results, expired = read_from_engine(self._engine, request, wall_ms)
+        if isinstance(results[0], Corrupt):
+            replicas.corrupt_replicas.suspect(group_id)
+            return None
+        # An expired value may be reported as absent only after the leader has removed it, so the leader serves this
+        # read.
+        return None if expired else results
+
+    def _usable_peers(self) -> NodeMask:
+        return 0 if self._replicas.leader_transfer.is_witness else self.read_index_peers & self._links.reachable()
 
     def _request_confirmation(self, read: _Read, out: Effects) -> None:
-        batch = self._new_batch()
+        batch = next(self._batch_ids)
         self.awaiting_confirmation[batch] = read
         frame = self._frame(frames.READ_INDEX, batch, read.groups)
         for peer in read.peers:
             out.send_peer(peer, frame)
 
-    def _confirmers(self, number: int, usable: int) -> tuple[NodeIndex, ...]:
-        """Return the peers in the bitmask ``usable`` that can each confirm a local read."""
-        group = self._replicas.groups.get(number)
-        if group is None or group.leader is None or len(self._topology.raft_voters[number]) > _MAX_REPLICAS:
+    def _confirming_peers(self, group_id: int, usable: NodeMask) -> tuple[NodeIndex, ...]:
+        """Return the peers in ``usable`` that can each confirm a local read."""
+        group = self._replicas.groups.get(group_id)
+        if group is None or group.leader is None or len(self._topology.raft_voters[group_id]) > _MAX_REPLICAS:
             return ()
-        if group.lead is None:
+        if group.leader_state is None:
             return (group.leader,) if usable >> group.leader & 1 else ()
-        return tuple(sorted([peer for peer in group.lead.followers if usable >> peer & 1]))
+        return tuple(sorted([peer for peer in group.leader_state.progress if usable >> peer & 1]))
 
     def serve(self, peer: NodeIndex, batch: int, payload: bytes, out: Effects) -> None:
         """Send a peer this node's term and commit index for the requested groups.
@@ -157,10 +173,10 @@ class LocalReads:
         Raises:
             PeerProtocolError: The payload is not a list of group numbers.
         """
-        reply, groups = [max(self._replicas.wall_ms, 0)], self._replicas.groups
-        for number in _numbers(payload):
-            reply += _term_and_commit(groups.get(number))
-        out.send_peer(peer, self._frame(frames.READ_INDEX_ANSWER, batch, reply))
+        fields, groups = [max(self._replicas.wall_ms, 0)], self._replicas.groups
+        for group_id in _unpack_u64s(payload):
+            fields += _term_and_commit(groups.get(group_id))
+        out.send_peer(peer, self._frame(frames.READ_INDEX_ANSWER, batch, fields))
 
     def handle_response(self, peer: NodeIndex, head: Head, payload: bytes, now: float, out: Effects) -> None:
         """Handle a peer's READ_INDEX_ANSWER.
@@ -171,57 +187,57 @@ class LocalReads:
         read = self.awaiting_confirmation.get(head.batch)
         if read is None or peer not in read.peers:
             return
-        reply = _numbers(payload)
-        if len(reply) != 1 + 2 * len(read.groups):
+        fields = _unpack_u64s(payload)
+        if len(fields) != 1 + 2 * len(read.groups):
             raise PeerProtocolError(f"a READ_INDEX_ANSWER does not cover the {len(read.groups)} requested groups")
         del self.awaiting_confirmation[head.batch]
         if head.epoch == self._topology.epoch:
-            read.indexes = list(map(self._read_index, read.groups, reply[1::2], reply[2::2]))
+            read.indexes = list(map(self._read_index, read.groups, fields[1::2], fields[2::2]))
         if read.indexes and all(read.indexes):
-            read.wall_ms = reply[0] if reply[2] else self._replicas.wall_ms
+            read.wall_ms = fields[0] if fields[2] else self._replicas.wall_ms
             self.confirmed.append(read)
         else:
-            self._use_leader(read, now, out)
+            self._fall_back_to_leader(read, now, out)
 
-    def _read_index(self, number: int, term: int, commit: int) -> int:
+    def _read_index(self, group_id: int, term: int, commit: int) -> int:
         """Return a group's read index from a peer's term and commit index, or 0 if they do not confirm the read."""
-        group = self._replicas.groups.get(number)
+        group = self._replicas.groups.get(group_id)
         own_term, own_commit = _term_and_commit(group)
         if group is None or own_term != term:
             return 0
-        if commit > group.commit:
-            if not group.log.has(commit, term):
+        if commit > group.commit_index:
+            if not group.log.match_term(commit, term):
                 return 0
-            group.commit = commit
+            group.commit_index = commit
         return commit or own_commit
 
-    def finish(self, now: float, output: Output, out: Effects) -> None:
+    def finish(self, now: float, out: Effects) -> None:
         """Serve the confirmed reads, except those whose entries this node cannot apply yet."""
         confirmed, self.confirmed = self.confirmed, []
         for read in confirmed:
-            self._finish(read, now, output, out)
+            self._finish(read, now, out)
 
-    def _finish(self, read: _Read, now: float, output: Output, out: Effects) -> None:
-        for number, index in zip(read.groups, read.indexes, strict=True):
-            group = self._replicas.groups.get(number)
-            if group is not None and group.log.is_whole:
-                if group.log.applied >= index:
+    def _finish(self, read: _Read, now: float, out: Effects) -> None:
+        for group_id, index in zip(read.groups, read.indexes, strict=True):
+            group = self._replicas.groups.get(group_id)
+            if group is not None and group.log.is_complete:
+                if group.log.applied_index >= index:
                     continue
-                if group.applicable < index:
+                if group.applicable_index < index:
                     self.confirmed.append(read)
                     return
-                self._replicas.apply(group, now, output, out)
-                if group.log.applied >= index:
+                self._dispatcher.apply(group, now, out)
+                if group.log.applied_index >= index:
                     continue
-            self._use_leader(read, now, out)
+            self._fall_back_to_leader(read, now, out)
             return
         self._read(read, now, out)
 
-    def _use_leader(self, read: _Read, now: float, out: Effects) -> None:
+    def _fall_back_to_leader(self, read: _Read, now: float, out: Effects) -> None:
         if isinstance(read.request, _Scan):
             read.request.on_confirmed(dict.fromkeys(read.groups), now, out)
         else:
-            self._fall_back(read.request, read.begun, now, out)
+            self._router.route(read.request, read.started_at, now, out)
 
     def _read(self, read: _Read, now: float, out: Effects) -> None:
         if isinstance(read.request, _Scan):
@@ -231,36 +247,38 @@ class LocalReads:
         try:
             records = self._replicas.engine.multi_get(read.keys)
         except CorruptionError:
-            for number in read.groups:
-                self._replicas.corrupt.suspect(number)
-            self._use_leader(read, now, out)
+            for group_id in read.groups:
+                self._replicas.corrupt_replicas.suspect(group_id)
+            self._fall_back_to_leader(read, now, out)
             return
-        found = [read_record(record, read.wall_ms) for record in records]
-        if found.count((0, [])) > records.count(None):
+        results = [read_record(record, read.wall_ms) for record in records]
+        if results.count((0, [])) > records.count(None):
             # An expired value may be reported as absent only after the leader has removed it, so the leader serves this
             # read.
-            self._use_leader(read, now, out)
+            self._fall_back_to_leader(read, now, out)
         else:
-            self._calls.succeed(read.request, found, now - read.begun, out)
+            self._calls.succeed(read.request, results, now - read.started_at, out)
 
-    def sweep(self, now: float, out: Effects, *, everything: bool = False) -> None:
+    def sweep(self, now: float, out: Effects, *, expire_all: bool = False) -> None:
         """Send reads that have waited too long to the leader instead.
 
-        If ``everything`` is True, all waiting reads are sent to the leader. The caller sets it when the links or the
+        If ``expire_all`` is True, all waiting reads are sent to the leader. The caller sets it when the links or the
         members have changed, or when a log append has failed.
         """
 
-        def stays(read: _Read) -> bool:
+        def keeps_waiting(read: _Read) -> bool:
             request = read.request
             deadline_ms = request.deadline_ms if isinstance(request, _Scan) else request.options.deadline_ms
             seconds = min(_FALLBACK_SECONDS, deadline_ms * DEADLINE_SHARE / 1000)
-            if everything or now >= read.begun + seconds:
-                self._use_leader(read, now, out)
+            if expire_all or now >= read.started_at + seconds:
+                self._fall_back_to_leader(read, now, out)
                 return False
             return True
 
-        self.awaiting_confirmation = {batch: read for batch, read in self.awaiting_confirmation.items() if stays(read)}
-        self.confirmed = list(filter(stays, self.confirmed))
+        self.awaiting_confirmation = {
+            batch: read for batch, read in self.awaiting_confirmation.items() if keeps_waiting(read)
+        }
+        self.confirmed = list(filter(keeps_waiting, self.confirmed))
 
     def _frame(self, kind: int, batch: int, numbers: Sequence[int]) -> bytes:
         return pack_head(kind, space=0, batch=batch, epoch=self._topology.epoch) + pack(f"<{len(numbers)}Q", *numbers)
@@ -272,12 +290,17 @@ def _term_and_commit(group: Group | None) -> tuple[int, int]:
     Both are 0 for a learner. Only a leader that has committed an entry in its own term reports a commit index. Every
     other replica reports 0.
     """
-    if group is None or group.log.learner:
+    if group is None or group.log.learner_id:
         return 0, 0
-    return group.log.term, group.commit if group.lead is not None and group.commit >= group.lead.start else 0
+    return (
+        group.log.term,
+        group.commit_index
+        if group.leader_state is not None and group.commit_index >= group.leader_state.noop_index
+        else 0,
+    )
 
 
-def _numbers(payload: bytes) -> tuple[int, ...]:
+def _unpack_u64s(payload: bytes) -> tuple[int, ...]:
     if len(payload) % 8:
         raise PeerProtocolError(f"a payload of {len(payload)} bytes is not an array of u64")
     return unpack(f"<{len(payload) // 8}Q", payload)

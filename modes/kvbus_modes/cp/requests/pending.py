@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 from enum import Enum
 
 from kvbus.core.tick import Effects
-from kvbus.core.types import NodeIndex
-from kvbus_modes.cp.frames import Answer, GroupRequest, NotLeader
+from kvbus.core.types import NodeIndex, NodeMask
+from kvbus_modes.cp.frames import GroupRequest, NotLeader, OperationResult
 
-Reply = Callable[[Sequence[Answer] | NotLeader, int, float, Effects], None]
+OnResponse = Callable[[Sequence[OperationResult] | NotLeader, int, float, Effects], None]
 """Called with the results and the leader's term. Only a request from a peer can receive ``NotLeader``."""
 
 
@@ -22,37 +22,37 @@ class Phase(Enum):
     FORWARDED = "forwarded"
 
 
-class Request:
-    """Operations on one Raft group. ``refused`` is a bitmask of the owners that reported having no leader."""
+class PendingRequest:
+    """Operations on one Raft group. ``leaderless_peers`` holds the owners that reported having no leader."""
 
     __slots__ = (
-        "answers",
-        "asked",
         "deadline",
+        "group_request",
         "is_from_peer",
         "is_write",
-        "number",
+        "leaderless_peers",
+        "on_response",
         "peer",
         "phase",
-        "refused",
-        "reply",
+        "request_id",
+        "results",
         "retry_at",
     )
 
     def __init__(
-        self, number: int, group_request: GroupRequest, deadline: float, reply: Reply, is_from_peer: bool
+        self, request_id: int, group_request: GroupRequest, deadline: float, on_response: OnResponse, is_from_peer: bool
     ) -> None:
-        self.number = number
-        self.asked = group_request
+        self.request_id = request_id
+        self.group_request = group_request
         self.deadline = deadline
-        self.reply = reply
+        self.on_response = on_response
         self.is_from_peer = is_from_peer
         self.phase = Phase.WAITING
         # Precomputed results, which are returned if the request's entry is applied. They are set for increments, for
         # transactions, and for a read that waits for the removal of expired records.
-        self.answers: list[Answer] | None = None
+        self.results: list[OperationResult] | None = None
         self.peer: NodeIndex | None = None
-        self.refused = 0
+        self.leaderless_peers: NodeMask = 0
         self.retry_at = 0.0
         # Writes are never retried when their outcome is unknown, because they must not be executed twice.
         self.is_write = group_request.kind not in ("get", "scan")

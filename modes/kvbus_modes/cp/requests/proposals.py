@@ -10,13 +10,13 @@ from kvbus.core.transaction import TXN
 from kvbus.ports.engine import Engine
 from kvbus_modes.cp.frames import GroupRequest
 from kvbus_modes.cp.raft.entries import Change, expiry_of, read_record
-from kvbus_modes.cp.raft.receipt_keys import ReceiptKeys
-from kvbus_modes.cp.requests.counters import PendingRecords, increment_answers, increments
-from kvbus_modes.cp.requests.pending import Request
+from kvbus_modes.cp.raft.receipts import ReceiptKeys
+from kvbus_modes.cp.requests.counters import PendingRecords, increment_results, increments
+from kvbus_modes.cp.requests.pending import PendingRequest
 from kvbus_modes.cp.requests.transactions import evaluate
 from kvbus_modes.cp.requests.updates import evaluate_updates
 
-_SHARED_BYTES = 1 << 20
+_MAX_COMBINED_BYTES = 1 << 20
 """The maximum total size of the keys and values in an entry that combines several requests."""
 
 
@@ -28,78 +28,82 @@ class Proposal:
     """
 
     term: int
-    requests: Sequence[Request]
+    requests: Sequence[PendingRequest]
     is_unconditional: bool = False
 
 
 def build_proposals(
-    requests: Sequence[Request], log: GroupLog, engine: Engine, receipt_keys: ReceiptKeys, time_ms: int
+    requests: Sequence[PendingRequest], log: GroupLog, engine: Engine, receipt_keys: ReceiptKeys, time_ms: int
 ) -> tuple[list[bytes], list[Proposal]]:
     """Return the entries to append to ``log`` and a proposal for each.
 
-    This also sets the ``answers`` of increments, updates and transactions.
+    This also sets the ``results`` of increments, updates and transactions.
 
     Raises:
         CorruptionError: A record that determines the content of an entry is corrupt.
     """
-    if (shared := _combine(requests, time_ms)) is not None:
-        return [shared.encode()], [Proposal(log.term, requests, shared.is_unconditional)]
+    if (combined := _combine(requests, time_ms)) is not None:
+        return [combined.encode()], [Proposal(log.term, requests, combined.is_unconditional)]
     entries: list[bytes] = []
     proposals: list[Proposal] = []
-    ahead: PendingRecords | None = None
-    for index, request in enumerate(requests, log.last + 1):
+    pending_records: PendingRecords | None = None
+    for index, request in enumerate(requests, log.last_index + 1):
         change = _combine([request], time_ms)
         proposals.append(Proposal(log.term, [request], change is not None and change.is_unconditional))
         if change is None:
-            ahead = ahead or PendingRecords(
-                log.entries(log.applied + 1, log.last) + entries, log.applied + 1, engine.multi_get
+            pending_records = pending_records or PendingRecords(
+                log.entries(log.applied_index + 1, log.last_index) + entries, log.applied_index + 1, engine.multi_get
             )
-            if request.asked.kind == "keep_ttl":
-                change = _keeping_expiry(request.asked, ahead, time_ms)
-            elif request.asked.kind == TXN:
-                change, request.answers = evaluate(request.asked, ahead, receipt_keys, index, time_ms)
-            elif request.asked.kind == "update":
-                change, request.answers = evaluate_updates(request.asked, ahead, receipt_keys, index, time_ms)
+            if request.group_request.kind == "keep_ttl":
+                change = _keep_ttl_change(request.group_request, pending_records, time_ms)
+            elif request.group_request.kind == TXN:
+                change, request.results = evaluate(request.group_request, pending_records, receipt_keys, index, time_ms)
+            elif request.group_request.kind == "update":
+                change, request.results = evaluate_updates(
+                    request.group_request, pending_records, receipt_keys, index, time_ms
+                )
             else:
-                change, numbers = increments(request.asked, ahead, receipt_keys, time_ms)
-                request.answers = increment_answers(change, numbers, index)
+                change, numbers = increments(request.group_request, pending_records, receipt_keys, time_ms)
+                request.results = increment_results(change, numbers, index)
         entries.append(change.encode())
-        if ahead is not None:
-            ahead.add(entries[-1:])
+        if pending_records is not None:
+            pending_records.add(entries[-1:])
     return entries, proposals
 
 
-def _keeping_expiry(request: GroupRequest, ahead: PendingRecords, time_ms: int) -> Change:
+def _keep_ttl_change(request: GroupRequest, pending_records: PendingRecords, time_ms: int) -> Change:
     """Return the change for a ``keep_ttl`` write.
 
     The change is an ordinary write. It carries the expiry time that the key will have just before the entry is applied.
     """
-    (record,) = ahead.find(request.keys)
+    (record,) = pending_records.get_records(request.keys)
     expires_at_ms = time_ms + request.ttl_ms if request.ttl_ms else 0
     if record and read_record(record, time_ms)[0]:
         expires_at_ms = expiry_of(record)
     return Change(request.keys, request.values, request.expected, time_ms, expires_at_ms)
 
 
-def _combine(requests: Sequence[Request], time_ms: int) -> Change | None:
+def _combine(requests: Sequence[PendingRequest], time_ms: int) -> Change | None:
     """Combine requests into one change.
 
     Return None unless they are all puts or all touches, with one TTL. Also return None if a key is repeated or the
     change would be too large.
     """
-    kind, ttl_ms = requests[0].asked.kind, requests[0].asked.ttl_ms
+    kind, ttl_ms = requests[0].group_request.kind, requests[0].group_request.ttl_ms
     if kind not in ("put", "touch"):
         return None
     keys: list[bytes] = []
     values: list[bytes | None] = []
     expected: list[bytes | None] = []
     for request in requests:
-        group_request = request.asked
+        group_request = request.group_request
         if group_request.kind != kind or group_request.ttl_ms != ttl_ms:
             return None
         keys += group_request.keys
         values += group_request.values
         expected += group_request.expected
-    if len(requests) > 1 and (len(set(keys)) < len(keys) or sum(map(len, filter(None, keys + values))) > _SHARED_BYTES):
+    if len(requests) > 1 and (
+        len(set(keys)) < len(keys) or sum(map(len, filter(None, keys + values))) > _MAX_COMBINED_BYTES
+    ):
         return None
     return Change(keys, values, expected, time_ms, time_ms + ttl_ms if ttl_ms else 0, kind == "touch")

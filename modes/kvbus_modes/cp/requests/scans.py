@@ -1,44 +1,32 @@
-"""Scans, which read the partitions in ring order.
+"""Scans, which read the partitions in ring order, and ordered scans, which read a key range of one partition.
 
-At the start of a page, this node confirms that it may read its own replicas linearizably (see :mod:`.local_reads`). The
-confirmation takes one round trip for all Raft groups. This node then reads those groups itself. A group that has no
-replica here is read by its leader, with one request for all of the group's partitions. A stale scan reads the local
-replicas without a confirmation.
+At the start of a scan's page, this node confirms that it may read its own replicas linearizably (see
+:mod:`.local_reads`). The confirmation takes one round trip for all Raft groups. This node then reads those groups
+itself. A group that has no replica here is read by its leader, with one request for all of the group's partitions. A
+stale scan reads the local replicas without a confirmation.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from struct import error as struct_error
 from struct import pack, unpack_from
 from typing import NamedTuple, cast
 
-from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace, partition_of_key
-from kvbus.core.request import ScanRequest
+from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace, partition_of_key, space_of_key
+from kvbus.core.request import DEADLINE_SHARE, KeyRange, ScanRequest
 from kvbus.core.tick import Effects
 from kvbus.errors import BadRequest, ClientError
-from kvbus_modes.cp.frames import MAX_SCAN_PARTITIONS, Answer, Found, GroupRequest, NotLeader
-from kvbus_modes.cp.raft.entries import expiry_of
-from kvbus_modes.cp.requests.local_reads import OnConfirmed, ReadIndex
+from kvbus_modes.cp.frames import MAX_SCAN_PARTITIONS, GroupRequest, NotLeader, OperationResult, Success
+from kvbus_modes.cp.requests.calls import Calls
+from kvbus_modes.cp.requests.engine_reads import BACKWARDS, FORWARDS, PAGE_BYTES, RESUMABLE
+from kvbus_modes.cp.requests.local_reads import LocalReads, ReadIndex
+from kvbus_modes.cp.requests.router import Router
 
 _PAGE_SHARE = 0.5
 """The fraction of a request's deadline after which the page is returned with the keys found so far."""
-PAGE_BYTES = 1 << 20
-"""A page ends once its size exceeds this limit."""
-MAX_EXPIRED_KEYS = 4096
-"""A page ends after this many expired records, which take time to read and produce no results."""
-RESUMABLE = b"+"
-"""This prefix of a key limit says that the sender accepts a response that stops early. Older releases ignore it."""
-
-SendToLeader = Callable[
-    [GroupRequest, Callable[[Sequence[Answer] | NotLeader, int, float, Effects], None], float, Effects], None
-]
-ReadLocal = Callable[[GroupRequest, float, Effects], Sequence[Answer] | None]
-Confirm = Callable[[Iterable[int], int, OnConfirmed, float, Effects], list[int]]
-ReadConfirmed = Callable[[GroupRequest, ReadIndex, float], Sequence[Answer] | None]
-CompleteScan = Callable[[ScanRequest, ClientError | None, float, float, Effects], None]
 
 
 class ScanPosition(NamedTuple):
@@ -61,7 +49,7 @@ class Page:
 
     request: ScanRequest
     keyspace: Keyspace
-    begun: float
+    started_at: float
     keys: list[bytes] = field(default_factory=list[bytes])
     values: list[list[bytes]] = field(default_factory=list[list[bytes]])
     ttls_ms: list[list[int | None]] = field(default_factory=list[list[int | None]])
@@ -72,31 +60,11 @@ class Page:
 
 
 class Scans:
-    """Executes scans page by page.
+    """Executes scans page by page. ``group_of`` holds the Raft group of each partition."""
 
-    Args:
-        group_of: The Raft group of each partition.
-        ask: Sends a read to a partition's leader.
-        read_own: Serves a stale read from the local replica, or returns None if it cannot.
-        confirm: Starts confirming a local read of some groups, and returns those that it will report.
-        read_confirmed: Serves a confirmed read from the local replica, or returns None if it cannot.
-        end: Replies to the client.
-    """
-
-    def __init__(
-        self,
-        group_of: Sequence[int],
-        ask: SendToLeader,
-        read_own: ReadLocal,
-        confirm: Confirm,
-        read_confirmed: ReadConfirmed,
-        end: CompleteScan,
-    ) -> None:
+    def __init__(self, group_of: Sequence[int], local_reads: LocalReads, router: Router, calls: Calls) -> None:
         self._partitions, self._group_of = len(group_of), group_of
-        self._ask = ask
-        self._read_own = read_own
-        self._confirm, self._read_confirmed = confirm, read_confirmed
-        self._end = end
+        self._local_reads, self._router, self._calls = local_reads, router, calls
 
     def start(self, request: ScanRequest, keyspace: Keyspace, now: float, out: Effects) -> None:
         """Start a page after the request's cursor.
@@ -117,109 +85,152 @@ class Scans:
             groups = dict.fromkeys(self._group_of[each] for each in partitions if partition <= each < self._partitions)
             # Wait only for part of the deadline. If the confirmation fails, the leaders need time to serve the reads.
             wait_ms = int(request.options.deadline_ms * _PAGE_SHARE)
-            page.unconfirmed.update(self._confirm(groups, wait_ms, partial(self._handle_confirmation, page), now, out))
+            page.unconfirmed.update(
+                self._local_reads.confirm_scan(groups, wait_ms, partial(self._handle_confirmation, page), now, out)
+            )
         self._resume(page, ScanPosition(partition, cursor[2:]), now, out)
 
     def _handle_confirmation(self, page: Page, indexes: dict[int, ReadIndex | None], now: float, out: Effects) -> None:
         page.indexes.update(indexes)
         page.unconfirmed.difference_update(indexes)
-        place, page.paused_at = page.paused_at, None
-        if place is not None:
-            self._resume(page, place, now, out)
+        position, page.paused_at = page.paused_at, None
+        if position is not None:
+            self._resume(page, position, now, out)
 
-    def _resume(self, page: Page, place: ScanPosition, now: float, out: Effects) -> None:
-        """Read from ``place`` until the page is complete, or it must wait for a confirmation or for a leader."""
+    def _resume(self, page: Page, position: ScanPosition, now: float, out: Effects) -> None:
+        """Read from ``position`` until the page is complete, or it must wait for a confirmation or for a leader."""
         budget = MAX_SCAN_PARTITIONS
         while budget > 0:
-            if self._group_of[place.partition] in page.unconfirmed:
-                page.paused_at = place
+            if self._group_of[position.partition] in page.unconfirmed:
+                page.paused_at = position
                 return
-            count = self._run_length(page.request, place.partition, budget)
-            group_request = self._build_request(page, place, count, now)
-            answers = self._read_locally(page, group_request, now, out)
-            if answers is None:
-                self._ask(group_request, partial(self._handle_response, page, place), now, out)
+            count = self._run_length(page.request, position.partition, budget)
+            group_request = self._build_request(page, position, count, now)
+            results = self._read_locally(page, group_request, now, out)
+            if results is None:
+                self._router.send_to_leader(group_request, partial(self._handle_response, page, position), now, out)
                 return
-            place, budget = self._add(page, place, cast("Found", answers[0])), budget - count
-            if self._is_complete(page, place, now):
+            position, budget = self._add(page, position, cast("Success", results[0])), budget - count
+            if self._is_complete(page, position, now):
                 break
-        self._finish(page, place, now, out)
+        self._finish(page, position, now, out)
 
-    def _read_locally(self, page: Page, request: GroupRequest, now: float, out: Effects) -> Sequence[Answer] | None:
+    def _read_locally(
+        self, page: Page, request: GroupRequest, now: float, out: Effects
+    ) -> Sequence[OperationResult] | None:
         if page.request.options.stale:
-            return self._read_own(request, now, out)
+            return self._router.read_stale(request, now, out)
         index = page.indexes.get(request.group)
-        return None if index is None else self._read_confirmed(request, index, now)
+        return None if index is None else self._local_reads.read_confirmed(request, index, now)
 
-    def _run_length(self, request: ScanRequest, first: int, most: int) -> int:
+    def _run_length(self, request: ScanRequest, first: int, max_count: int) -> int:
         """Return how many consecutive partitions, starting at ``first``, are in the scan and in the same Raft group."""
-        end, limit, group = first + 1, min(first + most, self._partitions), self._group_of[first]
+        end, limit, group = first + 1, min(first + max_count, self._partitions), self._group_of[first]
         while end < limit and self._group_of[end] == group and request.next_partition(end) == end:
             end += 1
         return end - first
 
-    def _build_request(self, page: Page, place: ScanPosition, partitions: int, now: float) -> GroupRequest:
+    def _build_request(self, page: Page, position: ScanPosition, partitions: int, now: float) -> GroupRequest:
         request = page.request
-        start = page.keyspace.engine_head(place.partition) + place.after
+        start = page.keyspace.engine_head(position.partition) + position.after
         limit = RESUMABLE + b"%d" % (request.limit - len(page.keys))
-        left_ms = max(1, int(request.options.deadline_ms * 0.9 - (now - page.begun) * 1000))
-        space, group = page.keyspace.space, self._group_of[place.partition]
-        scan = GroupRequest("scan", space, group, [start], [request.prefix], [limit], left_ms)
+        remaining_ms = max(1, int(request.options.deadline_ms * 0.9 - (now - page.started_at) * 1000))
+        space, group = page.keyspace.space, self._group_of[position.partition]
+        scan = GroupRequest("scan", space, group, [start], [request.prefix], [limit], remaining_ms)
         return scan.with_scan_partitions(partitions)
 
     def _handle_response(
         self,
         page: Page,
-        place: ScanPosition,
-        answers: Sequence[Answer] | NotLeader,
+        position: ScanPosition,
+        results: Sequence[OperationResult] | NotLeader,
         term: int,
         now: float,
         out: Effects,
     ) -> None:
-        answer = answers[0]
-        if isinstance(answer, ClientError):
-            self._end(page.request, answer, page.begun, now, out)
+        result = results[0]
+        if isinstance(result, ClientError):
+            self._calls.complete_scan(page.request, result, page.started_at, now, out)
             return
-        place = self._add(page, place, cast("Found", answer))
-        if self._is_complete(page, place, now):
-            self._finish(page, place, now, out)
+        position = self._add(page, position, cast("Success", result))
+        if self._is_complete(page, position, now):
+            self._finish(page, position, now, out)
         else:
-            self._resume(page, place, now, out)
+            self._resume(page, position, now, out)
 
-    def _add(self, page: Page, place: ScanPosition, answer: Found) -> ScanPosition:
+    def _add(self, page: Page, position: ScanPosition, result: Success) -> ScanPosition:
         """Add results to the page, and return the position at which to continue."""
-        exhausted, found = answer
-        resume_at = found[-1] if len(found) % 3 else None
+        exhausted, rows = result
+        resume_at = rows[-1] if len(rows) % 3 else None
         if resume_at is not None:
-            found, page.has_stopped_early = found[:-1], True
-        page.keys.extend(key[ENGINE_HEAD_BYTES:] for key in found[::3])
-        page.values.extend([value] for value in found[1::3])
-        page.ttls_ms.extend([int.from_bytes(ttl, "little") if ttl else None] for ttl in found[2::3])
-        partition = place.partition + exhausted
+            rows, page.has_stopped_early = rows[:-1], True
+        page.keys.extend(key[ENGINE_HEAD_BYTES:] for key in rows[::3])
+        page.values.extend([value] for value in rows[1::3])
+        page.ttls_ms.extend([int.from_bytes(ttl, "little") if ttl else None] for ttl in rows[2::3])
+        partition = position.partition + exhausted
         if resume_at is not None:
             return ScanPosition(partition, resume_at[ENGINE_HEAD_BYTES:])
-        if found and partition_of_key(found[-3]) == partition:
+        if rows and partition_of_key(rows[-3]) == partition:
             return ScanPosition(partition, page.keys[-1] + b"\0")
         return ScanPosition(page.request.next_partition(partition), b"")
 
-    def _is_complete(self, page: Page, place: ScanPosition, now: float) -> bool:
-        is_late = now - page.begun > page.request.options.deadline_ms / 1000 * _PAGE_SHARE
+    def _is_complete(self, page: Page, position: ScanPosition, now: float) -> bool:
+        is_late = now - page.started_at > page.request.options.deadline_ms / 1000 * _PAGE_SHARE
         size = sum(len(value[0]) for value in page.values)
         is_full = len(page.keys) >= page.request.limit or size > PAGE_BYTES
-        return place.partition >= self._partitions or is_late or is_full or page.has_stopped_early
+        return position.partition >= self._partitions or is_late or is_full or page.has_stopped_early
 
-    def _finish(self, page: Page, place: ScanPosition, now: float, out: Effects) -> None:
+    def _finish(self, page: Page, position: ScanPosition, now: float, out: Effects) -> None:
         fields: dict[str, object] = {**page.request.beside, "keys": page.keys}
         if page.request.with_values:
             fields["values"] = page.values
         if page.request.with_ttl and any(ttl != [None] for ttl in page.ttls_ms):
             fields["ttls_ms"] = page.ttls_ms
-        fields["cursor"] = None if place.partition >= self._partitions else pack(">H", place.partition) + place.after
+        fields["cursor"] = (
+            None if position.partition >= self._partitions else pack(">H", position.partition) + position.after
+        )
         page.request.call.fields = fields
-        self._end(page.request, None, page.begun, now, out)
+        self._calls.complete_scan(page.request, None, page.started_at, now, out)
 
 
-def remaining_ttl(record: bytes, wall_ms: int) -> bytes:
-    """Encode a record's remaining TTL in ms as a u64. The result is empty if the value never expires."""
-    expiry = expiry_of(record)
-    return pack("<Q", expiry - wall_ms) if expiry else b""
+class OrderedScans:
+    """Executes the scans that have a ``range``. Each page reads one partition, so it is a point-in-time view."""
+
+    def __init__(self, group_of: Sequence[int], router: Router, calls: Calls) -> None:
+        self._group_of, self._router, self._calls = group_of, router, calls
+
+    def start(self, scan: ScanRequest, bounds: KeyRange, now: float, out: Effects) -> None:
+        """Read one page from the leader, or from the local replica if the scan may be stale."""
+        low, high = bounds
+        limit = (BACKWARDS if scan.reverse else FORWARDS) + b"%d" % scan.limit
+        deadline_ms = max(1, int(scan.options.deadline_ms * DEADLINE_SHARE))
+        group = self._group_of[partition_of_key(low)]
+        request = GroupRequest("scan", space_of_key(low), group, [low], [high], [limit], deadline_ms)
+        results = self._router.read_stale(request, now, out) if scan.options.stale else None
+        if results is None:
+            self._router.send_to_leader(request, partial(self._reply, scan, now), now, out)
+        else:
+            self._reply(scan, now, results, 0, now, out)
+
+    def _reply(
+        self,
+        scan: ScanRequest,
+        started_at: float,
+        results: Sequence[OperationResult] | NotLeader,
+        term: int,
+        now: float,
+        out: Effects,
+    ) -> None:
+        result = results[0]
+        if isinstance(result, ClientError):
+            self._calls.complete_scan(scan, result, started_at, now, out)
+            return
+        resume_at, *rows = cast("Success", result)[1]
+        fields: dict[str, object] = {"keys": [key[ENGINE_HEAD_BYTES:] for key in rows[::3]]}
+        if scan.with_values:
+            fields["values"] = [[value] for value in rows[1::3]]
+        if scan.with_ttl and any(rows[2::3]):
+            fields["ttls_ms"] = [[int.from_bytes(ttl, "little") or None] for ttl in rows[2::3]]
+        fields["cursor"] = resume_at[4:] or None
+        scan.call.fields = fields
+        self._calls.complete_scan(scan, None, started_at, now, out)

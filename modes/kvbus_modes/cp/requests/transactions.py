@@ -19,16 +19,16 @@ from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace, escaped
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.transaction import MAX_BYTES, Transaction, TransactionCall
 from kvbus.errors import BadRequest, ClientError, Conflict, TooLarge
-from kvbus_modes.cp.frames import Answer, Found, GroupRequest
+from kvbus_modes.cp.frames import GroupRequest, OperationResult, Success
 from kvbus_modes.cp.raft.entries import REVISION_BYTES, Change, read_record
-from kvbus_modes.cp.raft.receipt_keys import ReceiptKeys
+from kvbus_modes.cp.raft.receipts import ReceiptKeys
 from kvbus_modes.cp.requests.counters import PendingRecords, read_receipt
 
 _ACTION = Struct("<BQ")
 """The start of a key's row: the flags and the TTL. The value of a put follows."""
 _GET, _PUT, _DELETE = 1, 2, 4
 _COMMITTED, _REPLAYED, _CONFLICT = b"committed", b"replayed", b"conflict"
-_SHOWN_BYTES = 64
+_DISPLAYED_KEY_BYTES = 64
 
 
 def placement_error(transaction: Transaction, keyspace: Keyspace) -> ClientError | None:
@@ -43,7 +43,7 @@ def placement_error(transaction: Transaction, keyspace: Keyspace) -> ClientError
             "use a keyspace from kvbus keyspace add NAME --mode cp --placement tags"
         )
     return BadRequest(
-        f"the keys {_shown(first)} and {_shown(other)} have different tags; "
+        f"the keys {_display_key(first)} and {_display_key(other)} have different tags; "
         "put the same {tag} in all keys of a transaction, or use a keyspace with --placement one"
     )
 
@@ -74,14 +74,14 @@ def request_rows(
 
 
 def evaluate(
-    request: GroupRequest, ahead: PendingRecords, receipt_keys: ReceiptKeys, index: int, time_ms: int
-) -> tuple[Change, list[Answer]]:
+    request: GroupRequest, pending_records: PendingRecords, receipt_keys: ReceiptKeys, index: int, time_ms: int
+) -> tuple[Change, list[OperationResult]]:
     """Return a transaction's entry, which will have the log index ``index``, and the result of each row."""
     keys, scoped_id = request.keys[:-1], request.values[-1]
     actions = [action or b"" for action in request.values[:-1]]
     conditions = request.expected[:-1]
     receipts = [] if scoped_id is None else receipt_keys.candidates(request.keys[-1], scoped_id, time_ms)
-    records = ahead.find([*keys, *receipts])
+    records = pending_records.get_records([*keys, *receipts])
     current = [read_record(record, time_ms) for record in records[: len(keys)]]
     # Maps each key of the entry to its value and its expiry time.
     writes: dict[bytes, tuple[bytes | None, int]] = {
@@ -114,14 +114,14 @@ def evaluate(
     return _change(writes, time_ms, receipt), [*rows, (revision, [_COMMITTED])]
 
 
-def settle(call: TransactionCall, answers: Sequence[Answer]) -> str:
+def settle(call: TransactionCall, results: Sequence[OperationResult]) -> str:
     """Store a transaction's outcome in its call. Return ``ok`` or the error code."""
-    last, transaction = answers[-1], call.transaction
+    last, transaction = results[-1], call.transaction
     if isinstance(last, ClientError):
         call.refuse(0, last)
         return last.code
     revision, (status,) = last
-    rows = {key: row for key, row in zip(transaction.keys, answers, strict=False) if isinstance(row, tuple)}
+    rows = {key: row for key, row in zip(transaction.keys, results, strict=False) if isinstance(row, tuple)}
     if status == _CONFLICT:
         call.refuse(0, _conflict(transaction, rows))
         return Conflict.code
@@ -135,7 +135,7 @@ def settle(call: TransactionCall, answers: Sequence[Answer]) -> str:
     return "ok"
 
 
-def _with_values(current: Sequence[Found], is_wanted: Sequence[bool]) -> list[Found]:
+def _with_values(current: Sequence[Success], is_wanted: Sequence[bool]) -> list[Success]:
     """Return all revisions and the wanted values, or an empty list if those values are too large for a reply."""
     rows = [(revision, values if wanted else []) for (revision, values), wanted in zip(current, is_wanted, strict=True)]
     return rows if sum(len(values[0]) for _, values in rows if values) <= MAX_BYTES else []
@@ -154,17 +154,17 @@ def _change(writes: dict[bytes, tuple[bytes | None, int]], time_ms: int, receipt
     return Change(keys, values, [None] * len(keys), time_ms, earliest, False, expiries if len(put_expiries) > 1 else ())
 
 
-def _conflict(transaction: Transaction, rows: dict[bytes, Found]) -> Conflict:
+def _conflict(transaction: Transaction, rows: dict[bytes, Success]) -> Conflict:
     key = next((key for key, revision in transaction.expected.items() if rows[key][0] != revision), None)
     if key is None:
         # The conditions were evaluated with one ``rev_base``, and the rows were converted with another.
         reason = "the revisions of the keyspace changed while the transaction was in flight"
     else:
         actual = f"its revision is {rows[key][0]}" if rows[key][0] else "it does not exist"
-        reason = f"the key {_shown(key)} is not at the expected revision: {actual}"
+        reason = f"the key {_display_key(key)} is not at the expected revision: {actual}"
     current = [[each, *rows[each]] for each in dict.fromkeys([*transaction.expected, *transaction.reads])]
     return Conflict(f"{reason}; nothing was written", details={"current": current})
 
 
-def _shown(key: bytes) -> str:
-    return escaped(key[:_SHOWN_BYTES]) + "…" * (len(key) > _SHOWN_BYTES)
+def _display_key(key: bytes) -> str:
+    return escaped(key[:_DISPLAYED_KEY_BYTES]) + "…" * (len(key) > _DISPLAYED_KEY_BYTES)

@@ -8,24 +8,26 @@ from __future__ import annotations
 from kvbus.core.typed.values import ABSENT, decode_value, encode_value
 from kvbus.core.typed.writes import Draft, Edit, decode_write
 from kvbus.errors import ClientError, Corrupt
-from kvbus_modes.cp.frames import Answer, GroupRequest
+from kvbus_modes.cp.frames import GroupRequest, OperationResult
 from kvbus_modes.cp.raft.entries import Change, expiry_of, read_record
-from kvbus_modes.cp.raft.receipt_keys import ReceiptKeys
+from kvbus_modes.cp.raft.receipts import ReceiptKeys
 from kvbus_modes.cp.requests.counters import PendingRecords, read_receipt
 
 
 def evaluate_updates(
-    request: GroupRequest, ahead: PendingRecords, receipt_keys: ReceiptKeys, index: int, time_ms: int
-) -> tuple[Change, list[Answer]]:
+    request: GroupRequest, pending_records: PendingRecords, receipt_keys: ReceiptKeys, index: int, time_ms: int
+) -> tuple[Change, list[OperationResult]]:
     """Return one entry for all updates of one key, which will have the log index ``index``, and the result of each.
 
     Only the last update that changes the key gets the entry's revision, and the others get 0.
     """
     key = request.keys[0]
     receipts = [[] if once is None else receipt_keys.candidates(key, once, time_ms) for once in request.expected]
-    names = [name for each in receipts for name in each]
-    record, *stored_receipts = ahead.find([key, *names])
-    known = {name: read_receipt(found)[1] for name, found in zip(names, stored_receipts, strict=True)}
+    candidate_keys = [candidate for each in receipts for candidate in each]
+    record, *stored_receipts = pending_records.get_records([key, *candidate_keys])
+    receipt_values = {
+        candidate: read_receipt(receipt)[1] for candidate, receipt in zip(candidate_keys, stored_receipts, strict=True)
+    }
     _, values = read_record(record, time_ms)
     try:
         draft = Draft(decode_value(values[0]) if values else ABSENT)
@@ -34,34 +36,34 @@ def evaluate_updates(
         return Change((), (), (), time_ms), [Corrupt(f"a typed value is malformed: {cause}")] * len(request.keys)
     new_expiry_ms = time_ms + request.ttl_ms if request.ttl_ms else 0
     expires_at_ms = expiry_of(record) if record and values else 0
-    answers: list[Answer] = []
+    results: list[OperationResult] = []
     written: dict[bytes, bytes | None] = {}
     last: tuple[int, bytes] | None = None
-    for write, own in zip(writes, receipts, strict=True):
-        if done := next((known[name] for name in own if known[name]), None):
-            answers.append((0, done))
+    for write, candidates in zip(writes, receipts, strict=True):
+        if earlier := next((receipt_values[candidate] for candidate in candidates if receipt_values[candidate]), None):
+            results.append((0, earlier))
             continue
         existed = draft.exists
         try:
             result = draft.apply(write)
         except ClientError as error:
-            answers.append(error.as_answer())
+            results.append(error.as_answer())
             continue
         sets_ttl = not existed or (isinstance(write, Edit) and request.ttl_ms > 0)
         if sets_ttl:
             expires_at_ms = new_expiry_ms
         is_unchanged = isinstance(write, Edit) and not (result.added or result.removed) and not _overwrites(write)
         if not is_unchanged or (sets_ttl and existed):
-            last = len(answers), result.encode()
-        answers.append((0, [result.encode()]))
-        if own:
-            written[own[0]], known[own[0]] = result.encode(), [result.encode()]
+            last = len(results), result.encode()
+        results.append((0, [result.encode()]))
+        if candidates:
+            written[candidates[0]], receipt_values[candidates[0]] = result.encode(), [result.encode()]
     if last is not None or (record and not values):
         # An expired record is removed even if nothing changes, because the results have reported the key as absent.
         written[key] = encode_value(draft.typed_value()) if draft.exists else None
     if last is not None and draft.exists:
-        answers[last[0]] = index, [last[1]]
-    return Change([*written], [*written.values()], [None] * len(written), time_ms, expires_at_ms), answers
+        results[last[0]] = index, [last[1]]
+    return Change([*written], [*written.values()], [None] * len(written), time_ms, expires_at_ms), results
 
 
 def _overwrites(edit: Edit) -> bool:

@@ -1,4 +1,4 @@
-"""The engine keys of *receipts*, the records that deduplicate increments and transactions with an id.
+"""The keys and the removal of *receipts*, the records that deduplicate increments and transactions with an id.
 
 A receipt's *name* is the hour of the request (u32, big-endian) and a 16-byte hash of the request's key and id. Its
 engine key has one of two forms:
@@ -12,15 +12,20 @@ A leader looks for both forms, and writes the short form once every member suppo
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from hashlib import blake2b
+from itertools import chain, islice
 from struct import pack
 
 from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES
 from kvbus.core.topology.features import SHORT_RECEIPTS
 from kvbus.core.types import NodeIndex
+from kvbus.errors import CorruptionError
+from kvbus.ports.engine import Engine
+from kvbus.ports.engine_ranges import iterate
 
-HOUR_MS = 3_600_000
+_HOUR_MS = 3_600_000
+_REMOVAL_BATCH_KEYS = 500
 _MAX_USER_KEY_BYTES = ENGINE_HEAD_BYTES + len(AFTER_KEYS) - 1
 _MAX_PARTITIONS_WITH_SPARE_BIT = 1 << 15
 _FLAG_BYTE, _FLAG = 4, 0x80
@@ -48,7 +53,7 @@ class ReceiptKeys:
         For an increment, ``key`` is the counter's engine key. For a transaction, it is the partition's head.
         """
         digest = blake2b(pack("<I", len(key)) + key + request_id, digest_size=16).digest()
-        hour, prefixes = time_ms // HOUR_MS, self.prefixes(key[:ENGINE_HEAD_BYTES])
+        hour, prefixes = time_ms // _HOUR_MS, self.prefixes(key[:ENGINE_HEAD_BYTES])
         if self._all_support(SHORT_RECEIPTS):
             prefixes.reverse()
         # Also look in the next hour, because the previous leader's clock may have been ahead of this node's clock.
@@ -83,3 +88,51 @@ class ReceiptKeys:
 
 def _toggle_flag(head: bytes) -> bytes:
     return head[:_FLAG_BYTE] + bytes([head[_FLAG_BYTE] ^ _FLAG]) + head[_FLAG_BYTE + 1 :]
+
+
+class ReceiptCollector:
+    """Finds obsolete receipts. A leader scans for them once an hour, one group at a time.
+
+    The callback ``prefixes`` returns the prefixes of a group's user keys.
+    """
+
+    def __init__(self, engine: Engine, prefixes: Callable[[int], Sequence[bytes]], receipt_keys: ReceiptKeys) -> None:
+        self._engine, self._prefixes, self._receipt_keys = engine, prefixes, receipt_keys
+        # The hour in which each group was last scanned.
+        self._hours: dict[int, int] = {}
+        # The key at which each unfinished scan continues. Skipping the removed receipts again would be slow.
+        self._resume_at: dict[int, bytes] = {}
+        # The time at which the scans first found more receipts than one step removes, or None once they have finished.
+        self._behind_since_ms: int | None = None
+
+    @property
+    def is_scanning(self) -> bool:
+        """Whether the scans have left obsolete receipts for the next step."""
+        return self._behind_since_ms is not None
+
+    def lag_ms(self, wall_ms: int) -> int:
+        """Return how long the remaining obsolete receipts have waited for their removal."""
+        return 0 if self._behind_since_ms is None else max(0, wall_ms - self._behind_since_ms)
+
+    def find_obsolete(self, led_groups: Sequence[int], wall_ms: int) -> tuple[int, list[bytes]]:
+        """Return one of the groups in ``led_groups`` and the keys of obsolete receipts in it."""
+        hour = wall_ms // _HOUR_MS
+        group_id = next((each for each in led_groups if self._hours.get(each) != hour), None)
+        if group_id is None:
+            self._behind_since_ms = None
+            return 0, []
+        end = pack(">I", max(0, hour - 1))
+        start = self._resume_at.pop(group_id, b"")
+        prefixes = sorted(prefix for head in self._prefixes(group_id) for prefix in self._receipt_keys.prefixes(head))
+        records = chain.from_iterable(iterate(self._engine, max(start, prefix), prefix + end) for prefix in prefixes)
+        try:
+            keys = [key for key, _ in islice(records, _REMOVAL_BATCH_KEYS)]
+        except CorruptionError:
+            # A corrupt leader transfers its leadership, so leave these receipts for the next leader to remove.
+            keys = []
+        if len(keys) < _REMOVAL_BATCH_KEYS:
+            self._hours[group_id] = hour
+        else:
+            self._resume_at[group_id] = keys[-1] + b"\0"
+            self._behind_since_ms = self._behind_since_ms or wall_ms
+        return group_id, keys

@@ -1,0 +1,114 @@
+"""Executes gets and scans on the local data, either after the leadership is confirmed or for a stale read."""
+
+from __future__ import annotations
+
+from struct import pack
+
+from kvbus.core.keyspace import AFTER_ALL, AFTER_KEYS, ENGINE_HEAD_BYTES, after_partition
+from kvbus.errors import Corrupt, CorruptionError
+from kvbus.ports.engine import Engine
+from kvbus.ports.engine_ranges import iterate
+from kvbus_modes.cp.frames import MAX_SCAN_PARTITIONS, WITH_TTL, GroupRequest, OperationResult, Success
+from kvbus_modes.cp.raft.entries import expiry_of, read_record
+
+PAGE_BYTES = 1 << 20
+"""A page ends once its size exceeds this limit."""
+MAX_EXPIRED_KEYS = 4096
+"""A page ends after this many expired records, which take time to read and produce no results."""
+RESUMABLE = b"+"
+"""This prefix of a key limit says that the sender accepts a response that stops early. Older releases ignore it."""
+FORWARDS, BACKWARDS = b">", b"<"
+"""These prefixes of a key limit mark an ordered scan and give its direction."""
+_CORRUPT_ADVICE = (
+    "the replica is rebuilt automatically if another one is intact and all members are up, so retry later; "
+    "if no replica is intact, restore a backup"
+)
+
+
+def read_from_engine(engine: Engine, request: GroupRequest, wall_ms: int) -> tuple[list[OperationResult], list[bytes]]:
+    """Execute a ``get`` or a ``scan``, and return the results and the expired keys.
+
+    If the data is corrupt, the results are errors. No exception is raised.
+    """
+    expired: list[bytes] = []
+    try:
+        if request.kind == "get":
+            records = engine.multi_get(request.keys)
+            for key, record in zip(request.keys, records, strict=True):
+                if record and 0 < expiry_of(record) <= wall_ms:
+                    expired.append(key)
+            results = [read_record(record, wall_ms) for record in records]
+            if request.values[0] == WITH_TTL:
+                for record, (_, values) in zip(records, results, strict=True):
+                    if record and values:
+                        values.append(_remaining_ttl(record, wall_ms))
+            return [*results], expired
+        if (request.expected[0] or b"").startswith((FORWARDS, BACKWARDS)):
+            return [_read_range(engine, request, wall_ms, expired)], expired
+        return [_scan(engine, request, wall_ms, expired)], expired
+    except CorruptionError as error:
+        return [Corrupt(f"{error}; {_CORRUPT_ADVICE}")] * len(request.keys), []
+
+
+def _scan(engine: Engine, request: GroupRequest, wall_ms: int, expired: list[bytes]) -> tuple[int, list[bytes]]:
+    """Scan consecutive partitions. Return how many are exhausted, and a flat list of keys, values and TTLs.
+
+    A TTL is the remaining time in ms as a u64, or empty if the value never expires. A scan that stops after
+    many expired records appends the engine key at which it continues.
+    """
+    may_stop_early = (request.expected[0] or b"").startswith(RESUMABLE)
+    start, prefix, limit = request.keys[0], request.values[0] or b"", int(request.expected[0] or b"1")
+    head, partitions = start[:ENGINE_HEAD_BYTES], min(request.scan_partitions, MAX_SCAN_PARTITIONS)
+    rows: list[bytes] = []
+    size = 0
+    for exhausted in range(partitions):
+        if exhausted:
+            head = after_partition(head)
+        first = head + prefix
+        for key, record in iterate(engine, max(start, first), min(first + AFTER_ALL, head + AFTER_KEYS)):
+            _, values = read_record(record, wall_ms)
+            if not values:
+                expired.append(key)
+                if may_stop_early and len(expired) == MAX_EXPIRED_KEYS:
+                    return exhausted, [*rows, key + b"\0"]
+                continue
+            if len(rows) == 3 * limit or size > PAGE_BYTES:
+                return exhausted, rows
+            rows += [key, values[0], _remaining_ttl(record, wall_ms)]
+            size += len(key) + len(values[0])
+    return partitions, rows
+
+
+def _read_range(engine: Engine, request: GroupRequest, wall_ms: int, expired: list[bytes]) -> Success:
+    """Read one page of an ordered scan, and add the expired keys in it to ``expired``.
+
+    The request's key is the start of the range. ``values`` holds the end of the range, and ``expected`` holds a
+    direction mark followed by the key limit. The result starts with the engine key at which the next page continues,
+    which is empty after the last page. A key, a value and a TTL follow for each entry.
+
+    Raises:
+        CorruptionError: The range is corrupt.
+    """
+    text = request.expected[0] or b""
+    reverse, limit = text.startswith(BACKWARDS), int(text[1:])
+    rows: list[bytes] = []
+    size = 0
+    for key, record in iterate(engine, request.keys[0], request.values[0] or b"", reverse=reverse):
+        if len(rows) == 3 * limit or size > PAGE_BYTES or len(expired) == MAX_EXPIRED_KEYS:
+            # Resume directly after the last key of this page, and not at ``key``. Otherwise the next page would miss a
+            # key that is later written between the two.
+            last = [*rows[-3:-2], *expired[-1:]]
+            return 0, [min(last) if reverse else max(last) + b"\0", *rows]
+        _, values = read_record(record, wall_ms)
+        if values:
+            rows += [key, values[0], _remaining_ttl(record, wall_ms)]
+            size += len(key) + len(values[0])
+        else:
+            expired.append(key)
+    return 1, [b"", *rows]
+
+
+def _remaining_ttl(record: bytes, wall_ms: int) -> bytes:
+    """Encode a record's remaining TTL in ms as a u64. The result is empty if the value never expires."""
+    expiry = expiry_of(record)
+    return pack("<Q", expiry - wall_ms) if expiry else b""
