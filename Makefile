@@ -19,12 +19,14 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 unexport PYTHONDONTWRITEBYTECODE
 MAKEFLAGS += --no-print-directory
 
-.PHONY: help demo test test-all test-long lint soak mutants bench bench-storage lock clean
+.PHONY: help demo test test-data test-nightly test-all test-long lint soak mutants bench bench-storage lock clean
 
 help:
 	@echo "make demo           run three local nodes through a node failure and a network partition"
 	@echo "make test           run the quick tests (under 3 minutes on two cores)"
-	@echo "make test-all       run the remaining tests of CI and the fixed torture seeds"
+	@echo "make test-data      run the simulations, the fixed torture seeds and the live tests that guard data"
+	@echo "make test-nightly   run the remaining live tests and the slow tests"
+	@echo "make test-all       run test-data and test-nightly"
 	@echo "make test-long      run the tests that are too long for CI"
 	@echo "make lint           check formatting, lint rules, types and import layers"
 	@echo "make soak           simulate clusters under faults with fresh seeds for MINUTES=10"
@@ -40,13 +42,18 @@ demo: $(RUNTIME)
 test: $(TOOLS)
 	@$(PYTEST) $(PARALLEL) --tier quick
 
-# Some of the slow tests measure time, so they run alone.
-test-all: $(TOOLS)
-	@$(PYTEST) $(PARALLEL) --tier rest
+test-data: $(TOOLS)
+	@$(PYTEST) $(PARALLEL) --tier data
 	@$(BIN)/kvbus torture --mode ap --seeds 1-60 --seconds 4
 	@$(BIN)/kvbus torture --mode cp --seeds 1-40 --seconds 4
 	@$(BIN)/kvbus torture --theme swarm --seeds 1-60
+
+# Some of the slow tests measure time, so they run alone.
+test-nightly: $(TOOLS)
+	@$(PYTEST) $(PARALLEL) --tier nightly
 	@$(PYTEST) -m slow
+
+test-all: test-data test-nightly
 
 # These live tests use only kvbus's own clients, so they can also run against secured clusters.
 SECURED := $(addprefix tests/live/test_,$(addsuffix .py,back_pressure cli client_failover dump_and_load first_session \

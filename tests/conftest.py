@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.tiers import tier_of
+from tests.tiers import TIERS, tier_of
 
 IN_CI = os.environ.get("KVBUS_CI") == "1"
 _SEED_OPTION = "hypothesis_seed"
@@ -31,7 +31,7 @@ settings.load_profile("ci" if IN_CI else "home")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--tier", choices=("quick", "rest"), help="Run only the test files of one tier (tests/tiers.py).")
+    parser.addoption("--tier", choices=TIERS, help="Run only the test files of one tier (tests/tiers.py).")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

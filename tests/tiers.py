@@ -1,8 +1,10 @@
-"""Divides the test files between ``make test`` (the tier ``quick``) and ``make test-all`` (the tier ``rest``).
+"""Divides the test files between ``make test`` (the tier ``quick``), ``make test-data`` and ``make test-nightly``.
 
-The quick tier must finish within three minutes on two cores, and must pass on a busy machine.
+The quick tier must finish within three minutes on two cores, and must pass on a busy machine. ``.ci/run`` runs
+the first two tiers, and should finish within fifteen minutes.
 """
 
+TIERS = ("quick", "data", "nightly")
 _QUICK_FOLDERS = ("unit/", "conformance/", "tidy/")
 # These files of the quick folders take several seconds each.
 _HEAVY = (
@@ -31,9 +33,18 @@ _SAMPLES = (
     "live/test_first_session.py",
     "live/test_pages.py",
 )
+# The tests on real processes that guard against lost, corrupt or wrongly ordered data.
+_DATA_GUARDS = tuple(
+    f"live/test_{name}.py"
+    for name in (
+        "backup", "bank", "cp_kills", "disaster_recovery", "dump_guarantees", "engine_sigkill", "faults_live", "lock",
+        "members", "stop", "strict_quorums", "transactions", "typed_workload",
+    )
+)  # fmt: skip
 
 
 def tier_of(path: str) -> str:
     """Return the tier of a test file, given its path below ``tests/``."""
-    is_quick = path in _SAMPLES or (path.startswith(_QUICK_FOLDERS) and path not in _HEAVY)
-    return "quick" if is_quick else "rest"
+    if path in _SAMPLES or (path.startswith(_QUICK_FOLDERS) and path not in _HEAVY):
+        return "quick"
+    return "data" if path in _DATA_GUARDS or not path.startswith(("live/", "interop/")) else "nightly"

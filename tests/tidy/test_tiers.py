@@ -5,4 +5,8 @@ from tests.tidy.tree import CHECKOUT
 
 
 def test_every_listed_file_exists():
-    assert [path for path in (*tiers._HEAVY, *tiers._SAMPLES) if not (CHECKOUT / "tests" / path).exists()] == []
+    assert [
+        path
+        for path in (*tiers._HEAVY, *tiers._SAMPLES, *tiers._DATA_GUARDS)
+        if not (CHECKOUT / "tests" / path).exists()
+    ] == []
