@@ -18,7 +18,7 @@ from kvbus.core.tick import Tick
 from kvbus.errors import ClientError
 from kvbus.ports.mode import Limits
 from kvbus.wire.client_replies import encode_reply
-from kvbus.wire.client_requests import Intake, ServedKeyspace
+from kvbus.wire.client_requests import RequestParser, ServedKeyspace
 
 PARTITIONS = 8
 _OPERATIONS = {
@@ -75,7 +75,7 @@ class FakeNode:
         self.members: Sequence[str] = ()
         self.owners: list[list[int]] = []
         self._limits = limits or Limits()
-        self._intake = Intake({"default": ServedKeyspace("ap", "ctx", _OPERATIONS)}, self._limits)
+        self._request_parser = RequestParser({"default": ServedKeyspace("ap", "ctx", _OPERATIONS)}, self._limits)
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._socket = self._context.socket(zmq.ROUTER)
         self._socket.setsockopt(zmq.LINGER, 0)
@@ -109,14 +109,14 @@ class FakeNode:
             if self._socket.poll(5):
                 routing_id, body = self._socket.recv_multipart()
                 if not self.silent:
-                    self._intake.add(ClientOrigin(routing_id, False), body)
+                    self._request_parser.add(ClientOrigin(routing_id, False), body)
                     self._take_turn()
         self._socket.close(0)
         self._context.term()
 
     def _take_turn(self) -> None:
         tick = Tick(0.0, 0)
-        for call in self._intake.drain_into(tick):
+        for call in self._request_parser.drain_into(tick):
             self._note(call, 0)
             self._reply(call)
         for columns in tick.requests:

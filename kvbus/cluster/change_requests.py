@@ -33,7 +33,7 @@ from kvbus.core.topology.member import Member
 from kvbus.core.topology.replication_factor import ReplicationFactor, raise_replicas
 from kvbus.errors import BadRequest, NoQuorum, Unsupported
 
-MEMBER_OPERATIONS = in_scope("membership")
+TOPOLOGY_OPERATIONS = in_scope("membership")
 KEYSPACE_OPERATIONS = ("admin.keyspace", "admin.drop_keyspace")
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 _AVAILABILITIES, _CONFLICTS = ("always", "quorum"), ("siblings", "newest")
@@ -62,19 +62,19 @@ class ChangeRequests:
         keyspaces: Mapping[str, Keyspace],
         links: Links,
         *,
-        gate: FeatureGate,
+        feature_gate: FeatureGate,
         cluster: str,
         leader_dc: str,
         configured: Mapping[str, Keyspace],
         installed: Mapping[str, Capabilities],
         frame_conflict: Callable[[str], str | None],
     ) -> None:
-        self._installed, self._frame_conflict = installed, frame_conflict
+        self._installed_modes, self._frame_conflict = installed, frame_conflict
         self._cluster, self._leader_dc = cluster, leader_dc
-        self._configured = dict(configured)
+        self._configured_keyspaces = dict(configured)
         self._keyspaces = keyspaces
         self._links = links
-        self._gate = gate
+        self._feature_gate = feature_gate
 
     def parse(self, op: str, fields: Mapping[str, object]) -> ChangeFunction:
         """Return the requested change as a function from the current document to the next one.
@@ -86,7 +86,9 @@ class ChangeRequests:
             BadRequest: A field is missing or invalid.
         """
         if op == "admin.replicas":
-            return partial(self._gated, RAISE_REPLICAS, partial(self._raise_replicas, _replication_factor(fields)))
+            return partial(
+                self._apply_gated, RAISE_REPLICAS, partial(self._raise_replicas, _replication_factor(fields))
+            )
         name = _text(fields, "name")
         # Bind the request to the keyspace that has the name now. That keyspace may be dropped, and its name reused,
         # before the request is decided.
@@ -94,7 +96,7 @@ class ChangeRequests:
         if op == "admin.keyspace":
             return partial(self._set_keyspace, name, None if "mode" in fields else generation, fields)
         if op == "admin.drop_keyspace":
-            return partial(self._gated, DROP_KEYSPACE, partial(self._drop, name, _generation(fields, generation)))
+            return partial(self._apply_gated, DROP_KEYSPACE, partial(self._drop, name, _generation(fields, generation)))
         if op == "admin.join":
             self._check_joining_config(fields)
             client, peer, gossip = (_text(fields, key) for key in ("client", "peer", "gossip"))
@@ -105,12 +107,12 @@ class ChangeRequests:
             return partial(self._join, member, _text(fields, "voter"), _features(fields))
         if op == "admin.weigh":
             return partial(changes.set_weight, name=name, weight=_weight(fields))
-        if type(cancels := fields.get("cancel", False)) is not bool:
+        if type(is_cancellation := fields.get("cancel", False)) is not bool:
             raise BadRequest("cancel must be true or false")
-        if cancels:
+        if is_cancellation:
             if fields.get("lost") or fields.get("force"):
                 raise BadRequest("a force-removal cannot be cancelled; omit lost and force")
-            return partial(self._gated, CANCEL_LEAVE, partial(changes.cancel_decommission, name=name))
+            return partial(self._apply_gated, CANCEL_LEAVE, partial(changes.cancel_decommission, name=name))
         return partial(self._force_remove if fields.get("lost") is True else changes.decommission, name=name)
 
     def with_served_modes(self, document: Document) -> Document:
@@ -121,7 +123,7 @@ class ChangeRequests:
         """Return the mode with Raft groups that this node serves or that ``document`` uses, if there is one."""
         modes = [keyspace.mode for keyspace in (*self._keyspaces.values(), *document.keyspaces)]
         modes += [each.mode for each in document.dropped]
-        return next((mode for mode in modes if self._installed.get(mode, Capabilities()).uses_raft_groups), None)
+        return next((mode for mode in modes if self._installed_modes.get(mode, Capabilities()).uses_raft_groups), None)
 
     def restore_modes(self, document: Document) -> Document:
         """Repair a document in which an older release has turned a CP keyspace into an AP keyspace.
@@ -131,11 +133,11 @@ class ChangeRequests:
         restored = self.with_served_modes(document)
         return document if restored is document else restored.next()
 
-    def _gated(self, feature: str, change: ChangeFunction, document: Document) -> Document:
+    def _apply_gated(self, feature: str, change: ChangeFunction, document: Document) -> Document:
         """Apply a change that every member must support."""
         after = change(document)
         if after is not document and feature not in document.features:
-            self._gate.require_announced(feature, document)
+            self._feature_gate.require_announced(feature, document)
         return after
 
     def _check_joining_config(self, fields: Mapping[str, object]) -> None:
@@ -145,9 +147,9 @@ class ChangeRequests:
         if fields.get("leader_dc", self._leader_dc) != self._leader_dc:
             fix = f'write [cluster] leader_dc = "{self._leader_dc}"' if self._leader_dc else "omit leader_dc"
             raise BadRequest(f"the node's leader_dc differs from that of the members; {fix}")
-        layouts = {name: keyspace.layout for name, keyspace in self._configured.items()}
+        layouts = {name: keyspace.layout for name, keyspace in self._configured_keyspaces.items()}
         if fields.get("keyspaces", layouts) != layouts:
-            sections = ", ".join(map(_section, self._configured.values()))
+            sections = ", ".join(map(_config_section, self._configured_keyspaces.values()))
             raise BadRequest(f"the members are configured with different keyspaces; use exactly these: {sections}")
 
     def _join(self, member: Member, voter: str, features: Collection[object], document: Document) -> Document:
@@ -156,9 +158,9 @@ class ChangeRequests:
             raise Unsupported(f"the cluster uses features that {lacks}; {how_to_get(missing)} there")
         node = document.named(member.name)
         if node is not None and self._links.reachable() >> node & 1:
-            known = document.entries[node]
-            addresses = [(each.client, each.peer, each.gossip) for each in (known.member, member)]
-            if known.voter != voter or addresses[0] != addresses[1]:
+            existing = document.entries[node]
+            addresses = [(each.client, each.peer, each.gossip) for each in (existing.member, member)]
+            if existing.voter != voter or addresses[0] != addresses[1]:
                 raise BadRequest(f"{member.name!r} is already a running member; give the new node another name")
         return changes.add_member(document, member, voter)
 
@@ -170,11 +172,11 @@ class ChangeRequests:
         """
         after = changes.force_remove_members(document, name)
         voters, next_voters = mask_of(document.voters()), mask_of(after.voters())
-        if (voters & mask_of(after.living())).bit_count() >= majority(voters):
+        if (voters & mask_of(after.current_members())).bit_count() >= majority(voters):
             return after
-        absent = [node for node in after.voters() if not self._links.reachable() >> node & 1]
-        if (alive := next_voters.bit_count() - len(absent)) < majority(next_voters):
-            names = ", ".join(after.entries[node].member.name for node in absent)
+        unreachable = [node for node in after.voters() if not self._links.reachable() >> node & 1]
+        if (alive := next_voters.bit_count() - len(unreachable)) < majority(next_voters):
+            names = ", ".join(after.entries[node].member.name for node in unreachable)
             raise NoQuorum(
                 f"a majority of the remaining voters must learn of the removal, and {names} cannot be reached from "
                 "this node; start or reconnect them, then try again; nothing was changed",
@@ -198,7 +200,7 @@ class ChangeRequests:
                 f"{name} has been dropped and added again, and now has generation {keyspace.generation}; repeat the "
                 "command only if you want to drop the new keyspace too"
             )
-        if not self._installed[keyspace.mode].drops_keyspaces:
+        if not self._installed_modes[keyspace.mode].drops_keyspaces:
             raise Unsupported(f"mode {keyspace.mode} cannot drop keyspaces; delete the keys instead")
         if len(keyspaces) == 1:
             raise BadRequest(f"{name} is the only keyspace; add another one first")
@@ -206,7 +208,9 @@ class ChangeRequests:
 
     def _raise_replicas(self, replicas: ReplicationFactor, document: Document) -> Document:
         keyspaces = self._keyspaces_in(document).values()
-        return raise_replicas(document, replicas, [ks for ks in keyspaces if self._installed[ks.mode].uses_quorums])
+        return raise_replicas(
+            document, replicas, [ks for ks in keyspaces if self._installed_modes[ks.mode].uses_quorums]
+        )
 
     def _set_keyspace(
         self, name: str, generation: int | None, fields: Mapping[str, object], document: Document
@@ -215,23 +219,23 @@ class ChangeRequests:
         if generation is not None and generation < document.generation_of(name):
             raise BadRequest(f"{name} has been dropped; add it again with kvbus keyspace add")
         keyspaces = self._keyspaces_in(document)
-        known = keyspaces.get(name)
-        requested = _text(fields, "mode", "ap" if known is None else known.mode)
-        mode = match_mode(requested, dict.fromkeys([*self._installed, *self._gate.peer_modes()]))
-        if known is not None and known.mode != mode:
+        existing = keyspaces.get(name)
+        requested = _text(fields, "mode", "ap" if existing is None else existing.mode)
+        mode = match_mode(requested, dict.fromkeys([*self._installed_modes, *self._feature_gate.peer_modes()]))
+        if existing is not None and existing.mode != mode:
             raise BadRequest(
-                f"{name} has mode {known.mode}, which is permanent; copy its data with kvbus dump and load"
+                f"{name} has mode {existing.mode}, which is permanent; copy its data with kvbus dump and load"
             )
         if _NAME.fullmatch(name) is None:
             raise BadRequest(f"{name[:64]!r} is not a valid name; use 1 to 64 of A-Z a-z 0-9 _ . -")
-        base = known or Keyspace(name=name, mode=mode, generation=document.generation_of(name))
-        names = {each.space: each.name for each in keyspaces.values() if each != known}
+        base = existing or Keyspace(name=name, mode=mode, generation=document.generation_of(name))
+        names = {each.space: each.name for each in keyspaces.values() if each != existing}
         if colliding := (names | {each.space: each.name for each in document.dropped}).get(base.space):
             raise BadRequest(f"{name} has the same hash as {colliding}; choose another name")
-        if mode not in self._installed or (mode not in BUILT_IN and MODE_PREFIX + mode not in document.features):
-            self._gate.require_mode(mode, self._installed, document)
-        capabilities = self._installed[mode]
-        if known is None and capabilities.uses_rev_base:
+        if mode not in self._installed_modes or (mode not in BUILT_IN and MODE_PREFIX + mode not in document.features):
+            self._feature_gate.require_mode(mode, self._installed_modes, document)
+        capabilities = self._installed_modes[mode]
+        if existing is None and capabilities.uses_rev_base:
             base = replace(base, rev_base=self._inherited_rev_base(name, fields, document))
         if rejected := capabilities.rejected_settings(fields):
             raise BadRequest(f"{capabilities.describe_settings(mode)}; omit {', '.join(rejected)}")
@@ -255,15 +259,15 @@ class ChangeRequests:
             raise BadRequest(f"mode {mode} has no revisions; omit rev_base")
         if gated["rev_base"] < base.rev_base:
             raise BadRequest(f"rev_base is {base.rev_base} and cannot be lowered, because revisions must not repeat")
-        if known is not None and gated["placement"] != known.placement:
+        if existing is not None and gated["placement"] != existing.placement:
             raise BadRequest(
-                f"{name} has placement {known.placement}, which is permanent; copy its data with kvbus dump and load"
+                f"{name} has placement {existing.placement}, which is permanent; copy its data with kvbus dump and load"
             )
         if gated["placement"] != "keys" and not capabilities.supports_placement:
             raise Unsupported(f"mode {mode} supports only placement keys; omit placement")
-        if known is not None and gated["typed"] != known.typed:
+        if existing is not None and gated["typed"] != existing.typed:
             raise BadRequest(
-                f"{name} is {'' if known.typed else 'not '}typed, which is permanent; copy its data with kvbus dump "
+                f"{name} is {'' if existing.typed else 'not '}typed, which is permanent; copy its data with kvbus dump "
                 "and load"
             )
         if gated["typed"] and not capabilities.supports_typed:
@@ -277,7 +281,7 @@ class ChangeRequests:
             # Every release that can drop keyspaces supports ``rev_base``, so reusing a name needs only a majority.
             is_implied = feature == "rev_base" and "rev_base" not in fields and DROP_KEYSPACE in document.features
             if feature not in document.features and not is_implied:
-                self._gate.require(feature, document)
+                self._feature_gate.require(feature, document)
         return after
 
     def _inherited_rev_base(self, name: str, fields: Mapping[str, object], document: Document) -> int:
@@ -288,22 +292,27 @@ class ChangeRequests:
         skip ahead in any cluster that has used a placement. A request that sets ``rev_base`` chooses its own gap.
         """
         dropped = [each for each in document.dropped if each.name == name]
-        bases = [each.rev_base for each in dropped if self._installed.get(each.mode, Capabilities()).uses_rev_base]
+        bases = [
+            each.rev_base for each in dropped if self._installed_modes.get(each.mode, Capabilities()).uses_rev_base
+        ]
         if not bases:
             return 0
-        placements = [fields.get("placement", "keys"), *(each.placement for each in self._configured.values())]
+        placements = [
+            fields.get("placement", "keys"),
+            *(each.placement for each in self._configured_keyspaces.values()),
+        ]
         may_change_group = "placement" in document.features or any(each != "keys" for each in placements)
         return max(bases) + (_MAX_LOG_INDEX if may_change_group and "rev_base" not in fields else 0)
 
     def _check_first_keyspace(self, mode: str, document: Document) -> None:
         """Check that the members can start ``mode`` now."""
-        is_leaving = any(document.entries[node].is_leaving for node in document.living())
+        is_leaving = any(document.entries[node].is_leaving for node in document.current_members())
         if mode not in BUILT_IN and (is_leaving or document.moves or changes.pending_moves(document)):
             # A third-party mode may not support rebalancing, in which case the rebalance would never finish.
             raise Unsupported(f"the first keyspace of mode {mode} cannot be added during rebalancing; retry afterwards")
         if conflict := self._frame_conflict(mode):
             raise Unsupported(f"{conflict}; change frame_kinds in {mode}")
-        if self._installed[mode].uses_raft_groups:
+        if self._installed_modes[mode].uses_raft_groups:
             if other := self.raft_mode(document):
                 raise BadRequest(f"a cluster can have only one mode with Raft groups; use mode {other}")
             self._require_raft_members(document)
@@ -311,52 +320,56 @@ class ChangeRequests:
     def _require_raft_members(self, document: Document) -> None:
         """Refuse to create the Raft groups while a member is down, because their first election needs every replica."""
         owners = {node for row in document.owners for node in row}
-        required = [node for node in document.living() if node in owners or document.entries[node].member.witness]
-        absent = [document.entries[node].member.name for node in required if not self._links.reachable() >> node & 1]
-        if absent:
+        required = [
+            node for node in document.current_members() if node in owners or document.entries[node].member.witness
+        ]
+        unreachable = [
+            document.entries[node].member.name for node in required if not self._links.reachable() >> node & 1
+        ]
+        if unreachable:
             raise NoQuorum(
-                f"the first CP keyspace needs all members, and {', '.join(absent)} cannot be reached; start or "
+                f"the first CP keyspace needs all members, and {', '.join(unreachable)} cannot be reached; start or "
                 "force-remove them, then try again; nothing was changed",
-                details={"required": len(required), "alive": len(required) - len(absent)},
+                details={"required": len(required), "alive": len(required) - len(unreachable)},
             )
 
 
-def _text(fields: Mapping[str, object], name: str, absent: str | None = None) -> str:
-    found = fields.get(name, absent)
-    if type(found) is not str or not found:
+def _text(fields: Mapping[str, object], name: str, default: str | None = None) -> str:
+    value = fields.get(name, default)
+    if type(value) is not str or not value:
         raise BadRequest(f"{name} must be text")
-    return found
+    return value
 
 
-def _one_of(known: Collection[str], fields: Mapping[str, object], name: str, absent: str) -> str:
-    found = _text(fields, name, absent)
-    if found not in known:
-        raise BadRequest(f"{name} must be one of {', '.join(known)}, not {found[:64]!r}")
-    return found
+def _one_of(choices: Collection[str], fields: Mapping[str, object], name: str, default: str) -> str:
+    value = _text(fields, name, default)
+    if value not in choices:
+        raise BadRequest(f"{name} must be one of {', '.join(choices)}, not {value[:64]!r}")
+    return value
 
 
-def _gated_value(values: SettingValues, fields: Mapping[str, object], name: str, absent: object) -> object:
-    if isinstance(absent, str):
-        return _one_of([*map(str, values)], fields, name, absent)
-    found = fields.get(name, absent)
-    if not is_allowed(name, found):
+def _gated_value(values: SettingValues, fields: Mapping[str, object], name: str, default: object) -> object:
+    if isinstance(default, str):
+        return _one_of([*map(str, values)], fields, name, default)
+    value = fields.get(name, default)
+    if not is_allowed(name, value):
         allowed = f"an integer from {values[0]} to {values[-1]}" if isinstance(values, range) else "true or false"
         raise BadRequest(f"{name} must be {allowed}")
-    return found
+    return value
 
 
-def _replicas(fields: Mapping[str, object], name: str, absent: int | str) -> int | str:
-    found = fields.get(name, absent)
-    if isinstance(found, str) and found in LEVELS:
-        return found
-    if type(found) is not int or not 1 <= found <= _MAX_REPLICAS:
+def _replicas(fields: Mapping[str, object], name: str, default: int | str) -> int | str:
+    value = fields.get(name, default)
+    if isinstance(value, str) and value in LEVELS:
+        return value
+    if type(value) is not int or not 1 <= value <= _MAX_REPLICAS:
         raise BadRequest(f"{name} must be a number from 1 to {_MAX_REPLICAS}, or one of {', '.join(LEVELS)}")
-    return found
+    return value
 
 
 def _replication_factor(fields: Mapping[str, object]) -> ReplicationFactor:
-    found = fields.get("replicas")
-    by_dc = cast("dict[object, object]", found) if isinstance(found, dict) else {"total": found}
+    value = fields.get("replicas")
+    by_dc = cast("dict[object, object]", value) if isinstance(value, dict) else {"total": value}
     if any(type(dc) is not str or _NAME.fullmatch(dc) is None for dc in by_dc):
         raise BadRequest("replicas has an invalid data centre name; use 1 to 64 of A-Z a-z 0-9 _ . -")
     counts = [count for count in by_dc.values() if type(count) is int and count > 0]
@@ -364,32 +377,32 @@ def _replication_factor(fields: Mapping[str, object]) -> ReplicationFactor:
         raise BadRequest(
             f"replicas must be a positive number, or one for each data centre, and at most {_MAX_REPLICAS} in total"
         )
-    return cast("ReplicationFactor", found)
+    return cast("ReplicationFactor", value)
 
 
-def _generation(fields: Mapping[str, object], absent: int | None) -> int | None:
-    found = fields.get("generation")
-    if found is None:
-        return absent
-    if type(found) is not int or found < 0:
+def _generation(fields: Mapping[str, object], default: int | None) -> int | None:
+    value = fields.get("generation")
+    if value is None:
+        return default
+    if type(value) is not int or value < 0:
         raise BadRequest("generation must be an unsigned integer")
-    return found
+    return value
 
 
 def _weight(fields: Mapping[str, object]) -> float:
-    found = fields.get("weight", 1.0)
-    if isinstance(found, bool) or not isinstance(found, int | float) or not 0 < found < _MAX_WEIGHT:
+    value = fields.get("weight", 1.0)
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < _MAX_WEIGHT:
         raise BadRequest("weight must be a positive number")
-    return float(found)
+    return float(value)
 
 
-def _section(keyspace: Keyspace) -> str:
+def _config_section(keyspace: Keyspace) -> str:
     placement = "" if keyspace.placement == "keys" else f' placement = "{keyspace.placement}"'
     return f'[keyspaces.{keyspace.name}] mode = "{keyspace.mode}"{placement}{" typed = true" * keyspace.typed}'
 
 
 def _features(fields: Mapping[str, object]) -> list[object]:
-    found = fields.get("features", [])
-    if type(found) is not list or any(type(name) is not str for name in cast("list[object]", found)):
+    value = fields.get("features", [])
+    if type(value) is not list or any(type(name) is not str for name in cast("list[object]", value)):
         raise BadRequest("features must be an array of text")
-    return cast("list[object]", found)
+    return cast("list[object]", value)

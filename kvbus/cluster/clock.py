@@ -24,7 +24,7 @@ from kvbus.core.topology.features import CLUSTER_TIME
 from kvbus.core.types import NodeIndex
 
 CLOCK_QUERY, CLOCK_REPLY = b"\x3c", b"\x3d"
-CLOCK_KINDS = frozenset((CLOCK_QUERY, CLOCK_REPLY))
+CLOCK_FRAME_KINDS = frozenset((CLOCK_QUERY, CLOCK_REPLY))
 """The first bytes of the peer frames that compare clocks."""
 TOLERANCE_MS = 2000
 """The largest difference between two clocks that agree."""
@@ -35,7 +35,7 @@ _ADJUSTMENT_MS = 1000
 """A smaller change of the wall clock is an adjustment, which the time follows. A larger one is a jump."""
 _SAMPLE_SECONDS = 1.0
 """How long after its query a sample counts. This also limits the round-trip time, and so the error of a sample."""
-_POLL_SECONDS, _DOUBT_POLL_SECONDS = 5.0, 1.0
+_POLL_SECONDS, _FAST_POLL_SECONDS = 5.0, 1.0
 _QUERIES_PER_SECOND = 2
 """The average rate that a node with a correct clock does not exceed, however large the cluster is."""
 
@@ -59,7 +59,7 @@ class ClusterClock:
     Attributes:
         wall_ms: The reading of this node's own wall clock in the latest step.
         offset_ms: How far that reading is ahead of the cluster time. It is 0 while the time follows the wall clock.
-        due: The monotonic time from which :meth:`exchange` has queries to send.
+        poll_at: The monotonic time from which :meth:`exchange` has queries to send.
     """
 
     def __init__(self, topology: Topology, links: Links, features: Mapping[str, Sequence[str]]) -> None:
@@ -67,7 +67,7 @@ class ClusterClock:
         self._links = links
         self._features = features
         self.wall_ms = self.offset_ms = 0
-        self.due = -inf
+        self.poll_at = -inf
         # The offsets of the wall clock and of the cluster time from the monotonic clock. They are equal while the time
         # follows the wall clock, and infinite before the first step.
         self._wall_offset_ms = self._time_offset_ms = inf
@@ -75,7 +75,7 @@ class ClusterClock:
         # one after the other could form a majority.
         self._jumped_at = -inf
         self._samples: dict[NodeIndex, _Sample] = {}
-        self._is_agreed = self._has_older_members = self._is_reported = False
+        self._has_agreed_time = self._has_older_members = self._has_logged_wrong_clock = False
         # If the clocks of a majority have been sampled and disagree, the offset of the latest time that all of them
         # have passed.
         self._passed_offset_ms: float | None = None
@@ -91,7 +91,7 @@ class ClusterClock:
 
         A node trusts its own clock while the cluster has members that cannot be sampled, as those members do.
         """
-        return self._is_agreed or self._has_older_members
+        return self._has_agreed_time or self._has_older_members
 
     @property
     def awaits_samples(self) -> bool:
@@ -100,7 +100,7 @@ class ClusterClock:
 
     def confirmed_ms(self, time_ms: int) -> int:
         """Return the latest time that has certainly passed when this node's time is ``time_ms``, or 0 if none has."""
-        if self._is_agreed or self._has_older_members:
+        if self._has_agreed_time or self._has_older_members:
             return time_ms
         if self._passed_offset_ms is None:
             return 0
@@ -114,7 +114,7 @@ class ClusterClock:
                 self._wall_offset_ms = self._time_offset_ms = wall_offset_ms
                 return wall_ms
         else:
-            self._jumped_at, self.due = now, -inf
+            self._jumped_at, self.poll_at = now, -inf
             if self._time_offset_ms == inf:
                 self._time_offset_ms = wall_offset_ms
         self._wall_offset_ms = wall_offset_ms
@@ -127,12 +127,14 @@ class ClusterClock:
         Call :meth:`read` first. Return the number of malformed frames.
         """
         queries, malformed = self._receive(tick)
-        if tick.now >= self.due or tick.links or self._samples:
-            self._decide(tick.now)
-            self._report(out)
+        if tick.now >= self.poll_at or tick.links or self._samples:
+            self._agree_on_time(tick.now)
+            self._log_wrong_clock(out)
         for peer, queried_at in queries:
             if self._links.reachable() >> peer & 1:
-                out.send_peer(peer, _REPLY.pack(CLOCK_REPLY, queried_at, self.wall_ms, self.time_ms, self._is_agreed))
+                out.send_peer(
+                    peer, _REPLY.pack(CLOCK_REPLY, queried_at, self.wall_ms, self.time_ms, self._has_agreed_time)
+                )
         self._query(tick, [peer for peer, _ in queries], out)
         return malformed
 
@@ -141,14 +143,14 @@ class ClusterClock:
         queries: list[tuple[NodeIndex, float]] = []
         malformed = 0
         for peer, frame in tick.frames:
-            if frame[:1] not in CLOCK_KINDS:
+            if frame[:1] not in CLOCK_FRAME_KINDS:
                 continue
             if len(frame) != (_QUERY if frame[:1] == CLOCK_QUERY else _REPLY).size:
                 malformed += 1
             elif frame[:1] == CLOCK_QUERY:
                 _, queried_at, time_ms, is_confirmed = _QUERY.unpack(frame)
                 queries.append((peer, queried_at))
-                if is_confirmed and not self._is_agreed:
+                if is_confirmed and not self._has_agreed_time:
                     # The peer may forward writes before this node has a sample. The query's age is unknown, so its
                     # time confirms nothing.
                     self._step_to(time_ms - tick.now * 1000)
@@ -160,9 +162,9 @@ class ClusterClock:
                 self._samples[peer] = _Sample(queried_at, wall_ms - read_ms, confirmed_offset_ms)
         return queries, malformed
 
-    def _decide(self, now: float) -> None:
+    def _agree_on_time(self, now: float) -> None:
         """Step to the time of a majority, if the current samples show one."""
-        living = self._topology.living
+        living = self._topology.member_mask
         self._has_older_members = any(CLUSTER_TIME not in features for features in self._peer_features().values())
         oldest = max(now - _SAMPLE_SECONDS, self._jumped_at)
         self._samples = {
@@ -174,14 +176,16 @@ class ClusterClock:
         offsets = sorted([self._wall_offset_ms, *(sample.wall_offset_ms for sample in self._samples.values())])
         groups = [offsets[first : first + needed] for first in range(len(offsets) - needed + 1)]
         if agreeing := [group for group in groups if group[-1] - group[0] <= TOLERANCE_MS]:
-            has_own = any(self._wall_offset_ms in group for group in agreeing)
-            self._step_to(self._wall_offset_ms if has_own else agreeing[0][needed // 2])
-            self._is_agreed = True
-        elif not self._is_agreed:
-            lent = [each.confirmed_offset_ms for each in self._samples.values() if each.confirmed_offset_ms is not None]
-            if lent:
-                self._step_to(min(lent))
-                self._is_agreed = True
+            includes_local_clock = any(self._wall_offset_ms in group for group in agreeing)
+            self._step_to(self._wall_offset_ms if includes_local_clock else agreeing[0][needed // 2])
+            self._has_agreed_time = True
+        elif not self._has_agreed_time:
+            confirmed_offsets = [
+                each.confirmed_offset_ms for each in self._samples.values() if each.confirmed_offset_ms is not None
+            ]
+            if confirmed_offsets:
+                self._step_to(min(confirmed_offsets))
+                self._has_agreed_time = True
             elif groups:
                 self._passed_offset_ms = groups[-1][0]
 
@@ -194,11 +198,11 @@ class ClusterClock:
             self._time_offset_ms = offset_ms
         self.offset_ms = round(self._wall_offset_ms - self._time_offset_ms)
 
-    def _report(self, out: Effects) -> None:
+    def _log_wrong_clock(self, out: Effects) -> None:
         """Log once that the wall clock is wrong, and once that it is right again."""
-        if self._is_reported != (abs(self.offset_ms) > TOLERANCE_MS):
-            self._is_reported = not self._is_reported
-            if self._is_reported:
+        if self._has_logged_wrong_clock != (abs(self.offset_ms) > TOLERANCE_MS):
+            self._has_logged_wrong_clock = not self._has_logged_wrong_clock
+            if self._has_logged_wrong_clock:
                 out.trace("clock_wrong", offset_s=round(self.offset_ms / 1000))
             else:
                 out.trace("clock_corrected")
@@ -206,12 +210,12 @@ class ClusterClock:
     def _query(self, tick: Tick, querying: Sequence[NodeIndex], out: Effects) -> None:
         """Query all peers if a poll is due, and otherwise the peers whose links have just come up."""
         peers = [peer for peer, is_up in tick.links if is_up]
-        if tick.now >= self.due:
+        if tick.now >= self.poll_at:
             peers = list(self._peer_features())
-            is_in_doubt = self.offset_ms != 0 or not self._is_agreed
-            seconds = _DOUBT_POLL_SECONDS if is_in_doubt else max(_POLL_SECONDS, len(peers) / _QUERIES_PER_SECOND)
-            self.due = tick.now + seconds
-        elif not self._is_agreed:
+            polls_fast = self.offset_ms != 0 or not self._has_agreed_time
+            seconds = _FAST_POLL_SECONDS if polls_fast else max(_POLL_SECONDS, len(peers) / _QUERIES_PER_SECOND)
+            self.poll_at = tick.now + seconds
+        elif not self._has_agreed_time:
             # A peer replies over its own link, which may have been down at the first query. Its query shows that the
             # link is up now.
             peers += [peer for peer in querying if peer not in self._samples]
@@ -220,13 +224,13 @@ class ClusterClock:
         features, reachable = self._peer_features(), self._links.reachable()
         for peer in dict.fromkeys(peers):
             if reachable >> peer & 1 and CLUSTER_TIME in features.get(peer, ()):
-                out.send_peer(peer, _QUERY.pack(CLOCK_QUERY, tick.now, self.time_ms, self._is_agreed))
+                out.send_peer(peer, _QUERY.pack(CLOCK_QUERY, tick.now, self.time_ms, self._has_agreed_time))
 
     def _peer_features(self) -> dict[NodeIndex, Sequence[str]]:
         """Return the features of each other member that this node has ever been connected to."""
         members = self._topology.members
         return {
             peer: self._features[members[peer].name]
-            for peer in self._topology.state.living()
+            for peer in self._topology.state.current_members()
             if peer != self._links.me and members[peer].name in self._features
         }

@@ -29,7 +29,7 @@ class FeatureGate:
         self._links = links
         self._announced = announced
 
-    def refused_operations(self) -> dict[str, str]:
+    def unsupported_operations(self) -> dict[str, str]:
         """Return the operation kinds and options that some member does not support, each with its error message.
 
         A member that is down is normally ignored, because it receives no requests and must not make an operation
@@ -118,7 +118,7 @@ class FeatureGate:
         """Return the names of the other members that are connected, and of those that are not."""
         connected: list[str] = []
         down: list[str] = []
-        for node in document.living():
+        for node in document.current_members():
             if node != self._links.me:
                 (connected if self._links.reachable() >> node & 1 else down).append(document.entries[node].member.name)
         return connected, down

@@ -16,14 +16,14 @@ from kvbus.core.links import Links
 from kvbus.core.quorum import majority, mask_of
 from kvbus.core.topology import Topology
 from kvbus.core.topology.document import Document
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import BadRequest, ClientError, NoQuorum
 from kvbus.ports.mode import DataState, Mode, ReplicaState, data_state_of
 
 QUERY, REPORT = 0x36, 0x37
 """The frame kinds of a request for a report, and of the report."""
 _POLL_SECONDS = 0.25
-_VALID_SECONDS = 1.5
+_REPORT_TTL_SECONDS = 1.5
 _MAX_WAIT_SECONDS = 2.0
 """How long a removal waits for reports, and for replicas that are about to catch up, before it is rejected."""
 
@@ -39,10 +39,10 @@ class Report(NamedTuple):
     is_rebuilding: bool
     groups: Mapping[int, ReplicaState]
 
-    def encode(self, query: int) -> bytes:
-        """Return the frame that answers the query with the id ``query``."""
-        groups = [[number, *state] for number, state in self.groups.items()]
-        fields = {"id": query, "epoch": self.epoch, "rebuilding": self.is_rebuilding, "groups": groups}
+    def encode(self, query_id: int) -> bytes:
+        """Return the frame that answers the query with the id ``query_id``."""
+        groups = [[group_number, *state] for group_number, state in self.groups.items()]
+        fields = {"id": query_id, "epoch": self.epoch, "rebuilding": self.is_rebuilding, "groups": groups}
         return bytes([REPORT]) + json.dumps(fields).encode()
 
 
@@ -53,11 +53,11 @@ def decode_report(frame: bytes) -> tuple[int, Report]:
         ValueError, KeyError, TypeError: The frame is malformed.
     """
     fields = json.loads(frame[1:])
-    groups = {int(number): ReplicaState(*map(int, state)) for number, *state in fields["groups"]}
+    groups = {int(group_number): ReplicaState(*map(int, state)) for group_number, *state in fields["groups"]}
     return int(fields["id"]), Report(int(fields["epoch"]), bool(fields["rebuilding"]), groups)
 
 
-def own_report(epoch: int, modes: Mapping[str, Mode]) -> Report:
+def local_report(epoch: int, modes: Mapping[str, Mode]) -> Report:
     """Return this node's report."""
     is_rebuilding = any(data_state_of(mode) is DataState.REBUILDING for mode in modes.values())
     # At most one mode has Raft groups. A mode that does not inherit from the ``Mode`` protocol may lack the method.
@@ -68,7 +68,7 @@ def own_report(epoch: int, modes: Mapping[str, Mode]) -> Report:
 class ForceRemoval:
     """The check of one ``kvbus leave --lost`` request that was sent without ``--force``.
 
-    ``query`` is the id that the members' reports for this request carry.
+    ``query_id`` is the id that the members' reports for this request carry.
     """
 
     def __init__(
@@ -79,7 +79,7 @@ class ForceRemoval:
         modes: Mapping[str, Mode],
         *,
         raft_mode: Callable[[Document], str | None],
-        query: int,
+        query_id: int,
         now: float,
         deadline: float,
     ) -> None:
@@ -88,11 +88,11 @@ class ForceRemoval:
         self._links = links
         self._modes = modes
         self._raft_mode = raft_mode
-        self.query = query
+        self.query_id = query_id
         self.poll_at = self._now = now
-        self._patience = min(_MAX_WAIT_SECONDS, (deadline - now) / 2)
+        self._max_wait_seconds = min(_MAX_WAIT_SECONDS, (deadline - now) / 2)
         # The epoch of the document that is being checked, and when its check began.
-        self._epoch, self._since = 0, now
+        self._epoch, self._check_started_at = 0, now
         # Each member's latest report, with the time of its arrival.
         self._reports: dict[NodeIndex, tuple[float, Report]] = {}
 
@@ -101,9 +101,9 @@ class ForceRemoval:
         self._now = now
         if now >= self.poll_at:
             self.poll_at = now + _POLL_SECONDS
-            self.record_report(self._links.me, own_report(self._topology.epoch, self._modes), now)
-            for node in self._topology.state.living():
-                send(node, bytes([QUERY]) + json.dumps(self.query).encode())
+            self.record_report(self._links.me, local_report(self._topology.epoch, self._modes), now)
+            for node in self._topology.state.current_members():
+                send(node, bytes([QUERY]) + json.dumps(self.query_id).encode())
 
     def record_report(self, member: NodeIndex, report: Report, now: float) -> None:
         """Record a member's report."""
@@ -124,111 +124,113 @@ class ForceRemoval:
         if after is document:
             return document
         if document.epoch != self._epoch:
-            self._epoch, self._since = document.epoch, self._now
+            self._epoch, self._check_started_at = document.epoch, self._now
         reports = {
             member: report
             for member, (arrived, report) in self._reports.items()
-            if report.epoch == document.epoch and self._now - arrived <= _VALID_SECONDS
+            if report.epoch == document.epoch and self._now - arrived <= _REPORT_TTL_SECONDS
         }
-        is_early = self._now - self._since < self._patience
+        may_wait = self._now - self._check_started_at < self._max_wait_seconds
         reachable = self._links.reachable()
-        if is_early and mask_of(after.living()) & reachable & ~mask_of(list(reports)):
+        if may_wait and mask_of(after.current_members()) & reachable & ~mask_of(list(reports)):
             return None
-        doubtful = _rebuilding_owners(document, after, reports)
+        unverified = _rebuilding_owners(document, after, reports)
         if self._raft_mode(document) is not None:
-            for number in dict.fromkeys(self._topology.raft_group_of):
-                doubtful |= _doubtful_replicas(document, after, number, reports, reachable)
-        if not doubtful:
+            for group_number in dict.fromkeys(self._topology.raft_group_of):
+                unverified |= _unverified_replicas(document, after, group_number, reports, reachable)
+        if not unverified:
             return after
-        if is_early:
+        if may_wait:
             return None
-        raise _refusal(document, doubtful, reachable)
+        raise _unsafe_removal_error(document, unverified, reachable)
 
 
-def _rebuilding_owners(document: Document, after: Document, reports: Mapping[NodeIndex, Report]) -> int:
-    """Return a bit mask of the AP owners whose rebuild makes the removal unsafe.
+def _rebuilding_owners(document: Document, after: Document, reports: Mapping[NodeIndex, Report]) -> NodeMask:
+    """Return the AP owners whose rebuild makes the removal unsafe.
 
     The removal is unsafe if a majority of a partition's owners are either removed or being rebuilt. An acknowledged
     write may have reached only those owners.
     """
-    staying = mask_of(after.living())
-    lost = mask_of(document.living()) & ~staying
-    rebuilding = staying & mask_of([member for member, report in reports.items() if report.is_rebuilding])
-    doubtful = 0
+    remaining = mask_of(after.current_members())
+    removed = mask_of(document.current_members()) & ~remaining
+    rebuilding = remaining & mask_of([member for member, report in reports.items() if report.is_rebuilding])
+    unverified = 0
     for owners in map(mask_of, document.owners):
-        if owners & lost and (owners & (rebuilding | ~staying)).bit_count() >= majority(owners):
-            doubtful |= owners & rebuilding
-    return doubtful
+        if owners & removed and (owners & (rebuilding | ~remaining)).bit_count() >= majority(owners):
+            unverified |= owners & rebuilding
+    return unverified
 
 
-def _doubtful_replicas(
-    document: Document, after: Document, number: int, reports: Mapping[NodeIndex, Report], reachable: int
-) -> int:
+def _unverified_replicas(
+    document: Document, after: Document, group_number: int, reports: Mapping[NodeIndex, Report], reachable: NodeMask
+) -> NodeMask:
     """Return 0 if the Raft group keeps all its committed entries after the removal.
 
-    Otherwise return a bit mask of the members that may lack committed entries.
+    Otherwise return the members that may lack committed entries.
     """
-    staying = mask_of(after.living())
-    lost = mask_of(document.living()) & ~staying
-    witnesses = mask_of([node for node in document.living() if document.entries[node].member.witness])
-    group, move = mask_of(document.owners[number]) | witnesses, document.moves.get(number)
-    loses_source = move is not None and move.source is not None and lost >> move.source & 1
-    if not group & lost and not loses_source:
+    remaining = mask_of(after.current_members())
+    removed = mask_of(document.current_members()) & ~remaining
+    witnesses = mask_of([node for node in document.current_members() if document.entries[node].member.witness])
+    group, move = mask_of(document.owners[group_number]) | witnesses, document.moves.get(group_number)
+    loses_source = move is not None and move.source is not None and removed >> move.source & 1
+    if not group & removed and not loses_source:
         return 0
     states = {
-        node: each.groups[number] for node, each in reports.items() if group >> node & 1 and number in each.groups
+        node: each.groups[group_number]
+        for node, each in reports.items()
+        if group >> node & 1 and group_number in each.groups
     }
-    voters = staying & mask_of(list(states))
+    voters = remaining & mask_of(list(states))
     with_data = voters & mask_of([node for node, state in states.items() if state.has_data])
     # A committed entry is missing from at most this many replicas.
-    spare = group.bit_count() - majority(group)
-    if voters.bit_count() <= spare:
-        return group & staying & ~voters or group & ~staying
+    max_missing = group.bit_count() - majority(group)
+    if voters.bit_count() <= max_missing:
+        return group & remaining & ~voters or group & ~remaining
     # In a large group that shrinks, the replicas that lack an entry may become a majority.
-    new_group = mask_of(after.owners[number]) | witnesses
+    new_group = mask_of(after.owners[group_number]) | witnesses
     may_outvote = majority(group) + majority(new_group) <= group.bit_count()
     # A later removal assumes that every committed entry is on a majority of the smaller group. Check that this will be
     # true.
     dropped = group.bit_count() - new_group.bit_count()
     may_fall_short = dropped > 0 and majority(group) - dropped < majority(new_group)
-    if with_data.bit_count() > spare and not may_outvote and not may_fall_short:
+    if with_data.bit_count() > max_missing and not may_outvote and not may_fall_short:
         return 0
-    current = _current_replicas(states)
-    if not with_data & current:
-        return group & staying & ~witnesses & ~(with_data & current) or group & ~staying
-    if may_outvote and (new_group & ~current).bit_count() >= majority(new_group):
-        return new_group & ~current
-    if may_fall_short and (new_group & current).bit_count() < majority(new_group):
-        return new_group & ~current
+    up_to_date = _up_to_date_replicas(states)
+    if not with_data & up_to_date:
+        return group & remaining & ~witnesses & ~(with_data & up_to_date) or group & ~remaining
+    if may_outvote and (new_group & ~up_to_date).bit_count() >= majority(new_group):
+        return new_group & ~up_to_date
+    if may_fall_short and (new_group & up_to_date).bit_count() < majority(new_group):
+        return new_group & ~up_to_date
     # A removed member that is still running could commit further entries that reach only one remaining replica.
-    return new_group if may_outvote and group & lost & reachable else 0
+    return new_group if may_outvote and group & removed & reachable else 0
 
 
-def _current_replicas(states: Mapping[NodeIndex, ReplicaState]) -> int:
-    """Return a bit mask of the replicas that have every committed entry.
+def _up_to_date_replicas(states: Mapping[NodeIndex, ReplicaState]) -> NodeMask:
+    """Return the replicas that have every committed entry.
 
     ``states`` must include at least one replica of every possible majority.
     """
     newest = max((state.last_term, state.last_index) for state in states.values())
     term = max(state.term for state in states.values())
-    current = mask_of([node for node, state in states.items() if (state.last_term, state.last_index) == newest])
+    up_to_date = mask_of([node for node, state in states.items() if (state.last_term, state.last_index) == newest])
     for state in states.values():
         if state.term == term:
-            current |= state.caught_up
-    return current
+            up_to_date |= state.caught_up
+    return up_to_date
 
 
-def _refusal(document: Document, doubtful: int, reachable: int) -> ClientError:
-    def names(mask: int) -> str:
+def _unsafe_removal_error(document: Document, unverified: NodeMask, reachable: NodeMask) -> ClientError:
+    def names(mask: NodeMask) -> str:
         return ", ".join(entry.member.name for node, entry in enumerate(document.entries) if mask >> node & 1)
 
     voters = mask_of(document.voters())
     if (alive := (voters & reachable).bit_count()) < (required := majority(voters)):
-        absent = names(voters & ~reachable)
-        message = f"a membership change needs a majority, and {absent} cannot be reached; nothing was changed"
+        unreachable = names(voters & ~reachable)
+        message = f"a membership change needs a majority, and {unreachable} cannot be reached; nothing was changed"
         return NoQuorum(f"{message}; {SALVAGE_ADVICE}", details={"required": required, "alive": alive})
     return BadRequest(
-        f"the remaining members may lack acknowledged writes, because the replicas on {names(doubtful)} are not known "
-        "to be complete; start every member that still has its data, upgrade those on an earlier version, and ask "
-        "again when they are ready. To continue without such writes: --force"
+        f"the remaining members may lack acknowledged writes, because the replicas on {names(unverified)} are not "
+        "known to be complete; start every member that still has its data, upgrade those on an earlier version, and "
+        "ask again when they are ready. To continue without such writes: --force"
     )

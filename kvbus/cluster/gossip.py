@@ -8,12 +8,12 @@ from random import Random
 
 from kvbus.cluster.failure_detector import FailureDetector, Heartbeat
 from kvbus.core.topology import Topology
-from kvbus.core.topology.member import Verdict
-from kvbus.core.types import NodeIndex
+from kvbus.core.topology.member import MemberHealth
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import PeerProtocolError
 
 GOSSIP_JOB = "gossip"
-RECEIVERS = 5
+FANOUT = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,12 +22,12 @@ class Digest:
 
     Attributes:
         heartbeats: The highest known heartbeat of each member, by short id.
-        suspected: A bit mask of the members that the sender itself suspects.
+        suspected: The members that the sender itself suspects.
     """
 
     sender: NodeIndex
     heartbeats: Sequence[Heartbeat]
-    suspected: int
+    suspected: NodeMask
 
 
 class Gossip:
@@ -47,7 +47,7 @@ class Gossip:
         self._rng = rng
         self._encode = encode
         self._decode = decode
-        self._detector = FailureDetector(me)
+        self._failure_detector = FailureDetector(me)
         self.rounds_total = 0
 
     def receive(self, frames: Iterable[bytes]) -> int:
@@ -60,28 +60,28 @@ class Gossip:
                 dropped += 1
                 continue
             if digest.sender != self._me:
-                self._detector.merge(digest.sender, digest.heartbeats, digest.suspected)
+                self._failure_detector.merge(digest.sender, digest.heartbeats, digest.suspected)
         return dropped
 
-    def run_round(self, topology: Topology, linked: int) -> list[tuple[bytes, bytes]]:
+    def run_round(self, topology: Topology, connected: NodeMask) -> list[tuple[bytes, bytes]]:
         """Run one gossip round, and return the name of each receiver with the encoded digest.
 
-        ``linked`` is a bit mask of the nodes that are connected to this one.
+        ``connected`` holds the nodes that are connected to this one.
         """
         self.rounds_total += 1
-        detector, members = self._detector, [NodeIndex(i) for i in range(len(topology.members))]
-        detector.begin_round((self._incarnation, self.rounds_total), linked)
-        living = [member for member in members if topology.living >> member & 1]
-        suspected = sum(1 << member for member in living if detector.suspects(member))
-        others = [member for member in living if member != self._me]
-        receivers = self._rng.sample(others, min(RECEIVERS, len(others)))
+        detector, members = self._failure_detector, [NodeIndex(i) for i in range(len(topology.members))]
+        detector.begin_round((self._incarnation, self.rounds_total), connected)
+        current_members = [member for member in members if topology.member_mask >> member & 1]
+        suspected = sum(1 << member for member in current_members if detector.suspects(member))
+        others = [member for member in current_members if member != self._me]
+        receivers = self._rng.sample(others, min(FANOUT, len(others)))
         frame = self._encode(Digest(self._me, [detector.heartbeat(member) for member in members], suspected))
         return [(topology.members[receiver].name.encode(), frame) for receiver in receivers]
 
     def record_link_up(self, member: NodeIndex) -> None:
         """Record that a link to ``member`` has come up, or that the member has just joined."""
-        self._detector.record_link_up(member)
+        self._failure_detector.record_link_up(member)
 
-    def verdicts(self, topology: Topology) -> dict[NodeIndex, Verdict]:
+    def member_health(self, topology: Topology) -> dict[NodeIndex, MemberHealth]:
         """Return the failure detector's status for each member."""
-        return {NodeIndex(i): self._detector.verdict(NodeIndex(i)) for i in range(len(topology.members))}
+        return {NodeIndex(i): self._failure_detector.health(NodeIndex(i)) for i in range(len(topology.members))}

@@ -3,7 +3,7 @@
 The node derives its remaining work from the newest document and the data that it holds, so a change resumes after any
 interruption. The node proposes these changes itself:
 
-- It registers its voter name, which identifies the Paxos state in its data directory.
+- It registers its voter id, which identifies the Paxos state in its data directory.
 - It takes ownership of the partitions that it has copied.
 - It finishes the moves for which it has all data.
 - It leaves the cluster when it is being decommissioned and holds no more data.
@@ -16,11 +16,11 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from math import inf
+from math import ceil, inf
 from random import Random
 
 from kvbus.cluster.change_requests import KEYSPACE_OPERATIONS, ChangeRequests
-from kvbus.cluster.force_remove import QUERY, REPORT, ForceRemoval, decode_report, own_report
+from kvbus.cluster.force_remove import QUERY, REPORT, ForceRemoval, decode_report, local_report
 from kvbus.cluster.gossip import GOSSIP_JOB
 from kvbus.cluster.paxos import (
     ACCEPT,
@@ -32,7 +32,6 @@ from kvbus.cluster.paxos import (
     Paxos,
     announcement_frame,
 )
-from kvbus.cluster.rebalance_estimate import RebalanceEstimate
 from kvbus.cluster.self_removal import SelfRemoval
 from kvbus.core.request import Call
 from kvbus.core.tick import Effects, Tick
@@ -42,19 +41,41 @@ from kvbus.core.types import NodeIndex
 from kvbus.errors import BadRequest, ClientError, NoQuorum, Overloaded, PeerProtocolError, Unsupported
 from kvbus.ports.mode import Mode, ModeContext
 
-KNOWN = 0x31
+DOCUMENT_ACK = 0x31
 """The kind of the frame that reports the epoch of its sender's document."""
-KINDS = frozenset(bytes([kind]) for kind in (DOCUMENT, KNOWN, PREPARE, PROMISE, ACCEPT, ACCEPTED, QUERY, REPORT))
+TOPOLOGY_FRAME_KINDS = frozenset(
+    bytes([kind]) for kind in (DOCUMENT, DOCUMENT_ACK, PREPARE, PROMISE, ACCEPT, ACCEPTED, QUERY, REPORT)
+)
 """The first bytes of the peer frames that concern the topology."""
 _REANNOUNCE_SECONDS = 1.0
 _DEADLINE_SECONDS = 10.0
 _MAX_WAITING_CHANGES = 256
 _RETRY_AFTER_MS = 1000
-_GATHER_SECONDS = 30.0
+_PROGRESS_BATCH_SECONDS = 30.0
 """How long a node may delay reporting a move's progress in order to batch it with other moves.
 
 Batching matters because each new document stalls all members for several fsyncs.
 """
+
+
+class RebalanceEstimate:
+    """The time that a node needs to copy its remaining partitions, at its average rate so far.
+
+    ``seconds_left`` is 0 if no partition remains or none has been copied yet.
+    """
+
+    def __init__(self) -> None:
+        self.seconds_left = 0
+        self._started_at = 0.0
+        self._copied = self._left = 0
+
+    def update(self, left: int, now: float) -> None:
+        """Update the estimate with the number of partitions that are ``left`` to copy."""
+        if not self._left:
+            self._started_at, self._copied = now, 0
+        self._copied += max(0, self._left - left)
+        self._left = left
+        self.seconds_left = ceil((now - self._started_at) * left / self._copied) if self._copied else 0
 
 
 class Membership:
@@ -88,57 +109,57 @@ class Membership:
         self._peer_epochs: dict[NodeIndex, int] = {}
         self._announce_at = 0.0
         # The epoch of the newest document that this node has sent to all members.
-        self._announced = context.topology.epoch
+        self._announced_epoch = context.topology.epoch
         self._completed: list[tuple[Call, Document | ClientError]] = []
         self._previews: list[tuple[Call, Callable[[Document], Document | None]]] = []
-        self._removals: dict[Call, ForceRemoval] = {}
+        self._force_removals: dict[Call, ForceRemoval] = {}
         self._self_removals: dict[Call, SelfRemoval] = {}
         self._rng = rng
-        self._has_own_change = False
-        self._progress_at = inf
-        self._estimate = RebalanceEstimate()
+        self._is_proposing = False
+        self._report_progress_at = inf
+        self._rebalance_estimate = RebalanceEstimate()
         # The time at which a step is needed even if no input arrives.
-        self.due = inf
+        self.poll_at = inf
         # Whether clients are rejected and must use other nodes, because this node is about to leave.
-        self.is_closed = False
+        self.is_draining = False
 
     def step(self, tick: Tick, out: Effects) -> None:
         """Handle the tick's topology frames and timers. A newer document updates the node's topology in place."""
         send = partial(self._send, out)
         for peer, frame in tick.frames:
-            if frame[:1] in KINDS:
+            if frame[:1] in TOPOLOGY_FRAME_KINDS:
                 self._handle_frame(peer, frame, tick.now, out)
-        if tick.offer:
-            self._learn_offer(tick.offer, out)
+        if tick.offered_document:
+            self._learn_offered_document(tick.offered_document, out)
         for peer, is_up in tick.links:
             self._peer_epochs.pop(peer, None)
-            if is_up and self._paxos.kept.document.epoch > 1:
+            if is_up and self._paxos.state.document.epoch > 1:
                 self._announce([peer], out)
         if GOSSIP_JOB in tick.jobs or tick.links:
             self._poll(tick.now, out)
-        for removal in self._removals.values():
+        for removal in self._force_removals.values():
             for peer, _ in tick.links:
                 removal.forget(peer)
             removal.poll(tick.now, send)
         for self_removal in self._self_removals.values():
             if self_removal.poll(tick.now):
-                self._announce(self._paxos.kept.document.living(), out)
+                self._announce(self._paxos.state.document.current_members(), out)
         self._previews = [each for each in self._previews if not self._answer_preview(*each, out)]
-        self.due = self._paxos.poll(tick.now, send)
-        removals: list[ForceRemoval | SelfRemoval] = [*self._removals.values(), *self._self_removals.values()]
-        self.due = min([self.due, *(removal.poll_at for removal in removals)])
-        self._adopt_newest(out)
-        if self.due < inf:
-            out.wake(self.due)
+        self.poll_at = self._paxos.poll(tick.now, send)
+        removals: list[ForceRemoval | SelfRemoval] = [*self._force_removals.values(), *self._self_removals.values()]
+        self.poll_at = min([self.poll_at, *(removal.poll_at for removal in removals)])
+        self._apply_and_announce(out)
+        if self.poll_at < inf:
+            out.wake(self.poll_at)
         self._completed = [each for each in self._completed if not self._answer_change(*each, out)]
 
     def _answer_change(self, call: Call, outcome: Document | ClientError, out: Effects) -> bool:
         """Reply with a change's outcome. Return False if another member must confirm it first."""
         if call in self._self_removals and isinstance(outcome, Document):
-            is_known = self._links.is_removal_confirmed or any(
-                self._peer_epochs.get(node, 0) >= outcome.epoch for node in outcome.living()
+            is_acknowledged = self._links.is_removal_confirmed or any(
+                self._peer_epochs.get(node, 0) >= outcome.epoch for node in outcome.current_members()
             )
-            if (confirmed := self._self_removals[call].outcome(outcome, is_known=is_known)) is None:
+            if (confirmed := self._self_removals[call].outcome(outcome, is_acknowledged=is_acknowledged)) is None:
                 return False
             outcome = confirmed
         self._self_removals.pop(call, None)
@@ -152,7 +173,7 @@ class Membership:
     def _answer_preview(self, call: Call, change: Callable[[Document], Document | None], out: Effects) -> bool:
         """Reply with the moves that a change would cause. Return False if they cannot be determined yet."""
         try:
-            after = change(self._paxos.kept.document)
+            after = change(self._paxos.state.document)
         except ClientError as error:
             out.fail(call, error)
         else:
@@ -160,7 +181,7 @@ class Membership:
                 return False
             call.fields = {"moving": changes.pending_moves(after)}
             out.reply(call)
-        self._removals.pop(call, None)
+        self._force_removals.pop(call, None)
         return True
 
     def request_change(self, call: Call, fields: Mapping[str, object], now: float) -> None:
@@ -171,9 +192,9 @@ class Membership:
         """
         requested = self._change_requests.parse(call.op, fields)
         if call.op not in KEYSPACE_OPERATIONS and (
-            fixed := [name for name, mode in self._modes.items() if not getattr(mode, "can_move", False)]
+            immovable_modes := [name for name, mode in self._modes.items() if not getattr(mode, "can_move", False)]
         ):
-            raise Unsupported(f"keyspaces of mode {', '.join(fixed)} cannot move to other nodes yet")
+            raise Unsupported(f"keyspaces of mode {', '.join(immovable_modes)} cannot move to other nodes yet")
         deadline_ms = fields.get("deadline_ms", _DEADLINE_SECONDS * 1000)
         if not isinstance(deadline_ms, int | float) or deadline_ms <= 0:
             raise BadRequest("deadline_ms must be a positive number")
@@ -182,19 +203,19 @@ class Membership:
                 f"{_MAX_WAITING_CHANGES} changes already wait at this node; check that a majority is up, then retry",
                 details={"retry_after_ms": _RETRY_AFTER_MS},
             )
-        deadline, self.due = now + deadline_ms / 1000, now
+        deadline, self.poll_at = now + deadline_ms / 1000, now
         if call.op == "admin.join" and fields.get("preview") is not True and self._must_register_itself(requested):
-            self._completed.append((call, self._paxos.kept.document))
+            self._completed.append((call, self._paxos.state.document))
             return
         apply: Callable[[Document], Document | None] = requested
         if fields.get("lost") is True and fields.get("force") is not True:
-            removal = self._removals[call] = ForceRemoval(
+            removal = self._force_removals[call] = ForceRemoval(
                 requested,
                 self._topology,
                 self._links,
                 self._modes,
                 raft_mode=self._change_requests.raft_mode,
-                query=self._rng.getrandbits(48),
+                query_id=self._rng.getrandbits(48),
                 now=now,
                 deadline=deadline,
             )
@@ -207,39 +228,43 @@ class Membership:
         ):
             self._self_removals[call] = SelfRemoval(apply, self._me, now, deadline)
             apply = self._self_removals[call].apply
-        confirmed = partial(self._if_confirmed, apply, is_forced=fields.get("force") is True)
-        done = partial(self._join_done, call, requested) if call.op == "admin.join" else partial(self._done, call)
+        confirmed = partial(self._apply_if_confirmed, apply, is_forced=fields.get("force") is True)
+        done = (
+            partial(self._complete_join, call, requested) if call.op == "admin.join" else partial(self._complete, call)
+        )
         self._paxos.changes.append(Change(confirmed, done, deadline))
-        # Put this node's own proposal last, so that it cannot block a force-removal. That proposal has no deadline, and
-        # it may be waiting for the member that is to be removed.
+        # Put this node's automatic proposal last, so that it cannot block a force-removal. That proposal has no
+        # deadline, and it may be waiting for the member that is to be removed.
         self._paxos.changes.sort(key=lambda change: change.deadline == inf)
 
     def _must_register_itself(self, join: Callable[[Document], Document]) -> bool:
-        """Return whether a join only gives a member a new voter name, and cannot be decided without that member.
+        """Return whether a join only gives a member a new voter id, and cannot be decided without that member.
 
         In that case, the joining member starts with the current document and proposes the change itself. The joining
         member may have decided documents alone before it lost its data directory. Every other member must therefore
         confirm that it knows of no newer document.
         """
-        document, reachable = self._paxos.kept.document, self._links.reachable()
-        answers = {node: document.entries[node].voter for node in document.living() if reachable >> node & 1}
-        is_only_absentee = len(answers) == len(document.living()) - 1
+        document, reachable = self._paxos.state.document, self._links.reachable()
+        voter_ids = {node: document.entries[node].voter for node in document.current_members() if reachable >> node & 1}
+        is_only_one_unreachable = len(voter_ids) == len(document.current_members()) - 1
         return (
-            is_only_absentee and self._is_returning_voter(join) and not document.is_decided_by(answers, join(document))
+            is_only_one_unreachable
+            and self._is_returning_voter(join)
+            and not document.is_decided_by(voter_ids, join(document))
         )
 
     def _is_returning_voter(self, join: Callable[[Document], Document]) -> bool:
-        """Return whether a join only gives an unreachable voter a new voter name.
+        """Return whether a join only gives an unreachable voter a new voter id.
 
         The result is False unless all reachable members have this node's document.
         """
-        document, reachable = self._paxos.kept.document, self._links.reachable()
+        document, reachable = self._paxos.state.document, self._links.reachable()
         try:
             after = join(document)
         except ClientError:
             # The proposal reports the error.
             return False
-        peers = [node for node in document.living() if node != self._me and reachable >> node & 1]
+        peers = [node for node in document.current_members() if node != self._me and reachable >> node & 1]
         return all(self._peer_epochs.get(peer) == document.epoch for peer in peers) and any(
             after.entries[node].voter != document.entries[node].voter
             and after.entries[node].member == document.entries[node].member
@@ -253,12 +278,12 @@ class Membership:
         The list is empty unless this node is the only voter and its data directory was restored or emptied. Deciding
         before those members have reported their epochs could create two different documents with the same epoch.
         """
-        if document.entries[self._me].voter == self._paxos.kept.voter or document.voters() != [self._me]:
+        if document.entries[self._me].voter == self._paxos.state.voter or document.voters() != [self._me]:
             return []
-        others = [node for node in document.living() if node != self._me]
+        others = [node for node in document.current_members() if node != self._me]
         return [node for node in others if self._peer_epochs.get(node, inf) > document.epoch]
 
-    def _if_confirmed(
+    def _apply_if_confirmed(
         self, change: Callable[[Document], Document | None], document: Document, *, is_forced: bool = False
     ) -> Document | None:
         """Apply ``change``, unless a member may have a newer document.
@@ -270,33 +295,33 @@ class Membership:
             return after
         needed = [
             node
-            for node in document.living()
+            for node in document.current_members()
             if after.entries[node].voter == document.entries[node].voter
             and not (is_forced and after.entries[node].is_gone)
         ]
-        if absent := [node for node in self._unconfirmed_by(document) if node in needed]:
-            names = ",".join(document.entries[node].member.name for node in absent)
+        if unconfirmed := [node for node in self._unconfirmed_by(document) if node in needed]:
+            names = ",".join(document.entries[node].member.name for node in unconfirmed)
             raise NoQuorum(
                 f"this node's data directory was restored or emptied, and {names} may have a newer topology; nothing "
                 f"was changed; start every member and try again, or send this node kvbus leave {names} --lost --force",
-                details={"required": len(needed), "alive": len(needed) - len(absent)},
+                details={"required": len(needed), "alive": len(needed) - len(unconfirmed)},
             )
         return after
 
-    def _done(self, call: Call, outcome: Document | ClientError) -> None:
-        self._removals.pop(call, None)
+    def _complete(self, call: Call, outcome: Document | ClientError) -> None:
+        self._force_removals.pop(call, None)
         self._completed.append((call, outcome))
 
-    def _join_done(self, call: Call, join: Callable[[Document], Document], outcome: Document | ClientError) -> None:
+    def _complete_join(self, call: Call, join: Callable[[Document], Document], outcome: Document | ClientError) -> None:
         """Complete a join. If it found no quorum, a returning voter may start without it and register itself.
 
         The missing voters may all be waiting to rejoin with empty data directories. Once they run, they form a quorum.
         A sole voter is excluded, because it needs the confirmation of every member (see ``_must_register_itself``).
         """
-        document = self._paxos.kept.document
+        document = self._paxos.state.document
         if isinstance(outcome, NoQuorum) and len(document.voters()) > 1 and self._is_returning_voter(join):
             outcome = document
-        self._done(call, outcome)
+        self._complete(call, outcome)
 
     def _handle_frame(self, peer: NodeIndex, frame: bytes, now: float, out: Effects) -> None:
         try:
@@ -304,28 +329,30 @@ class Membership:
                 document = decode_document(frame[1:])
                 self._peer_epochs[peer] = document.epoch
                 self._paxos.learn(document)
-                out.send_peer(peer, bytes([KNOWN]) + json.dumps(self._paxos.saved.epoch).encode())
-            elif frame[0] == KNOWN:
+                out.send_peer(peer, bytes([DOCUMENT_ACK]) + json.dumps(self._paxos.durable_document.epoch).encode())
+            elif frame[0] == DOCUMENT_ACK:
                 self._peer_epochs[peer] = int(json.loads(frame[1:]))
                 for self_removal in self._self_removals.values():
                     self_removal.record_response(peer)
             elif frame[0] == QUERY:
-                self._send(out, peer, own_report(self._topology.epoch, self._modes).encode(int(json.loads(frame[1:]))))
+                self._send(
+                    out, peer, local_report(self._topology.epoch, self._modes).encode(int(json.loads(frame[1:])))
+                )
             elif frame[0] == REPORT:
-                query, report = decode_report(frame)
-                for removal in self._removals.values():
-                    if removal.query == query:
+                query_id, report = decode_report(frame)
+                for removal in self._force_removals.values():
+                    if removal.query_id == query_id:
                         removal.record_report(peer, report, now)
-            elif not self._unconfirmed_by(self._paxos.kept.document):
+            elif not self._unconfirmed_by(self._paxos.state.document):
                 self._paxos.receive(peer, frame, now, partial(self._send, out))
         except (ValueError, KeyError, TypeError, OverflowError, PeerProtocolError) as error:
             out.trace("peer_protocol_error", peer=peer, reason=str(error))
             self._metrics.peer_protocol_errors_total += 1
 
-    def _learn_offer(self, offer: bytes, out: Effects) -> None:
+    def _learn_offered_document(self, offer: bytes, out: Effects) -> None:
         """Learn a document from an unknown node, if the document continues this node's own.
 
-        The document must register this data directory's voter name, which proves that it is from the same cluster.
+        The document must register this data directory's voter id, which proves that it is from the same cluster.
         """
         try:
             document = decode_document(offer)
@@ -333,74 +360,80 @@ class Membership:
             out.trace("topology_offer_ignored", reason=str(error))
             self._metrics.peer_protocol_errors_total += 1
             return
-        kept = self._paxos.kept
-        known, offered = ([entry.member.name for entry in each.entries] for each in (kept.document, document))
-        if offered[: len(known)] == known and document.entries[self._me].voter == kept.voter:
+        paxos_state = self._paxos.state
+        known_names, offered_names = (
+            [entry.member.name for entry in each.entries] for each in (paxos_state.document, document)
+        )
+        if offered_names[: len(known_names)] == known_names and document.entries[self._me].voter == paxos_state.voter:
             self._paxos.learn(document)
 
-    def _adopt_newest(self, out: Effects) -> None:
+    def _apply_and_announce(self, out: Effects) -> None:
         """Apply the newest document that is on disk, and announce the newest decided document.
 
         The announcement is sent before any frame that depends on that document.
         """
-        if self._paxos.saved.epoch > self._topology.epoch:
-            self._adopt(self._paxos.saved, out)
-        if self._paxos.kept.document.epoch > self._announced:
-            self._announced = self._paxos.kept.document.epoch
+        if self._paxos.durable_document.epoch > self._topology.epoch:
+            self._apply_document(self._paxos.durable_document, out)
+        if self._paxos.state.document.epoch > self._announced_epoch:
+            self._announced_epoch = self._paxos.state.document.epoch
             self._announce_to_outdated(out)
 
-    def _adopt(self, document: Document, out: Effects) -> None:
-        self._topology.renew(self._change_requests.with_served_modes(document))
+    def _apply_document(self, document: Document, out: Effects) -> None:
+        self._topology.update(self._change_requests.with_served_modes(document))
         self._links.grow(len(document.entries))
-        self.is_closed = self.is_closed and document.entries[self._me].is_leaving
+        self.is_draining = self.is_draining and document.entries[self._me].is_leaving
         out.topology_changed = True
         out.trace("topology", epoch=document.epoch, moves=len(document.moves))
         if document.entries[self._me].is_gone:
-            self._links.left(is_confirmed=False)
-        elif self._topology.living == 1 << self._me:
+            self._links.record_removal(is_confirmed=False)
+        elif self._topology.member_mask == 1 << self._me:
             self._links.became_only_member()
 
     def _poll(self, now: float, out: Effects) -> None:
         """Propose the changes that this node is ready for, and resend the document to peers that may lack it."""
-        document = self._paxos.kept.document
+        document = self._paxos.state.document
         if document.epoch == 1 and not self._has_joined:
             # There is nothing to propose before the first change. The exception is a node that joined under the first
-            # document: that document is not stored, so the node must register its voter name itself.
+            # document: that document is not stored, so the node must register its voter id itself.
             return
         if now >= self._announce_at:
             self._announce_at = now + _REANNOUNCE_SECONDS
-            self._paxos.catch_up()
+            self._paxos.retry_save()
             self._announce_to_outdated(out)
         if document.epoch > self._topology.epoch:
             # The modes still report their progress under an older document.
             return
-        self._estimate.update(len(changes.partitions_to_copy(document, self._me)) - len(self._copied(document)), now)
-        if not self._has_own_change and (change := self._next_own_change(document, now)) is not None:
-            self._has_own_change = True
-            self._paxos.changes.append(Change(partial(self._if_confirmed, change), self._own_change_done))
+        self._rebalance_estimate.update(
+            len(changes.partitions_to_copy(document, self._me)) - len(self._copied_partitions(document)), now
+        )
+        if not self._is_proposing and (change := self._next_automatic_change(document, now)) is not None:
+            self._is_proposing = True
+            self._paxos.changes.append(Change(partial(self._apply_if_confirmed, change), self._automatic_change_done))
 
-    def _next_own_change(self, document: Document, now: float) -> Callable[[Document], Document] | None:
+    def _next_automatic_change(self, document: Document, now: float) -> Callable[[Document], Document] | None:
         me, modes, entry = self._me, self._modes.values(), document.entries[self._me]
         if entry.is_gone:
             return None
-        if entry.voter != self._paxos.kept.voter:
-            return partial(changes.add_member, member=entry.member, voter=self._paxos.kept.voter)
+        if entry.voter != self._paxos.state.voter:
+            return partial(changes.add_member, member=entry.member, voter=self._paxos.state.voter)
         if self._change_requests.with_served_modes(document) is not document:
             return self._change_requests.restore_modes
-        begun = [partition for partition, move in document.moves.items() if move.target == me]
-        over = [partition for partition in begun if all(mode.has_taken(partition) for mode in modes)]
-        wanted, ready = changes.partitions_to_copy(document, me), self._copied(document)
-        self._progress_at = min(self._progress_at, now + _GATHER_SECONDS) if over or ready else inf
-        if now < self._progress_at:
-            over, ready = over if over == begun else [], ready if ready == wanted else []
-        if over or ready:
-            return partial(changes.advance_moves, target=me, over=over, ready=ready)
+        incoming = [partition for partition, move in document.moves.items() if move.target == me]
+        finished = [partition for partition in incoming if all(mode.has_taken(partition) for mode in modes)]
+        to_copy, copied = changes.partitions_to_copy(document, me), self._copied_partitions(document)
+        self._report_progress_at = (
+            min(self._report_progress_at, now + _PROGRESS_BATCH_SECONDS) if finished or copied else inf
+        )
+        if now < self._report_progress_at:
+            finished, copied = finished if finished == incoming else [], copied if copied == to_copy else []
+        if finished or copied:
+            return partial(changes.advance_moves, target=me, finished=finished, copied=copied)
         if entry.is_leaving and all(mode.holds_nothing() for mode in modes):
             if changes.finish_decommission(document, me) is document:
                 return None
             # Stop accepting requests and finish those in flight first. The node's links close when it leaves, which
             # would abort them.
-            self.is_closed = True
+            self.is_draining = True
             if not any(mode.pending() for mode in modes):
                 return partial(changes.finish_decommission, node=me)
         return None
@@ -408,24 +441,26 @@ class Membership:
     def stats(self) -> dict[str, int]:
         """Return this node's rebalancing progress."""
         return {
-            "copied_replicas": len(self._copied(self._topology.state)),
-            "copying_seconds_left": self._estimate.seconds_left,
+            "copied_replicas": len(self._copied_partitions(self._topology.state)),
+            "copying_seconds_left": self._rebalance_estimate.seconds_left,
         }
 
-    def _copied(self, document: Document) -> list[int]:
+    def _copied_partitions(self, document: Document) -> list[int]:
         """Return the partitions that this node has copied but does not own yet."""
-        wanted = changes.partitions_to_copy(document, self._me)
-        return [partition for partition in wanted if all(mode.has_copied(partition) for mode in self._modes.values())]
+        to_copy = changes.partitions_to_copy(document, self._me)
+        return [partition for partition in to_copy if all(mode.has_copied(partition) for mode in self._modes.values())]
 
-    def _own_change_done(self, outcome: Document | ClientError) -> None:
-        self._has_own_change, self._progress_at = False, inf
+    def _automatic_change_done(self, outcome: Document | ClientError) -> None:
+        self._is_proposing, self._report_progress_at = False, inf
 
     def _announce_to_outdated(self, out: Effects) -> None:
-        document = self._paxos.kept.document
-        self._announce([node for node in document.living() if self._peer_epochs.get(node, 0) < document.epoch], out)
+        document = self._paxos.state.document
+        self._announce(
+            [node for node in document.current_members() if self._peer_epochs.get(node, 0) < document.epoch], out
+        )
 
     def _announce(self, nodes: Sequence[NodeIndex], out: Effects) -> None:
-        frame = announcement_frame(self._change_requests.with_served_modes(self._paxos.kept.document))
+        frame = announcement_frame(self._change_requests.with_served_modes(self._paxos.state.document))
         for node in nodes:
             self._send(out, node, frame)
 

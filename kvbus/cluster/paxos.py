@@ -40,7 +40,7 @@ DOCUMENT = 0x30
 """The kind of the frame that announces a chosen document."""
 PREPARE, PROMISE, ACCEPT, ACCEPTED = range(0x32, 0x36)
 _IDLE = 0
-_ANSWER_SECONDS = 1.0
+_ROUND_TIMEOUT_SECONDS = 1.0
 _BACKOFF_SECONDS = 0.1
 _MAX_BACKOFF_DOUBLINGS = 5
 """The maximum number of times that the backoff doubles while proposers preempt each other."""
@@ -54,7 +54,7 @@ NO_BALLOT: Ballot = (0, 0)
 class PaxosState:
     """A node's durable Paxos state: the newest chosen document and the acceptor state for the next epoch.
 
-    ``voter`` is the name of this state. A data directory that has lost the state starts again under a new name.
+    ``voter`` is the id of this state. A data directory that has lost the state starts again under a new id.
     """
 
     document: Document
@@ -84,15 +84,15 @@ Send = Callable[[NodeIndex, bytes], object]
 class Paxos:
     """One node's Paxos roles: acceptor, learner, and proposer of its own ``changes``.
 
-    ``save`` writes ``kept`` to disk and returns False if it cannot. A vote is sent only after it is written. A chosen
-    document is learned even if it cannot be written, so that the node can still propose and announce changes. ``saved``
-    is the newest document on disk. The rest of the node acts only on ``saved``, because that document survives a
-    restart.
+    ``save`` writes ``state`` to disk and returns False if it cannot. A vote is sent only after it is written. A chosen
+    document is learned even if it cannot be written, so that the node can still propose and announce changes.
+    ``durable_document`` is the newest document on disk. The rest of the node acts only on ``durable_document``, because
+    that document survives a restart.
     """
 
-    def __init__(self, me: NodeIndex, kept: PaxosState, save: Callable[[PaxosState], bool], rng: Random) -> None:
-        self.kept = kept
-        self.saved = kept.document
+    def __init__(self, me: NodeIndex, state: PaxosState, save: Callable[[PaxosState], bool], rng: Random) -> None:
+        self.state = state
+        self.durable_document = state.document
         self.changes: list[Change] = []
         self._me = me
         self._save = save
@@ -101,18 +101,18 @@ class Paxos:
         self._ballot = NO_BALLOT
         self._highest_accepted: tuple[Ballot, Document | None] = (NO_BALLOT, None)
         self._proposed: Document | None = None
-        self._answers: dict[NodeIndex, str] = {}
+        self._votes: dict[NodeIndex, str] = {}
         # The voters that could not write their vote in the current phase.
-        self._unable: list[NodeIndex] = []
+        self._write_failures: list[NodeIndex] = []
         self._retry_at = 0.0
-        self._refusals = 0
+        self._preemptions = 0
         # ``_prepared_for`` is the change for which the current round began. ``_proposed_for`` is the change that was
         # last sent in an accept phase, so acceptors may have accepted it.
         self._prepared_for: Change | None = None
         self._proposed_for: Change | None = None
-        self._proposed_under = 0
+        self._proposed_in_epoch = 0
         # The messages that this node has sent to itself.
-        self._loopback: deque[bytes] = deque()
+        self._local_messages: deque[bytes] = deque()
 
     def receive(self, sender: NodeIndex, frame: bytes, now: float, send: Send) -> None:
         """Handle a Paxos message from another node.
@@ -122,22 +122,22 @@ class Paxos:
         """
         try:
             self._handle(sender, frame, now, send)
-            while self._loopback:
-                self._handle(self._me, self._loopback.popleft(), now, send)
+            while self._local_messages:
+                self._handle(self._me, self._local_messages.popleft(), now, send)
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise PeerProtocolError(f"invalid topology message: {error!r}") from error
 
     def learn(self, document: Document) -> None:
         """Adopt a decided document if it is newer, and try to write it to disk."""
-        if document.epoch > self.kept.document.epoch:
-            self.kept = PaxosState(document=document, voter=self.kept.voter)
-            self._phase, self._retry_at, self._refusals = _IDLE, 0.0, 0
-            self.catch_up()
+        if document.epoch > self.state.document.epoch:
+            self.state = PaxosState(document=document, voter=self.state.voter)
+            self._phase, self._retry_at, self._preemptions = _IDLE, 0.0, 0
+            self.retry_save()
 
-    def catch_up(self) -> None:
+    def retry_save(self) -> None:
         """Write the newest document to disk if an earlier attempt failed."""
-        if self.saved is not self.kept.document:
-            self._persist(self.kept)
+        if self.durable_document is not self.state.document:
+            self._persist(self.state)
 
     def poll(self, now: float, send: Send) -> float:
         """Time out expired changes, start a round if one is due, and return the latest time for the next call."""
@@ -148,76 +148,76 @@ class Paxos:
             self._phase = _IDLE
             if self._next_proposal() is None:
                 return min((change.deadline for change in self.changes), default=inf)
-            self._ballot = (max(self._ballot[0], self.kept.promised[0]) + 1, self._me)
-            self._highest_accepted, self._retry_at = (NO_BALLOT, None), now + _ANSWER_SECONDS
+            self._ballot = (max(self._ballot[0], self.state.promised[0]) + 1, self._me)
+            self._highest_accepted, self._retry_at = (NO_BALLOT, None), now + _ROUND_TIMEOUT_SECONDS
             self._prepared_for = self.changes[0]
             self._broadcast(PREPARE, {}, send)
-            while self._loopback:
-                self._handle(self._me, self._loopback.popleft(), now, send)
+            while self._local_messages:
+                self._handle(self._me, self._local_messages.popleft(), now, send)
         return min(self._retry_at, *(change.deadline for change in self.changes)) if self.changes else inf
 
     def _handle(self, sender: NodeIndex, frame: bytes, now: float, send: Send) -> None:
         kind, fields = frame[0], cast("dict[str, object]", json.loads(frame[1:]))
-        following = self.kept.document.epoch + 1
-        if fields["epoch"] != following:
-            if cast("int", fields["epoch"]) < following:
-                send(sender, announcement_frame(self.kept.document))
+        next_epoch = self.state.document.epoch + 1
+        if fields["epoch"] != next_epoch:
+            if cast("int", fields["epoch"]) < next_epoch:
+                send(sender, announcement_frame(self.state.document))
             return
         ballot = _ballot(fields["ballot"])
         if kind == PREPARE:
-            is_promised = ballot > self.kept.promised and self._persist(replace(self.kept, promised=ballot))
+            is_promised = ballot > self.state.promised and self._persist(replace(self.state, promised=ballot))
             self._respond(PROMISE, sender, ballot, is_promised, send)
         elif kind == ACCEPT:
             value = _document(fields["document"])
-            is_accepted = ballot >= self.kept.promised and self._persist(
-                replace(self.kept, promised=ballot, accepted=ballot, value=value)
+            is_accepted = ballot >= self.state.promised and self._persist(
+                replace(self.state, promised=ballot, accepted=ballot, value=value)
             )
             self._respond(ACCEPTED, sender, ballot, is_accepted, send)
         elif kind == self._phase and ballot == self._ballot:
             self._handle_response(sender, fields, now, send)
 
     def _respond(self, kind: int, sender: NodeIndex, ballot: Ballot, is_granted: bool, send: Send) -> None:
-        kept = self.kept
+        state = self.state
         fields: dict[str, object] = {
-            "ballot": ballot, "given": is_granted, "promised": kept.promised, "voter": kept.voter,
+            "ballot": ballot, "given": is_granted, "promised": state.promised, "voter": state.voter,
         }  # fmt: skip
-        if kind == PROMISE and kept.value is not None:
-            fields |= {"accepted": kept.accepted, "document": json.loads(kept.value.encode())}
+        if kind == PROMISE and state.value is not None:
+            fields |= {"accepted": state.accepted, "document": json.loads(state.value.encode())}
         self._send(kind, sender, fields, send)
 
     def _handle_response(self, sender: NodeIndex, fields: Mapping[str, object], now: float, send: Send) -> None:
         promised = _ballot(fields["promised"])
         if fields["given"]:
-            self._answers[sender] = str(fields["voter"])
+            self._votes[sender] = str(fields["voter"])
         elif promised > self._ballot:
             # The next ballot must be higher than the one that preempted this round.
             self._ballot = max(self._ballot, (promised[0], self._me))
-            self._phase, self._refusals = _IDLE, min(self._refusals + 1, _MAX_BACKOFF_DOUBLINGS)
-            self._retry_at = now + self._rng.uniform(0.1, 1) * _BACKOFF_SECONDS * 2**self._refusals
+            self._phase, self._preemptions = _IDLE, min(self._preemptions + 1, _MAX_BACKOFF_DOUBLINGS)
+            self._retry_at = now + self._rng.uniform(0.1, 1) * _BACKOFF_SECONDS * 2**self._preemptions
             return
         elif self._phase == PROMISE and promised == self._ballot:
             # The voter received the PREPARE twice.
             return
         else:
-            self._unable.append(sender)
+            self._write_failures.append(sender)
         if "document" in fields:
-            found = _ballot(fields["accepted"]), _document(fields["document"])
-            self._highest_accepted = max(self._highest_accepted, found, key=lambda each: each[0])
+            accepted = _ballot(fields["accepted"]), _document(fields["document"])
+            self._highest_accepted = max(self._highest_accepted, accepted, key=lambda each: each[0])
         if self._phase == PROMISE:
-            self._proposed = self._highest_accepted[1] or self._with_voters(self._next_proposal())
-        if not self.kept.document.is_decided_by(self._answers, self._proposed, self._unable):
+            self._proposed = self._highest_accepted[1] or self._with_voter_ids(self._next_proposal())
+        if not self.state.document.is_decided_by(self._votes, self._proposed, self._write_failures):
             return
         if self._phase == ACCEPTED and self._proposed is not None:
             self.learn(self._proposed)
             return
-        if self._proposed is None or self._proposed is self.kept.document:
+        if self._proposed is None or self._proposed is self.state.document:
             self._phase, self._retry_at = _IDLE, now
             if self._proposed is not None and self.changes[0] is self._prepared_for:
                 # No newer document was decided before this round, so the change is in effect.
-                self._complete_change(self.kept.document)
+                self._complete_change(self.state.document)
             return
         if self._highest_accepted[1] is None:
-            self._proposed_for, self._proposed_under = self.changes[0], self.kept.document.epoch
+            self._proposed_for, self._proposed_in_epoch = self.changes[0], self.state.document.epoch
         self._broadcast(ACCEPT, {"document": json.loads(self._proposed.encode())}, send)
 
     def _next_proposal(self) -> Document | None:
@@ -228,11 +228,11 @@ class Paxos:
         The result is the current document if the acceptors have yet to confirm that the change is in effect.
         """
         while self.changes:
-            change, document = self.changes[0], self.kept.document
+            change, document = self.changes[0], self.state.document
             try:
                 after = change.apply(document)
             except ClientError as error:
-                if change is self._proposed_for and self._proposed_under == document.epoch:
+                if change is self._proposed_for and self._proposed_in_epoch == document.epoch:
                     message = f"voters may have accepted the change, so it may still take place, but now {error}"
                     self._complete_change(RequestTimeout(message, details={"cause": "no majority"}))
                 else:
@@ -250,25 +250,25 @@ class Paxos:
         """
         # The cluster's first change needs the vote of every member that can write to its disk. If this node has not
         # voted, that change has not been decided, so the node cannot have missed a document.
-        is_unchanged = self.kept.document.epoch == FIRST_EPOCH and self.kept.value is None
+        is_unchanged = self.state.document.epoch == FIRST_EPOCH and self.state.value is None
         return change.deadline < inf and change is not self._proposed_for and not is_unchanged
 
-    def _with_voters(self, after: Document | None) -> Document | None:
-        """Register the responders' voter names in the first change, so that later changes need only a majority."""
-        if after is None or after is self.kept.document or self.kept.document.epoch > FIRST_EPOCH:
+    def _with_voter_ids(self, after: Document | None) -> Document | None:
+        """Register the responders' voter ids in the first change, so that later changes need only a majority."""
+        if after is None or after is self.state.document or self.state.document.epoch > FIRST_EPOCH:
             return after
-        named = enumerate(after.entries)
-        entries = (replace(each, voter=each.voter or self._answers.get(NodeIndex(node), "")) for node, each in named)
+        members = enumerate(after.entries)
+        entries = (replace(each, voter=each.voter or self._votes.get(NodeIndex(node), "")) for node, each in members)
         return replace(after, entries=tuple(entries))
 
     def _complete_change(self, outcome: Document | ClientError) -> None:
         self.changes.pop(0).done(outcome)
 
     def _deadline_error(self, change: Change) -> ClientError:
-        document = self.kept.document
-        absent = [node for node in document.voters() if node not in self._answers]
-        silent = [document.entries[node].member.name for node in absent if node not in self._unable]
-        unable = [document.entries[node].member.name for node in absent if node in self._unable]
+        document = self.state.document
+        missing = [node for node in document.voters() if node not in self._votes]
+        silent = [document.entries[node].member.name for node in missing if node not in self._write_failures]
+        write_failures = [document.entries[node].member.name for node in missing if node in self._write_failures]
         needed, fix = "a majority", ""
         if document.epoch == 1:
             needed, fix = "all members, as it is the first one", " (start it, or upgrade it)"
@@ -276,35 +276,35 @@ class Paxos:
                 fix = " (too many to force-remove: start or upgrade them, with empty data directories if necessary)"
             elif len(silent) > 1:
                 fix = f" (start or upgrade them, or force-remove them together: kvbus leave {','.join(silent)} --lost)"
-        causes = [f"{', '.join(silent) or 'nobody'} did not answer{fix}"] if silent or not unable else []
-        if unable:
-            causes.append(f"{', '.join(unable)} could not write topology.json (free disk space there)")
+        causes = [f"{', '.join(silent) or 'nobody'} did not answer{fix}"] if silent or not write_failures else []
+        if write_failures:
+            causes.append(f"{', '.join(write_failures)} could not write topology.json (free disk space there)")
         message = f"a membership change needs {needed}, and {' and '.join(causes)}"
         advice = f"; {SALVAGE_ADVICE}" if 2 * len(silent) >= len(document.voters()) else ""
         if change is self._proposed_for:
             return RequestTimeout(f"{message}; it may still take place{advice}", details={"cause": "no majority"})
-        details = {"required": len(document.voters()) // 2 + 1, "alive": len(self._answers)}
+        details = {"required": len(document.voters()) // 2 + 1, "alive": len(self._votes)}
         return NoQuorum(f"{message}; nothing was changed{advice}", details=details)
 
     def _broadcast(self, kind: int, fields: Mapping[str, object], send: Send) -> None:
-        self._phase, self._answers, self._unable = PROMISE if kind == PREPARE else ACCEPTED, {}, []
-        for node in self.kept.document.voters():
+        self._phase, self._votes, self._write_failures = PROMISE if kind == PREPARE else ACCEPTED, {}, []
+        for node in self.state.document.voters():
             if kind == PREPARE and node != self._me:
                 # An acceptor votes only on the successor of its own document, so send it the current document first.
-                send(node, announcement_frame(self.kept.document))
+                send(node, announcement_frame(self.state.document))
             self._send(kind, node, {"ballot": self._ballot, **fields}, send)
 
     def _send(self, kind: int, to: NodeIndex, fields: Mapping[str, object], send: Send) -> None:
-        frame = bytes([kind]) + json.dumps({"epoch": self.kept.document.epoch + 1, **fields}).encode()
+        frame = bytes([kind]) + json.dumps({"epoch": self.state.document.epoch + 1, **fields}).encode()
         if to == self._me:
-            self._loopback.append(frame)
+            self._local_messages.append(frame)
         else:
             send(to, frame)
 
-    def _persist(self, kept: PaxosState) -> bool:
-        if not self._save(kept):
+    def _persist(self, state: PaxosState) -> bool:
+        if not self._save(state):
             return False
-        self.kept, self.saved = kept, kept.document
+        self.state, self.durable_document = state, state.document
         return True
 
 

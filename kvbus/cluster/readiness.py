@@ -17,9 +17,9 @@ from kvbus.core.links import Links
 from kvbus.core.quorum import majority, mask_of
 from kvbus.core.tick import Tick
 from kvbus.core.topology import Topology
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 
-_REACH_SECONDS = 60.0
+_INBOUND_WAIT_SECONDS = 60.0
 """How long a node waits for all peers to connect to it. Afterwards, one connected peer is enough.
 
 Kubernetes caches DNS records for up to 30 s.
@@ -43,13 +43,13 @@ class Readiness:
         # True until all modes have been rebuilt. The data directory stores this flag, so a rebuild resumes after a
         # crash.
         self.is_rebuilding = is_rebuilding
-        # A bit mask of the peers that have accepted this process in a handshake.
-        self._accepted_by = 0
+        # The peers that have accepted this process in a handshake.
+        self._accepted_by: NodeMask = 0
         # The topology epoch (version number) that each peer had when it last accepted this process.
-        self._epochs: dict[NodeIndex, int] = {}
-        # A bit mask of the peers that have connected to this process.
-        self._reached_by = 0
-        self._reach_deadline = inf
+        self._peer_epochs: dict[NodeIndex, int] = {}
+        # The peers that have connected to this process.
+        self._inbound_peers: NodeMask = 0
+        self._inbound_deadline = inf
         # True once the peers have shown that this node's address works. If a peer cannot connect after that, the
         # problem is assumed to be the peer's, and this node stays ready.
         self.is_address_confirmed = False
@@ -58,18 +58,20 @@ class Readiness:
         """Record the handshakes in ``tick``, the input of one step of the node."""
         for peer, is_up in tick.links:
             self._accepted_by |= is_up << peer
-        self._epochs.update(tick.peer_epochs)
-        self._reached_by |= mask_of(tick.reached_by)
+        self._peer_epochs.update(tick.peer_epochs)
+        self._inbound_peers |= mask_of(tick.inbound_peers)
 
     def confirm_address(self, now: float) -> None:
         """Set ``is_address_confirmed`` if the peers have reached this node; call it after the node has started."""
-        self._reach_deadline = min(self._reach_deadline, now + _REACH_SECONDS)
-        is_reached = self._reached_by != 0 and (not self.not_reached_by() or now >= self._reach_deadline)
+        self._inbound_deadline = min(self._inbound_deadline, now + _INBOUND_WAIT_SECONDS)
+        is_reached = self._inbound_peers != 0 and (
+            not self.peers_without_inbound_link() or now >= self._inbound_deadline
+        )
         self.is_address_confirmed = is_reached or not self._others()
 
-    def not_reached_by(self) -> int:
-        """Return a bit mask of the peers that this node can reach but that have not connected back yet."""
-        return 0 if self.is_address_confirmed else self._others() & self._links.reachable() & ~self._reached_by
+    def peers_without_inbound_link(self) -> NodeMask:
+        """Return the peers that this node can reach but that have not connected back yet."""
+        return 0 if self.is_address_confirmed else self._others() & self._links.reachable() & ~self._inbound_peers
 
     def has_current_topology(self) -> bool:
         """Return whether this node can assume that no newer topology document exists.
@@ -79,20 +81,22 @@ class Readiness:
         """
         others, ahead = self._others(), self.peers_ahead()
         if self.is_rebuilding:
-            return not ahead and self._has_heard_every_majority(others)
+            return not ahead and self._is_accepted_by_every_majority(others)
         if self._is_copy and others and not self._accepted_by:
             # The copy may be outdated. Only a peer knows whether this node has run since the copy was made.
             return False
         return not ahead & self._links.reachable()
 
-    def peers_ahead(self) -> int:
-        """Return a bit mask of the peers whose handshake showed a newer topology than this node has."""
-        return self._others() & mask_of([peer for peer, epoch in self._epochs.items() if epoch > self._topology.epoch])
+    def peers_ahead(self) -> NodeMask:
+        """Return the peers whose handshake showed a newer topology than this node has."""
+        return self._others() & mask_of(
+            [peer for peer, epoch in self._peer_epochs.items() if epoch > self._topology.epoch]
+        )
 
-    def _others(self) -> int:
-        return self._topology.living & ~(1 << self._links.me)
+    def _others(self) -> NodeMask:
+        return self._topology.member_mask & ~(1 << self._links.me)
 
-    def _has_heard_every_majority(self, others: int) -> bool:
+    def _is_accepted_by_every_majority(self, others: NodeMask) -> bool:
         """Return whether enough peers have accepted this node that it cannot have missed a newer document.
 
         Every majority of the voters must include one of those peers. This node does not count, because it may have

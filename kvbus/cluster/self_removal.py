@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from kvbus.core.quorum import mask_of
 from kvbus.core.topology.document import Document
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import ClientError, NoQuorum, RequestTimeout
 
 _POLL_SECONDS = 0.25
@@ -26,10 +26,10 @@ class SelfRemoval:
     ) -> None:
         self._remove, self._me = remove, me
         self._deadline = deadline
-        self._refuse_at = now + min(_MAX_WAIT_SECONDS, (deadline - now) / 2)
+        self._reject_at = now + min(_MAX_WAIT_SECONDS, (deadline - now) / 2)
         self._now = now
-        # A bit mask of the members that have responded since the request arrived. A link can look up after it broke.
-        self._responded = 0
+        # The members that have responded since the request arrived. A link can look up after it broke.
+        self._responded: NodeMask = 0
         # The time at which the members are next asked for a response, and at which the timeouts are checked.
         self.poll_at = now
 
@@ -54,9 +54,13 @@ class SelfRemoval:
         after = self._remove(document)
         if after is None:
             return None
-        if after is document or not after.entries[self._me].is_gone or self._responded & mask_of(after.living()):
+        if (
+            after is document
+            or not after.entries[self._me].is_gone
+            or self._responded & mask_of(after.current_members())
+        ):
             return after
-        if self._now < self._refuse_at:
+        if self._now < self._reject_at:
             return None
         raise NoQuorum(
             f"a remaining member must learn of the removal, and {_names(after)} did not answer; start or reconnect "
@@ -64,12 +68,12 @@ class SelfRemoval:
             details={"required": 1, "alive": 0},
         )
 
-    def outcome(self, decided: Document, *, is_known: bool) -> Document | ClientError | None:
+    def outcome(self, decided: Document, *, is_acknowledged: bool) -> Document | ClientError | None:
         """Return the reply to the request, or None while the reply must wait.
 
-        ``is_known`` is True if a remaining member has shown that it has the document ``decided``.
+        ``is_acknowledged`` is True if a remaining member has shown that it has the document ``decided``.
         """
-        if is_known or not decided.entries[self._me].is_gone:
+        if is_acknowledged or not decided.entries[self._me].is_gone:
             return decided
         if self._now < self._deadline:
             return None
@@ -81,4 +85,4 @@ class SelfRemoval:
 
 
 def _names(document: Document) -> str:
-    return ", ".join(document.entries[node].member.name for node in document.living())
+    return ", ".join(document.entries[node].member.name for node in document.current_members())

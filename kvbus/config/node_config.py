@@ -93,7 +93,7 @@ class NodeConfig:
             )
         return replace(
             self,
-            members=tuple(document.entries[node].member for node in document.living()),
+            members=tuple(document.entries[node].member for node in document.current_members()),
             founders=document.founders,
             configured=self.keyspaces,
             keyspaces=document.keyspaces_with(self.keyspaces),

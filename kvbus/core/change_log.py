@@ -27,11 +27,11 @@ class ChangeLog:
         self._numbers: OrderedDict[bytes, int] = OrderedDict()
         self._bytes = 0
 
-    def switch(self, is_on: bool) -> None:
+    def set_recording(self, is_on: bool) -> None:
         """Start or stop recording changes."""
         if is_on != self.is_on:
             self.is_on = is_on
-            self.lose()
+            self.invalidate()
 
     def add(self, keys: Iterable[bytes]) -> None:
         """Record a write to each of ``keys``."""
@@ -47,7 +47,7 @@ class ChangeLog:
             key, self._known_after = numbers.popitem(last=False)
             self._bytes -= len(key)
 
-    def lose(self) -> None:
+    def invalidate(self) -> None:
         """Discard all recorded changes, for example after a bulk write. Watchers must then scan the keys again."""
         self.last += 1
         self._known_after = self.last
@@ -71,11 +71,14 @@ class ChangeLog:
         """
         if number < self._known_after or number > self.last:
             return None
-        found: list[tuple[bytes, int]] = []
+        matches: list[tuple[bytes, int]] = []
         for key, changed in reversed(self._numbers.items()):
             if changed <= number:
                 break
             if key.startswith(prefix, head_bytes) and key[:head_bytes] in heads:
-                found.append((key, changed))
-        first = found[: -most - 1 : -1]
-        return [key[head_bytes:] for key, _ in first], first[-1][1] if len(found) > most else self.last
+                matches.append((key, changed))
+        first = matches[: -most - 1 : -1]
+        return [key[head_bytes:] for key, _ in first], first[-1][1] if len(matches) > most else self.last
+
+    # Plug-ins may use these earlier names.
+    switch, lose = set_recording, invalidate

@@ -30,7 +30,7 @@ _MAX_BATCH_OPERATIONS, _MAX_BATCH_BYTES = 256, 64 << 10
 _EXPIRY_CHECK_SECONDS = 0.01
 _WAIT_SHARE = 0.75
 """An operation that has waited for this fraction of its deadline is rejected, because it would time out."""
-_STEPS_OF_DEADLINE = 16
+_DEADLINE_STEPS = 16
 """Waiting time is rounded up to a multiple of the deadline divided by this number.
 
 Operations can be batched only if their remaining deadlines are equal. Rounding gives operations that waited about
@@ -44,16 +44,16 @@ Order = KeyOrder[RequestColumns]
 class HeldOperations:
     """Each client's operations in flight, and the operations that wait for them.
 
-    At most ``most`` operations may wait. The request decoder reports new operations, and the node reports the answered
-    ones.
+    At most ``max_waiting`` operations may wait. The request decoder reports new operations, and the node reports the
+    answered ones.
     """
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, max_waiting: int) -> None:
+        self._max_waiting = max_waiting
         self._orders: dict[tuple[object, str], Order] = {}
         # The arrival time of each waiting operation. Those that arrived after the last step have no time yet.
-        self._since: dict[RequestColumns, float] = {}
-        self._fresh: list[RequestColumns] = []
+        self._arrived_at: dict[RequestColumns, float] = {}
+        self._new_arrivals: list[RequestColumns] = []
         # The keys for which each waiting transaction is still queued.
         self._awaited: dict[RequestColumns, dict[bytes, None]] = {}
         self._check_at = inf
@@ -76,14 +76,14 @@ class HeldOperations:
                 in_flight[keys[0]] = call.kind
                 call.keys = keys
                 return True
-            fresh = dict.fromkeys(keys, call.kind)
-            call.keys = keys if len(fresh) == len(keys) else list(fresh)
+            kinds = dict.fromkeys(keys, call.kind)
+            call.keys = keys if len(kinds) == len(keys) else list(kinds)
             if in_flight:
-                in_flight.update(fresh)
+                in_flight.update(kinds)
             else:
-                order.open = fresh
+                order.open = kinds
             return True
-        if len(self._fresh) + len(self._since) >= self._most:
+        if len(self._new_arrivals) + len(self._arrived_at) >= self._max_waiting:
             raise Overloaded(
                 "too many operations are waiting for earlier ones on the same keys; await some before sending more",
                 details={"retry_after_ms": _RETRY_AFTER_MS},
@@ -96,42 +96,44 @@ class HeldOperations:
         assert call.order is not None
         if isinstance(call, TransactionCall):
             call.keys, self._awaited[columns] = call.order.reserve(call.transaction.keys, columns)
-            self._fresh.append(columns)
+            self._new_arrivals.append(columns)
             return columns.select(())
         call.is_divided = True
-        places: dict[bytes, list[int]] = {}
+        indices_by_key: dict[bytes, list[int]] = {}
         for index, key in enumerate(columns.keys):
-            places.setdefault(key, []).append(index)
-        begun: list[bytes] = []
-        for key, indices in places.items():
+            indices_by_key.setdefault(key, []).append(index)
+        started: list[bytes] = []
+        for key, indices in indices_by_key.items():
             if call.order.try_start(key, columns.kind):
-                begun.append(key)
+                started.append(key)
             else:
                 part = columns.select(indices)
                 call.order.wait(key, part)
-                self._fresh.append(part)
-        call.keys = begun
-        return columns.select(sorted(index for key in begun for index in places[key]))
+                self._new_arrivals.append(part)
+        call.keys = started
+        return columns.select(sorted(index for key in started for index in indices_by_key[key]))
 
     def expire(self, now: float, out: Effects) -> None:
         """Reject the operations that have waited too long."""
-        if self._fresh:
-            self._since.update(dict.fromkeys(self._fresh, now))
-            self._check_at = min(self._check_at, *(_expires_at(part, now) for part in self._fresh))
-            self._fresh = []
+        if self._new_arrivals:
+            self._arrived_at.update(dict.fromkeys(self._new_arrivals, now))
+            self._check_at = min(self._check_at, *(_expires_at(part, now) for part in self._new_arrivals))
+            self._new_arrivals = []
         if now >= self._check_at:
-            for part, since in list(self._since.items()):
-                if now >= _expires_at(part, since):
+            for part, arrived_at in list(self._arrived_at.items()):
+                if now >= _expires_at(part, arrived_at):
                     self._reject(part, out)
-            earliest = min((_expires_at(part, since) for part, since in self._since.items()), default=inf)
+            earliest = min(
+                (_expires_at(part, arrived_at) for part, arrived_at in self._arrived_at.items()), default=inf
+            )
             self._check_at = max(earliest, now + _EXPIRY_CHECK_SECONDS)
-        if self._since:
+        if self._arrived_at:
             out.wake(self._check_at)
 
     def release(self, answered: Sequence[Call], now: float) -> list[RequestColumns]:
         """Return the operations that can start now that the calls ``answered`` are complete."""
-        found: dict[tuple[str, str, Options], RequestColumns] = {}
-        alone: list[RequestColumns] = []
+        batches: dict[tuple[str, str, Options], RequestColumns] = {}
+        unbatched: list[RequestColumns] = []
         for call in answered:
             order = call.order
             if order is None:
@@ -140,22 +142,24 @@ class HeldOperations:
             for key in order.finish(call.keys):
                 for part in self._begin(order, key, now):
                     if part.options.explain:
-                        alone.append(part)
+                        unbatched.append(part)
                         continue
-                    shared = (part.kind, part.keyspace, part.options)
-                    if shared in found:
-                        found[shared].extend(part)
+                    batch_key = (part.kind, part.keyspace, part.options)
+                    if batch_key in batches:
+                        batches[batch_key].extend(part)
                     else:
-                        found[shared] = part
-        return [*found.values(), *alone]
+                        batches[batch_key] = part
+        return [*batches.values(), *unbatched]
 
     def _begin(self, order: Order, key: bytes, now: float) -> list[RequestColumns]:
         """Start the first waiting operation on ``key`` and the following ones that can be batched with it."""
-        begun: list[RequestColumns] = []
+        started: list[RequestColumns] = []
         size = 0
-        while (part := order.next(key)) is not None and len(begun) < _MAX_BATCH_OPERATIONS and size < _MAX_BATCH_BYTES:
-            options = _deduct_wait(part.options, now - self._since.get(part, now))
-            if begun and (part.kind != begun[0].kind or (part.kind in WRITES and options != begun[0].options)):
+        while (
+            (part := order.next(key)) is not None and len(started) < _MAX_BATCH_OPERATIONS and size < _MAX_BATCH_BYTES
+        ):
+            options = _deduct_wait(part.options, now - self._arrived_at.get(part, now))
+            if started and (part.kind != started[0].kind or (part.kind in WRITES and options != started[0].options)):
                 break
             order.begin(key)
             part.calls[0].keys = [*part.calls[0].keys, key]
@@ -165,16 +169,16 @@ class HeldOperations:
                 if awaited:
                     break
                 del self._awaited[part]
-            self._since.pop(part, None)
+            self._arrived_at.pop(part, None)
             part.options = options
             size += sum(map(len, filter(None, part.values)))
-            begun.append(part)
+            started.append(part)
             if awaited is not None:
                 break
-        return begun
+        return started
 
     def _reject(self, part: RequestColumns, out: Effects) -> None:
-        del self._since[part]
+        del self._arrived_at[part]
         call = part.calls[0]
         assert call.order is not None
         # The reply releases the keys that a transaction has already reserved.
@@ -190,12 +194,12 @@ class HeldOperations:
             out.reply(call)
 
 
-def _expires_at(part: RequestColumns, since: float) -> float:
-    return since + part.options.deadline_ms * (_WAIT_SHARE / 1000)
+def _expires_at(part: RequestColumns, arrived_at: float) -> float:
+    return arrived_at + part.options.deadline_ms * (_WAIT_SHARE / 1000)
 
 
 def _deduct_wait(options: Options, seconds: float) -> Options:
     """Subtract the waiting time from the deadline, so that waiting does not postpone the timeout."""
-    step_ms = options.deadline_ms / _STEPS_OF_DEADLINE
+    step_ms = options.deadline_ms / _DEADLINE_STEPS
     left_ms = options.deadline_ms - ceil(seconds * 1000 / DEADLINE_SHARE / step_ms) * step_ms
     return options._replace(deadline_ms=max(1, int(left_ms)))

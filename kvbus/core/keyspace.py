@@ -124,10 +124,13 @@ class Keyspace:
         """
         return " ".join([self.mode, *[self.placement] * (self.placement != "keys"), *["typed"] * self.typed])
 
-    def with_copies(self, copies: int) -> Keyspace:
+    def with_replicas(self, copies: int) -> Keyspace:
         """Return this keyspace with the replication factor ``copies``, and with ``r`` and ``w`` capped at it."""
         r, w = (min(size, copies) if isinstance(size, int) else size for size in (self.r, self.w))
         return replace(self, n=copies, r=r, w=w)
+
+    # Plug-ins may use this earlier name.
+    with_copies = with_replicas
 
     def engine_head(self, partition: int) -> bytes:
         """Return the bytes that every engine key of this keyspace's ``partition`` starts with."""

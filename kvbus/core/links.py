@@ -22,10 +22,10 @@ from collections import deque
 from math import inf
 
 from kvbus.core.quorum import ReplicaSet
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 
 _SAMPLES = 128
-_REFRESH = 32
+_REFRESH_SAMPLES = 32
 _MARK_BYTES = 1 << 20
 
 
@@ -34,8 +34,9 @@ class PeerLink:
 
     __slots__ = (
         "_cursor",
-        "_fresh",
+        "_new_samples",
         "_samples",
+        "acked_bytes",
         "hedge_after",
         "is_up",
         "marks",
@@ -43,15 +44,14 @@ class PeerLink:
         "sent_bytes",
         "silent_at",
         "stalled_at",
-        "taken_bytes",
     )
 
     def __init__(self, hedge_first_seconds: float) -> None:
         self.is_up = False
         self.outstanding = 0
-        # ``sent_bytes`` and ``taken_bytes`` count the bytes of writes that were sent and acknowledged since the link
+        # ``sent_bytes`` and ``acked_bytes`` count the bytes of writes that were sent and acknowledged since the link
         # came up. About once per MiB, ``marks`` records a batch id and the bytes sent up to that batch.
-        self.sent_bytes = self.taken_bytes = 0
+        self.sent_bytes = self.acked_bytes = 0
         self.marks: deque[tuple[int, int]] = deque()
         # When the peer becomes silent unless a frame arrives first. It is inf if no response is outstanding.
         self.silent_at = inf
@@ -61,7 +61,7 @@ class PeerLink:
         self.hedge_after = hedge_first_seconds
         self._samples: list[float] = []
         self._cursor = 0
-        self._fresh = 0
+        self._new_samples = 0
 
     def observe(self, seconds: float, hedge_floor: float) -> None:
         """Record a response time, and periodically set ``hedge_after`` to the 99th percentile of recent times."""
@@ -70,9 +70,9 @@ class PeerLink:
         else:
             self._samples[self._cursor] = seconds
             self._cursor = (self._cursor + 1) % _SAMPLES
-        self._fresh += 1
-        if self._fresh >= _REFRESH:
-            self._fresh = 0
+        self._new_samples += 1
+        if self._new_samples >= _REFRESH_SAMPLES:
+            self._new_samples = 0
             ordered = sorted(self._samples)
             self.hedge_after = max(hedge_floor, ordered[len(ordered) * 99 // 100])
 
@@ -120,8 +120,8 @@ class Links:
         # A local read waits only for this node's own disk.
         self._links[me].hedge_after = hedge_floor
         self._waiting_bytes = waiting_bytes
-        self._up = 1 << me
-        self._full = 0
+        self._up: NodeMask = 1 << me
+        self._backpressured: NodeMask = 0
         self.lost_total = 0
         # The reason why this node rejects all clients, or empty while it serves them. The reason is set in two cases:
         # the node has left the cluster, or peers have rejected the node and no peer has accepted it since it started.
@@ -144,12 +144,12 @@ class Links:
         link.is_up = is_up
         link.outstanding = 0
         link.silent_at = link.stalled_at = inf
-        link.sent_bytes = link.taken_bytes = 0
+        link.sent_bytes = link.acked_bytes = 0
         link.marks.clear()
-        self._full &= ~(1 << peer)
+        self._backpressured &= ~(1 << peer)
         self._up = self._up | 1 << peer if is_up else self._up & ~(1 << peer)
 
-    def fenced(self, reason: str) -> None:
+    def record_fencing(self, reason: str) -> None:
         """Record that a peer has rejected this node in a handshake.
 
         If no peer has accepted this node since it started, the node stops serving clients, because their writes would
@@ -163,7 +163,7 @@ class Links:
         if not self._has_left:
             self.rejected_reason = ""
 
-    def left(self, *, is_confirmed: bool = True) -> None:
+    def record_removal(self, *, is_confirmed: bool = True) -> None:
         """Record that this node has left the cluster. It rejects all clients from now on.
 
         ``is_confirmed`` is False if the news comes from this node's own topology, and not from another member.
@@ -171,12 +171,12 @@ class Links:
         self.is_removal_confirmed |= is_confirmed
         self.rejected_reason, self._has_left = "this node is no longer a member of the cluster", True
 
-    def reachable(self) -> int:
-        """Return a bit mask of the nodes that frames can be sent to. It always includes this node."""
+    def reachable(self) -> NodeMask:
+        """Return the nodes that frames can be sent to. It always includes this node."""
         return self._up
 
-    def responsive(self, now: float) -> int:
-        """Return a bit mask of the reachable nodes that are not silent."""
+    def responsive(self, now: float) -> NodeMask:
+        """Return the reachable nodes that are not silent."""
         mask = self._up
         if now < self.next_silence and not self._had_silent:
             return mask
@@ -185,8 +185,8 @@ class Links:
                 mask &= ~(1 << peer)
         return mask
 
-    def readable(self, now: float) -> int:
-        """Return a bit mask of the nodes that reads wait for.
+    def readable(self, now: float) -> NodeMask:
+        """Return the nodes that reads wait for.
 
         It includes peers that are silent only for a stalled disk.
         """
@@ -207,9 +207,9 @@ class Links:
         self._had_silent = min(times) <= now
         return True
 
-    def writable(self) -> int:
-        """Return a bit mask of the reachable nodes that are not under backpressure."""
-        return self._up & ~self._full
+    def writable(self) -> NodeMask:
+        """Return the reachable nodes that are not under backpressure."""
+        return self._up & ~self._backpressured
 
     def sent(self, peer: NodeIndex, now: float, size: int = 0, batch: int = 0) -> None:
         """Record a request to ``peer`` that expects a response.
@@ -236,10 +236,10 @@ class Links:
         link.sent_bytes += size
         if not link.marks or link.sent_bytes - link.marks[-1][1] >= _MARK_BYTES:
             link.marks.append((batch, link.sent_bytes))
-        if link.sent_bytes - link.taken_bytes > self._waiting_bytes:
-            self._full |= 1 << peer
+        if link.sent_bytes - link.acked_bytes > self._waiting_bytes:
+            self._backpressured |= 1 << peer
 
-    def heard(self, peer: NodeIndex, now: float) -> None:
+    def record_frame(self, peer: NodeIndex, now: float) -> None:
         """Record that a frame has arrived from ``peer``."""
         link = self._links[peer]
         if link.outstanding:
@@ -253,9 +253,9 @@ class Links:
         link.stalled_at = inf
         marks = link.marks
         while marks and marks[0][0] <= batch:
-            link.taken_bytes = marks.popleft()[1]
-        if self._full >> peer & 1 and link.sent_bytes - link.taken_bytes <= self._waiting_bytes // 2:
-            self._full &= ~(1 << peer)
+            link.acked_bytes = marks.popleft()[1]
+        if self._backpressured >> peer & 1 and link.sent_bytes - link.acked_bytes <= self._waiting_bytes // 2:
+            self._backpressured &= ~(1 << peer)
 
     def settled(self, peer: NodeIndex) -> None:
         """Record that one response has arrived from ``peer``."""
@@ -315,3 +315,4 @@ class Links:
 
     # Plug-ins may use these earlier names.
     forgiven, took, look_ahead = cancel_request, record_write_ack, poll
+    heard, fenced, left = record_frame, record_fencing, record_removal

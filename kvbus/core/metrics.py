@@ -60,10 +60,10 @@ class Metrics:
     def requests(self, op: str, mode: str, outcome: str) -> Histogram:
         """Return the histogram ``request_seconds{op,mode,outcome}``, creating it on first use."""
         key = (op, mode, outcome)
-        found = self.request_seconds.get(key)
-        if found is None:
-            found = self.request_seconds[key] = Histogram()
-        return found
+        histogram = self.request_seconds.get(key)
+        if histogram is None:
+            histogram = self.request_seconds[key] = Histogram()
+        return histogram
 
     def answered(self) -> dict[str, int]:
         """Return the number of answered operations, in total and cumulatively for each latency bucket."""
@@ -74,10 +74,10 @@ class Metrics:
 
     def quorums(self, op: str, mode: str) -> Histogram:
         """Return the histogram ``quorum_seconds{op,mode}``, creating it on first use."""
-        found = self.quorum_seconds.get((op, mode))
-        if found is None:
-            found = self.quorum_seconds[(op, mode)] = Histogram()
-        return found
+        histogram = self.quorum_seconds.get((op, mode))
+        if histogram is None:
+            histogram = self.quorum_seconds[(op, mode)] = Histogram()
+        return histogram
 
     def quorum_failed(self, reason: str, count: int) -> None:
         """Count operations that failed to reach a strict quorum, by reason."""

@@ -15,16 +15,16 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from kvbus.core.types import Epoch, NodeIndex
+from kvbus.core.types import Epoch, NodeIndex, NodeMask
 from kvbus.errors import BadRequest, ClientError, NoQuorum
 
-Clause = tuple[int, int]
+Clause = tuple[NodeMask, int]
 
 _FIRST_EPOCH = Epoch(1)
 LEVELS = ("one", "quorum", "all", "local_one", "local_quorum", "each_quorum")
 
 
-def mask_of(nodes: Sequence[NodeIndex]) -> int:
+def mask_of(nodes: Sequence[NodeIndex]) -> NodeMask:
     """Return the nodes as a bit mask."""
     mask = 0
     for node in nodes:
@@ -38,15 +38,15 @@ class ReplicaSet(NamedTuple):
     Attributes:
         nodes: The short ids of the replicas.
         mask: The same nodes as a bit mask.
-        dc_masks: A bit mask of the replicas in each data centre.
-        fallbacks: A bit mask of the fallback nodes, which are not owners and substitute for unreachable owners.
+        dc_masks: The replicas in each data centre.
+        fallbacks: The fallback nodes, which are not owners and substitute for unreachable owners.
         epoch: The version of the topology that defines this set. Requests to these replicas must carry it.
     """
 
     nodes: tuple[NodeIndex, ...]
-    mask: int
-    dc_masks: Mapping[str, int]
-    fallbacks: int = 0
+    mask: NodeMask
+    dc_masks: Mapping[str, NodeMask]
+    fallbacks: NodeMask = 0
     epoch: Epoch = _FIRST_EPOCH
 
     def without(self, node: NodeIndex) -> ReplicaSet:
@@ -61,8 +61,8 @@ class ReplicaSet(NamedTuple):
         )
 
     @property
-    def owners(self) -> int:
-        """A bit mask of the replicas that count towards R and W."""
+    def owners(self) -> NodeMask:
+        """The replicas that count towards R and W."""
         return self.mask & ~self.fallbacks
 
 
@@ -72,8 +72,8 @@ class Requirement(NamedTuple):
     clauses: tuple[Clause, ...]
     is_strict: bool
 
-    def met_by(self, answered: int) -> bool:
-        """Return whether the nodes in the bit mask ``answered`` satisfy every clause."""
+    def met_by(self, answered: NodeMask) -> bool:
+        """Return whether the nodes in ``answered`` satisfy every clause."""
         for mask, count in self.clauses:
             if (answered & mask).bit_count() < count:
                 return False
@@ -84,10 +84,10 @@ class Requirement(NamedTuple):
         """The total number of responses that the clauses need. The clauses have no node in common."""
         return sum(count for _, count in self.clauses)
 
-    def refusal(self, alive: int) -> ClientError | None:
+    def refusal(self, alive: NodeMask) -> ClientError | None:
         """Return a ``NoQuorum`` error if the operation must be rejected, and None otherwise.
 
-        The operation is rejected if the bit mask ``alive`` is empty, or if its nodes cannot meet a strict quorum.
+        The operation is rejected if ``alive`` is empty, or if its nodes cannot meet a strict quorum.
         """
         if not alive:
             required = self.needed if self.is_strict else 1
@@ -152,14 +152,14 @@ def needed_for(target: int | str, replicas: ReplicaSet, local_dc: str) -> int:
     return sum(count for _, count in target_clauses(target, replicas, local_dc))
 
 
-def majority(mask: int) -> int:
+def majority(mask: NodeMask) -> int:
     """Return the size of a majority of the nodes in ``mask``."""
     return mask.bit_count() // 2 + 1
 
 
 def requirement(
     *,
-    asked: int | None,
+    requested: int | None,
     primaries: int | None,
     level: str | None,
     default: int | str,
@@ -173,7 +173,7 @@ def requirement(
     node. As long as no fallback node takes part, every replica that responds is a primary.
 
     Args:
-        asked: The request's ``r`` or ``w``.
+        requested: The request's ``r`` or ``w``.
         primaries: The request's ``pr`` or ``pw``.
         level: The request's ``cl``.
         default: The keyspace's R or W, which applies if the request specifies no quorum.
@@ -185,9 +185,9 @@ def requirement(
         BadRequest: ``level`` is unknown or is combined with a numeric quorum.
     """
     if level is not None:
-        if asked is not None or primaries is not None:
+        if requested is not None or primaries is not None:
             raise BadRequest("cl cannot be combined with r, w, pr or pw; send one or the other")
         return Requirement(level_clauses(level, replicas, local_dc), True)
-    if asked is None and primaries is None:
+    if requested is None and primaries is None:
         return Requirement(target_clauses(default, replicas, local_dc), is_default_strict)
-    return Requirement(((replicas.mask, max(asked or 1, primaries or 1)),), True)
+    return Requirement(((replicas.mask, max(requested or 1, primaries or 1)),), True)

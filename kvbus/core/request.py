@@ -301,8 +301,8 @@ class ScanRequest:
         """
         if self.partitions is None:
             return first
-        place = bisect_left(self.partitions, first)
-        return self.partitions[place] if place < len(self.partitions) else _AFTER_ALL_PARTITIONS
+        index = bisect_left(self.partitions, first)
+        return self.partitions[index] if index < len(self.partitions) else _AFTER_ALL_PARTITIONS
 
 
 @dataclass(slots=True)

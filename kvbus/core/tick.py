@@ -34,9 +34,9 @@ class Tick:
         wall_ms: The wall-clock time in milliseconds since the Unix epoch.
         links: The link events as ``(peer, is_up)``, in order.
         peer_epochs: ``(peer, topology epoch)`` for each peer that has just accepted this node's handshake.
-        reached_by: The peers whose handshake this node has just accepted.
-        fences: The reasons that peers gave for rejecting this process as a member.
-        offer: An encoded topology document from a node that this node does not know as a member, or empty.
+        inbound_peers: The peers whose handshake this node has just accepted.
+        fencing_reasons: The reasons that peers gave for rejecting this process as a member.
+        offered_document: An encoded topology document from a node that this node does not know as a member, or empty.
         frames: The frames from peers. Each peer's frames are in the order they were sent.
         jobs: The names of the periodic jobs that are due.
         gossip: The gossip frames that were published to this node.
@@ -57,20 +57,20 @@ class Tick:
         "append_failed",
         "disconnected",
         "fell_silent",
-        "fences",
+        "fencing_reasons",
         "frames",
         "gossip",
         "has_left",
+        "inbound_peers",
         "is_rebuilding",
         "is_stopping",
         "jobs",
         "links",
         "node_requests",
         "now",
-        "offer",
+        "offered_document",
         "peer_epochs",
         "persisted",
-        "reached_by",
         "repairs",
         "requests",
         "scans",
@@ -79,15 +79,16 @@ class Tick:
     )
 
     is_filling, is_renewed = _alias("is_rebuilding"), _alias("topology_changed")
+    fences, offer, reached_by = _alias("fencing_reasons"), _alias("offered_document"), _alias("inbound_peers")
 
     def __init__(self, now: float, wall_ms: int) -> None:
         self.now = now
         self.wall_ms = wall_ms
         self.links: list[tuple[NodeIndex, bool]] = []
         self.peer_epochs: list[tuple[NodeIndex, int]] = []
-        self.reached_by: list[NodeIndex] = []
-        self.fences: list[str] = []
-        self.offer = b""
+        self.inbound_peers: list[NodeIndex] = []
+        self.fencing_reasons: list[str] = []
+        self.offered_document = b""
         self.frames: list[tuple[NodeIndex, bytes]] = []
         self.requests: list[RequestColumns] = []
         self.scans: list[ScanRequest] = []
@@ -105,8 +106,12 @@ class Tick:
         """Return a shallow copy in which the given attributes have new values."""
         copy = Tick.__new__(Tick)
         copy.now, copy.wall_ms, copy.jobs = self.now, self.wall_ms, self.jobs
-        copy.links, copy.peer_epochs, copy.reached_by = self.links, self.peer_epochs, self.reached_by
-        copy.fences, copy.offer, copy.has_left = self.fences, self.offer, self.has_left
+        copy.links, copy.peer_epochs, copy.inbound_peers = self.links, self.peer_epochs, self.inbound_peers
+        copy.fencing_reasons, copy.offered_document, copy.has_left = (
+            self.fencing_reasons,
+            self.offered_document,
+            self.has_left,
+        )
         copy.frames, copy.gossip, copy.repairs = self.frames, self.gossip, self.repairs
         copy.requests, copy.scans, copy.node_requests = self.requests, self.scans, self.node_requests
         copy.disconnected, copy.persisted = self.disconnected, self.persisted
@@ -122,9 +127,9 @@ class Tick:
             self.frames
             or self.requests
             or self.links
-            or self.reached_by
-            or self.fences
-            or self.offer
+            or self.inbound_peers
+            or self.fencing_reasons
+            or self.offered_document
             or self.has_left
             or self.node_requests
             or self.scans

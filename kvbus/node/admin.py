@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
-from kvbus.cluster.change_requests import MEMBER_OPERATIONS
+from kvbus.cluster.change_requests import TOPOLOGY_OPERATIONS
 from kvbus.cluster.clock import ClusterClock
 from kvbus.cluster.gossip import Gossip
 from kvbus.cluster.membership import Membership
@@ -36,9 +36,9 @@ from kvbus.errors import (
     Unsupported,
 )
 from kvbus.node.admission import Admission
-from kvbus.node.backup.handler import BACKUP_OPERATIONS, Exports
+from kvbus.node.backup.handler import BACKUP_OPERATIONS, BackupHandler
 from kvbus.node.digests import replica_digests
-from kvbus.node.watch.handler import Watches
+from kvbus.node.watch.handler import WatchHandler
 from kvbus.node.watch.relay import WatchRelay
 from kvbus.ports.engine import Engine
 from kvbus.ports.mode import Limits, Mode
@@ -105,10 +105,10 @@ class AdminRequests:
         node: NodeView,
         *,
         admission: Admission,
-        backups: Exports,
+        backups: BackupHandler,
         membership: Membership | None,
-        watches: Watches | None,
-        relay: WatchRelay | None,
+        watches: WatchHandler | None,
+        watch_relay: WatchRelay | None,
         serves_digests: bool,
     ) -> None:
         self._node = node
@@ -116,7 +116,7 @@ class AdminRequests:
         self._backups = backups
         self._membership = membership
         self._watches = watches
-        self._relay = relay
+        self._watch_relay = watch_relay
         self._serves_digests = serves_digests
         self._handlers: dict[str, Handler] = {
             "hello": self._hello,
@@ -127,7 +127,7 @@ class AdminRequests:
             "admin.compact": self._compact,
             "admin.repair": self._repair,
             "admin.digests": self._digests,
-            **dict.fromkeys(MEMBER_OPERATIONS, self._change_topology),
+            **dict.fromkeys(TOPOLOGY_OPERATIONS, self._change_topology),
             **dict.fromkeys(sorted(BACKUP_OPERATIONS), self._backup),
             **dict.fromkeys(link_rules.OPERATIONS, _inject_fault),
         }
@@ -160,7 +160,7 @@ class AdminRequests:
             raise BadRequest(f"this node speaks protocol version {PROTOCOL_VERSION}; send v: {PROTOCOL_VERSION}")
         node, info, limits = self._node, self._node.info, self._node.limits
         replicas = len(node.topology.owners[0])
-        keyspaces = [keyspace.with_copies(replicas) for keyspace in node.keyspaces.values()]
+        keyspaces = [keyspace.with_replicas(replicas) for keyspace in node.keyspaces.values()]
         return {
             "v": PROTOCOL_VERSION,
             "node": info.name,
@@ -196,7 +196,10 @@ class AdminRequests:
     def _topology(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply:
         node, topology = self._node, self._node.topology
         reply = topology.document(
-            node.links.states(tick.now), node.gossip.verdicts(topology), node.info.node_ids(), node.info.client_domain
+            node.links.states(tick.now),
+            node.gossip.member_health(topology),
+            node.info.node_ids(),
+            node.info.client_domain,
         )
         raft_keyspaces = [name for name, ks in node.keyspaces.items() if node.capabilities[ks.mode].uses_raft_groups]
         if raft_keyspaces and topology.raft_groups < topology.partitions:
@@ -216,9 +219,9 @@ class AdminRequests:
 
     def _watch(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply | None:
         if "member" in request.fields:
-            if self._relay is None:
+            if self._watch_relay is None:
                 raise Unsupported("a mode uses the frame kinds of the watch relay; change that mode's frame_kinds")
-            self._relay.forward(request, tick.now, out)
+            self._watch_relay.forward(request, tick.now, out)
         elif self._watches is not None:
             self._scans += self._watches.handle(request, self._node.lacks_data(), tick.now, out)
         else:
@@ -245,7 +248,7 @@ class AdminRequests:
         topology = self._node.topology
         if partition is None:
             self._jobs.append(REPAIR_NOW)
-            return topology.living
+            return topology.member_mask
         if type(partition) is not int or not 0 <= partition < topology.partitions:
             raise BadRequest(f"partition must be an integer from 0 to {topology.partitions - 1}")
         self._repairs.append(partition)

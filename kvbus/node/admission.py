@@ -22,7 +22,7 @@ from kvbus.core.keyspace import keyspace_dropped
 from kvbus.core.request import RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.errors import BadRequest, ClientError, RequestTimeout, ShuttingDown, Unsupported
-from kvbus.node.ordered_scans import narrow
+from kvbus.node.ordered_scans import narrow_scan
 from kvbus.ports.mode import Mode, ModeContext
 
 _STARTUP_WAIT_SECONDS = 2.0
@@ -121,7 +121,7 @@ class Admission:
 
         The newer topology matters because a keyspace may have been dropped in it.
         """
-        if self._topology.living & ~self._links.reachable() or self._readiness.peers_ahead():
+        if self._topology.member_mask & ~self._links.reachable() or self._readiness.peers_ahead():
             return True
         return self._clock is not None and self._clock.awaits_samples
 
@@ -164,7 +164,7 @@ class Admission:
         admitted: list[ScanRequest] = []
         for scan in scans:
             try:
-                admitted.append(narrow(scan, self._keyspaces[scan.keyspace], self._topology.shift))
+                admitted.append(narrow_scan(scan, self._keyspaces[scan.keyspace], self._topology.shift))
             except BadRequest as error:
                 out.fail(scan.call, error)
         return admitted

@@ -9,7 +9,7 @@ from random import Random
 
 from kvbus import __version__
 from kvbus.cluster.change_requests import ChangeRequests
-from kvbus.cluster.clock import CLOCK_KINDS, ClusterClock
+from kvbus.cluster.clock import CLOCK_FRAME_KINDS, ClusterClock
 from kvbus.cluster.feature_gate import FeatureGate
 from kvbus.cluster.gossip import GOSSIP_JOB, Gossip
 from kvbus.cluster.membership import Membership
@@ -29,14 +29,14 @@ from kvbus.node.admin import NodeInfo
 from kvbus.node.identity import NodeIdentity
 from kvbus.node.jobs import Job
 from kvbus.node.machine import ClusterProtocols, ModeTable, Node
-from kvbus.node.served_modes import ServedModes
-from kvbus.node.watch.handler import Watches
-from kvbus.node.watch.relay import RELAY_KINDS, WatchRelay
+from kvbus.node.mode_registry import ModeRegistry
+from kvbus.node.watch.handler import WatchHandler
+from kvbus.node.watch.relay import RELAY_FRAME_KINDS, WatchRelay
 from kvbus.plugins import installed_modes, mode_plugin
 from kvbus.ports.engine import Engine
 from kvbus.ports.engine_ranges import iterate
 from kvbus.ports.mode import Mode, ModeContext, ModePlugin
-from kvbus.wire.client_requests import Intake
+from kvbus.wire.client_requests import RequestParser
 from kvbus.wire.gossip_frames import DigestCodec
 from kvbus.wire.handshake import Handshake
 from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION, Hello
@@ -58,7 +58,7 @@ class Assembly:
     """
 
     node: Node
-    intake: Intake
+    request_parser: RequestParser
     handshake: Handshake
     jobs: tuple[Job, ...]
     step_jobs: Mapping[str, float]
@@ -68,9 +68,9 @@ class Assembly:
 
         The lease lets the next start continue this start's AP version numbers. See :mod:`kvbus.node.identity`.
         """
-        floors = [mode.hand_over() for mode in self.node.modes.values()]
-        floor = next((floor for floor in floors if floor is not None), None)
-        return replace(identity, hold_floor=floor, hold_lsn=self.node.engine.applied_lsn)
+        lease_starts = [mode.hand_over() for mode in self.node.modes.values()]
+        lease_start = next((lease_start for lease_start in lease_starts if lease_start is not None), None)
+        return replace(identity, lease_start=lease_start, lease_lsn=self.node.engine.applied_lsn)
 
 
 def layout(config: NodeConfig) -> str:
@@ -79,13 +79,13 @@ def layout(config: NodeConfig) -> str:
     See :class:`kvbus.node.identity.NodeIdentity`.
     """
     members = sorted(config.founders or config.members, key=lambda member: member.name)
-    places = " ".join(
+    locations = " ".join(
         f"{each.name}({each.dc},{each.rack},{'witness' if each.witness else f'{each.weight:g}'})" for each in members
     )
     groups = f", {config.raft_groups} Raft groups" if config.raft_groups else ""
     copysets = ", copysets" if config.copysets else ""
     replicas = config.founding_replicas or config.replicas
-    return f"members {places}, {config.partitions} partitions, replicas {replicas}{groups}{copysets}"
+    return f"members {locations}, {config.partitions} partitions, replicas {replicas}{groups}{copysets}"
 
 
 def has_keys(engine: Engine, keyspace: Keyspace, partitions: int) -> bool:
@@ -100,15 +100,15 @@ def has_keys(engine: Engine, keyspace: Keyspace, partitions: int) -> bool:
     return False
 
 
-def _hold_floor(identity: NodeIdentity, engine: Engine) -> int | None:
+def _saved_lease_start(identity: NodeIdentity, engine: Engine) -> int | None:
     """Return the epoch lease saved by a clean shutdown, unless the engine has lost data since then."""
-    if identity.hold_floor is None or engine.recovered_lsn == identity.hold_lsn:
-        return identity.hold_floor
+    if identity.lease_start is None or engine.recovered_lsn == identity.lease_lsn:
+        return identity.lease_start
     logger.error(
         "the data end at LSN %d, and the clean stop left LSN %d: what is missing is lost here, until its keys are "
         "written again; other replicas may still have it. No version number is given again",
         engine.recovered_lsn,
-        identity.hold_lsn,
+        identity.lease_lsn,
     )
     return None
 
@@ -124,15 +124,15 @@ def _context(
     """Create the context that all modes share, including the node's links."""
     me = topology.index[config.name]
     links = Links(me, len(topology.members), dc=topology.members[me].dc)
-    has_peers = topology.living != 1 << me
+    has_peers = topology.member_mask != 1 << me
     if not identity.joined and has_peers:
         # Reject clients until a peer accepts this node. The directory may have been emptied, which only the other
         # members can detect.
-        links.fenced("its data directory is new")
+        links.record_fencing("its data directory is new")
     elif identity.copy_of and has_peers and any(list(row) == [me] for row in topology.owners):
         # The node would serve such a partition alone, although it may have moved or gained replicas since the copy was
         # made.
-        links.fenced(
+        links.record_fencing(
             "its data directory is a copy that may be outdated; start another member, even with an empty data directory"
         )
     return ModeContext(
@@ -144,34 +144,36 @@ def _context(
         limits=config.limits,
         metrics=metrics,
         incarnation=identity.incarnation,
-        hold_floor=_hold_floor(identity, engine),
+        hold_floor=_saved_lease_start(identity, engine),
         repair_seconds=config.repair_seconds,
         repair_far_bytes_s=config.repair_far_bytes_s,
         pacer=Pacer(config.repair_cpu_share),
         tombstone_grace_seconds=config.tombstone_grace_seconds,
         prunable_actors=config.prunable_actors,
-        is_filling=identity.filling,
+        is_filling=identity.is_rebuilding,
         is_copy=identity.copy_of > 0,
     )
 
 
-def _relay(context: ModeContext, gate: FeatureGate, served: ServedModes) -> WatchRelay | None:
+def _watch_relay(context: ModeContext, feature_gate: FeatureGate, registry: ModeRegistry) -> WatchRelay | None:
     """Return the watch relay, or None if a mode uses the relay's peer frame kinds.
 
     The mode takes precedence, because it may have been written before the relay existed.
     """
-    for kind, mode in served.frame_modes.items():
-        if bytes([kind]) in RELAY_KINDS:
-            logger.warning("%s, so this node relays no watches; change its frame_kinds", served.frame_conflict(mode))
+    for kind, mode in registry.frame_modes.items():
+        if bytes([kind]) in RELAY_FRAME_KINDS:
+            logger.warning("%s, so this node relays no watches; change its frame_kinds", registry.frame_conflict(mode))
             return None
-    return WatchRelay(context, gate, Intake(served.served, context.limits))
+    return WatchRelay(context, feature_gate, RequestParser(registry.served_keyspaces, context.limits))
 
 
-def _clock(context: ModeContext, handshake: Handshake, served: ServedModes) -> ClusterClock | None:
-    """Return the cluster clock, or None if a mode uses the clock's peer frame kinds, as in :func:`_relay`."""
-    for kind, mode in served.frame_modes.items():
-        if bytes([kind]) in CLOCK_KINDS:
-            logger.warning("%s, so this node trusts its own clock; change its frame_kinds", served.frame_conflict(mode))
+def _clock(context: ModeContext, handshake: Handshake, registry: ModeRegistry) -> ClusterClock | None:
+    """Return the cluster clock, or None if a mode uses the clock's peer frame kinds, as in :func:`_watch_relay`."""
+    for kind, mode in registry.frame_modes.items():
+        if bytes([kind]) in CLOCK_FRAME_KINDS:
+            logger.warning(
+                "%s, so this node trusts its own clock; change its frame_kinds", registry.frame_conflict(mode)
+            )
             return None
     return ClusterClock(context.topology, context.links, handshake.features)
 
@@ -203,33 +205,33 @@ def _gossip(config: NodeConfig, me: NodeIndex, identity: NodeIdentity) -> Gossip
     )
 
 
-def _watches(context: ModeContext, served: ServedModes) -> Watches:
-    return Watches(
+def _watches(context: ModeContext, registry: ModeRegistry) -> WatchHandler:
+    return WatchHandler(
         me=context.me,
         incarnation=context.incarnation,
         topology=context.topology,
-        keyspaces=served.keyspaces,
-        operations=served.operations,
+        keyspaces=registry.keyspaces,
+        operations=registry.operations,
         engine=context.engine,
         changes=context.changes,
-        leaders=served.leaders,
-        capabilities=served.capabilities,
+        leaders=registry.leaders,
+        capabilities=registry.capabilities,
     )
 
 
 def _change_requests(
-    config: NodeConfig, context: ModeContext, gate: FeatureGate, served: ServedModes
+    config: NodeConfig, context: ModeContext, feature_gate: FeatureGate, registry: ModeRegistry
 ) -> ChangeRequests:
     configured = config.configured or config.keyspaces
     return ChangeRequests(
         context.keyspaces,
         context.links,
-        gate=gate,
+        feature_gate=feature_gate,
         cluster=config.cluster,
         leader_dc=config.leader_dc,
         configured=configured,
-        installed=served.capabilities,
-        frame_conflict=served.frame_conflict,
+        installed=registry.capabilities,
+        frame_conflict=registry.frame_conflict,
     )
 
 
@@ -241,7 +243,7 @@ def _step_jobs(config: NodeConfig, modes: Mapping[str, Mode]) -> dict[str, float
     return jobs
 
 
-def _never_save(kept: PaxosState) -> bool:
+def _never_save(paxos_state: PaxosState) -> bool:
     """Act as an unwritable disk. A node that cannot save its votes never votes for a membership change."""
     return False
 
@@ -253,13 +255,13 @@ def assemble(
     engine: Engine,
     metrics: Metrics,
     *,
-    kept: PaxosState | None = None,
+    paxos_state: PaxosState | None = None,
     save: Callable[[PaxosState], bool] = _never_save,
     find_mode: Callable[[str], ModePlugin] = mode_plugin,
 ) -> Assembly:
     """Build the node that ``identity`` belongs to. Its modes recover their state from ``engine``.
 
-    ``kept`` is the node's stored topology state. ``save`` persists that state and returns False if it fails.
+    ``paxos_state`` is the node's stored topology state. ``save`` persists that state and returns False if it fails.
 
     Raises:
         ConfigError: A keyspace's mode is unknown.
@@ -272,10 +274,10 @@ def assemble(
 
     def all_support(feature: str) -> bool:
         # The gate and the clock are created after the modes, which call these functions only in their steps.
-        return gate.all_have(feature)
+        return feature_gate.all_have(feature)
 
     def peer_supports(peer: NodeIndex, feature: str) -> bool:
-        return gate.has(topology.members[peer].name, feature)
+        return feature_gate.has(topology.members[peer].name, feature)
 
     def confirmed_ms(time_ms: int) -> int:
         return time_ms if clock is None else clock.confirmed_ms(time_ms)
@@ -287,21 +289,22 @@ def assemble(
         peer_supports=peer_supports,
         confirmed_ms=confirmed_ms,
     )
-    served = ServedModes(context, keyspaces, find_mode, readiness, installed_modes())
-    hello = _hello(config, topology, identity, served.capabilities)
-    handshake = Handshake(hello, topology.index, identity.known, joined=identity.joined, filling=identity.filling,
+    registry = ModeRegistry(context, keyspaces, find_mode, readiness, installed_modes())
+    hello = _hello(config, topology, identity, registry.capabilities)
+    handshake = Handshake(hello, topology.index, identity.known_peers, joined=identity.joined,
+    is_rebuilding=identity.is_rebuilding,
         topology=topology,
     )  # fmt: skip
-    gate = FeatureGate(topology, links, handshake.features)
-    clock = _clock(context, handshake, served)
+    feature_gate = FeatureGate(topology, links, handshake.features)
+    clock = _clock(context, handshake, registry)
     held_operations = HeldOperations(config.limits.pending_ops)
     rng = Random(f"topology {config.name} {identity.node_id} {identity.incarnation}")
     membership = Membership(
         context,
-        paxos=Paxos(me, kept or PaxosState(document=topology.state, voter=""), save, rng),
+        paxos=Paxos(me, paxos_state or PaxosState(document=topology.state, voter=""), save, rng),
         rng=rng,
-        modes=served.modes,
-        change_requests=_change_requests(config, context, gate, served),
+        modes=registry.modes,
+        change_requests=_change_requests(config, context, feature_gate, registry),
         has_joined=bool(config.join),
     )
     node = Node(
@@ -315,28 +318,32 @@ def assemble(
         ),
         context=context,
         mode_table=ModeTable(
-            modes=served.modes,
-            frame_modes=served.frame_modes,
-            operations=served.operations,
-            capabilities=served.capabilities,
-            open_keyspace=served.open,
-            drop_keyspace=served.drop,
+            modes=registry.modes,
+            frame_modes=registry.frame_modes,
+            operations=registry.operations,
+            capabilities=registry.capabilities,
+            open_keyspace=registry.open,
+            drop_keyspace=registry.drop,
         ),
         protocols=ClusterProtocols(
-            gossip=_gossip(config, me, identity), membership=membership, readiness=readiness, gate=gate, clock=clock
+            gossip=_gossip(config, me, identity),
+            membership=membership,
+            readiness=readiness,
+            feature_gate=feature_gate,
+            clock=clock,
         ),
         held_operations=held_operations,
-        watches=_watches(context, served),
-        relay=_relay(context, gate, served),
+        watches=_watches(context, registry),
+        watch_relay=_watch_relay(context, feature_gate, registry),
         serves_digests=config.faults_enabled,
     )
     return Assembly(
         node=node,
-        intake=Intake(served.served, config.limits, held_operations),
+        request_parser=RequestParser(registry.served_keyspaces, config.limits, held_operations),
         handshake=handshake,
         jobs=(
             Job(name=FLUSH_JOB, every_seconds=_FLUSH_SECONDS, run=engine.flush_due),
             Job(name="compact", every_seconds=_COMPACT_SECONDS, run=engine.compact_due),
         ),
-        step_jobs=_step_jobs(config, served.modes),
+        step_jobs=_step_jobs(config, registry.modes),
     )

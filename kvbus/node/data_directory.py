@@ -20,7 +20,7 @@ from kvbus.core.topology.document import Document
 from kvbus.errors import ReadOnly
 from kvbus.node.assembly import Assembly, layout
 from kvbus.node.identity import IdentityFile, do_not_wait
-from kvbus.node.topology_file import Reserve, TopologyFile
+from kvbus.node.topology_file import ReservedSpace, TopologyFile
 from kvbus.ports.disk import HeldDisk
 from kvbus.wire.handshake import Handshake
 
@@ -35,9 +35,9 @@ Log = Callable[[str, dict[str, object]], object]
 class DataDirectory:
     """Manages ``node.json`` and ``topology.json`` for one run of a node.
 
-    ``config`` is the configuration with the newest topology document applied, and ``kept`` holds that document. Failed
-    writes, for example on a full disk, are reported to ``log``, and the node continues to serve reads. ``mint``
-    generates ids.
+    ``config`` is the configuration with the newest topology document applied, and ``paxos_state`` holds that document.
+    Failed writes, for example on a full disk, are reported to ``log``, and the node continues to serve reads.
+    ``new_id`` generates ids.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class DataDirectory:
         *,
         wall_ms: int,
         wait: Callable[[float], object] = do_not_wait,
-        mint: Callable[[], str] = lambda: uuid4().hex,
+        new_id: Callable[[], str] = lambda: uuid4().hex,
         join: Join | None = None,
     ) -> None:
         """Check both files and durably increase the incarnation. :meth:`IdentityFile.start` lists the errors.
@@ -58,29 +58,30 @@ class DataDirectory:
         addresses.
         """
         self._log = log
-        self._identity_file = IdentityFile(disk, config.data_dir, mint)
-        self._topology_file = TopologyFile(disk, config.data_dir, mint)
+        self._identity_file = IdentityFile(disk, config.data_dir, new_id)
+        self._topology_file = TopologyFile(disk, config.data_dir, new_id)
         document, voter = self._topology_file.read(), ""
-        if join is not None and (asked := _members_to_contact(config, document)):
-            found, voter = join(asked, self._topology_file.voter)
-            document = found if document is None or found.epoch > document.epoch else document
+        if join is not None and (addresses := _members_to_contact(config, document)):
+            received, voter = join(addresses, self._topology_file.voter)
+            document = received if document is None or received.epoch > document.epoch else document
         self.config = config if document is None else config.with_topology(document)
         self.identity = self._identity_file.start(config.cluster, config.name, layout(self.config), wall_ms, wait)
         self.topology = topology_of(self.config, document)
-        self.kept = self._topology_file.start(self.topology.state, is_copy=self.identity.copy_of > 0)
+        self.paxos_state = self._topology_file.start(self.topology.state, is_copy=self.identity.copy_of > 0)
         if document is not None and (restored := with_cp_modes(document, self.identity.modes)) is not document:
-            # ``kept`` retains the agreed document with the wrong modes, so that the node proposes a corrected document.
+            # ``paxos_state`` retains the agreed document with the wrong modes, so that the node proposes a corrected
+            # document.
             log(
                 "keyspace_mode_restored",
                 {"keyspaces": [k.name for k in restored.keyspaces if k not in document.keyspaces]},
             )
             self.config = config.with_topology(restored)
-            self.topology.renew(restored)
-        self._reserve = Reserve(disk)
-        self._reserve.fill(self.kept.document)
+            self.topology.update(restored)
+        self._reserved_space = ReservedSpace(disk)
+        self._reserved_space.reserve(self.paxos_state.document)
         if voter:
-            self.kept = self.kept if self.identity.copy_of else replace(self.kept, voter=voter)
-            self.save_topology(self.kept)
+            self.paxos_state = self.paxos_state if self.identity.copy_of else replace(self.paxos_state, voter=voter)
+            self.save_topology(self.paxos_state)
 
     def check_settings(self, config: NodeConfig) -> list[str]:
         """Return a warning for each edited setting that the topology overrides. ``config`` is the file's content."""
@@ -88,25 +89,25 @@ class DataDirectory:
         if values != self.identity.file_settings:
             self.identity = replace(self.identity, file_settings=values)
             try:
-                self._identity_file.save(replace(self.identity, hold_floor=None))
+                self._identity_file.save(replace(self.identity, lease_start=None))
             except OSError as error:
                 self._log("settings_not_recorded", {"reason": str(error)})
         return warnings
 
-    def save_topology(self, kept: PaxosState) -> bool:
+    def save_topology(self, paxos_state: PaxosState) -> bool:
         """Persist a topology document or a Paxos vote. Return False if the write fails."""
         try:
-            self._reserve.write(lambda: self._write_topology(kept))
+            self._reserved_space.write(lambda: self._write_topology(paxos_state))
         except OSError as error:
             self._log("topology_not_written", {"reason": str(error)})
             return False
         finally:
-            self._reserve.fill(kept.document)
+            self._reserved_space.reserve(paxos_state.document)
         return True
 
-    def _write_topology(self, kept: PaxosState) -> None:
-        self._record_document(kept.document)
-        self._topology_file.save(kept)
+    def _write_topology(self, paxos_state: PaxosState) -> None:
+        self._record_document(paxos_state.document)
+        self._topology_file.save(paxos_state)
 
     def _record_document(self, document: Document) -> None:
         """Update ``node.json`` before ``document`` is stored.
@@ -115,16 +116,16 @@ class DataDirectory:
         modes of new keyspaces, which must happen before any of their data is written. A keyspace that reuses the name
         of a dropped keyspace is not recorded, because the configuration file cannot define such a keyspace.
         """
-        first = [keyspace for keyspace in document.keyspaces if not keyspace.generation]
-        modes = {keyspace.name: keyspace.mode for keyspace in first if keyspace.mode != "ap"}
+        first_generation = [keyspace for keyspace in document.keyspaces if not keyspace.generation]
+        modes = {keyspace.name: keyspace.mode for keyspace in first_generation if keyspace.mode != "ap"}
         served = {*self.config.keyspaces, *(keyspace.name for keyspace in self.topology.state.keyspaces)}
         # A new keyspace may have the name of one that was removed from the configuration file.
-        added = {keyspace.name for keyspace in first} - served
+        added = {keyspace.name for keyspace in first_generation} - served
         modes = {name: mode for name, mode in self.identity.modes.items() if name not in added} | modes
-        noted = replace(self.identity, has_topology=document.epoch > 1, modes=modes)
-        if noted != self.identity:
-            self._identity_file.save(replace(noted, hold_floor=None))
-            self.identity = noted
+        updated = replace(self.identity, has_topology=document.epoch > 1, modes=modes)
+        if updated != self.identity:
+            self._identity_file.save(replace(updated, lease_start=None))
+            self.identity = updated
 
     def remember_peers(self, handshake: Handshake) -> None:
         """Persist the peers known to the handshake, and whether this node is being rebuilt.
@@ -133,20 +134,22 @@ class DataDirectory:
         """
         self.identity = self.identity.with_handshake_state(handshake)
         try:
-            self._reserve.write(lambda: self._identity_file.save(replace(self.identity, hold_floor=None)))
+            self._reserved_space.write(lambda: self._identity_file.save(replace(self.identity, lease_start=None)))
         except OSError as error:
             self._log("peers_not_remembered", {"reason": str(error)})
         finally:
-            self._reserve.fill(self.topology.state)
+            self._reserved_space.reserve(self.topology.state)
 
     def record_modes(self, modes: Mapping[str, str], has_keys: Callable[[str], bool]) -> None:
         """Record the keyspaces' permanent settings in the data directory. See :meth:`IdentityFile.record_modes`."""
-        first = {name: mode for name, mode in modes.items() if not self.topology.state.generation_of(name)}
-        self.identity = self._identity_file.record_modes(self.identity, first, has_keys)
+        first_generation = {name: mode for name, mode in modes.items() if not self.topology.state.generation_of(name)}
+        self.identity = self._identity_file.record_modes(self.identity, first_generation, has_keys)
         # The topology document overrides the configuration file, so an edit cannot affect the keyspaces in it.
-        agreed = {keyspace.name for keyspace in self.topology.state.keyspaces}
+        in_document = {keyspace.name for keyspace in self.topology.state.keyspaces}
         placements = {
-            name: each.placement for name, each in self.config.keyspaces.items() if name in first and name not in agreed
+            name: each.placement
+            for name, each in self.config.keyspaces.items()
+            if name in first_generation and name not in in_document
         }
         self.identity = self._identity_file.record_placements(self.identity, placements, has_keys)
         typed = {name: self.config.keyspaces[name].typed for name in placements}
@@ -182,13 +185,13 @@ def _members_to_contact(config: NodeConfig, document: Document | None) -> Sequen
     if document is None:
         return config.join
     node = document.named(config.name)
-    mine = next((member for member in config.members if member.name == config.name), None)
-    if node is None or mine is None:
+    configured = next((member for member in config.members if member.name == config.name), None)
+    if node is None or configured is None:
         return ()
-    known = document.entries[node].member
-    if (known.client, known.peer, known.gossip) == (mine.client, mine.peer, mine.gossip):
+    recorded = document.entries[node].member
+    if (recorded.client, recorded.peer, recorded.gossip) == (configured.client, configured.peer, configured.gossip):
         return ()
-    others = [document.entries[each].member.client for each in document.living() if each != node]
+    others = [document.entries[each].member.client for each in document.current_members() if each != node]
     return config.join or [client for client in others if not is_wildcard(client)]
 
 
@@ -200,5 +203,5 @@ def topology_of(config: NodeConfig, document: Document | None) -> Topology:
         leader_dc=config.leader_dc, copysets=config.copysets,
     )  # fmt: skip
     if document is not None:
-        topology.renew(document)
+        topology.update(document)
     return topology

@@ -30,9 +30,9 @@ def replica_digests(
     }
 
 
-def _digest(engine: Engine, head: bytes) -> str:
+def _digest(engine: Engine, prefix: bytes) -> str:
     digest = blake2b(digest_size=_DIGEST_BYTES)
-    for key, record in engine.scan(head, head + _AFTER_ALL_KEYS):
+    for key, record in engine.scan(prefix, prefix + _AFTER_ALL_KEYS):
         if not record:
             # An interrupted CP delete leaves an empty record on one replica. The key counts as absent on all replicas,
             # so the empty record must not change the digest.

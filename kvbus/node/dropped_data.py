@@ -19,7 +19,7 @@ _PURGED_KEYS = 4096
 """The number of keys removed in one step on an engine whose range deletions are slow."""
 
 
-class DroppedData:
+class DroppedKeyspaceCleaner:
     """Removes the records at start-up, after each topology change, and periodically.
 
     The periodic check finds late writes from members that had not learnt of the drop.
@@ -42,20 +42,20 @@ class DroppedData:
             return
         # Check first whether any records are left, because ``may_drop_range`` can switch the node to slower, blocking
         # commits.
-        left = [each for each in self._topology.state.dropped if self._may_have_keys(*key_range(each.space))]
-        if left and has_slow_range_deletions(engine):
+        remaining = [each for each in self._topology.state.dropped if self._may_have_keys(*key_range(each.space))]
+        if remaining and has_slow_range_deletions(engine):
             with suppress(ReadOnly):
                 out.commit = True
-                if RangeRemoval(engine, [key_range(left[0].space)], _PURGED_KEYS, _PURGED_KEYS).step():
-                    out.trace("dropped_keyspace_removed", keyspace=left[0].name)
+                if RangeRemoval(engine, [key_range(remaining[0].space)], _PURGED_KEYS, _PURGED_KEYS).step():
+                    out.trace("dropped_keyspace_removed", keyspace=remaining[0].name)
             self.check_at = tick.now + _RETRY_SECONDS
             out.wake(self.check_at)
             return
-        if left and not may_drop_range(engine):
+        if remaining and not may_drop_range(engine):
             out.wake(tick.now + _RETRY_SECONDS)
             return
         self.check_at = tick.now + _CHECK_SECONDS
-        for dropped in left:
+        for dropped in remaining:
             try:
                 engine.drop_range(*key_range(dropped.space))
             except ReadOnly:

@@ -44,7 +44,7 @@ _PATH = "node.json"
 _FORMAT = 1
 _FORMAT_WITH_TOPOLOGY = 2
 _YEAR_2025_MS = 1_735_689_600_000
-_QUARTER_MINUTE_MS = INCARNATION_SECONDS * 1000
+_INTERVAL_MS = INCARNATION_SECONDS * 1000
 _INCARNATION_BITS = 26
 """The number of upper bits of a 64-bit version epoch that hold the incarnation. The rest count within one start."""
 
@@ -61,12 +61,12 @@ class NodeIdentity:
         layout: Describes the settings that determine key placement and the members' short ids (their indexes). Under a
             different layout, this node's data would not be found, and another node could reuse its version numbers.
         stamp: The disk's stamp (see :mod:`kvbus.ports.disk`) when the file was last saved.
-        hold_floor: The first version epoch of the epoch lease. It is set only between a clean shutdown and the next
+        lease_start: The first version epoch of the epoch lease. It is set only between a clean shutdown and the next
             start.
-        hold_lsn: The engine's log sequence number at that shutdown. The lease is valid only if the engine's log still
+        lease_lsn: The engine's log sequence number at that shutdown. The lease is valid only if the engine's log still
             ends at that number, because a node with truncated data would reuse version numbers.
         joined: Whether another member has accepted the node with this directory.
-        filling: Whether the directory replaces another one and has not been rebuilt yet.
+        is_rebuilding: Whether the directory replaces another one and has not been rebuilt yet.
         copy_of: For a copied directory, the last incarnation whose data it has. It is reset when a peer accepts the
             node.
         min_incarnation: The lowest incarnation that peers require for the next start, or 0.
@@ -80,11 +80,11 @@ class NodeIdentity:
     node_id: str
     incarnation: int
     stamp: str = ""
-    hold_floor: int | None = None
-    hold_lsn: int = 0
-    known: Mapping[str, KnownPeer] = field(default_factory=dict[str, KnownPeer])
+    lease_start: int | None = None
+    lease_lsn: int = 0
+    known_peers: Mapping[str, KnownPeer] = field(default_factory=dict[str, KnownPeer])
     joined: bool = False
-    filling: bool = False
+    is_rebuilding: bool = False
     copy_of: int = 0
     rebuilt_in: int = 0
     min_incarnation: int = 0
@@ -105,9 +105,9 @@ class NodeIdentity:
         """Return this identity updated with the current state of ``handshake``."""
         return replace(
             self,
-            known=dict(handshake.known),
+            known_peers=dict(handshake.known_peers),
             joined=handshake.joined,
-            filling=handshake.filling,
+            is_rebuilding=handshake.is_rebuilding,
             copy_of=handshake.copy_of,
             rebuilt_in=handshake.rebuilt_in,
             min_incarnation=handshake.min_incarnation if handshake.min_incarnation < 1 << _INCARNATION_BITS else 0,
@@ -116,12 +116,12 @@ class NodeIdentity:
 
 
 class IdentityFile:
-    """Reads and replaces ``node.json`` in one data directory. ``mint`` generates the id of a new directory."""
+    """Reads and replaces ``node.json`` in one data directory. ``new_id`` generates the id of a new directory."""
 
-    def __init__(self, disk: HeldDisk, path_shown: str, mint: Callable[[], str] = lambda: uuid4().hex) -> None:
+    def __init__(self, disk: HeldDisk, display_path: str, new_id: Callable[[], str] = lambda: uuid4().hex) -> None:
         self._disk = disk
-        self._path_shown = path_shown
-        self._mint = mint
+        self._display_path = display_path
+        self._new_id = new_id
 
     def read(self) -> NodeIdentity | None:
         """Return the stored identity without changing it, or None if there is none.
@@ -154,22 +154,22 @@ class IdentityFile:
             # A process that was killed during the first start may have left the temporary file behind.
             if any(name != _PATH + ".tmp" for name in self._disk.list()):
                 raise ConfigError(
-                    f"{self._path_shown} has files but no {_PATH}; restore that file, "
+                    f"{self._display_path} has files but no {_PATH}; restore that file, "
                     "or give the node its own data directory or an empty one"
                 ) from None
             identity = self._new_identity(cluster, name, layout, wall_ms)
         if identity.cluster != cluster:
             raise ConfigError(
-                f"{self._path_shown} belongs to cluster {identity.cluster!r}, not {cluster!r}; "
+                f"{self._display_path} belongs to cluster {identity.cluster!r}, not {cluster!r}; "
                 "correct [cluster] name or [node] data_dir"
             )
         if identity.name != name:
             raise ConfigError(
-                f"{self._path_shown} belongs to node {identity.name!r}, not {name!r}; correct [node] name or data_dir"
+                f"{self._display_path} belongs to node {identity.name!r}, not {name!r}; correct [node] name or data_dir"
             )
         if identity.layout != layout:
             raise ConfigError(
-                f"{self._path_shown} was created for {identity.layout}, not for {layout}; restore [cluster] "
+                f"{self._display_path} was created for {identity.layout}, not for {layout}; restore [cluster] "
                 "initial_members, partitions, replicas, copysets and raft_groups (omit any that were not set): they "
                 "cannot be changed in this version. Or copy the data with kvbus dump and load into a new cluster"
             )
@@ -177,36 +177,36 @@ class IdentityFile:
         if identity.min_incarnation:
             # The lease would span the incarnations in between, which belong to another directory.
             incarnation = max(started.incarnation, identity.min_incarnation)
-            started = replace(started, incarnation=incarnation, min_incarnation=0, hold_floor=None)
-        elapsed = (wall_ms - _YEAR_2025_MS) // _QUARTER_MINUTE_MS
+            started = replace(started, incarnation=incarnation, min_incarnation=0, lease_start=None)
+        elapsed = (wall_ms - _YEAR_2025_MS) // _INTERVAL_MS
         if not identity.joined and started.incarnation < elapsed < 1 << _INCARNATION_BITS:
             # Catch up with the clock. Peers may have rejected the previous incarnation because it was not above that of
             # the replaced directory.
             started = replace(started, incarnation=elapsed)
         if identity.stamp != self._disk.stamp():
-            least = self._quarter_minutes(wall_ms) + MAX_INCARNATIONS_AHEAD
-            if identity.incarnation > least:
+            lowest = self._clock_incarnation(wall_ms) + MAX_INCARNATIONS_AHEAD
+            if identity.incarnation > lowest:
                 # A wrong clock put the original ahead, so the clock does not bound its later starts.
-                least = identity.incarnation + MAX_INCARNATIONS_AHEAD
+                lowest = identity.incarnation + MAX_INCARNATIONS_AHEAD
             started = replace(
                 started,
-                incarnation=max(started.incarnation, least),
-                hold_floor=None,
+                incarnation=max(started.incarnation, lowest),
+                lease_start=None,
                 copy_of=identity.copy_of or identity.incarnation,
                 rebuilt_in=0,
             )
-        quarter_minutes, past_ms = divmod(wall_ms - _YEAR_2025_MS, _QUARTER_MINUTE_MS)
-        if started.incarnation - quarter_minutes == MAX_INCARNATIONS_AHEAD:
+        clock_incarnation, past_ms = divmod(wall_ms - _YEAR_2025_MS, _INTERVAL_MS)
+        if started.incarnation - clock_incarnation == MAX_INCARNATIONS_AHEAD:
             # Wait only if the incarnation is exactly at the limit. If it is further ahead, the clock was set back, and
             # waiting could take arbitrarily long.
-            seconds = (_QUARTER_MINUTE_MS - past_ms) / 1000
+            seconds = (_INTERVAL_MS - past_ms) / 1000
             logger.warning("waiting %.0f s, so that no version number is given twice", seconds)
             wait(seconds)
         # Save once before changing the stamp, so that a full disk fails here. If only the save after the change failed,
         # the file would keep the old stamp, and the directory would look like a copy.
-        self.save(replace(started, hold_floor=None))
+        self.save(replace(started, lease_start=None))
         started = replace(started, stamp=self._disk.restamp())
-        self.save(replace(started, hold_floor=None))
+        self.save(replace(started, lease_start=None))
         return started
 
     def record_modes(
@@ -218,16 +218,17 @@ class IdentityFile:
             ConfigError: The mode of a keyspace with data has changed.
         """
         for name, mode in modes.items():
-            had = identity.modes.get(name, "ap")
-            if mode != had and has_keys(name):
+            previous = identity.modes.get(name, "ap")
+            if mode != previous and has_keys(name):
                 raise ConfigError(
-                    f"keyspace {name} has data of mode {had} here, and the configuration says {mode}; restore "
-                    f"mode = {had!r}, and copy the data with kvbus dump and load into a new keyspace of mode {mode}"
+                    f"keyspace {name} has data of mode {previous} here, and the configuration says {mode}; restore "
+                    f"mode = {previous!r}, and copy the data with kvbus dump and load into a new keyspace of mode "
+                    f"{mode}"
                 )
-        kept = {name: mode for name, mode in {**identity.modes, **modes}.items() if mode != "ap"}
-        if kept != identity.modes:
-            identity = replace(identity, modes=kept)
-            self.save(replace(identity, hold_floor=None))
+        recorded = {name: mode for name, mode in {**identity.modes, **modes}.items() if mode != "ap"}
+        if recorded != identity.modes:
+            identity = replace(identity, modes=recorded)
+            self.save(replace(identity, lease_start=None))
         return identity
 
     def record_placements(
@@ -239,18 +240,18 @@ class IdentityFile:
             ConfigError: The placement of a keyspace with data has changed.
         """
         for name, placement in placements.items():
-            had = identity.placements.get(name, "keys")
-            if placement != had and has_keys(name):
+            previous = identity.placements.get(name, "keys")
+            if placement != previous and has_keys(name):
                 raise ConfigError(
-                    f"keyspace {name} has data of placement {had} here, and the configuration says {placement}; "
-                    f"restore placement = {had!r}, and copy the data with kvbus dump and load into a new keyspace"
+                    f"keyspace {name} has data of placement {previous} here, and the configuration says {placement}; "
+                    f"restore placement = {previous!r}, and copy the data with kvbus dump and load into a new keyspace"
                 )
-        kept = {
+        recorded = {
             name: placement for name, placement in {**identity.placements, **placements}.items() if placement != "keys"
         }
-        if kept != identity.placements:
-            identity = replace(identity, placements=kept)
-            self.save(replace(identity, hold_floor=None))
+        if recorded != identity.placements:
+            identity = replace(identity, placements=recorded)
+            self.save(replace(identity, lease_start=None))
         return identity
 
     def record_typed(
@@ -263,15 +264,17 @@ class IdentityFile:
         """
         for name, is_typed in typed.items():
             if is_typed != (name in identity.typed) and has_keys(name):
-                had = "false" if is_typed else "true"
+                previous = "false" if is_typed else "true"
                 raise ConfigError(
-                    f"keyspace {name} has data that was written with typed = {had}; restore that setting, and copy "
-                    "the data with kvbus dump and load into a new keyspace"
+                    f"keyspace {name} has data that was written with typed = {previous}; restore that setting, and "
+                    "copy the data with kvbus dump and load into a new keyspace"
                 )
-        kept = tuple(sorted(name for name, each in {**dict.fromkeys(identity.typed, True), **typed}.items() if each))
-        if kept != identity.typed:
-            identity = replace(identity, typed=kept)
-            self.save(replace(identity, hold_floor=None))
+        recorded = tuple(
+            sorted(name for name, each in {**dict.fromkeys(identity.typed, True), **typed}.items() if each)
+        )
+        if recorded != identity.typed:
+            identity = replace(identity, typed=recorded)
+            self.save(replace(identity, lease_start=None))
         return identity
 
     def _new_identity(self, cluster: str, name: str, layout: str, wall_ms: int) -> NodeIdentity:
@@ -280,13 +283,13 @@ class IdentityFile:
             cluster=cluster,
             name=name,
             layout=layout,
-            node_id=self._mint(),
-            incarnation=self._quarter_minutes(wall_ms) - 1,
+            node_id=self._new_id(),
+            incarnation=self._clock_incarnation(wall_ms) - 1,
             stamp=self._disk.stamp(),
         )
 
-    def _quarter_minutes(self, wall_ms: int) -> int:
-        elapsed = (wall_ms - _YEAR_2025_MS) // _QUARTER_MINUTE_MS
+    def _clock_incarnation(self, wall_ms: int) -> int:
+        elapsed = (wall_ms - _YEAR_2025_MS) // _INTERVAL_MS
         if not 0 < elapsed < 1 << _INCARNATION_BITS:
             raise ConfigError(
                 f"this machine's clock is {elapsed // 4} minutes past 2025-01-01T00:00Z; correct it and start again: "
@@ -296,7 +299,7 @@ class IdentityFile:
 
     def save(self, identity: NodeIdentity) -> None:
         """Replace ``node.json`` durably."""
-        features = {name: list(known.features) for name, known in identity.known.items() if known.features}
+        features = {name: list(known.features) for name, known in identity.known_peers.items() if known.features}
         fields = {
             "format": _FORMAT_WITH_TOPOLOGY if identity.has_topology else _FORMAT,
             "cluster": identity.cluster,
@@ -305,12 +308,12 @@ class IdentityFile:
             "node_id": identity.node_id,
             "stamp": identity.stamp,
             "incarnation": identity.incarnation,
-            "hold_floor": identity.hold_floor,
-            "hold_lsn": identity.hold_lsn,
-            "known": {name: [known.node_id, known.incarnation] for name, known in identity.known.items()},
+            "hold_floor": identity.lease_start,
+            "hold_lsn": identity.lease_lsn,
+            "known": {name: [known.node_id, known.incarnation] for name, known in identity.known_peers.items()},
             **({"peer_features": features} if features else {}),
             "joined": identity.joined,
-            **({"filling": True} if identity.filling else {}),
+            **({"filling": True} if identity.is_rebuilding else {}),
             **({"copy_of": identity.copy_of} if identity.copy_of else {}),
             **({"rebuilt_in": identity.rebuilt_in} if identity.rebuilt_in else {}),
             **({"min_incarnation": identity.min_incarnation} if identity.min_incarnation else {}),
@@ -327,12 +330,12 @@ class IdentityFile:
             fields = cast("dict[str, object]", json.loads(data))
             check = fields.pop("check", None)
             if fields["format"] not in (_FORMAT, _FORMAT_WITH_TOPOLOGY):
-                raise ConfigError(f"{self._path_shown}/{_PATH} has format {fields['format']}; upgrade kvbus")
+                raise ConfigError(f"{self._display_path}/{_PATH} has format {fields['format']}; upgrade kvbus")
             if check not in (None, _checksum(fields)):
                 raise ValueError("the check fails")
             known = cast("dict[str, tuple[str, int]]", fields["known"])
             features = cast("dict[str, list[str]]", fields.get("peer_features", {}))
-            floor = fields["hold_floor"]
+            lease_start = fields["hold_floor"]
             return NodeIdentity(
                 cluster=str(fields["cluster"]),
                 name=str(fields["name"]),
@@ -340,14 +343,14 @@ class IdentityFile:
                 node_id=str(fields["node_id"]),
                 stamp=str(fields.get("stamp", "")),
                 incarnation=_unsigned(fields["incarnation"], _INCARNATION_BITS),
-                hold_floor=None if floor is None else _unsigned(floor, 64),
-                hold_lsn=_unsigned(fields.get("hold_lsn", 0), 64),
-                known={
+                lease_start=None if lease_start is None else _unsigned(lease_start, 64),
+                lease_lsn=_unsigned(fields.get("hold_lsn", 0), 64),
+                known_peers={
                     name: KnownPeer(str(node_id), _unsigned(number, 64), tuple(map(str, features.get(name, ()))))
                     for name, (node_id, number) in known.items()
                 },
                 joined=bool(fields.get("joined", True)),
-                filling=bool(fields.get("filling", False)),
+                is_rebuilding=bool(fields.get("filling", False)),
                 copy_of=_unsigned(fields.get("copy_of", 0), _INCARNATION_BITS),
                 rebuilt_in=_unsigned(fields.get("rebuilt_in", 0), _INCARNATION_BITS),
                 min_incarnation=_unsigned(fields.get("min_incarnation", 0), _INCARNATION_BITS),
@@ -359,7 +362,9 @@ class IdentityFile:
                 file_settings=dict(cast("dict[str, str]", fields.get("file_settings", {}))),
             )
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
-            raise CorruptionError("not readable; restore it from a backup", f"{self._path_shown}/{_PATH}", 0) from error
+            raise CorruptionError(
+                "not readable; restore it from a backup", f"{self._display_path}/{_PATH}", 0
+            ) from error
 
 
 def _checksum(fields: Mapping[str, object]) -> str:

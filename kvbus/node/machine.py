@@ -21,10 +21,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from kvbus.cluster.clock import CLOCK_KINDS, ClusterClock
+from kvbus.cluster.clock import CLOCK_FRAME_KINDS, ClusterClock
 from kvbus.cluster.feature_gate import FeatureGate
 from kvbus.cluster.gossip import GOSSIP_JOB, Gossip
-from kvbus.cluster.membership import KINDS, Membership
+from kvbus.cluster.membership import TOPOLOGY_FRAME_KINDS, Membership
 from kvbus.cluster.readiness import Readiness
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.capabilities import BUILT_IN, Capabilities
@@ -35,10 +35,10 @@ from kvbus.core.topology.changes import pending_moves
 from kvbus.core.types import Lsn, NodeIndex, NodeMask
 from kvbus.node.admin import AdminRequests, NodeInfo, engine_stats
 from kvbus.node.admission import Admission
-from kvbus.node.backup.handler import Exports
-from kvbus.node.dropped_data import DroppedData
-from kvbus.node.watch.handler import Watches
-from kvbus.node.watch.relay import RELAY_KINDS, WatchRelay
+from kvbus.node.backup.handler import BackupHandler
+from kvbus.node.dropped_data import DroppedKeyspaceCleaner
+from kvbus.node.watch.handler import WatchHandler
+from kvbus.node.watch.relay import RELAY_FRAME_KINDS, WatchRelay
 from kvbus.ports.mode import DataState, Mode, ModeContext, data_state_of
 
 
@@ -71,7 +71,7 @@ class ClusterProtocols:
     gossip: Gossip
     membership: Membership | None = None
     readiness: Readiness | None = None
-    gate: FeatureGate | None = None
+    feature_gate: FeatureGate | None = None
     clock: ClusterClock | None = None
 
 
@@ -81,7 +81,7 @@ class Node:
     Args:
         context: The topology, keyspaces, links, engine, limits and metrics, which the node shares with its modes.
         held_operations: The operations that wait for an earlier operation on the same key.
-        relay: The relay of watch requests between this node and other members.
+        watch_relay: The relay of watch requests between this node and other members.
         serves_digests: Whether clients may use ``admin.digests``, which reads all local replicas.
 
     Attributes:
@@ -96,8 +96,8 @@ class Node:
         mode_table: ModeTable,
         protocols: ClusterProtocols,
         held_operations: HeldOperations | None = None,
-        watches: Watches | None = None,
-        relay: WatchRelay | None = None,
+        watches: WatchHandler | None = None,
+        watch_relay: WatchRelay | None = None,
         serves_digests: bool = False,
     ) -> None:
         self.info = info
@@ -114,13 +114,13 @@ class Node:
         self.clock = protocols.clock
         self.stopping = False
         self._membership = protocols.membership
-        self._feature_gate = protocols.gate
+        self._feature_gate = protocols.feature_gate
         self._readiness = protocols.readiness or Readiness(self.topology, self.links)
         self._held_operations = held_operations
         self._watches = watches
-        self._relay = relay
-        self._backups = Exports(context, self.modes, self.capabilities)
-        self._dropped_data = DroppedData(self.engine, self.topology)
+        self._watch_relay = watch_relay
+        self._backups = BackupHandler(context, self.modes, self.capabilities)
+        self._keyspace_cleaner = DroppedKeyspaceCleaner(self.engine, self.topology)
         self._admission = Admission(context, self.modes, self._readiness, self.clock)
         self._admin_requests = AdminRequests(
             self,
@@ -128,13 +128,17 @@ class Node:
             backups=self._backups,
             membership=self._membership,
             watches=watches,
-            relay=relay,
+            watch_relay=watch_relay,
             serves_digests=serves_digests,
         )
         self._open_keyspace, self._drop_keyspace = mode_table.open_keyspace, mode_table.drop_keyspace
         self._frame_modes = mode_table.frame_modes
         # The first bytes of the peer frames that the node handles itself and does not pass on to the modes.
-        handlers = ((self._membership, KINDS), (relay, RELAY_KINDS), (self.clock, CLOCK_KINDS))
+        handlers = (
+            (self._membership, TOPOLOGY_FRAME_KINDS),
+            (watch_relay, RELAY_FRAME_KINDS),
+            (self.clock, CLOCK_FRAME_KINDS),
+        )
         self._node_frame_kinds = frozenset(kind for handler, kinds in handlers if handler is not None for kind in kinds)
         # The newest log sequence number (LSN) when the modes finished rebuilding. The rebuild is complete once this LSN
         # is durable.
@@ -146,7 +150,7 @@ class Node:
         """Process one tick and add the resulting effects to ``out``. The node does not modify ``tick``."""
         now, links = tick.now, self.links
         has_cluster_input = False
-        if tick.links or tick.reached_by or tick.fences or tick.has_left or tick.is_rebuilding:
+        if tick.links or tick.inbound_peers or tick.fencing_reasons or tick.has_left or tick.is_rebuilding:
             tick = self._record_link_events(tick)
             has_cluster_input = bool(tick.links)
         if tick.frames:
@@ -156,23 +160,23 @@ class Node:
                 if peer != previous_sender:
                     previous_sender = peer
                     senders |= 1 << peer
-                    links.heard(peer, now)
+                    links.record_frame(peer, now)
                 if frame[:1] in self._node_frame_kinds:
                     has_cluster_input = True
-            if senders & ~self.topology.living:
+            if senders & ~self.topology.member_mask:
                 tick = self._without_former_members(tick)
         clock, membership = self.clock, self._membership
         if clock is not None and (cluster_ms := clock.read(now, tick.wall_ms)) != tick.wall_ms:
             tick = tick.replace(wall_ms=cluster_ms)
-        if has_cluster_input or tick.jobs or tick.offer:
+        if has_cluster_input or tick.jobs or tick.offered_document:
             tick = self._step_cluster_protocols(tick, out)
         else:
-            if clock is not None and now >= clock.due:
+            if clock is not None and now >= clock.poll_at:
                 tick = self._step_clock(clock, tick, out)
-            if membership is not None and now >= membership.due:
+            if membership is not None and now >= membership.poll_at:
                 tick = self._step_membership(membership, tick, out)
-        if self.topology.dropped_spaces and (tick.topology_changed or now >= self._dropped_data.check_at):
-            self._dropped_data.step(tick, out)
+        if self.topology.dropped_spaces and (tick.topology_changed or now >= self._keyspace_cleaner.check_at):
+            self._keyspace_cleaner.step(tick, out)
         if now >= links.next_silence:
             tick = tick.replace(fell_silent=links.poll(now))
         if tick.jobs or tick.gossip:
@@ -189,8 +193,8 @@ class Node:
             self._start_held_operations(held_operations, tick, out)
         if self._watches is not None:
             self._watches.step(tick, self.stopping or links.rejected_reason != "", out)
-        if self._relay is not None and self._relay.is_active:
-            self._relay.finish_step(tick, out)
+        if self._watch_relay is not None and self._watch_relay.is_active:
+            self._watch_relay.finish_step(tick, out)
         if self._backups.pins:
             self._backups.step(tick, out)
         readiness = self._readiness
@@ -207,10 +211,10 @@ class Node:
             if is_up:
                 self.gossip.record_link_up(peer)
         if tick.has_left:
-            self.links.left()
-        for reason in tick.fences:
-            self.links.fenced(reason)
-        if tick.links or tick.reached_by or tick.is_rebuilding:
+            self.links.record_removal()
+        for reason in tick.fencing_reasons:
+            self.links.record_fencing(reason)
+        if tick.links or tick.inbound_peers or tick.is_rebuilding:
             self._readiness.record_handshakes(tick)
             self._update_unsupported()
         if tick.is_rebuilding:
@@ -226,17 +230,19 @@ class Node:
 
         A force-removed node may still be connected, and its old records would bring deleted keys back.
         """
-        members = self.topology.living
+        members = self.topology.member_mask
         return tick.replace(
-            frames=[(peer, frame) for peer, frame in tick.frames if members >> peer & 1 or frame[:1] in KINDS]
+            frames=[
+                (peer, frame) for peer, frame in tick.frames if members >> peer & 1 or frame[:1] in TOPOLOGY_FRAME_KINDS
+            ]
         )
 
     def _step_cluster_protocols(self, tick: Tick, out: Effects) -> Tick:
         """Step every component that has peer frames of its own, and return ``tick`` without those frames."""
         if self.clock is not None:
             tick = self._step_clock(self.clock, tick, out)
-        if self._relay is not None:
-            tick = self._relay.receive(tick, out)
+        if self._watch_relay is not None:
+            tick = self._watch_relay.receive(tick, out)
         if self._membership is not None:
             tick = self._step_membership(self._membership, tick, out)
         mode_frames = [(peer, frame) for peer, frame in tick.frames if frame[:1] not in self._node_frame_kinds]
@@ -249,7 +255,7 @@ class Node:
     def _step_membership(self, membership: Membership, tick: Tick, out: Effects) -> Tick:
         epoch, member_count = self.topology.epoch, len(self.topology.members)
         membership.step(tick, out)
-        self._admission.is_draining = membership.is_closed
+        self._admission.is_draining = membership.is_draining
         if self.topology.epoch == epoch:
             return tick
         tick = tick.replace(topology_changed=True)
@@ -280,7 +286,7 @@ class Node:
 
     def _update_unsupported(self) -> None:
         if self._feature_gate is not None:
-            self._admission.unsupported = self._feature_gate.refused_operations()
+            self._admission.unsupported = self._feature_gate.unsupported_operations()
 
     def _step_gossip(self, tick: Tick, out: Effects) -> None:
         self.metrics.peer_protocol_errors_total += self.gossip.receive(tick.gossip)
@@ -374,7 +380,7 @@ class Node:
                 "the node's CP replicas have not caught up with their Raft groups since it started; if this lasts, "
                 f"start the members that are down, and check this node's links and free disk space; {SALVAGE_ADVICE}"
             )
-        if peers := self._readiness.not_reached_by():
+        if peers := self._readiness.peers_without_inbound_link():
             reasons["not_reached"] = (
                 f"{', '.join(self.topology.names(peers))} cannot connect to this node yet; if this lasts, check that "
                 "its advertised peer address leads here"

@@ -12,7 +12,7 @@ from kvbus.core.request import KeyRange, ScanRequest
 from kvbus.errors import BadRequest
 
 
-def narrow(scan: ScanRequest, keyspace: Keyspace, shift: int) -> ScanRequest:
+def narrow_scan(scan: ScanRequest, keyspace: Keyspace, shift: int) -> ScanRequest:
     """Restrict ``scan`` to one partition, which returns keys in order, if all its keys have the same hash tag.
 
     A scan whose keys can be in several partitions is returned unchanged.
@@ -38,8 +38,8 @@ def narrow(scan: ScanRequest, keyspace: Keyspace, shift: int) -> ScanRequest:
         if scan.cursor[:2] != pack(">H", partition):
             raise BadRequest("cursor belongs to another scan; restart the scan without a cursor")
         low, high = (low, min(high, scan.cursor[2:])) if scan.reverse else (max(low, scan.cursor[2:]), high)
-    head = keyspace.engine_head(partition)
-    return replace(scan, partitions=[partition], range=KeyRange(head + low, head + high))
+    partition_prefix = keyspace.engine_head(partition)
+    return replace(scan, partitions=[partition], range=KeyRange(partition_prefix + low, partition_prefix + high))
 
 
 def _remedy(keyspace: Keyspace) -> str:

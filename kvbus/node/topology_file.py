@@ -32,16 +32,16 @@ _RESERVED_DOCUMENTS = 4
 
 
 class TopologyFile:
-    """Reads and replaces ``topology.json`` in one data directory. ``mint`` generates a new voter id.
+    """Reads and replaces ``topology.json`` in one data directory. ``new_id`` generates a new voter id.
 
     A voter id identifies the Paxos state in this file. A directory that has lost its votes gets a new voter id.
     """
 
-    def __init__(self, disk: HeldDisk, path_shown: str, mint: Callable[[], str] = lambda: uuid4().hex) -> None:
+    def __init__(self, disk: HeldDisk, display_path: str, new_id: Callable[[], str] = lambda: uuid4().hex) -> None:
         self._disk = disk
-        self._path_shown = path_shown
-        self._mint = mint
-        self._kept: PaxosState | None = None
+        self._display_path = display_path
+        self._new_id = new_id
+        self._state: PaxosState | None = None
 
     def read(self) -> Document | None:
         """Return the stored document, or None if there is none or it is still at epoch 1.
@@ -58,7 +58,7 @@ class TopologyFile:
             if fields["format"] != _FORMAT:
                 raise ValueError(f"format {fields['format']}; upgrade kvbus")
             value = fields["value"]
-            self._kept = PaxosState(
+            self._state = PaxosState(
                 document=_document(fields["document"]),
                 voter=str(fields["voter"]),
                 promised=_ballot(fields["promised"]),
@@ -66,14 +66,14 @@ class TopologyFile:
                 value=None if value is None else _document(value),
             )
         except (ValueError, KeyError, TypeError, RecursionError) as error:
-            shown = f"{self._path_shown}/{_PATH}"
-            raise CorruptionError(f"not readable ({error}); copy the file from another node", shown, 0) from error
-        return self._kept.document if self._kept.document.epoch > 1 else None
+            path = f"{self._display_path}/{_PATH}"
+            raise CorruptionError(f"not readable ({error}); copy the file from another node", path, 0) from error
+        return self._state.document if self._state.document.epoch > 1 else None
 
     @property
     def voter(self) -> str:
         """The voter id that was read from the file, or empty if there is none yet."""
-        return self._kept.voter if self._kept is not None else ""
+        return self._state.voter if self._state is not None else ""
 
     def start(self, document: Document, *, is_copy: bool) -> PaxosState:
         """Return the node's initial Paxos state. ``document`` is the newest document that it knows.
@@ -81,31 +81,31 @@ class TopologyFile:
         A copied data directory gets a new voter id and no votes, because it may lack votes cast after the copy was
         made.
         """
-        kept = self._kept
-        if kept is None or is_copy:
-            return PaxosState(document=document, voter=self._mint())
-        if kept.document.epoch != document.epoch:
-            return PaxosState(document=document, voter=kept.voter)
-        return kept
+        state = self._state
+        if state is None or is_copy:
+            return PaxosState(document=document, voter=self._new_id())
+        if state.document.epoch != document.epoch:
+            return PaxosState(document=document, voter=state.voter)
+        return state
 
-    def save(self, kept: PaxosState) -> None:
+    def save(self, state: PaxosState) -> None:
         """Replace the file durably.
 
         Raises:
             OSError: The disk is full or failing. The file is unchanged.
         """
-        fields = {"format": _FORMAT, "voter": kept.voter, "promised": kept.promised, "accepted": kept.accepted}
-        self._disk.replace(_PATH, json_with_documents(fields, value=kept.value, document=kept.document))
-        self._kept = kept
+        fields = {"format": _FORMAT, "voter": state.voter, "promised": state.promised, "accepted": state.accepted}
+        self._disk.replace(_PATH, json_with_documents(fields, value=state.value, document=state.document))
+        self._state = state
 
 
-class Reserve:
+class ReservedSpace:
     """Disk space that is released only to write the topology or the state of the handshake on a full disk."""
 
     def __init__(self, disk: HeldDisk) -> None:
         self._disk = disk
 
-    def fill(self, document: Document) -> None:
+    def reserve(self, document: Document) -> None:
         """Reserve enough space to replace a file that holds ``document``, or as much as the disk has."""
         steps = _RESERVED_DOCUMENTS * len(document.encode()) // _RESERVE_STEP_BYTES + 1
         size_bytes = steps * _RESERVE_STEP_BYTES
@@ -113,8 +113,8 @@ class Reserve:
         # full disk.
         with suppress(OSError):
             if _RESERVE_PATH in self._disk.list():
-                with closing(self._disk.open(_RESERVE_PATH)) as present:
-                    if present.size >= size_bytes:
+                with closing(self._disk.open(_RESERVE_PATH)) as existing:
+                    if existing.size >= size_bytes:
                         return
                 self._disk.remove(_RESERVE_PATH)
             with closing(self._disk.create(_RESERVE_PATH)) as file:
@@ -146,10 +146,10 @@ def document_in(data: bytes) -> Document:
     return _document(json.loads(data)["document"])
 
 
-def _document(given: object) -> Document:
-    return decode_document(json.dumps(given).encode())
+def _document(value: object) -> Document:
+    return decode_document(json.dumps(value).encode())
 
 
-def _ballot(given: object) -> Ballot:
-    count, node = cast("tuple[int, int]", given)
+def _ballot(value: object) -> Ballot:
+    count, node = cast("tuple[int, int]", value)
     return (count, node) if count else NO_BALLOT

@@ -23,7 +23,7 @@ from kvbus.core.metrics import Metrics
 from kvbus.core.pacing import Pacer
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.ports.engine import Engine
 from kvbus.ports.export import Exporter
 
@@ -122,7 +122,7 @@ class ReplicaState(NamedTuple):
         term: The replica's current term.
         last_term: The term of its last log entry.
         last_index: The index of its last log entry.
-        caught_up: A bit mask of the voters that have every committed entry. It is 0 unless the replica is a leader that
+        caught_up: The voters that have every committed entry. It is 0 unless the replica is a leader that
             has committed an entry in its term.
     """
 
@@ -130,7 +130,7 @@ class ReplicaState(NamedTuple):
     term: int
     last_term: int
     last_index: int
-    caught_up: int
+    caught_up: NodeMask
 
 
 class DataState(Enum):

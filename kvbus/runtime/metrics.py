@@ -77,7 +77,7 @@ class NodeCollector(Collector):
             "Silent means connected but not responding.",
             labels=["member", "state"],
         )
-        living = set(node.topology.state.living())
+        living = set(node.topology.state.current_members())
         for index, state in node.links.states(self._clock()).items():
             if index not in living:
                 continue
@@ -89,11 +89,11 @@ class NodeCollector(Collector):
             "Gossip status of each member: 1 for the current status label (up, suspect or down).",
             labels=["member", "status"],
         )
-        for index, verdict in node.gossip.verdicts(node.topology).items():
+        for index, health in node.gossip.member_health(node.topology).items():
             if index not in living:
                 continue
             for each in ("up", "suspect", "down"):
-                gossip_status.add_metric([node.topology.members[index].name, each], float(each == verdict.status))
+                gossip_status.add_metric([node.topology.members[index].name, each], float(each == health.status))
         yield gossip_status
         yield CounterMetricFamily(
             "kvbus_gossip_rounds", "Gossip rounds that this node has run.", value=node.gossip.rounds_total

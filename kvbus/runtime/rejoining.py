@@ -96,5 +96,5 @@ def _is_same_cluster(identity: NodeIdentity, nodes: Sequence[Mapping[str, object
     Comparing cluster names is not enough, because two clusters may have the same name. The result is also True if the
     directory has recorded no peer, because such a directory holds no data.
     """
-    known_ids = {known.node_id for known in identity.known.values()}
+    known_ids = {known.node_id for known in identity.known_peers.values()}
     return not known_ids or any(node.get("node_id") in known_ids for node in nodes)

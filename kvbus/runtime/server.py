@@ -146,7 +146,7 @@ class Server:
             directory.identity,
             engine,
             self._metrics,
-            kept=directory.kept,
+            paxos_state=directory.paxos_state,
             save=directory.save_topology,
         )
         node, transport = assembly.node, self._open_transport(assembly, listen)
@@ -200,7 +200,11 @@ class Server:
         keys, limits = Path(config.keys) if config.keys else None, config.limits
         return ZmqTransport(
             NetworkSettings(listen=listen, keys=keys, faults_enabled=config.faults_enabled),
-            ClientSide(intake=assembly.intake, request_bytes=limits.request_bytes, reply_bytes=limits.reply_bytes),
+            ClientSide(
+                request_parser=assembly.request_parser,
+                request_bytes=limits.request_bytes,
+                reply_bytes=limits.reply_bytes,
+            ),
             PeerSide(
                 me=assembly.node.info.me,
                 topology=directory.topology,
@@ -272,7 +276,7 @@ async def _wait_until_idle(node: Node, transport: ZmqTransport, seconds: float) 
 
 def _readiness(config: NodeConfig, node: Node, transport: ZmqTransport) -> tuple[bool, dict[str, object]]:
     states = node.links.states(monotonic())
-    names = {node.topology.members[index].name: states[index] for index in node.topology.state.living()}
+    names = {node.topology.members[index].name: states[index] for index in node.topology.state.current_members()}
     refusals = {name: reason for name, reason in transport.refusals().items() if names.get(name, "up") != "up"}
     details: dict[str, object] = {"members": names, **({"refusals": refusals} if refusals else {})}
     if node.lacks_data():

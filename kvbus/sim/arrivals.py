@@ -8,7 +8,7 @@ from __future__ import annotations
 from kvbus.core.request import Call, ClientOrigin
 from kvbus.core.tick import Tick
 from kvbus.core.types import NodeIndex
-from kvbus.wire.client_requests import Intake
+from kvbus.wire.client_requests import RequestParser
 
 
 class Arrivals:
@@ -19,8 +19,8 @@ class Arrivals:
     is never reset.
     """
 
-    def __init__(self, intake: Intake) -> None:
-        self._intake = intake
+    def __init__(self, request_parser: RequestParser) -> None:
+        self._request_parser = request_parser
         self._has_requests = self.is_rebuilding = self.has_left = False
         self._reset()
 
@@ -28,28 +28,39 @@ class Arrivals:
         self.links: list[tuple[NodeIndex, bool]] = []
         self.frames: list[tuple[NodeIndex, bytes]] = []
         self.peer_epochs: list[tuple[NodeIndex, int]] = []
-        self.reached_by: list[NodeIndex] = []
-        self.fences: list[str] = []
-        self.offer = b""
+        self.inbound_peers: list[NodeIndex] = []
+        self.fencing_reasons: list[str] = []
+        self.offered_document = b""
         self.jobs: list[str] = []
         self.gossip: list[bytes] = []
 
     def __bool__(self) -> bool:
         return bool(
-            self.links or self.reached_by or self.fences or self.offer or self.frames or self._has_requests or self.jobs
+            self.links
+            or self.inbound_peers
+            or self.fencing_reasons
+            or self.offered_document
+            or self.frames
+            or self._has_requests
+            or self.jobs
         )
 
     def receive_requests(self, routing_id: bytes, bodies: list[bytes]) -> None:
         """Buffer a batch of requests from one client."""
         for body in bodies:
-            self._intake.add(ClientOrigin(routing_id, False), body)
+            self._request_parser.add(ClientOrigin(routing_id, False), body)
         self._has_requests = True
 
     def drain_into(self, tick: Tick) -> list[Call]:
         """Move all buffered input into ``tick``, and return the requests that are rejected immediately."""
-        tick.links, tick.frames, tick.fences, tick.offer = self.links, self.frames, self.fences, self.offer
+        tick.links, tick.frames, tick.fencing_reasons, tick.offered_document = (
+            self.links,
+            self.frames,
+            self.fencing_reasons,
+            self.offered_document,
+        )
         tick.jobs, tick.gossip, tick.peer_epochs = self.jobs, self.gossip, self.peer_epochs
-        tick.is_rebuilding, tick.has_left, tick.reached_by = self.is_rebuilding, self.has_left, self.reached_by
+        tick.is_rebuilding, tick.has_left, tick.inbound_peers = self.is_rebuilding, self.has_left, self.inbound_peers
         has_requests, self._has_requests, self.is_rebuilding = self._has_requests, False, False
         self._reset()
-        return self._intake.drain_into(tick) if has_requests else []
+        return self._request_parser.drain_into(tick) if has_requests else []

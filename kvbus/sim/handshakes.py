@@ -54,10 +54,10 @@ class PeerHandshakes:
     def _validate_hello(self, validator: Process, hello: Hello, kind: str) -> Refusal | None:
         """Let ``validator`` check a peer's hello, and persist the peer's identity if it has changed."""
         handshake = validator.assembly.handshake
-        before = handshake.known.get(hello.name)
+        before = handshake.known_peers.get(hello.name)
         refusal = handshake.check_hello(hello)
         if refusal is not None:
             self._log_event(validator.config.name, f"refused the {kind} of {hello.name}: {refusal.reason}")
-        elif handshake.known[hello.name] != before:
+        elif handshake.known_peers[hello.name] != before:
             validator.remember_peers()
         return refusal

@@ -132,7 +132,7 @@ class Process:
             config,
             self._log_event,
             wall_ms=self.clock.wall_ms() + self.waited_ms,
-            mint=lambda: f"{self._rng.getrandbits(128):032x}",
+            new_id=lambda: f"{self._rng.getrandbits(128):032x}",
             join=self._join,
         )
         self.topology = self.directory.topology
@@ -150,14 +150,14 @@ class Process:
         )
         self.assembly: Assembly = assemble(
             directory.config, self.topology, directory.identity, self.engine, self.metrics,
-            kept=directory.kept, save=directory.save_topology, find_mode=self._find_mode,
+            paxos_state=directory.paxos_state, save=directory.save_topology, find_mode=self._find_mode,
         )  # fmt: skip
         self.node = self.assembly.node
         # The callbacks that wait for the end of an fsync.
         self._disk_waits: list[Callable[[], None]] = []
         self.syncer = VirtualSyncer(self._after_sync, self._on_sync_end)
         self._group_commit = GroupCommit(self.engine, self.node.modes, self.syncer)
-        self.arrivals = Arrivals(self.assembly.intake)
+        self.arrivals = Arrivals(self.assembly.request_parser)
         self._is_busy = self._commit_ended = self.is_paused = False
         self._wake_at, self._missed_wake = inf, False
         # Actions that are deferred while a blocking commit is in progress or the process is paused.
@@ -254,24 +254,24 @@ class Process:
 
     def on_fenced(self, reason: str) -> None:
         """Report that a peer has fenced this process, which means that the peer rejects its identity."""
-        self.arrivals.fences.append(reason)
+        self.arrivals.fencing_reasons.append(reason)
         self._process_input()
 
     def receive_offer(self, document: bytes) -> None:
         """Deliver the encoded topology document of a peer that this process does not know as a member."""
-        self.arrivals.offer = document
+        self.arrivals.offered_document = document
         self._process_input()
 
     def on_hello(self, peer: NodeIndex) -> None:
         """Record that ``peer`` has connected to this process and has been accepted."""
-        self.arrivals.reached_by.append(peer)
+        self.arrivals.inbound_peers.append(peer)
         self._process_input()
 
     def on_welcome(self, needs_rebuild: bool) -> None:
         """Report that a peer has accepted this process. ``needs_rebuild`` is True if its data must be rebuilt."""
         if self.assembly.handshake.handle_welcome(needs_rebuild):
             self.remember_peers()
-        self.arrivals.is_rebuilding = self.assembly.handshake.filling
+        self.arrivals.is_rebuilding = self.assembly.handshake.is_rebuilding
 
     def receive_frames(self, peer: NodeIndex, frames: list[bytes]) -> None:
         """Deliver a message from a peer."""

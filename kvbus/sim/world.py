@@ -255,7 +255,7 @@ class World:
     def members(self) -> list[str]:
         """Return the names of the members in the newest topology."""
         topology = self.topology
-        return [member.name for i, member in enumerate(topology.members) if topology.living >> i & 1]
+        return [member.name for i, member in enumerate(topology.members) if topology.member_mask >> i & 1]
 
     def dcs(self) -> dict[str, str]:
         """Return each member's data centre."""
@@ -517,7 +517,7 @@ class World:
         """Connect a node to all members in its topology, and disconnect it from former members."""
         me, topology = process.index, process.topology
         for peer in map(NodeIndex, range(len(topology.members))):
-            is_member = topology.living >> peer & 1
+            is_member = topology.member_mask >> peer & 1
             if peer != me and is_member and peer not in process.peers:
                 process.peers[peer] = self.network.connect(
                     me,
@@ -533,7 +533,7 @@ class World:
         """Send frames to a peer. As in a real cluster, they are dropped if an admitted peer has not started yet."""
         sender, receiver = self._process_of[me], self._process_of.get(peer)
         if receiver is not None and (connection := sender.peers.get(peer)) is not None:
-            if sender.topology.living >> me & 1:
+            if sender.topology.member_mask >> me & 1:
                 self.network.send(connection, True, partial(receiver.receive_frames, me, frames))
             else:
                 self.network.send(connection, True, partial(_deliver_after_leaving, sender, receiver, frames))

@@ -82,7 +82,7 @@ class Dumps:
         # Suggest only settings that differ from the old cluster's defaults. The default quorums depend on the
         # replication factor, which may be different in the new cluster.
         replicas = settings.get("n")
-        usual = Keyspace(name=DEFAULT_KEYSPACE).with_copies(replicas if isinstance(replicas, int) else 3)
+        usual = Keyspace(name=DEFAULT_KEYSPACE).with_replicas(replicas if isinstance(replicas, int) else 3)
         changed = [name for name in CONSISTENCY_SETTINGS if settings.get(name) not in (None, getattr(usual, name))]
         options = [
             f"--{name} {shell_word(str(settings[name]))}"

@@ -130,9 +130,9 @@ def _truncate_to_size(call: Call, reply_bytes: int) -> None:
     if sum(map(len, chain.from_iterable(values))) + token_bytes + len(values) * 64 < reply_bytes // 2:
         return
     room = reply_bytes - len(values) * _ERROR_BYTES
-    for index, found in enumerate(values):
+    for index, versions in enumerate(values):
         token = call.tokens[index]
-        size = sum(map(len, found)) + _ITEM_OVERHEAD_BYTES * (len(found) + 2)
+        size = sum(map(len, versions)) + _ITEM_OVERHEAD_BYTES * (len(versions) + 2)
         size += len(token) if isinstance(token, bytes) else 0
         if size > room:
             values[index] = []

@@ -39,7 +39,7 @@ from kvbus.wire.plain_requests import plain_request
 from kvbus.wire.request_options import ServedKeyspace, check_names, options_of
 from kvbus.wire.transaction_requests import read_transaction
 
-__all__ = ["RETRY_AFTER_MS", "Intake", "ServedKeyspace"]
+__all__ = ["RETRY_AFTER_MS", "RequestParser", "ServedKeyspace"]
 
 RETRY_AFTER_MS = 100
 # Queueing time is rounded down to this step, so that requests keep equal deadlines and can share columns.
@@ -51,7 +51,7 @@ _KEY_ONLY_READS = frozenset(
 )
 
 
-class Intake:
+class RequestParser:
     """Collects the client requests of one tick.
 
     ``refused`` holds the calls that were rejected before they reached the node. ``operations`` counts the accepted
@@ -251,12 +251,12 @@ class Intake:
         if op == "mget":
             columns = self._column_for(call, name, options, keys)
         else:
-            given, from_peer = fields.get("values"), isinstance(origin, PeerOrigin)
+            raw_values, from_peer = fields.get("values"), isinstance(origin, PeerOrigin)
             if keyspace.typed:
                 max_bytes = max_put_bytes(keyspace.mode)
-                values = request_fields.typed_values(given, count, self._limits, max_bytes, from_peer=from_peer)
+                values = request_fields.typed_values(raw_values, count, self._limits, max_bytes, from_peer=from_peer)
             else:
-                values = request_fields.values(given, count, self._limits, from_peer=from_peer)
+                values = request_fields.values(raw_values, count, self._limits, from_peer=from_peer)
             contexts = request_fields.contexts(fields.get("ctxs"), count)
             room = self._limits.reply_bytes // 2
             if sum(map(len, filter(None, contexts))) > room:
@@ -279,8 +279,8 @@ class Intake:
             raise BadRequest("prefix must be bytes")
         if len(prefix) > self._limits.key_bytes:
             raise TooLarge(f"prefix may have {self._limits.key_bytes} bytes, as a key may")
-        most = self._limits.scan_keys
-        limit = request_fields.uint(fields, "limit", 1, most) or most
+        max_keys = self._limits.scan_keys
+        limit = request_fields.uint(fields, "limit", 1, max_keys) or max_keys
         cursor = fields.get("cursor")
         if cursor is not None and type(cursor) is not bytes:
             raise BadRequest("cursor must be the bytes of an earlier reply")
@@ -326,9 +326,9 @@ class Intake:
     def _split_held(self, columns: RequestColumns) -> None:
         """Queue the operations that must wait, and add the others to this tick's columns."""
         self._partly_held = None
-        begun = cast("HeldOperations", self._held).hold(columns)
-        if begun.keys:
-            self._column(columns.kind, columns.keyspace, columns.options).extend(begun)
+        started = cast("HeldOperations", self._held).hold(columns)
+        if started.keys:
+            self._column(columns.kind, columns.keyspace, columns.options).extend(started)
 
     def _column(self, kind: str, name: str, options: Options) -> RequestColumns:
         if options.explain:
@@ -376,10 +376,10 @@ def _reduce_deadline(fields: dict[str, object], waited_ms: int) -> None:
     Raises:
         Overloaded: Too little time remains to start the request.
     """
-    asked_ms = request_fields.uint(fields, "deadline_ms", 1, MAX_DEADLINE_MS) or DEFAULT_OPTIONS.deadline_ms
-    if waited_ms >= asked_ms * DEADLINE_SHARE:
+    requested_ms = request_fields.uint(fields, "deadline_ms", 1, MAX_DEADLINE_MS) or DEFAULT_OPTIONS.deadline_ms
+    if waited_ms >= requested_ms * DEADLINE_SHARE:
         raise Overloaded(
-            f"the request was queued for {waited_ms} ms and its deadline is {asked_ms} ms; send fewer at a time",
+            f"the request was queued for {waited_ms} ms and its deadline is {requested_ms} ms; send fewer at a time",
             details={"retry_after_ms": RETRY_AFTER_MS},
         )
-    fields["deadline_ms"] = asked_ms - waited_ms // _WAIT_STEP_MS * _WAIT_STEP_MS
+    fields["deadline_ms"] = requested_ms - waited_ms // _WAIT_STEP_MS * _WAIT_STEP_MS

@@ -42,16 +42,16 @@ def parse_fault_request(op: str, fields: Mapping[str, object], names: Sequence[s
     }
     try:
         written = _directions(fields, names)
-        return FaultRequest([(way, _rule(kind, text, numbers)) for way, text in written], ends)
+        return FaultRequest([(direction, _rule(kind, text, numbers)) for direction, text in written], ends)
     except ConfigError as error:
         raise BadRequest(str(error)) from error
 
 
-def rule_map(way: LinkDirection, rule: Rule, *, at: End, lost: int, held_bytes: int) -> dict[str, object]:
+def rule_map(direction: LinkDirection, rule: Rule, *, at: End, lost: int, held_bytes: int) -> dict[str, object]:
     """Return an active rule in the form in which it appears in replies."""
     return {
-        "from": way[0],
-        "to": way[1],
+        "from": direction[0],
+        "to": direction[1],
         "kind": rule.kind,
         "chance": rule.chance,
         "ms": rule.ms,
@@ -75,21 +75,24 @@ def _rule(kind: str, sides: str, numbers: Mapping[str, float]) -> Rule:
 
 def _directions(fields: Mapping[str, object], names: Sequence[str]) -> list[tuple[LinkDirection, str]]:
     """Return the link directions that the request selects, each with its display text."""
-    sides, ways = fields.get("sides"), fields.get("ways")
-    if (sides is None) == (ways is None):
+    sides, directions = fields.get("sides"), fields.get("ways")
+    if (sides is None) == (directions is None):
         raise BadRequest('send either sides, such as "n1 | n2,n3", or ways, such as [["n1", "n2"]]')
     if sides is not None:
         if type(sides) is not str or len(sides) > _MAX_TEXT:
             raise BadRequest(f'sides must be text of at most {_MAX_TEXT} characters, such as "n1 | n2,n3"')
         text = " ".join(sides.split())
-        return [(way, text) for way in parse_partition(text, names)]
-    if type(ways) is not list or not ways:
+        return [(direction, text) for direction in parse_partition(text, names)]
+    if type(directions) is not list or not directions:
         raise BadRequest('ways must be an array of pairs, such as [["n1", "n2"]]')
-    return [(way, f"{way[0]} -> {way[1]}") for way in (_way(each, names) for each in cast("list[object]", ways))]
+    return [
+        (direction, f"{direction[0]} -> {direction[1]}")
+        for direction in (_direction(each, names) for each in cast("list[object]", directions))
+    ]
 
 
-def _way(found: object, names: Sequence[str]) -> LinkDirection:
-    pair = cast("list[object]", found) if type(found) is list else []
+def _direction(value: object, names: Sequence[str]) -> LinkDirection:
+    pair = cast("list[object]", value) if type(value) is list else []
     if len(pair) != 2 or pair[0] == pair[1]:
         raise BadRequest('each of ways must be a pair of two nodes, sender and receiver, such as ["n1", "n2"]')
     for name in pair:
@@ -99,25 +102,25 @@ def _way(found: object, names: Sequence[str]) -> LinkDirection:
 
 
 def _end(fields: Mapping[str, object]) -> End:
-    found = fields.get("at")
+    value = fields.get("at")
     for end in ENDS:
-        if (found or "sender") == end:
+        if (value or "sender") == end:
             return end
     raise BadRequest('at must be "sender" or "receiver"')
 
 
 def _kind(fields: Mapping[str, object]) -> str:
-    found = fields.get("kind")
+    value = fields.get("kind")
     for kind in KINDS:
-        if found == kind:
+        if value == kind:
             return kind
     raise BadRequest(f"kind must be one of {', '.join(KINDS)}")
 
 
 def _integer(fields: Mapping[str, object], name: str) -> int:
-    found = fields.get(name)
-    if found is None:
+    value = fields.get(name)
+    if value is None:
         return 0
-    if type(found) is not int:
+    if type(value) is not int:
         raise BadRequest(f"{name} must be an unsigned integer")
-    return found
+    return value

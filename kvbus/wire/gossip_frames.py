@@ -7,7 +7,7 @@ from struct import Struct
 from typing import cast
 from zlib import crc32
 
-from kvbus.cluster.failure_detector import UNHEARD, Heartbeat
+from kvbus.cluster.failure_detector import NO_HEARTBEAT, Heartbeat
 from kvbus.cluster.gossip import Digest
 from kvbus.core.types import NodeIndex
 from kvbus.errors import PeerProtocolError
@@ -60,6 +60,6 @@ class DigestCodec:
             raise PeerProtocolError("a digest of another cluster, or of one with other members or keyspaces")
         heartbeats = cast("list[Heartbeat]", list(_HEARTBEAT.iter_unpack(frame[_HEAD.size : middle])))
         suspected = int.from_bytes(frame[middle:end], "little")
-        if sender >= count or heartbeats[sender] == UNHEARD or suspected >> count or suspected >> sender & 1:
+        if sender >= count or heartbeats[sender] == NO_HEARTBEAT or suspected >> count or suspected >> sender & 1:
             raise PeerProtocolError("a digest names an unknown member or reports its own sender as silent")
         return Digest(NodeIndex(sender), heartbeats, suspected)

@@ -67,9 +67,9 @@ class Handshake:
     The following attributes are persisted.
 
     Attributes:
-        known: The data directory id, highest incarnation and latest features of each peer.
+        known_peers: The data directory id, highest incarnation and latest features of each peer.
         joined: Whether a peer has ever accepted this node with its current data directory.
-        filling: Whether this node has been notified that it lost data and has not finished rebuilding.
+        is_rebuilding: Whether this node has been notified that it lost data and has not finished rebuilding.
         rebuilt_in: The incarnation in which this node last finished rebuilding, or 0.
         min_incarnation: The lowest incarnation that peers require for this node's next start, or 0.
         former_ids: The ids of replaced data directories, which members propagate in their hellos. They identify a
@@ -78,55 +78,59 @@ class Handshake:
 
     def __init__(
         self,
-        own: Hello,
+        local_hello: Hello,
         members: Mapping[str, NodeIndex],
-        known: Mapping[str, KnownPeer],
+        known_peers: Mapping[str, KnownPeer],
         *,
         joined: bool,
-        filling: bool = False,
+        is_rebuilding: bool = False,
         topology: Topology | None = None,
     ) -> None:
-        self._own = own
+        self._local_hello = local_hello
         self._members = members
         self._topology = topology
         self._ids = dict(members)
-        self.known = dict(known)
+        self.known_peers = dict(known_peers)
         # The features in each member's latest accepted hello.
-        self.features = {name: peer.features for name, peer in known.items()}
+        self.features = {name: peer.features for name, peer in known_peers.items()}
         self.joined = joined
-        self.filling = filling
+        self.is_rebuilding = is_rebuilding
         # If this data directory is a copy, the last incarnation that the copy has recorded. The value is reset once a
         # peer accepts the node.
-        self.copy_of = own.copy_of
-        self.former_ids = own.former_ids
-        self.rebuilt_in = own.rebuilt_in
+        self.copy_of = local_hello.copy_of
+        self.former_ids = local_hello.former_ids
+        self.rebuilt_in = local_hello.rebuilt_in
         self.min_incarnation = 0
         # The incarnation with which each member connected after its data directory was replaced.
         self._replaced: dict[str, int] = {}
 
     @property
-    def own(self) -> Hello:
+    def local_hello(self) -> Hello:
         """This node's own hello."""
         return replace(
-            self._own, joined=self.joined, epoch=self._epoch, former_ids=self.former_ids, rebuilt_in=self.rebuilt_in
+            self._local_hello,
+            joined=self.joined,
+            epoch=self._epoch,
+            former_ids=self.former_ids,
+            rebuilt_in=self.rebuilt_in,
         )
 
     @property
     def _epoch(self) -> int:
-        return self._own.epoch if self._topology is None else self._topology.epoch
+        return self._local_hello.epoch if self._topology is None else self._topology.epoch
 
     def topology_changed(self) -> None:
         """Forget each known peer whose name belongs to a different member in the new topology."""
-        for name in [each for each in self.known if self._members.get(each) != self._ids.get(each)]:
-            del self.known[name]
+        for name in [each for each in self.known_peers if self._members.get(each) != self._ids.get(each)]:
+            del self.known_peers[name]
             self._replaced.pop(name, None)
             self.features.pop(name, None)
         self._ids = dict(self._members)
 
     def hello_to(self, member: str) -> Hello:
         """Return this node's hello to ``member``."""
-        known = self.known.get(member)
-        return replace(self.own, to=member, knows="" if known is None else known.node_id)
+        known = self.known_peers.get(member)
+        return replace(self.local_hello, to=member, knows="" if known is None else known.node_id)
 
     def offer(self) -> bytes:
         """Return the encoded topology document for a member that does not know this node yet."""
@@ -134,24 +138,24 @@ class Handshake:
 
     def check_hello(self, hello: Hello) -> Refusal | None:
         """Return the reason for rejecting a hello, or None if it is accepted. An accepted peer is recorded."""
-        own = self._own
+        local = self._local_hello
         if hello.version != PEER_PROTOCOL_VERSION:
             return Refusal(
                 f"peer protocol {hello.version}, this node speaks {PEER_PROTOCOL_VERSION}; upgrade the older node"
             )
-        if hello.cluster != own.cluster:
+        if hello.cluster != local.cluster:
             return Refusal(
-                f"cluster {hello.cluster!r} is not {own.cluster!r}; correct [cluster] name or the member addresses"
+                f"cluster {hello.cluster!r} is not {local.cluster!r}; correct [cluster] name or the member addresses"
             )
-        if hello.to not in ("", own.name):
-            return Refusal(f"this is {own.name}, not {hello.to}; correct the address of {hello.to}")
+        if hello.to not in ("", local.name):
+            return Refusal(f"this is {local.name}, not {hello.to}; correct the address of {hello.to}")
         if hello.epoch > self._epoch and not self._is_member(hello.name):
             return Refusal(
-                f"{hello.name} joined in a topology that {own.name} has not received yet; if none of its known "
-                f"members remain, start {own.name} with an empty data directory and [cluster] join",
+                f"{hello.name} joined in a topology that {local.name} has not received yet; if none of its known "
+                f"members remain, start {local.name} with an empty data directory and [cluster] join",
                 is_outdated=True,
             )
-        if hello.name not in self._members or hello.name == own.name:
+        if hello.name not in self._members or hello.name == local.name:
             return Refusal(f"{hello.name!r} is not another member of this cluster; correct [cluster] initial_members")
         if not self._is_member(hello.name):
             return Refusal(
@@ -159,9 +163,9 @@ class Handshake:
                 fences=True,
                 has_left=True,
             )
-        if hello.agreement != own.agreement:
+        if hello.agreement != local.agreement:
             return Refusal(
-                f"{hello.name} was configured with other members, partitions, replicas or keyspaces than {own.name}; "
+                f"{hello.name} was configured with other members, partitions, replicas or keyspaces than {local.name}; "
                 "make [cluster] and [keyspaces] equal on all nodes"
             )
         needed = () if self._topology is None else self._topology.state.features
@@ -169,16 +173,18 @@ class Handshake:
             return Refusal(
                 f"the cluster uses features that {hello.name} lacks ({', '.join(missing)}); {how_to_get(missing)} there"
             )
-        known = self.known.get(hello.name)
-        are_strangers = known is not None and known.node_id != hello.node_id and hello.knows not in ("", own.node_id)
-        is_backup = hello.node_id in self.former_ids or own.node_id in hello.former_ids
-        if are_strangers and not is_backup and min(hello.epoch, self._epoch) == 1:
+        known = self.known_peers.get(hello.name)
+        is_other_cluster = (
+            known is not None and known.node_id != hello.node_id and hello.knows not in ("", local.node_id)
+        )
+        is_backup = hello.node_id in self.former_ids or local.node_id in hello.former_ids
+        if is_other_cluster and not is_backup and min(hello.epoch, self._epoch) == 1:
             # Neither node has the directory id that the other remembers for it. Within one cluster, that happens only
             # if both data directories were replaced. This is possible after a membership change, so the check applies
             # only if one node is still at epoch 1. It also excludes restored backups, which may date from before the
             # change.
             return Refusal(
-                f"{hello.name} belongs to another cluster that is also named {own.cluster!r}; stop one cluster, or "
+                f"{hello.name} belongs to another cluster that is also named {local.cluster!r}; stop one cluster, or "
                 "correct the member addresses"
             )
         if known is not None and _has_other_clock(hello, known):
@@ -214,29 +220,29 @@ class Handshake:
                 self._replaced[hello.name] = hello.incarnation
         replaced = [known.node_id] if known is not None and known.node_id != hello.node_id else []
         self.former_ids = tuple(dict.fromkeys([*self.former_ids, *hello.former_ids, *replaced]))[-_MAX_FORMER_IDS:]
-        self.known[hello.name] = KnownPeer(hello.node_id, hello.incarnation, hello.features)
+        self.known_peers[hello.name] = KnownPeer(hello.node_id, hello.incarnation, hello.features)
         self.features[hello.name] = hello.features
         return None
 
     def _is_member(self, name: str) -> bool:
         node = self._members.get(name)
-        return node is not None and (self._topology is None or bool(self._topology.living >> node & 1))
+        return node is not None and (self._topology is None or bool(self._topology.member_mask >> node & 1))
 
-    def handle_welcome(self, fills: bool) -> bool:
+    def handle_welcome(self, must_rebuild: bool) -> bool:
         """Handle a peer's WELCOME, and return whether the state has changed and must be persisted.
 
-        ``fills`` means that, according to the peer, this node's data directory replaces another one.
+        ``must_rebuild`` means that, according to the peer, this node's data directory replaces another one.
         """
-        fills = fills and self.rebuilt_in != self._own.incarnation
-        is_new = not self.joined or self.copy_of > 0 or (fills and not self.filling)
-        self.joined, self.copy_of, self.filling = True, 0, self.filling or fills
+        must_rebuild = must_rebuild and self.rebuilt_in != self._local_hello.incarnation
+        is_new = not self.joined or self.copy_of > 0 or (must_rebuild and not self.is_rebuilding)
+        self.joined, self.copy_of, self.is_rebuilding = True, 0, self.is_rebuilding or must_rebuild
         return is_new
 
     def handle_min_incarnation(self, incarnation: int) -> bool:
         """Record a peer's requirement for the next start, and return whether the state must be persisted."""
         # A directory that a peer has accepted must not overtake a later start from another directory.
         is_unaccepted = self.copy_of > 0 or not self.joined
-        is_higher = is_unaccepted and incarnation > max(self.min_incarnation, self._own.incarnation)
+        is_higher = is_unaccepted and incarnation > max(self.min_incarnation, self._local_hello.incarnation)
         if is_higher:
             self.min_incarnation = incarnation
         return is_higher
@@ -246,7 +252,7 @@ class Handshake:
 
         Peers keep requesting a rebuild until this node restarts, so ``rebuilt_in`` is set to ignore those requests.
         """
-        self.filling, self.rebuilt_in = False, self._own.incarnation
+        self.is_rebuilding, self.rebuilt_in = False, self._local_hello.incarnation
 
     def needs_rebuild(self, hello: Hello) -> bool:
         """Return whether the sender of an accepted hello must rebuild, because its data directory was replaced."""
@@ -254,7 +260,9 @@ class Handshake:
 
     def node_ids(self) -> dict[str, str]:
         """Return the data directory ids of this node and of all known peers, by member name."""
-        return {name: known.node_id for name, known in self.known.items()} | {self._own.name: self._own.node_id}
+        return {name: known.node_id for name, known in self.known_peers.items()} | {
+            self._local_hello.name: self._local_hello.node_id
+        }
 
     def member(self, name: str) -> NodeIndex:
         """Return the short id of a member that was accepted."""

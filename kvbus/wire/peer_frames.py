@@ -156,19 +156,19 @@ def decode_hello(frame: bytes) -> Hello:
 
 def _features(fields: Mapping[str, object]) -> tuple[str, ...]:
     # Older releases send no ``features``. Such a release supports incr if its hello has the field ``knows``.
-    found = fields.get("features", ["incr"] if "knows" in fields else [])
-    if type(found) is not list or any(type(name) is not str for name in cast("list[object]", found)):
+    announced = fields.get("features", ["incr"] if "knows" in fields else [])
+    if type(announced) is not list or any(type(name) is not str for name in cast("list[object]", announced)):
         raise PeerProtocolError("hello: features must be an array of text")
-    return tuple(cast("list[str]", found))
+    return tuple(cast("list[str]", announced))
 
 
-def encode_welcome(own: Hello, *, fills: bool = False) -> bytes:
+def encode_welcome(hello: Hello, *, must_rebuild: bool = False) -> bytes:
     """Encode the response to an accepted hello.
 
-    The response includes the responder's ``own`` hello, so that the receiver can check the responder too. ``fills``
-    notifies the receiver that its data directory replaces another one and must be rebuilt.
+    The response includes the responder's ``hello`` hello, so that the receiver can check the responder too.
+    ``must_rebuild`` notifies the receiver that its data directory replaces another one and must be rebuilt.
     """
-    return bytes([WELCOME, FILLS if fills else 0]) + own.encode()
+    return bytes([WELCOME, FILLS if must_rebuild else 0]) + hello.encode()
 
 
 def decode_welcome(frame: bytes) -> tuple[bool, Hello | None]:

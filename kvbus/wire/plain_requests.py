@@ -35,15 +35,15 @@ _number = int.from_bytes
 
 def plain_request(body: bytes) -> tuple[int, str, bytes, bytes | None] | None:
     """Return the id, keyspace, key and value (None for a get), or None if the fast path does not apply."""
-    found = _match(body)
-    if found is None:
+    match = _match(body)
+    if match is None:
         return None
-    small_id, large_id, put, keyspace, short_key, long_key, size = found.groups()
+    small_id, large_id, put, keyspace, short_key, long_key, size = match.groups()
     if body[0] != _MAP + 3 + (put is not None) + (keyspace is not None):
         return None
     value = None
     if put:
-        value = body[found.end() :]
+        value = body[match.end() :]
         if len(value) != (_number(size[1:]) if len(size) > 1 else size[0] - _BYTES):
             return None
     return (

@@ -33,25 +33,25 @@ _BYTES_OR_NONE = {bytes, type(None)}
 
 def request_id(fields: Mapping[str, object]) -> int | bytes:
     """Return a request's id."""
-    found = fields.get("id")
-    if type(found) is int and 0 <= found < MAX_ID:
-        return found
-    if type(found) is bytes and len(found) <= MAX_ID_BYTES:
-        return found
+    raw = fields.get("id")
+    if type(raw) is int and 0 <= raw < MAX_ID:
+        return raw
+    if type(raw) is bytes and len(raw) <= MAX_ID_BYTES:
+        return raw
     raise BadRequest(f"id must be an unsigned integer below 2^53 or at most {MAX_ID_BYTES} bytes")
 
 
-def text(fields: dict[str, object], name: str, absent: str | None = None) -> str:
+def text(fields: dict[str, object], name: str, default: str | None = None) -> str:
     """Return a text field. A byte string is converted to text, because Perl and Ruby encoders send text that way."""
-    found = fields.get(name, absent)
-    if type(found) is bytes:
+    raw = fields.get(name, default)
+    if type(raw) is bytes:
         try:
-            fields[name] = found = found.decode()
+            fields[name] = raw = raw.decode()
         except UnicodeDecodeError:
             raise BadRequest(f"{name} must be text in UTF-8") from None
-    if type(found) is not str:
+    if type(raw) is not str:
         raise BadRequest(f"{name} must be text")
-    return found
+    return raw
 
 
 def leading_id(body: bytes) -> int | bytes | None:
@@ -71,11 +71,11 @@ def leading_id(body: bytes) -> int | bytes | None:
     if not is_number and not 0x40 <= head <= 0x40 + MAX_ID_BYTES:
         return None
     size = 1 << head - 0x18 if is_number else head - 0x40
-    found = body[5 : 5 + size]
-    if len(found) < size:
+    raw = body[5 : 5 + size]
+    if len(raw) < size:
         return None
-    number = int.from_bytes(found, "big")
-    return found if not is_number else number if number < MAX_ID else None
+    number = int.from_bytes(raw, "big")
+    return raw if not is_number else number if number < MAX_ID else None
 
 
 def clipped(name: object) -> str:
@@ -84,22 +84,22 @@ def clipped(name: object) -> str:
     return shown + "…" if isinstance(name, str) and len(name) > _SHOWN_CHARACTERS else shown
 
 
-def key(found: object, limits: Limits) -> bytes:
+def key(raw: object, limits: Limits) -> bytes:
     """Return the key of one operation."""
-    if type(found) is not bytes:
+    if type(raw) is not bytes:
         raise BadRequest("key must be bytes")
-    if not 1 <= len(found) <= limits.key_bytes:
-        if not found:
+    if not 1 <= len(raw) <= limits.key_bytes:
+        if not raw:
             raise BadRequest("key must not be empty")
-        raise TooLarge(f"a key may have {limits.key_bytes} bytes, this one has {len(found)}")
-    return found
+        raise TooLarge(f"a key may have {limits.key_bytes} bytes, this one has {len(raw)}")
+    return raw
 
 
-def keys(found: object, limits: Limits) -> list[bytes]:
+def keys(raw: object, limits: Limits) -> list[bytes]:
     """Return the keys of a batch."""
-    if type(found) is not list:
+    if type(raw) is not list:
         raise BadRequest("keys must be an array of bytes")
-    items = cast("list[bytes]", found)
+    items = cast("list[bytes]", raw)
     if len(items) > limits.batch_keys:
         raise TooLarge(f"a batch may have {limits.batch_keys} keys, this one has {len(items)}")
     if not items:
@@ -109,21 +109,21 @@ def keys(found: object, limits: Limits) -> list[bytes]:
     return [key(item, limits) for item in items]
 
 
-def value(found: object, limits: Limits) -> bytes:
+def value(raw: object, limits: Limits) -> bytes:
     """Return the value of one put."""
-    if type(found) is not bytes:
-        advice = f"; to store a set or a map, {TYPED_HINT}" if type(found) is dict else ""
+    if type(raw) is not bytes:
+        advice = f"; to store a set or a map, {TYPED_HINT}" if type(raw) is dict else ""
         raise BadRequest(f"value must be bytes{advice}")
-    if len(found) > limits.value_bytes:
-        raise TooLarge(f"a value may have {limits.value_bytes} bytes ([limits] value_bytes), this one has {len(found)}")
-    return found
+    if len(raw) > limits.value_bytes:
+        raise TooLarge(f"a value may have {limits.value_bytes} bytes ([limits] value_bytes), this one has {len(raw)}")
+    return raw
 
 
-def typed_value(found: object, limits: Limits, max_bytes: int = MAX_ENCODED_BYTES) -> bytes:
+def typed_value(raw: object, limits: Limits, max_bytes: int = MAX_ENCODED_BYTES) -> bytes:
     """Return the encoded value of one put in a typed keyspace, which is a plain value or a collection."""
-    if type(found) is not dict:
-        return PLAIN + value(found, limits)
-    typed = from_collection(cast("dict[object, object]", found))
+    if type(raw) is not dict:
+        return PLAIN + value(raw, limits)
+    typed = from_collection(cast("dict[object, object]", raw))
     return _within_limit(encode_value(typed), len(value(typed.value or b"", limits)), max_bytes, "a set or a map")
 
 
@@ -138,41 +138,41 @@ def _within_limit(encoded: bytes, plain_bytes: int, max_bytes: int, name: str) -
     return encoded
 
 
-def typed_values(found: object, count: int, limits: Limits, max_bytes: int, *, from_peer: bool) -> list[bytes | None]:
+def typed_values(raw: object, count: int, limits: Limits, max_bytes: int, *, from_peer: bool) -> list[bytes | None]:
     """Return the encoded values of a batch in a typed keyspace. A peer sends encoded writes, or null for a delete."""
-    items = cast("list[bytes | None]", found) if type(found) is list else []
+    items = cast("list[bytes | None]", raw) if type(raw) is list else []
     if len(items) != count or (from_peer and not set(map(type, items)) <= _BYTES_OR_NONE):
         raise BadRequest(f"values must be an array of {count} values, one for each key")
     return items if from_peer else [typed_value(item, limits, max_bytes) for item in items]
 
 
-def values(found: object, count: int, limits: Limits, *, from_peer: bool) -> list[bytes | None]:
+def values(raw: object, count: int, limits: Limits, *, from_peer: bool) -> list[bytes | None]:
     """Return the values of a batch of ``count`` puts. Only a peer that forwards deletes may send null values."""
-    if type(found) is not list or len(cast("list[object]", found)) != count:
+    if type(raw) is not list or len(cast("list[object]", raw)) != count:
         raise BadRequest(f"values must be an array of {count} byte strings, one for each key")
-    items = cast("list[bytes | None]", found)
+    items = cast("list[bytes | None]", raw)
     if set(map(type, items)) == _BYTES and max(map(len, filter(None, items)), default=0) <= limits.value_bytes:
         return items
     return [None if item is None and from_peer else value(item, limits) for item in items]
 
 
-def context(found: object) -> bytes | None:
+def context(raw: object) -> bytes | None:
     """Return the context of one write, or None if it has none."""
-    if found is None:
+    if raw is None:
         return None
-    if type(found) is not bytes:
+    if type(raw) is not bytes:
         raise BadRequest("ctx must be the bytes of an earlier reply")
-    if len(found) > MAX_CONTEXT_BYTES:
-        raise TooLarge(f"a ctx may have {MAX_CONTEXT_BYTES} bytes, this one has {len(found)}")
-    return found
+    if len(raw) > MAX_CONTEXT_BYTES:
+        raise TooLarge(f"a ctx may have {MAX_CONTEXT_BYTES} bytes, this one has {len(raw)}")
+    return raw
 
 
 def revision(fields: Mapping[str, object]) -> bytes:
     """Return the revision that a ``cas`` expects, encoded as bytes. Revision 0 means that the key must not exist."""
-    found = uint(fields, "rev", 0, MAX_REVISION)
-    if found is None:
+    raw = uint(fields, "rev", 0, MAX_REVISION)
+    if raw is None:
         raise BadRequest("cas needs rev: the one of an earlier reply, or 0 for a key that must not exist")
-    return found.to_bytes(8, "little")
+    return raw.to_bytes(8, "little")
 
 
 def increment(fields: Mapping[str, object]) -> tuple[bytes, bytes | None]:
@@ -185,10 +185,10 @@ def increment(fields: Mapping[str, object]) -> tuple[bytes, bytes | None]:
 
 def once(fields: Mapping[str, object], owner: str) -> bytes | None:
     """Return the idempotency id of a request. ``owner`` names the kind of request in the error."""
-    found = fields.get("once")
-    if found is not None and (type(found) is not bytes or not 1 <= len(found) <= MAX_ONCE_BYTES):
+    raw = fields.get("once")
+    if raw is not None and (type(raw) is not bytes or not 1 <= len(raw) <= MAX_ONCE_BYTES):
         raise BadRequest(f"{owner}'s id (once) must have 1 to {MAX_ONCE_BYTES} bytes")
-    return found
+    return raw
 
 
 def check_watch(fields: Mapping[str, object], limits: Limits) -> None:
@@ -214,13 +214,13 @@ def check_watch(fields: Mapping[str, object], limits: Limits) -> None:
         raise BadRequest("partitions must be an array of partition numbers")
 
 
-def contexts(found: object, count: int) -> list[bytes | None]:
+def contexts(raw: object, count: int) -> list[bytes | None]:
     """Return the contexts of a batch of ``count`` writes."""
-    if found is None:
+    if raw is None:
         return [None] * count
-    if type(found) is not list or len(cast("list[object]", found)) != count:
+    if type(raw) is not list or len(cast("list[object]", raw)) != count:
         raise BadRequest(f"ctxs must be an array of {count} contexts, one for each key (null where there is none)")
-    items = cast("list[bytes | None]", found)
+    items = cast("list[bytes | None]", raw)
     if set(map(type, items)) <= _BYTES_OR_NONE and max(map(len, filter(None, items)), default=0) <= MAX_CONTEXT_BYTES:
         return items
     return [context(item) for item in items]

@@ -45,12 +45,12 @@ def read_transaction(fields: Mapping[str, object], ttl_ms: int | None, limits: L
 
 
 def _array(fields: Mapping[str, object], name: str) -> list[object]:
-    found = fields.get(name)
-    if found is None:
+    raw = fields.get(name)
+    if raw is None:
         return []
-    if type(found) is not list:
+    if type(raw) is not list:
         raise BadRequest(f"{name} must be an array")
-    items = cast("list[object]", found)
+    items = cast("list[object]", raw)
     if len(items) > MAX_KEYS:
         raise _too_many_keys(len(items))
     return items

@@ -23,16 +23,16 @@ def to_wire(typed: TypedValue) -> WireValue:
     return {name: part for name, part in parts.items() if part not in (None, [])}
 
 
-def from_collection(found: Mapping[object, object]) -> TypedValue:
+def from_collection(raw: Mapping[object, object]) -> TypedValue:
     """Parse a collection.
 
     Raises:
         BadRequest: The collection is malformed or empty.
     """
-    value, fields = found.get("value"), _pairs(found.get("fields"))
-    if not found.keys() <= _PARTS or not (value is None or type(value) is bytes) or None in fields.values():
+    value, fields = raw.get("value"), _pairs(raw.get("fields"))
+    if not raw.keys() <= _PARTS or not (value is None or type(value) is bytes) or None in fields.values():
         raise BadRequest("a collection has only value (bytes), members and fields, and no field may be null")
-    typed = TypedValue(value, frozenset(_names(found.get("members"), "members")), cast("dict[bytes, bytes]", fields))
+    typed = TypedValue(value, frozenset(_names(raw.get("members"), "members")), cast("dict[bytes, bytes]", fields))
     if not typed:
         raise BadRequest("a collection must not be empty; to remove the key, delete it")
     return typed
@@ -55,17 +55,17 @@ def read_edit(request: Mapping[str, object]) -> Edit:
     return Edit(bool(fields), fields or members)
 
 
-def _names(found: object, name: str) -> list[bytes]:
-    if found is None:
+def _names(raw: object, name: str) -> list[bytes]:
+    if raw is None:
         return []
-    if type(found) is not list or not {*map(type, cast("list[object]", found))} <= {bytes}:
+    if type(raw) is not list or not {*map(type, cast("list[object]", raw))} <= {bytes}:
         raise BadRequest(f"{name} must be an array of byte strings")
-    return cast("list[bytes]", found)
+    return cast("list[bytes]", raw)
 
 
-def _pairs(found: object) -> dict[bytes, bytes | None]:
+def _pairs(raw: object) -> dict[bytes, bytes | None]:
     pairs: dict[bytes, bytes | None] = {}
-    for item in () if found is None else cast("list[object]", found) if type(found) is list else [None]:
+    for item in () if raw is None else cast("list[object]", raw) if type(raw) is list else [None]:
         match item:
             case [bytes() as name, bytes() | None as value]:
                 pairs[name] = value

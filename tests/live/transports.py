@@ -11,7 +11,7 @@ from kvbus.core.types import NodeIndex
 from kvbus.ports.mode import Limits
 from kvbus.runtime.transport.zmq_transport import Addresses, ClientSide, NetworkSettings, PeerSide, ZmqTransport
 from kvbus.system.dns import Resolve, resolve
-from kvbus.wire.client_requests import Intake
+from kvbus.wire.client_requests import RequestParser
 from kvbus.wire.handshake import Handshake
 from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION, Hello
 from tests.live.ports import free_base_port
@@ -57,7 +57,7 @@ def open_transport(
     handshake = Handshake(hello, topology.index, {}, joined=True)
     return ZmqTransport(
         NetworkSettings(listen=listen, keys=keys, faults_enabled=faults_enabled, resolve=resolve),
-        ClientSide(intake=Intake({}, Limits()), request_bytes=1 << 20, reply_bytes=1 << 20),
+        ClientSide(request_parser=RequestParser({}, Limits()), request_bytes=1 << 20, reply_bytes=1 << 20),
         PeerSide(me=NodeIndex(me), topology=topology, handshake=handshake, remember_peers=lambda: None),
         metrics=metrics,
         log=lambda event, fields: None,

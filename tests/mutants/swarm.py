@@ -77,19 +77,19 @@ def touches_merge_by_bytes() -> None:
 
 def reused_name_keeps_its_prefix() -> None:
     """A reused keyspace name has the same engine keys as before, so an absent member brings dropped data back."""
-    number, set_keyspace, renew = keyspace.space_of, ChangeRequests._set_keyspace, Topology.renew
+    number, set_keyspace, update = keyspace.space_of, ChangeRequests._set_keyspace, Topology.update
 
     def without_collision_check(self, name, generation, fields, document):
         with patch.object(keyspace.DroppedKeyspace, "space", None):
             return set_keyspace(self, name, generation, fields, document)
 
     def spare_reused_names(self, state):
-        renew(self, state)
+        update(self, state)
         self.dropped_spaces -= {each.space for each in state.keyspaces}
 
     replace_function(number, lambda name, generation=0: number(name))
     replace_method(ChangeRequests, "_set_keyspace", without_collision_check)
-    replace_method(Topology, "renew", spare_reused_names)
+    replace_method(Topology, "update", spare_reused_names)
 
 
 def founding_replicas_are_forgotten() -> None:
@@ -136,7 +136,7 @@ def clock_is_trusted() -> None:
 
     replace_method(ClusterClock, "read", read)
     replace_method(ClusterClock, "_step_to", lambda *arguments: None)
-    replace_method(ClusterClock, "_decide", lambda self, now: setattr(self, "_is_agreed", True))
+    replace_method(ClusterClock, "_agree_on_time", lambda self, now: setattr(self, "_has_agreed_time", True))
 
 
 MUTANTS = [

@@ -42,7 +42,7 @@ def test_emptied_node_never_reports_keys_as_absent_and_is_rebuilt_soon(name: str
                         assert asked is client
             world.timeline.run(0.01)
         assert 0 < ticks < 300
-        assert not process.assembly.handshake.filling
+        assert not process.assembly.handshake.is_rebuilding
         for other in world.names:
             if other != name:
                 world.kill(other)
@@ -137,9 +137,9 @@ def test_restored_backup_never_reports_keys_as_absent_and_catches_up(starts_alon
     shake = process.assembly.handshake
     with world.client("n1", deadline_ms=500) as client:
         world.timeline.run(5, until=lambda: shake.copy_of == 0)
-        assert shake.filling
+        assert shake.is_rebuilding
         ticks = 0
-        while ticks < 300 and shake.filling:
+        while ticks < 300 and shake.is_rebuilding:
             ticks += 1
             with suppress(NoQuorum):
                 assert client.get(b"later", r=1).values == [b"1"]
@@ -157,7 +157,7 @@ def test_up_to_date_copies_of_all_data_directories_need_no_rebuild() -> None:
         world.processes[name].disk.stamped = "moved"
         world.start(name)
     world.settle()
-    assert not any(process.assembly.handshake.filling for process in world.processes.values())
+    assert not any(process.assembly.handshake.is_rebuilding for process in world.processes.values())
 
 
 def test_rebuild_sends_each_key_once_and_uses_both_peers() -> None:
@@ -170,11 +170,11 @@ def test_rebuild_sends_each_key_once_and_uses_both_peers() -> None:
     before = {name: process.metrics.merkle_keys_repaired_total for name, process in world.processes.items()}
     emptied(world, "n2")
     process = world.processes["n2"]
-    world.timeline.run(30.0, until=lambda: process.assembly.handshake.filling)
+    world.timeline.run(30.0, until=lambda: process.assembly.handshake.is_rebuilding)
     with world.client("n1") as client:
         client.put_many([(b"%06d" % number, b"new") for number in range(0, 24_000, 100)])
-    world.timeline.run(30.0, until=lambda: not process.assembly.handshake.filling)
-    assert not process.assembly.handshake.filling
+    world.timeline.run(30.0, until=lambda: not process.assembly.handshake.is_rebuilding)
+    assert not process.assembly.handshake.is_rebuilding
     assert sum(1 for _ in process.engine.scan(b"", b"\xff" * 40)) == 24_000
     sent = [world.processes[name].metrics.merkle_keys_repaired_total - before[name] for name in ("n1", "n3")]
     assert min(sent) > 6000

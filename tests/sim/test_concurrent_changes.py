@@ -100,7 +100,7 @@ def test_a_cluster_whose_document_turned_a_cp_keyspace_into_ap_starts_with_its_c
     world.client("n1", keyspace="ledger").put_many(dict.fromkeys(KEYS, b"100"))
     damaged = replace(world.topology.state.next(), keyspaces=(Keyspace(name="ledger", mode="ap"),))
     for name, process in world.processes.items():
-        assert process.directory.save_topology(replace(process.directory.kept, document=damaged))
+        assert process.directory.save_topology(replace(process.directory.paxos_state, document=damaged))
         world.kill(name)
     for name in world.names:
         world.start(name)

@@ -197,7 +197,7 @@ def test_leaders_return_to_their_data_centre_when_one_of_its_nodes_is_back() -> 
     for name in (*EAST, "n4", "n5"):
         topology = world.processes[name].node.topology
         topology.leader_dc = "west"
-        topology.renew(topology.state)
+        topology.update(topology.state)
     world.timeline.run(15.0)
     assert {world.name_of(leader) for leader in world.processes["n1"].node.modes["cp"].leaders().values()} == {"n4"}
 

@@ -11,7 +11,7 @@ import pytest
 
 from kvbus.cluster.gossip import Gossip
 from kvbus.core.topology import Member, Topology
-from kvbus.core.topology.member import Verdict
+from kvbus.core.topology.member import MemberHealth
 from kvbus.core.types import NodeIndex
 from kvbus.sim.network import BadLine
 from kvbus.sim.timeline import Timeline
@@ -25,7 +25,7 @@ def views(world: World, member: str) -> dict[str, tuple[str, list[str]]]:
     found: dict[str, tuple[str, list[str]]] = {}
     for name, process in world.processes.items():
         if process.is_up:
-            status, witnesses = process.node.gossip.verdicts(world.topology)[index]
+            status, witnesses = process.node.gossip.member_health(world.topology)[index]
             found[name] = status, [world.name_of(witness) for witness in witnesses]
     return found
 
@@ -177,11 +177,11 @@ def rounds_until_all_know(nodes: int, seed: int) -> float:
     for i in range(nodes):
         time.at(rng.random(), partial(make_round, i))
     time.run(15)
-    assert {machine.verdicts(topology)[NodeIndex(0)] for machine in machines[1:]} == {Verdict("up", ())}
+    assert {machine.member_health(topology)[NodeIndex(0)] for machine in machines[1:]} == {MemberHealth("up", ())}
     crashed[0], crashed_at = None, time.now
 
     def all_know() -> bool:
-        return all(machine.verdicts(topology)[NodeIndex(0)].status == "down" for machine in machines[1:])
+        return all(machine.member_health(topology)[NodeIndex(0)].status == "down" for machine in machines[1:])
 
     while not all_know():
         time.run(0.25)

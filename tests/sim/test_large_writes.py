@@ -6,7 +6,7 @@ from kvbus.core.request import ClientOrigin
 from kvbus.core.tick import Tick
 from kvbus.ports.mode import Limits
 from kvbus.wire.cbor import dumps
-from kvbus.wire.client_requests import Intake, ServedKeyspace
+from kvbus.wire.client_requests import RequestParser, ServedKeyspace
 from kvbus.wire.peer_frames import unpack_head
 from kvbus_modes.ap.coordinator.dispatch import OPERATIONS
 from kvbus_modes.ap.frames import WRITE
@@ -43,11 +43,11 @@ def test_key_written_twice_in_a_large_tick_counts_once_in_memtable_bytes() -> No
         store(world, node, {key: version(bytes(MIB)) for key in keys})
 
     def fill(tick: Tick) -> None:
-        intake = Intake({"default": ServedKeyspace("ap", "ctx", OPERATIONS)}, Limits())
+        request_parser = RequestParser({"default": ServedKeyspace("ap", "ctx", OPERATIONS)}, Limits())
         for number in range(2):
             body = {"id": number, "op": "mput", "keys": keys, "values": [b"%d" % number] * 10, "ctxs": [b""] * 10}
-            intake.add(ClientOrigin(b"client", False), dumps(body))
-        intake.drain_into(tick)
+            request_parser.add(ClientOrigin(b"client", False), dumps(body))
+        request_parser.drain_into(tick)
 
     world.deliver(0, fill)
     world.time.run(0.1)

@@ -33,7 +33,7 @@ def test_a_required_voter_rejoins_and_registers_its_new_directory(founders):
     process = world.processes["n1"]
     assert process.is_up
     assert process.node.is_ready()
-    assert world.topology.state.entries[0].voter == process.directory.kept.voter
+    assert world.topology.state.entries[0].voter == process.directory.paxos_state.voter
     assert missing(world, "n1", b"1") == []
 
 
@@ -86,7 +86,7 @@ def test_the_restored_only_voter_does_not_decide_an_epoch_again(is_isolated):
     first, second = world.processes.values()
     assert first.topology.state == second.topology.state
     assert "second" in first.node.keyspaces
-    assert world.topology.state.entries[0].voter == first.directory.kept.voter
+    assert world.topology.state.entries[0].voter == first.directory.paxos_state.voter
 
 
 def test_the_restored_only_voter_needs_force_to_remove_a_lost_member():
@@ -179,7 +179,7 @@ def test_the_only_voter_refuses_its_own_removal_if_the_other_member_does_not_ans
     send()
     world.timeline.run(5)
     assert refusal(replies[0])[0] == "no_quorum"
-    assert len(world.processes["n1"].topology.state.living()) == 2
+    assert len(world.processes["n1"].topology.state.current_members()) == 2
 
 
 def test_an_unconfirmed_removal_of_the_only_voter_times_out_also_when_it_is_repeated():
@@ -213,7 +213,9 @@ def test_a_majority_of_the_voters_rejoins_with_empty_directories(nodes, emptied)
 
     def is_registered():
         entries = processes["n1"].topology.state.entries
-        return all(each.is_up and entries[each.index].voter == each.directory.kept.voter for each in processes.values())
+        return all(
+            each.is_up and entries[each.index].voter == each.directory.paxos_state.voter for each in processes.values()
+        )
 
     world.timeline.run(120, until=is_registered)
     assert is_registered()

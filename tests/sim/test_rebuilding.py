@@ -153,7 +153,7 @@ def test_a_keyspace_added_after_a_rebuild_is_not_rebuilt():
     world = cluster("cp", nodes=5)
     add_keyspace(world, "cp", "earlier")
     replace_disk(world, "n1")
-    world.timeline.run(5, until=lambda: world.processes["n1"].assembly.handshake.filling)
+    world.timeline.run(5, until=lambda: world.processes["n1"].assembly.handshake.is_rebuilding)
     world.kill("n1")
     world.start("n1")
     wait_until_ready(world, "n1")

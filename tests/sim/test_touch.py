@@ -8,7 +8,7 @@ from kvbus.errors import BadRequest, NoQuorum, UnknownOp, Unsupported
 from kvbus.sim.network import BadLine
 from kvbus.sim.world import World
 from kvbus.testing.harness.simulated import SimulatedCluster
-from kvbus.wire.client_requests import Intake
+from kvbus.wire.client_requests import RequestParser
 from kvbus_modes.ap.coordinator import dispatch
 from kvbus_modes.cp.raft.snapshots import Snapshots
 from kvbus_modes.cp.requests import calls
@@ -289,7 +289,7 @@ def test_client_falls_back_in_a_mode_without_touch(monkeypatch):
 
 
 def test_client_falls_back_on_a_node_that_knows_none_of_the_new_requests(monkeypatch):
-    parse = Intake._single
+    parse = RequestParser._single
 
     def parse_as_before(self, origin, request_id, fields):
         if fields["op"] == "touch":
@@ -298,7 +298,7 @@ def test_client_falls_back_on_a_node_that_knows_none_of_the_new_requests(monkeyp
             raise BadRequest(f"{fields['op']} has no field {unknown.pop()!r}")
         parse(self, origin, request_id, fields)
 
-    monkeypatch.setattr(Intake, "_single", parse_as_before)
+    monkeypatch.setattr(RequestParser, "_single", parse_as_before)
     check_fallback(cluster())
 
 

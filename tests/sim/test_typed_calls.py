@@ -8,7 +8,7 @@ from kvbus import BadRequest, TooLarge, TxnConflict, TypedValue, Unsupported, Wr
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.typed.values import encode_value
 from kvbus.testing.harness.simulated import SimulatedCluster
-from kvbus.wire.client_requests import Intake
+from kvbus.wire.client_requests import RequestParser
 
 KEYSPACES = {
     "default": Keyspace(name="default"),
@@ -177,16 +177,16 @@ def test_untyped_keyspace_receives_each_increment(cluster, key):
 
 
 def test_summed_increments_keep_their_order_when_a_node_is_overloaded(client, key, monkeypatch):
-    add, shed = Intake.add, []
+    add, shed = RequestParser.add, []
 
-    def shed_the_second_round(intake, origin, body):
+    def shed_the_second_round(request_parser, origin, body):
         if b"incr" in body and len(shed) < 4:
             shed.append(body)
             if len(shed) > 1:
-                return intake.shed(origin, body)
-        return add(intake, origin, body)
+                return request_parser.shed(origin, body)
+        return add(request_parser, origin, body)
 
-    monkeypatch.setattr(Intake, "add", shed_the_second_round)
+    monkeypatch.setattr(RequestParser, "add", shed_the_second_round)
     steps = [1, 1, 1, 1, 100, 1, 1, 1]
     with client.pipeline() as batch:
         numbers = [batch.incr(key, step) for step in steps]

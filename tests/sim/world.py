@@ -33,7 +33,7 @@ from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.timeline import Timeline
 from kvbus.wire.cbor import decode_map, dumps
 from kvbus.wire.client_replies import encode_reply
-from kvbus.wire.client_requests import Intake
+from kvbus.wire.client_requests import RequestParser
 from tests.sim.network import Network
 from tests.workers import NO_WORKER
 
@@ -70,7 +70,7 @@ class World:
         self.replies: dict[int, Reply] = {}
         self.replied_at: dict[int, float] = {}
         self.on_reply: Callable[[Reply], object] = lambda reply: None
-        self._intakes: dict[int, Intake] = {}
+        self._request_parsers: dict[int, RequestParser] = {}
         self._wake: dict[int, float] = {}
         self._ids, self._clients = count(1), count(1)
         for i in range(nodes):
@@ -85,7 +85,7 @@ class World:
         config = replace(self._config, name=f"n{i + 1}")
         identity = NodeIdentity(cluster="sim", name=config.name, layout="", node_id="", incarnation=self.starts[i])
         built = assemble(config, self.topology, identity, engine, Metrics(), find_mode=lambda name: self.plugin)
-        self.nodes[i], self._intakes[i] = built.node, built.intake
+        self.nodes[i], self._request_parsers[i] = built.node, built.request_parser
         del self.down[i]
         for j in self.nodes:
             if j != i and j not in self.down:
@@ -164,8 +164,8 @@ class World:
 
     def _take_in(self, i: int, bodies: list[bytes], client: bytes, tick: Tick) -> None:
         for body in bodies:
-            self._intakes[i].add(ClientOrigin(client or b"%d" % next(self._clients), False), body)
-        for refused in self._intakes[i].drain_into(tick):
+            self._request_parsers[i].add(ClientOrigin(client or b"%d" % next(self._clients), False), body)
+        for refused in self._request_parsers[i].drain_into(tick):
             self._answer(refused)
 
     def _commit(self, i: int, start: int, tick: Tick) -> None:

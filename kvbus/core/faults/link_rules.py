@@ -115,12 +115,12 @@ class FaultyDirection:
 
     def pop_due(self, now: float) -> list[bytes]:
         """Remove and return the held frames that are due, in order."""
-        held, found = self._held, list[bytes]()
+        held, due_frames = self._held, list[bytes]()
         while held and held[0][0] <= now:
             frame = held.popleft()[1]
             self.held_bytes -= len(frame) + _FRAME_OVERHEAD_BYTES
-            found.append(frame)
-        return found
+            due_frames.append(frame)
+        return due_frames
 
     @property
     def due_at(self) -> float | None:

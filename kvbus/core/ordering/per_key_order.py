@@ -24,33 +24,33 @@ class KeyOrder(Generic[Item]):
     waits for other keys.
     """
 
-    __slots__ = ("_behind", "_beside", "open")
+    __slots__ = ("_concurrent", "_queues", "open")
 
     def __init__(self) -> None:
         self.open: dict[bytes, str] = {}
         # The number of additional operations in flight, for keys that have more than one.
-        self._beside: dict[bytes, int] = {}
-        self._behind: dict[bytes, deque[Item]] = {}
+        self._concurrent: dict[bytes, int] = {}
+        self._queues: dict[bytes, deque[Item]] = {}
 
     @property
     def has_waiting(self) -> bool:
         """Whether any operation waits for another one."""
-        return bool(self._behind)
+        return bool(self._queues)
 
     def try_start(self, key: bytes, kind: str) -> bool:
         """Return whether an operation can start immediately, and mark it as in flight if it can."""
-        before = self.open.get(key)
-        if before is None:
+        kind_in_flight = self.open.get(key)
+        if kind_in_flight is None:
             self.open[key] = kind
             return True
-        if before == kind == "get" and key not in self._behind:
-            self._beside[key] = self._beside.get(key, 0) + 1
+        if kind_in_flight == kind == "get" and key not in self._queues:
+            self._concurrent[key] = self._concurrent.get(key, 0) + 1
             return True
         return False
 
     def wait(self, key: bytes, item: Item) -> None:
         """Add ``item`` to the end of the queue for ``key``."""
-        self._behind.setdefault(key, deque()).append(item)
+        self._queues.setdefault(key, deque()).append(item)
 
     def reserve(self, keys: Sequence[bytes], item: Item) -> tuple[list[bytes], dict[bytes, None]]:
         """Reserve for ``item`` each of ``keys`` that is free, and queue ``item`` on each busy key.
@@ -72,37 +72,37 @@ class KeyOrder(Generic[Item]):
 
         Return the keys whose next waiting operation must now start.
         """
-        in_flight, concurrent, behind = self.open, self._beside, self._behind
-        if not concurrent and not behind:
+        in_flight, concurrent, queues = self.open, self._concurrent, self._queues
+        if not concurrent and not queues:
             if len(keys) == len(in_flight):
                 in_flight.clear()
             else:
                 for key in keys:
                     del in_flight[key]
             return ()
-        due: list[bytes] = []
+        unblocked: list[bytes] = []
         for key in keys:
             if concurrent and key in concurrent:
                 self._finish_concurrent(key)
             else:
                 del in_flight[key]
-                if behind and key in behind:
-                    due.append(key)
-        return due
+                if queues and key in queues:
+                    unblocked.append(key)
+        return unblocked
 
     def next(self, key: bytes) -> Item | None:
         """Return the first waiting operation on ``key`` without removing it."""
-        queue = self._behind.get(key)
+        queue = self._queues.get(key)
         return queue[0] if queue else None
 
     def begin(self, key: bytes) -> Item:
         """Dequeue the first waiting operation on ``key``, and mark it as in flight alongside any others."""
-        queue = self._behind[key]
+        queue = self._queues[key]
         item = queue.popleft()
         if not queue:
-            del self._behind[key]
+            del self._queues[key]
         if key in self.open:
-            self._beside[key] = self._beside.get(key, 0) + 1
+            self._concurrent[key] = self._concurrent.get(key, 0) + 1
         else:
             self.open[key] = item.kind
         return item
@@ -110,22 +110,22 @@ class KeyOrder(Generic[Item]):
     def requeue(self, key: bytes, item: Item) -> None:
         """Return ``item``, which was in flight alongside other operations, to the front of the queue."""
         self._finish_concurrent(key)
-        self._behind.setdefault(key, deque()).appendleft(item)
+        self._queues.setdefault(key, deque()).appendleft(item)
 
     def waiting(self) -> Iterator[tuple[bytes, Item]]:
         """Yield every waiting operation with its key."""
-        for key, queue in self._behind.items():
+        for key, queue in self._queues.items():
             for item in queue:
                 yield key, item
 
     def withdraw(self, key: bytes, item: Item) -> None:
         """Remove the waiting operation ``item`` from its queue."""
-        queue = self._behind[key]
+        queue = self._queues[key]
         queue.remove(item)
         if not queue:
-            del self._behind[key]
+            del self._queues[key]
 
     def _finish_concurrent(self, key: bytes) -> None:
-        self._beside[key] -= 1
-        if not self._beside[key]:
-            del self._beside[key]
+        self._concurrent[key] -= 1
+        if not self._concurrent[key]:
+            del self._concurrent[key]

@@ -125,11 +125,11 @@ class _LanePlacement:
 
     def _lane_sizes(self) -> list[int]:
         """Return the number of partitions of each lane."""
-        least = [min(self._shares[node] for node in lane) for lane in self._lanes]
-        if len(self._lane_of) == len(self._nodes) and sum(map(ceil, least)) >= self._partitions:
+        min_shares = [min(self._shares[node] for node in lane) for lane in self._lanes]
+        if len(self._lane_of) == len(self._nodes) and sum(map(ceil, min_shares)) >= self._partitions:
             # The lanes can hold all partitions. Round per lane, because rounding per node would create additional
             # replica sets.
-            return _rounded(least, self._partitions)
+            return _rounded(min_shares, self._partitions)
         sizes = [0] * len(self._lanes)
         room, left = list(self._group.plan.quotas), self._partitions
         growing = list(range(len(sizes)))
@@ -166,16 +166,16 @@ class _LanePlacement:
             # First priority: a partition that a lane already holds completely stays in that lane. Second priority: a
             # partition on a spare node stays outside the lanes.
             for at, lane in enumerate(self._lanes):
-                kept = sum(node in lane for node in before)
-                offers.append((0 if kept == len(lane) else 2, -kept, rank, at))
+                retained = sum(node in lane for node in before)
+                offers.append((0 if retained == len(lane) else 2, -retained, rank, at))
             spare = sum(node not in self._lane_of for node in before)
             offers.append((1 if spare else 3, -spare, rank, outside))
         chosen: dict[int, int] = {}
         for _, _, rank, at in sorted(offers):
             partition = self._order[rank]
-            places = room[partition % self._stride == 0]
-            if partition not in chosen and places[at]:
-                places[at] -= 1
+            free_slots = room[partition % self._stride == 0]
+            if partition not in chosen and free_slots[at]:
+                free_slots[at] -= 1
                 chosen[partition] = at
                 for node in self._lanes[at] if at != outside else ():
                     self._state.add(partition, node)
@@ -235,14 +235,14 @@ class _LanePlacement:
         state = self._state
         moves = sum(node not in old for old, row in zip(self._before, state.holders, strict=True) for node in row)
         excess = moves - 2 * self._minimum_moves()
-        most = [max(ceil(share), floor(share * (1 + _TOLERANCE))) for share in self._shares]
-        least = [min(floor(share), ceil(share * (1 - _TOLERANCE))) for share in self._shares]
+        max_loads = [max(ceil(share), floor(share * (1 + _TOLERANCE))) for share in self._shares]
+        min_loads = [min(floor(share), ceil(share * (1 - _TOLERANCE))) for share in self._shares]
         while excess > 0:
             at_start = excess
             for partition in order:
                 before, holders = self._before[partition], state.holders[partition]
                 for source, target in [(old, new) for old in before for new in holders if new not in before]:
-                    has_room = state.load(source) < most[source] and state.load(target) > least[target]
+                    has_room = state.load(source) < max_loads[source] and state.load(target) > min_loads[target]
                     if excess and has_room and target in holders and state.may_replace(partition, target, source):
                         state.drop(partition, target)
                         state.add(partition, source)

@@ -90,8 +90,8 @@ class _Rack:
     """A rack's nodes, and the minimum and maximum number of replicas that it holds across all partitions."""
 
     nodes: tuple[int, ...]
-    least: int
-    most: int
+    min_replicas: int
+    max_replicas: int
 
 
 def _by_rack(weights: Sequence[int], racks: Sequence[int], rule: RackRule, partitions: int) -> list[_Rack]:
@@ -127,14 +127,17 @@ def _ruled_shares(weights: Sequence[int], racks: Sequence[_Rack], limit: int, to
 
     def held(at: int, level: Fraction) -> Fraction:
         unclamped = sum((min(Fraction(limit), level * weight) for weight in rack_weights[at]), Fraction(0))
-        return min(Fraction(racks[at].most), max(Fraction(racks[at].least), unclamped))
+        return min(Fraction(racks[at].max_replicas), max(Fraction(racks[at].min_replicas), unclamped))
 
     def all_held(level: Fraction) -> Fraction:
         return sum((held(at, level) for at in range(len(racks))), Fraction(0))
 
     breakpoints = [Fraction(0), *(Fraction(limit, weight) for weight in dict.fromkeys(weights))]
-    for rack, mine in zip(racks, rack_weights, strict=True):
-        breakpoints += [_water_level(mine, limit, rack.least), _water_level(mine, limit, rack.most)]
+    for rack, node_weights in zip(racks, rack_weights, strict=True):
+        breakpoints += [
+            _water_level(node_weights, limit, rack.min_replicas),
+            _water_level(node_weights, limit, rack.max_replicas),
+        ]
     breakpoints = sorted(dict.fromkeys(breakpoints))
     low, high = 0, len(breakpoints) - 1
     while low < high:
@@ -142,19 +145,19 @@ def _ruled_shares(weights: Sequence[int], racks: Sequence[_Rack], limit: int, to
         low, high = (low, middle) if all_held(breakpoints[middle]) >= total else (middle + 1, high)
     level = breakpoints[low]
     if low > 0:
-        below, here = all_held(breakpoints[low - 1]), all_held(level)
-        level = breakpoints[low - 1] + (level - breakpoints[low - 1]) * (total - below) / (here - below)
+        below, at_level = all_held(breakpoints[low - 1]), all_held(level)
+        level = breakpoints[low - 1] + (level - breakpoints[low - 1]) * (total - below) / (at_level - below)
     shares = [Fraction(0)] * len(weights)
     for at, rack in enumerate(racks):
-        own = _water_level(rack_weights[at], limit, held(at, level))
+        rack_level = _water_level(rack_weights[at], limit, held(at, level))
         for node in rack.nodes:
-            shares[node] = min(Fraction(limit), own * weights[node])
+            shares[node] = min(Fraction(limit), rack_level * weights[node])
     return shares
 
 
 def _capacity(bounds: Sequence[int], racks: Sequence[_Rack]) -> int:
     """Return how many replicas the nodes can hold in total within ``bounds`` and the rack maximums."""
-    return sum(min(rack.most, sum(bounds[node] for node in rack.nodes)) for rack in racks)
+    return sum(min(rack.max_replicas, sum(bounds[node] for node in rack.nodes)) for rack in racks)
 
 
 def _raise_bounds(
@@ -163,7 +166,7 @@ def _raise_bounds(
     """Raise bounds, lowest ratio to share first, until each rack's minimum and the total are feasible."""
     before = list(bounds)
     for rack in racks:
-        _raise_within([rack], rack.least, bounds, shares, limit)
+        _raise_within([rack], rack.min_replicas, bounds, shares, limit)
     _raise_within(racks, total, bounds, shares, limit)
     for rack in racks:
         ratio = max((bounds[node] / shares[node] for node in rack.nodes if bounds[node] > before[node]), default=SLACK)
@@ -172,9 +175,9 @@ def _raise_bounds(
 
 
 def _raise_within(
-    racks: Sequence[_Rack], wanted: int, bounds: list[int], shares: Sequence[Fraction], limit: int
+    racks: Sequence[_Rack], required: int, bounds: list[int], shares: Sequence[Fraction], limit: int
 ) -> None:
-    lacking = wanted - _capacity(bounds, racks)
+    lacking = required - _capacity(bounds, racks)
     if lacking <= 0:
         return
     sums = [sum(bounds[node] for node in rack.nodes) for rack in racks]
@@ -182,7 +185,7 @@ def _raise_within(
     heapify(heap)
     while lacking > 0:
         _, node, at = heap[0]
-        if bounds[node] >= limit or sums[at] >= racks[at].most:
+        if bounds[node] >= limit or sums[at] >= racks[at].max_replicas:
             heappop(heap)
             continue
         bounds[node] += 1
@@ -197,7 +200,7 @@ def _tighten(bounds: list[int], constrained: Sequence[Fraction], racks: Sequence
         tight = list(bounds)
         for node in rack.nodes:
             tight[node] = min(bounds[node], _bound(constrained[node]))
-        if sum(tight[node] for node in rack.nodes) >= rack.least and _capacity(tight, racks) >= total:
+        if sum(tight[node] for node in rack.nodes) >= rack.min_replicas and _capacity(tight, racks) >= total:
             bounds[:] = tight
 
 
@@ -208,8 +211,8 @@ def _quotas(bounds: Sequence[int], constrained: Sequence[Fraction], racks: Seque
     heap: list[tuple[int, Fraction, int, int]] = []
 
     def offer(node: int, at: int) -> None:
-        if quotas[node] < bounds[node] and sums[at] < racks[at].most:
-            spare = int(sums[at] >= racks[at].least)
+        if quotas[node] < bounds[node] and sums[at] < racks[at].max_replicas:
+            spare = int(sums[at] >= racks[at].min_replicas)
             heappush(heap, (spare, quotas[node] - constrained[node], node, at))
 
     for at, rack in enumerate(racks):
@@ -218,9 +221,9 @@ def _quotas(bounds: Sequence[int], constrained: Sequence[Fraction], racks: Seque
     lacking = total - sum(quotas)
     while lacking > 0:
         spare, _, node, at = heappop(heap)
-        if sums[at] >= racks[at].most:
+        if sums[at] >= racks[at].max_replicas:
             continue
-        if not spare and sums[at] >= racks[at].least:
+        if not spare and sums[at] >= racks[at].min_replicas:
             offer(node, at)
             continue
         quotas[node] += 1

@@ -27,17 +27,17 @@ def balance_first_replicas(orders: list[list[int]], nodes: int) -> None:
         led[order[0]][partition] = None
         for node in order:
             loads[node] += whole // len(order)
-    least = [load // whole for load in loads]
-    most = [-(-load // whole) for load in loads]
+    min_counts = [load // whole for load in loads]
+    max_counts = [-(-load // whole) for load in loads]
     for node in range(nodes):
-        while len(led[node]) > most[node]:
-            _move_first_position([node], most, orders, led)
+        while len(led[node]) > max_counts[node]:
+            _move_first_position([node], max_counts, orders, led)
     for node in range(nodes):
-        while len(led[node]) < least[node]:
-            wanted = [0] * nodes
-            wanted[node] = least[node]
-            spare = [source for source in range(nodes) if len(led[source]) > least[source]]
-            _move_first_position(spare, wanted, orders, led)
+        while len(led[node]) < min_counts[node]:
+            deficit = [0] * nodes
+            deficit[node] = min_counts[node]
+            spare = [source for source in range(nodes) if len(led[source]) > min_counts[source]]
+            _move_first_position(spare, deficit, orders, led)
 
 
 def _move_first_position(

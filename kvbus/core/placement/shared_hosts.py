@@ -14,10 +14,10 @@ def host_of(address: str) -> str:
     """
     host = address.removeprefix("tcp://").rpartition(":")[0].strip("[]").lower()
     try:
-        found = ip_address(host)
+        ip = ip_address(host)
     except ValueError:
         return "" if host in ("*", "localhost") else host
-    return "" if found.is_loopback or found.is_unspecified else str(found)
+    return "" if ip.is_loopback or ip.is_unspecified else str(ip)
 
 
 def shared_host_warnings(hosts: Sequence[str], owners: Sequence[Sequence[int]]) -> list[str]:

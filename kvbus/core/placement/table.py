@@ -135,12 +135,12 @@ def placement_groups(members: Sequence[PlacedNode], partitions: int, replicas: i
                 f"weight = {member.weight} of {member.name!r}: use a positive number, 1.0 for a typical node"
             )
     if isinstance(replicas, int):
-        wanted = [(ordered, replicas)]
+        requested = [(ordered, replicas)]
     else:
-        wanted = [([member for member in ordered if member.dc == dc], replicas[dc]) for dc in sorted(replicas)]
-    if any(count < 1 for _, count in wanted):
+        requested = [([member for member in ordered if member.dc == dc], replicas[dc]) for dc in sorted(replicas)]
+    if any(count < 1 for _, count in requested):
         raise ValueError(f"replicas = {replicas}: use at least 1, and omit data centres that should hold no replicas")
-    groups = [_group(mine, partitions, count) for mine, count in wanted if mine]
+    groups = [_group(node_partitions, partitions, count) for node_partitions, count in requested if node_partitions]
     if not groups:
         raise ValueError("no member may hold a replica: name a data centre in replicas that has members")
     return groups
@@ -150,10 +150,10 @@ def _group(members: Sequence[PlacedNode], partitions: int, replicas: int) -> Gro
     exact = [Fraction(str(member.weight)) for member in members]
     scale = lcm(*(weight.denominator for weight in exact))
     weights = tuple(int(weight * scale) for weight in exact)
-    places = sorted(dict.fromkeys((member.dc, member.rack) for member in members))
-    racks = tuple(places.index((member.dc, member.rack)) for member in members)
+    locations = sorted(dict.fromkeys((member.dc, member.rack) for member in members))
+    racks = tuple(locations.index((member.dc, member.rack)) for member in members)
     count = min(replicas, len(members))
-    rule = rack_rule([racks.count(rack) for rack in range(len(places))], count)
+    rule = rack_rule([racks.count(rack) for rack in range(len(locations))], count)
     plan = load_plan(weights, racks, rule, partitions, count)
     return Group(tuple(member.name for member in members), weights, racks, rule, count, plan)
 
@@ -250,51 +250,51 @@ class _GroupPlacement:
         for partition, walk in walks.items():
             rank = {node: index for index, node in enumerate(walk)}
             before, holders = self._before[partition], self._state.holders[partition]
-            kept = [node for node in before if node in holders]
-            fresh = sorted((node for node in holders if node not in before), key=rank.__getitem__)
-            self._state.holders[partition] = dict.fromkeys(kept + fresh)
+            retained = [node for node in before if node in holders]
+            added = sorted((node for node in holders if node not in before), key=rank.__getitem__)
+            self._state.holders[partition] = dict.fromkeys(retained + added)
 
     def _load_newcomers(self, newcomers: Sequence[int]) -> None:
         """Give each new node its share from the most overloaded nodes, then bring the old nodes within their bounds."""
         arrived = dict.fromkeys(newcomers)
         plan = self._plan
-        most = [self._partitions] * self._count
+        max_loads = [self._partitions] * self._count
         for node in newcomers:
             fair = max(1, floor(plan.ruled_shares[node]))
             self._move_to_newcomer(node, min(plan.bounds[node], fair), arrived)
-            most[node] = floor(MAX_NEW_NODE_RATIO * fair)
-        self._relieve_by_newcomers(arrived, most)
+            max_loads[node] = floor(MAX_NEW_NODE_RATIO * fair)
+        self._relieve_by_newcomers(arrived, max_loads)
 
-    def _relieve_by_newcomers(self, arrived: Mapping[int, None], most: Sequence[int]) -> None:
-        """Move replicas to new nodes, up to ``most``, until all bounds hold or the maximum load ratio is minimal."""
+    def _relieve_by_newcomers(self, arrived: Mapping[int, None], max_loads: Sequence[int]) -> None:
+        """Move replicas to new nodes, up to ``max_loads``, until all bounds hold or the top load ratio is minimal."""
         plan, state = self._plan, self._state
-        usual = [min(pair) for pair in zip(plan.bounds, most, strict=True)]
+        normal_limits = [min(pair) for pair in zip(plan.bounds, max_loads, strict=True)]
 
         def may_accept(partition: int, node: int) -> bool:
             return node in arrived or node in self._before[partition]
 
-        over = [node for node in range(self._count) if state.load(node) > plan.bounds[node]]
-        while over:
-            node = max(over, key=lambda node: (state.load(node) / plan.shares[node], node))
+        overloaded = [node for node in range(self._count) if state.load(node) > plan.bounds[node]]
+        while overloaded:
+            node = max(overloaded, key=lambda node: (state.load(node) / plan.shares[node], node))
             ratio = state.load(node) / plan.shares[node]
             limits = [
-                min(most[other], max(plan.tolerances[other], ceil(ratio * plan.shares[other]) - 1))
+                min(max_loads[other], max(plan.tolerances[other], ceil(ratio * plan.shares[other]) - 1))
                 for other in range(self._count)
             ]
-            is_improved = state.relieve([node], usual, allow_all, may_accept) or (
+            is_improved = state.relieve([node], normal_limits, allow_all, may_accept) or (
                 state.load(node) > plan.tolerances[node] and state.relieve([node], limits, allow_all, may_accept)
             )
             if not is_improved or state.load(node) <= plan.bounds[node]:
-                over.remove(node)
+                overloaded.remove(node)
 
     def _move_to_newcomer(self, newcomer: int, target: int, arrived: Mapping[int, None]) -> None:
-        near = sorted(
+        nearest = sorted(
             range(self._partitions),
             key=lambda part: self._ring.distance(
                 partition_position(Partition(part), self._partitions), self._group.names[newcomer]
             ),
         )
-        rank = {partition: index for index, partition in enumerate(near)}
+        rank = {partition: index for index, partition in enumerate(nearest)}
         sources = [node for node in range(self._count) if node not in arrived]
         while sources and self._state.load(newcomer) < target:
             source = max(sources, key=lambda node: (self._surplus(node), node))
@@ -315,10 +315,10 @@ class _GroupPlacement:
                 is_relieved = state.relieve([node], plan.quotas, allow_all, allow_all)
                 assert is_relieved, "the quotas make a legal table, so a path to it exists"
         for node in range(self._count):
-            least = min(plan.quotas[node], floor(plan.ruled_shares[node] * MIN_SHARE_RATIO))
+            min_load = min(plan.quotas[node], floor(plan.ruled_shares[node] * MIN_SHARE_RATIO))
             limits = [0] * self._count
-            limits[node] = least
-            while state.load(node) < least:
+            limits[node] = min_load
+            while state.load(node) < min_load:
                 spare = [source for source in range(self._count) if state.load(source) > plan.quotas[source]]
                 spare.sort(key=self._surplus, reverse=True)
                 is_relieved = state.relieve(spare, limits, allow_all, allow_all)

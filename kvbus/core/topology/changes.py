@@ -37,9 +37,9 @@ from kvbus.errors import BadRequest
 
 
 def add_member(document: Document, member: Member, voter: str) -> Document:
-    """Add a node, or update an existing member's addresses, location and voter name. A member keeps its weight.
+    """Add a node, or update an existing member's addresses, location and voter id. A member keeps its weight.
 
-    The voter name identifies the Paxos state in the node's data directory.
+    The voter id identifies the Paxos state in the node's data directory.
 
     Raises:
         BadRequest: The node's data centre is configured to hold no replicas, or the node's previous data centre needs
@@ -136,11 +136,13 @@ def _force_remove_member(document: Document, node: NodeIndex) -> Document:
     if any(_is_needed(document, node, partition) for partition in range(len(document.owners))):
         raise BadRequest(f"{member.name} has the only replica of some keys; restart it, or create a new cluster")
     after = with_new_goal(document, document.with_entry(node, replace(document.entries[node], is_gone=True)))
-    for other in document.living():
+    for other in document.current_members():
         if other != node and after.entries[other].is_leaving and len(after.goal[0]) < len(document.goal[0]):
             # Cancel the decommissioning of a member whose replicas now have nowhere else to go.
-            kept = with_new_goal(document, after.with_entry(other, replace(after.entries[other], is_leaving=False)))
-            after = kept if len(kept.goal[0]) > len(after.goal[0]) else after
+            cancelled = with_new_goal(
+                document, after.with_entry(other, replace(after.entries[other], is_leaving=False))
+            )
+            after = cancelled if len(cancelled.goal[0]) > len(after.goal[0]) else after
     # If a replica was moving to the removed node, it is lost like that node's other replicas. If a replica was moving
     # from the removed node, it is rebuilt from the other owners.
     moves = {
@@ -189,14 +191,14 @@ def partitions_to_copy(document: Document, node: NodeIndex) -> list[int]:
 
 def pending_moves(document: Document) -> list[tuple[int, NodeIndex | None, NodeIndex]]:
     """Return the moves that are in progress or planned, as ``(partition, source, target)``."""
-    found: list[tuple[int, NodeIndex | None, NodeIndex]] = [
+    moves: list[tuple[int, NodeIndex | None, NodeIndex]] = [
         (partition, move.source, move.target) for partition, move in sorted(document.moves.items())
     ]
     for partition, (owners, goal) in enumerate(zip(document.owners, document.goal, strict=True)):
         sources = [owner for owner in owners if owner not in goal]
         targets = [target for target in goal if target not in owners]
-        found += [(partition, sources[i] if i < len(sources) else None, target) for i, target in enumerate(targets)]
-    return found
+        moves += [(partition, sources[i] if i < len(sources) else None, target) for i, target in enumerate(targets)]
+    return moves
 
 
 def source_of(document: Document, partition: int, target: NodeIndex) -> NodeIndex | None:
@@ -270,21 +272,21 @@ def transfer_ownership(document: Document, target: NodeIndex, partitions: Iterab
 
 def finish_moves(document: Document, target: NodeIndex, partitions: Iterable[int]) -> Document:
     """Finish the moves of ``partitions``, for which the target node ``target`` now has all data."""
-    over = {each for each in partitions if each in document.moves and document.moves[each].target == target}
-    if not over:
+    finished = {each for each in partitions if each in document.moves and document.moves[each].target == target}
+    if not finished:
         return document
-    return replace(document.next(), moves={each: move for each, move in document.moves.items() if each not in over})
+    return replace(document.next(), moves={each: move for each, move in document.moves.items() if each not in finished})
 
 
-def advance_moves(document: Document, target: NodeIndex, over: Iterable[int], ready: Iterable[int]) -> Document:
+def advance_moves(document: Document, target: NodeIndex, finished: Iterable[int], copied: Iterable[int]) -> Document:
     """Finish some moves to the node ``target`` and start others, in a single new document.
 
-    The moves of the partitions in ``over`` are finished, and ``target`` becomes an owner of the partitions in
-    ``ready``. The changes are combined because each new document costs every member several fsyncs.
+    The moves of the partitions in ``finished`` are finished, and ``target`` becomes an owner of the partitions in
+    ``copied``. The changes are combined because each new document costs every member several fsyncs.
     """
-    after = finish_moves(document, target, over)
+    after = finish_moves(document, target, finished)
     before = after if after is document else replace(after, epoch=document.epoch)
-    transferred = transfer_ownership(before, target, ready)
+    transferred = transfer_ownership(before, target, copied)
     return after if transferred is before else transferred
 
 
@@ -340,7 +342,7 @@ def with_cp_modes(document: Document, modes: Mapping[str, str]) -> Document:
 def _member(document: Document, name: str) -> NodeIndex:
     node = document.named(name)
     if node is None:
-        names = ", ".join(document.entries[each].member.name for each in document.living())
+        names = ", ".join(document.entries[each].member.name for each in document.current_members())
         raise BadRequest(f"no member is called {name[:64]!r}; there are: {names}")
     return node
 
@@ -374,17 +376,17 @@ def with_new_goal(document: Document, entries: tuple[Entry, ...]) -> Document:
 
 
 def _goal(document: Document, entries: Sequence[Entry]) -> Rows:
-    staying = {
+    remaining = {
         entry.member.name: NodeIndex(node)
         for node, entry in enumerate(entries)
         if not (entry.is_gone or entry.is_leaving or entry.member.witness)
     }
-    if not staying:
+    if not remaining:
         raise BadRequest("it is the only member; to delete the cluster, stop the node and delete its data directory")
     before = tuple(tuple(entries[node].member.name for node in row) for row in document.goal)
-    members = [entries[node].member for node in staying.values()]
+    members = [entries[node].member for node in remaining.values()]
     table = place_replicas(
         before, members, partitions=len(document.goal), replicas=document.replicas, raft_groups=document.raft_groups,
         copysets=document.copysets,
     )  # fmt: skip
-    return tuple(tuple(staying[name] for name in row) for row in table)
+    return tuple(tuple(remaining[name] for name in row) for row in table)

@@ -55,8 +55,8 @@ class Entry:
     The entry's position in the document is the member's *short id*, which is never reused.
 
     Attributes:
-        voter: The name of the Paxos acceptor state in the member's data directory. A directory that has lost this state
-            gets a new name. A vote under a different name does not count towards a majority. See
+        voter: The *voter id*, which names the Paxos acceptor state in the member's data directory. A directory that has
+            lost this state gets a new id. A vote under a different id does not count towards a majority. See
             :meth:`Document.is_decided_by`.
         is_leaving: The member is being decommissioned.
         is_gone: The member has been removed.
@@ -117,16 +117,19 @@ class Document:
 
     def keyspaces_with(self, others: Mapping[str, Keyspace]) -> dict[str, Keyspace]:
         """Return the document's keyspaces by name, plus the keyspaces in ``others`` that have not been dropped."""
-        kept = {name: each for name, each in others.items() if each.generation >= self.generation_of(name)}
-        return kept | {each.name: each for each in self.keyspaces}
+        remaining = {name: each for name, each in others.items() if each.generation >= self.generation_of(name)}
+        return remaining | {each.name: each for each in self.keyspaces}
 
-    def living(self) -> list[NodeIndex]:
+    def current_members(self) -> list[NodeIndex]:
         """Return the members that have not been removed."""
         return [NodeIndex(i) for i, entry in enumerate(self.entries) if not entry.is_gone]
 
+    # Plug-ins may use this earlier name.
+    living = current_members
+
     def named(self, name: str) -> NodeIndex | None:
         """Return the current member with this name, or None."""
-        return next((node for node in self.living() if self.entries[node].member.name == name), None)
+        return next((node for node in self.current_members() if self.entries[node].member.name == name), None)
 
     def voters(self) -> list[NodeIndex]:
         """Return the Paxos acceptors for the next document.
@@ -137,9 +140,9 @@ class Document:
         might run an older release that does not support topology documents.
         """
         if self.epoch == 1:
-            return self.living()
+            return self.current_members()
         owners = sorted({node for row in self.owners for node in row if not self.entries[node].is_gone})
-        witnesses = [node for node in self.living() if self.entries[node].member.witness]
+        witnesses = [node for node in self.current_members() if self.entries[node].member.witness]
         if isinstance(self.replicas, Mapping) and len(self.replicas) + len(witnesses) > 2:
             owners = self._voters_by_dc(owners, self.replicas)
         voters = owners + witnesses
@@ -153,37 +156,37 @@ class Document:
         A majority of the acceptors then survives the loss of a data centre.
         """
         sites = {dc: [node for node in owners if self.entries[node].member.dc == dc] for dc in replicas}
-        times = max(1, min((len(nodes) // replicas[dc] for dc, nodes in sites.items() if nodes), default=1))
-        chosen = sorted((nodes[: times * replicas[dc]] for dc, nodes in sites.items()), key=len)
+        multiple = max(1, min((len(nodes) // replicas[dc] for dc, nodes in sites.items() if nodes), default=1))
+        chosen = sorted((nodes[: multiple * replicas[dc]] for dc, nodes in sites.items()), key=len)
         return [node for nodes in chosen for node in nodes] or owners
 
     def is_decided_by(
-        self, answers: Mapping[NodeIndex, str], after: Document | None, unable: Collection[NodeIndex] = ()
+        self, votes: Mapping[NodeIndex, str], after: Document | None, write_failures: Collection[NodeIndex] = ()
     ) -> bool:
-        """Return whether the acceptors in ``answers`` form a quorum for the proposed document ``after``.
+        """Return whether the acceptors in ``votes`` form a quorum for the proposed document ``after``.
 
-        ``answers`` maps each acceptor that has responded to its voter name (see :class:`Entry`). There are two kinds of
+        ``votes`` maps each acceptor that has responded to its voter id (see :class:`Entry`). There are two kinds of
         quorum:
 
-        - A majority of the acceptors, each with the voter name that this document has registered for it.
-        - All acceptors, under any names. One acceptor may be missing if ``after`` force-removes or replaces it.
+        - A majority of the acceptors, each with the voter id that this document has registered for it.
+        - All acceptors, under any ids. One acceptor may be missing if ``after`` force-removes or replaces it.
 
         With three or more acceptors, any two such quorums intersect.
 
-        No voter names are registered before the cluster's first change. For that change, any minority may be missing,
+        No voter ids are registered before the cluster's first change. For that change, any minority may be missing,
         provided that the change force-removes or replaces those acceptors. The minority may also include the acceptors
-        in ``unable``, which responded but could not write their vote to disk. This is safe because their response shows
-        that their release supports topology documents.
+        in ``write_failures``, which responded but could not write their vote to disk. This is safe because their
+        response shows that their release supports topology documents.
         """
         voters = self.voters()
-        valid_voters = [node for node in voters if answers.get(node) == self.entries[node].voter != ""]
+        valid_voters = [node for node in voters if votes.get(node) == self.entries[node].voter != ""]
         if len(valid_voters) > len(voters) // 2:
             return True
-        silent = [node for node in voters if node not in answers]
+        silent = [node for node in voters if node not in votes]
         if after is None or 2 * len(silent) >= len(voters) or (len(silent) > 1 and self.epoch > FIRST_EPOCH):
             return not silent
         if self.epoch == FIRST_EPOCH:
-            silent = [node for node in silent if node not in unable]
+            silent = [node for node in silent if node not in write_failures]
         return all(
             after.entries[each].is_gone or after.entries[each].voter != self.entries[each].voter for each in silent
         )

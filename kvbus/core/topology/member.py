@@ -22,8 +22,8 @@ class Member(PlacedNode):
     witness: bool = False
 
 
-class Verdict(NamedTuple):
+class MemberHealth(NamedTuple):
     """A member's status (``up``, ``suspect`` or ``down``) and the nodes that suspect it."""
 
     status: str
-    witnesses: tuple[NodeIndex, ...]
+    suspected_by: tuple[NodeIndex, ...]

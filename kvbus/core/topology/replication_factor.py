@@ -15,7 +15,7 @@ from kvbus.core.quorum import ReplicaSet, mask_of, target_clauses
 from kvbus.core.topology.changes import with_new_goal
 from kvbus.core.topology.document import Document
 from kvbus.core.topology.features import RAISE_REPLICAS
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import BadRequest
 
 ReplicationFactor = int | Mapping[str, int]
@@ -68,19 +68,19 @@ def total_replicas(replicas: ReplicationFactor) -> int:
 def _reject_lowering(document: Document, replicas: ReplicationFactor) -> None:
     before = document.replicas
     if not isinstance(replicas, int):
-        for dc, count in (_most_replicas_by_dc(document) if isinstance(before, int) else before).items():
+        for dc, count in (_max_replicas_by_dc(document) if isinstance(before, int) else before).items():
             if replicas.get(dc, 0) < count:
                 raise BadRequest(f"{dc} has {count} replicas, so include {dc}={count} or more: {_NO_LOWERING}")
     if total_replicas(replicas) < total_replicas(before):
         raise BadRequest(f"the cluster has replicas = {replicas_text(before)}, and {_NO_LOWERING}")
 
 
-def _most_replicas_by_dc(document: Document) -> Counter[str]:
+def _max_replicas_by_dc(document: Document) -> Counter[str]:
     """Return the largest number of replicas that any partition has, or will have, in each data centre."""
-    most: Counter[str] = Counter()
+    counts: Counter[str] = Counter()
     for row in (*document.owners, *document.goal):
-        most |= Counter(document.entries[node].member.dc for node in row)
-    return most
+        counts |= Counter(document.entries[node].member.dc for node in row)
+    return counts
 
 
 def _require_overlap(keyspace: Keyspace, before: ReplicationFactor, after: ReplicationFactor) -> None:
@@ -98,7 +98,7 @@ def _require_overlap(keyspace: Keyspace, before: ReplicationFactor, after: Repli
 def _quorums_overlap(keyspace: Keyspace, replicas: ReplicationFactor) -> bool:
     """Return whether every read quorum intersects every write quorum of a coordinator in the same data centre."""
     nodes = tuple(map(NodeIndex, range(total_replicas(replicas))))
-    dc_masks: dict[str, int] = {}
+    dc_masks: dict[str, NodeMask] = {}
     first = 0
     for dc, count in ({"": replicas} if isinstance(replicas, int) else replicas).items():
         dc_masks[dc], first = mask_of(nodes[first : first + count]), first + count

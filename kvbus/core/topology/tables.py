@@ -15,8 +15,8 @@ from kvbus.core.topology.addresses import in_domain, is_wildcard
 from kvbus.core.topology.changes import pending_moves
 from kvbus.core.topology.document import Document, Entry
 from kvbus.core.topology.features import COPYSETS
-from kvbus.core.topology.member import Member, Verdict
-from kvbus.core.types import Epoch, NodeIndex
+from kvbus.core.topology.member import Member, MemberHealth
+from kvbus.core.types import Epoch, NodeIndex, NodeMask
 
 
 class Topology:
@@ -30,7 +30,7 @@ class Topology:
 
     Attributes:
         members: The current and former members. A member's position is its short id.
-        living: A bit mask of the members that have not been removed.
+        member_mask: The members that have not been removed.
         owners: The short ids of each partition's replicas, in preference order.
         group_of: The index in ``groups`` of each partition's :class:`ReplicaSet`. Operations on different partitions
             with the same replicas can share a batch.
@@ -62,7 +62,7 @@ class Topology:
         self.raft_group_of = [partition - partition % self._partitions_per_group for partition in range(partitions)]
         self.index: dict[str, NodeIndex] = {}
         self.leader_dc = leader_dc
-        self.renew(
+        self.update(
             Document(
                 epoch=epoch,
                 entries=tuple(Entry(member=member) for member in members),
@@ -124,14 +124,14 @@ class Topology:
             return self.owners
         rows = self.owners[:: self._partitions_per_group]
         local_nodes = [[node for node in row if self.members[node].dc == self.leader_dc] for row in rows]
-        orders: list[list[int]] = [list(inside or row) for inside, row in zip(local_nodes, rows, strict=True)]
+        orders: list[list[int]] = [list(dc_nodes or row) for dc_nodes, row in zip(local_nodes, rows, strict=True)]
         balance_first_replicas(orders, len(self.members))
         for order, row in zip(orders, rows, strict=True):
             order += [node for node in row if node not in order]
-        found = [tuple(map(NodeIndex, order)) for order in orders]
-        return tuple(found[partition // self._partitions_per_group] for partition in range(self.partitions))
+        rows_by_group = [tuple(map(NodeIndex, order)) for order in orders]
+        return tuple(rows_by_group[partition // self._partitions_per_group] for partition in range(self.partitions))
 
-    def renew(self, state: Document) -> None:
+    def update(self, state: Document) -> None:
         """Rebuild the tables in place from the document ``state``."""
         self.state = state
         self.epoch = state.epoch
@@ -139,7 +139,7 @@ class Topology:
         self.replicas = state.replicas
         self.dropped_spaces = frozenset(each.space for each in state.dropped)
         self.owners = state.owners
-        self.living = mask_of(state.living())
+        self.member_mask: NodeMask = mask_of(state.current_members())
         self.index.clear()
         # If a name was reused, it refers to the newest member with that name.
         self.index.update({member.name: NodeIndex(i) for i, member in enumerate(self.members)})
@@ -153,27 +153,29 @@ class Topology:
                 self.groups.append(self._replica_set(nodes))
             self.group_of.append(number)
         self.raft_owners = self._in_leader_order()
-        witnesses = tuple(node for node in state.living() if self.members[node].witness)
-        self.witnesses = mask_of(witnesses)
+        witnesses = tuple(node for node in state.current_members() if self.members[node].witness)
+        self.witnesses: NodeMask = mask_of(witnesses)
         self.raft_voters = tuple((*row, *witnesses) for row in self.raft_owners) if witnesses else self.raft_owners
 
     def _replica_set(self, nodes: tuple[NodeIndex, ...]) -> ReplicaSet:
         by_dc: dict[str, list[NodeIndex]] = {}
         for node in nodes:
             by_dc.setdefault(self.members[node].dc, []).append(node)
-        return ReplicaSet(nodes, mask_of(nodes), {dc: mask_of(inside) for dc, inside in by_dc.items()}, 0, self.epoch)
+        return ReplicaSet(
+            nodes, mask_of(nodes), {dc: mask_of(dc_nodes) for dc, dc_nodes in by_dc.items()}, 0, self.epoch
+        )
 
-    def names(self, mask: int) -> list[str]:
+    def names(self, mask: NodeMask) -> list[str]:
         """Return the names of the nodes in a bit mask, in the order of their short ids."""
         return [member.name for i, member in enumerate(self.members) if mask >> i & 1]
 
     def _is_leaving(self, node: int) -> bool:
-        return self.state.entries[node].is_leaving and bool(self.living >> node & 1)
+        return self.state.entries[node].is_leaving and bool(self.member_mask >> node & 1)
 
     def document(
         self,
         status: Mapping[NodeIndex, str],
-        verdicts: Mapping[NodeIndex, Verdict],
+        verdicts: Mapping[NodeIndex, MemberHealth],
         node_ids: Mapping[str, str],
         client_domain: str = "",
     ) -> dict[str, object]:
@@ -191,14 +193,14 @@ class Topology:
                     "node_id": node_ids.get(member.name),
                     # Clients must not connect to a former member.
                     "client": None
-                    if is_wildcard(member.client) or not self.living >> i & 1
+                    if is_wildcard(member.client) or not self.member_mask >> i & 1
                     else in_domain(member.client, client_domain),
                     "dc": member.dc,
                     "rack": member.rack,
                     "weight": member.weight,
-                    "status": status.get(NodeIndex(i), "unknown") if self.living >> i & 1 else "gone",
+                    "status": status.get(NodeIndex(i), "unknown") if self.member_mask >> i & 1 else "gone",
                     "gossip_status": verdicts[NodeIndex(i)].status,
-                    "witnesses": [self.members[witness].name for witness in verdicts[NodeIndex(i)].witnesses],
+                    "witnesses": [self.members[node].name for node in verdicts[NodeIndex(i)].suspected_by],
                     **({"leaving": True} if self._is_leaving(i) else {}),
                     **({"witness": True} if member.witness else {}),
                 }
@@ -208,3 +210,11 @@ class Topology:
             "moving": pending_moves(self.state),
             **({"copysets": True} if self.state.copysets else {}),
         }
+
+    # Plug-ins may use these earlier names.
+    renew = update
+
+    @property
+    def living(self) -> NodeMask:
+        """The earlier name of ``member_mask``."""
+        return self.member_mask

@@ -56,9 +56,9 @@ class TypedValue:
 ABSENT = TypedValue()
 
 
-def wrong_type(found: TypedValue) -> WrongType:
-    """Return the error for an operation that does not apply to the existing value ``found``."""
-    return WrongType(f"the key holds {_ADVICE[found.type]}, or delete the key first", details={"type": found.type})
+def wrong_type(actual: TypedValue) -> WrongType:
+    """Return the error for an operation that does not apply to the existing value ``actual``."""
+    return WrongType(f"the key holds {_ADVICE[actual.type]}, or delete the key first", details={"type": actual.type})
 
 
 def encode_value(typed: TypedValue) -> bytes:

@@ -38,7 +38,7 @@ _BUSY_SECONDS = 1.0
 Fields = Mapping[str, object]
 
 
-class Exports:
+class BackupHandler:
     """The pins of one node. The node calls :meth:`step` only while ``pins`` is not empty."""
 
     def __init__(
@@ -73,7 +73,7 @@ class Exports:
             if taken_at_ms := _number(fields, "taken_at_ms"):
                 # A time in the future would silence the alert about old backups.
                 metrics.last_backup_ms = min(tick.wall_ms, max(metrics.last_backup_ms, taken_at_ms))
-            _reply(call, {**self._offer(salvages=fields.get("salvage") is True), "wall_ms": tick.wall_ms}, out)
+            _reply(call, {**self._backup_info(is_salvage=fields.get("salvage") is True), "wall_ms": tick.wall_ms}, out)
 
     def step(self, tick: Tick, out: Effects) -> None:
         """Answer the requests that wait for a pin, read one slice of records, and release expired pins."""
@@ -95,19 +95,21 @@ class Exports:
             else:
                 out.wake(pin.used_at + PIN_SECONDS if pin.waiting is None else pin.waiting[1])
 
-    def _offer(self, *, salvages: bool) -> dict[str, object]:
+    def _backup_info(self, *, is_salvage: bool) -> dict[str, object]:
         """Return this node's keyspaces, and the partitions that it can export in each mode."""
         exporters = {
             name: mode.exporter() for name, mode in self._modes.items() if self._capabilities[name].supports_backup
         }
         salvagers = {name: each for name, each in exporters.items() if isinstance(each, Salvager)}
-        remains = {name: each.remains() if salvages else dict[int, list[int]]() for name, each in salvagers.items()}
+        remains = {name: each.remains() if is_salvage else dict[int, list[int]]() for name, each in salvagers.items()}
         return {
             "epoch": self._context.topology.epoch,
             "keyspaces": {name: self._describe(keyspace) for name, keyspace in self._context.keyspaces.items()},
             "modes": {name: self._capabilities[name].as_map() for name in self._modes},
             "exportable": {name: list(each.exportable()) for name, each in exporters.items()},
-            "remains": {name: [[at, *rank] for at, rank in each.items()] for name, each in remains.items()},
+            "remains": {
+                name: [[partition, *rank] for partition, rank in each.items()] for name, each in remains.items()
+            },
         }
 
     def _describe(self, keyspace: Keyspace) -> dict[str, object]:
@@ -237,8 +239,8 @@ class Exports:
         return self._modes[keyspace.mode].exporter()
 
     def _partitions(self, fields: Fields) -> list[int]:
-        given, count = fields.get("partitions"), self._context.topology.partitions
-        items = cast("list[object]", given) if type(given) is list else []
+        value, count = fields.get("partitions"), self._context.topology.partitions
+        items = cast("list[object]", value) if type(value) is list else []
         if not items or not all(type(each) is int and 0 <= each < count for each in items):
             raise BadRequest(f"partitions must be an array of integers from 0 to {count - 1}")
         return list(dict.fromkeys(cast("list[int]", items)))
@@ -263,14 +265,14 @@ def _reply(call: Call, fields: dict[str, object], out: Effects) -> None:
 
 
 def _pin_id(fields: Fields) -> bytes:
-    found = fields.get("pin")
-    if type(found) is not bytes or not 1 <= len(found) <= _MAX_PIN_ID_BYTES:
+    value = fields.get("pin")
+    if type(value) is not bytes or not 1 <= len(value) <= _MAX_PIN_ID_BYTES:
         raise BadRequest(f"pin must be 1 to {_MAX_PIN_ID_BYTES} bytes")
-    return found
+    return value
 
 
 def _number(fields: Fields, name: str) -> int | None:
-    found = fields.get(name)
-    if found is not None and (type(found) is not int or found < 0):
+    value = fields.get(name)
+    if value is not None and (type(value) is not int or value < 0):
         raise BadRequest(f"{name} must be an unsigned integer")
-    return found
+    return value

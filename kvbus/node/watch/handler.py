@@ -32,7 +32,7 @@ from kvbus.errors import (
     UnknownKeyspace,
     Unsupported,
 )
-from kvbus.node.watch.waiting import EngineHeads, WaitingWatches, Watch, partition_mask
+from kvbus.node.watch.waiting import PartitionPrefixes, WaitingWatches, Watch, partition_mask
 from kvbus.ports.engine import Engine
 
 _MOVED = "this node has no replica of some of these partitions; refresh the topology and try an owner"
@@ -44,7 +44,7 @@ _IDLE_SECONDS = 60.0
 """The node stops recording changes after this long without a watch request."""
 
 
-class Watches:
+class WatchHandler:
     """All watches of one node.
 
     Args:
@@ -72,15 +72,15 @@ class Watches:
         self._keyspaces = keyspaces
         self._operations = operations
         self._engine = engine
-        self._changes = changes
+        self._change_log = changes
         self._leaders = leaders
         self._waiting = WaitingWatches()
         self._ids = count()
         # No change up to this sequence number concerns a waiting watch.
         self._checked_up_to: int = 0
         self._leader_check_at = 0.0
-        self._idle_at = self.due = inf
-        """``due`` is the time of the next timeout or periodic check."""
+        # When the recording of changes stops, and the time of the next timeout or periodic check.
+        self._idle_at = self._wake_at = inf
 
     def handle(self, request: NodeRequest, lacks_data: bool, now: float, out: Effects) -> list[ScanRequest]:
         """Answer or queue a watch request, or return the scan that will answer it.
@@ -102,7 +102,7 @@ class Watches:
             raise NoQuorum("this node's replicas are incomplete and are being rebuilt; try another node")
         partitions = self._partitions(keyspace, fields.get("partitions"))
         prefix = cast("bytes", fields.get("prefix", b""))
-        self._changes.switch(True)
+        self._change_log.set_recording(True)
         self._idle_at = now + _IDLE_SECONDS
         position, deadline_ms = fields.get("position"), cast("int", fields.get("deadline_ms") or DEFAULT_DEADLINE_MS)
         if position is None:
@@ -115,18 +115,20 @@ class Watches:
                     _PAGE_KEYS,
                     cast("bytes | None", fields.get("cursor") or None),
                     partitions=partitions,
-                    beside={"position": self._position(self._changes.last), "partitions": partitions},
+                    beside={"position": self._position(self._change_log.last), "partitions": partitions},
                 )
             ]
-        longest = deadline_ms * DEADLINE_SHARE
-        seconds = min(cast("int", fields.get("wait_ms", longest)), longest) / 1000
-        heads = EngineHeads.of(keyspace, partitions)
-        number = self._number(cast("bytes", position))
+        max_wait_ms = deadline_ms * DEADLINE_SHARE
+        seconds = min(cast("int", fields.get("wait_ms", max_wait_ms)), max_wait_ms) / 1000
+        partition_prefixes = PartitionPrefixes.of(keyspace, partitions)
+        sequence = self._sequence_in(cast("bytes", position))
         needs_leader = self._capabilities[keyspace.mode].uses_raft_groups
-        watch = Watch(next(self._ids), request.call, keyspace, heads, prefix, number, now + seconds, needs_leader)
+        watch = Watch(
+            next(self._ids), request.call, keyspace, partition_prefixes, prefix, sequence, now + seconds, needs_leader
+        )
         if not self._answer(watch, now, out):
             self._waiting.add(watch)
-            self.due = min(self.due, watch.until)
+            self._wake_at = min(self._wake_at, watch.deadline)
         return []
 
     def step(self, tick: Tick, is_stopping: bool, out: Effects) -> None:
@@ -141,26 +143,26 @@ class Watches:
         if waiting and tick.now >= self._leader_check_at:
             self._leader_check_at = tick.now + _LEADER_CHECK_SECONDS
             self._fail_leaderless(out)
-        if waiting and (refusal := self._refusal(is_stopping)):
+        if waiting and (error := self._unavailable_error(is_stopping)):
             for watch in waiting.all():
-                self._fail(watch, refusal, out)
-        if waiting and self._changes.last != self._checked_up_to:
-            changed = self._changes.keys_after(self._checked_up_to)
+                self._fail(watch, error, out)
+        if waiting and self._change_log.last != self._checked_up_to:
+            changed = self._change_log.keys_after(self._checked_up_to)
             for watch in waiting.all() if changed is None else waiting.matching(changed):
                 self._wake(watch, tick.now, out)
-        self._checked_up_to = self._changes.last
-        while (earliest := waiting.next_to_time_out()) is not None and earliest.until <= tick.now:
+        self._checked_up_to = self._change_log.last
+        while (earliest := waiting.next_to_time_out()) is not None and earliest.deadline <= tick.now:
             self._wake(earliest, tick.now, out)
-        self.due = self._idle_at if earliest is None else earliest.until
-        if waiting.with_leaders:
-            self.due = min(self.due, self._leader_check_at)
+        self._wake_at = self._idle_at if earliest is None else earliest.deadline
+        if waiting.needing_leader:
+            self._wake_at = min(self._wake_at, self._leader_check_at)
         if tick.now >= self._idle_at and not self._waiting:
-            self._changes.switch(False)
-            self._idle_at = self.due = inf
-        if self.due < inf:
-            out.wake(self.due)
+            self._change_log.set_recording(False)
+            self._idle_at = self._wake_at = inf
+        if self._wake_at < inf:
+            out.wake(self._wake_at)
 
-    def _refusal(self, is_stopping: bool) -> ClientError | None:
+    def _unavailable_error(self, is_stopping: bool) -> ClientError | None:
         """Return an error if this node may miss changes, and None otherwise."""
         if is_stopping:
             return ShuttingDown("the node is stopping, has left the cluster or has not been accepted; try another node")
@@ -170,19 +172,24 @@ class Watches:
 
     def _fail_moved(self, out: Effects) -> None:
         """Fail the watches on dropped keyspaces, and on partitions whose replica has left this node."""
-        here = {name: partition_mask(self._local_partitions(keyspace)) for name, keyspace in self._keyspaces.items()}
+        local_partitions = {
+            name: partition_mask(self._local_partitions(keyspace)) for name, keyspace in self._keyspaces.items()
+        }
         for watch in self._waiting.all():
             if watch.keyspace.space in self._topology.dropped_spaces:
                 self._fail(watch, keyspace_dropped(watch.keyspace.name), out)
-            elif watch.heads.partitions & ~here[watch.keyspace.name]:
+            elif watch.partition_prefixes.partitions & ~local_partitions[watch.keyspace.name]:
                 self._fail(watch, StaleEpoch(_MOVED), out)
 
     def _fail_leaderless(self, out: Effects) -> None:
         """Fail the watches that lack a leader at this check and lacked one at the previous check."""
         leaderless = {name: self._leaderless(keyspace) for name, keyspace in self._keyspaces.items()}
         for watch in self._waiting.all():
-            was_led, watch.is_led = watch.is_led, not watch.heads.partitions & leaderless[watch.keyspace.name]
-            if not (was_led or watch.is_led):
+            had_leader, watch.has_leader = (
+                watch.has_leader,
+                not watch.partition_prefixes.partitions & leaderless[watch.keyspace.name],
+            )
+            if not (had_leader or watch.has_leader):
                 self._fail(watch, NoQuorum(_NO_LEADER), out)
 
     def _fail(self, watch: Watch, error: ClientError, out: Effects) -> None:
@@ -191,7 +198,7 @@ class Watches:
 
     def _wake(self, watch: Watch, now: float, out: Effects) -> None:
         """Answer a waiting watch if it has a change or has timed out."""
-        watch.number = max(watch.number, self._checked_up_to)
+        watch.sequence = max(watch.sequence, self._checked_up_to)
         if self._answer(watch, now, out):
             self._waiting.remove(watch)
 
@@ -200,30 +207,32 @@ class Watches:
 
         If the change log no longer reaches back to the watch's position, the reply is ``lost``.
         """
-        found = self._changes.since(watch.number, watch.heads, ENGINE_HEAD_BYTES, watch.prefix, _PAGE_KEYS)
-        if found is not None and not found[0] and now < watch.until:
-            watch.number = found[1]
+        changes = self._change_log.since(
+            watch.sequence, watch.partition_prefixes, ENGINE_HEAD_BYTES, watch.prefix, _PAGE_KEYS
+        )
+        if changes is not None and not changes[0] and now < watch.deadline:
+            watch.sequence = changes[1]
             return False
-        if watch.heads.partitions & self._leaderless(watch.keyspace):
+        if watch.partition_prefixes.partitions & self._leaderless(watch.keyspace):
             out.fail(watch.call, NoQuorum(_NO_LEADER))
             return True
         watch.call.fields = (
-            {"lost": True} if found is None else {"keys": found[0], "position": self._position(found[1])}
+            {"lost": True} if changes is None else {"keys": changes[0], "position": self._position(changes[1])}
         )
         out.reply(watch.call)
         return True
 
     def _partitions(self, keyspace: Keyspace, requested: object) -> Sequence[int]:
         """Return the partitions to watch, which are the requested ones or, by default, all with a local replica."""
-        here = self._local_partitions(keyspace)
-        wanted = here if requested is None else {*cast("list[int]", requested)}
-        if not wanted:
+        local_partitions = self._local_partitions(keyspace)
+        partitions = local_partitions if requested is None else {*cast("list[int]", requested)}
+        if not partitions:
             raise StaleEpoch("this node holds no replicas; try another node")
-        if not wanted <= here:
+        if not partitions <= local_partitions:
             raise StaleEpoch(_MOVED)
-        if partition_mask(wanted) & self._leaderless(keyspace):
+        if partition_mask(partitions) & self._leaderless(keyspace):
             raise NoQuorum(_NO_LEADER)
-        return sorted(wanted)
+        return sorted(partitions)
 
     def _local_partitions(self, keyspace: Keyspace) -> set[int]:
         capabilities = self._capabilities[keyspace.mode]
@@ -232,29 +241,29 @@ class Watches:
 
     def _leaderless(self, keyspace: Keyspace) -> int:
         """Return a mask of the partitions that need a leader and have none."""
-        led = self._leaders(keyspace)
-        return 0 if led is None else ~partition_mask(led)
+        with_leader = self._leaders(keyspace)
+        return 0 if with_leader is None else ~partition_mask(with_leader)
 
-    def _position(self, number: int) -> bytes:
-        return pack(">QQ", self._incarnation, number)
+    def _position(self, sequence: int) -> bytes:
+        return pack(">QQ", self._incarnation, sequence)
 
-    def _number(self, position: bytes) -> int:
+    def _sequence_in(self, position: bytes) -> int:
         """Return the sequence number in ``position``, or -1 if another process issued the position."""
         if len(position) != 16:
             raise BadRequest("position must be the bytes of an earlier reply")
-        is_own = position[:8] == self._position(0)[:8]
-        return int.from_bytes(position[8:], "big") if is_own else -1
+        is_from_this_process = position[:8] == self._position(0)[:8]
+        return int.from_bytes(position[8:], "big") if is_from_this_process else -1
 
 
-def _check_placement(keyspace: Keyspace, stated: object) -> None:
+def _check_placement(keyspace: Keyspace, client_placement: object) -> None:
     """Reject a client that assumes another placement for the keyspace.
 
     Such a client would assign keys to the wrong partitions, so it could miss deletes.
     """
-    if stated is None and keyspace.placement != "keys":
+    if client_placement is None and keyspace.placement != "keys":
         raise Unsupported(
             f"keyspace {keyspace.name} has placement {keyspace.placement}, which a watch must state in the field "
             "placement; upgrade the client"
         )
-    if stated not in (None, keyspace.placement):
+    if client_placement not in (None, keyspace.placement):
         raise StaleEpoch(f"keyspace {keyspace.name} has placement {keyspace.placement}; refresh the topology")

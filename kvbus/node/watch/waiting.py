@@ -18,7 +18,7 @@ from kvbus.errors import Overloaded
 _MAX_WATCHES = 32_768
 _MAX_WATCHES_PER_CLIENT = 8192
 _RETRY_AFTER_MS = 1000
-_SPACE_BYTES = 4
+_KEYSPACE_PREFIX_BYTES = 4
 """The size of the keyspace's number at the start of an engine key. The partition comes next."""
 
 
@@ -28,51 +28,55 @@ def partition_mask(partitions: Iterable[int]) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class EngineHeads:
-    """A container of the engine key prefixes (*heads*) of some partitions of a keyspace."""
+class PartitionPrefixes:
+    """A container of the engine key prefixes of some partitions of a keyspace."""
 
-    space: bytes
+    keyspace_prefix: bytes
     partitions: int
 
     @classmethod
-    def of(cls, keyspace: Keyspace, partitions: Iterable[int]) -> EngineHeads:
-        """Return the heads of ``partitions`` in ``keyspace``."""
-        return cls(keyspace.engine_head(0)[:_SPACE_BYTES], partition_mask(partitions))
+    def of(cls, keyspace: Keyspace, partitions: Iterable[int]) -> PartitionPrefixes:
+        """Return the prefixes of ``partitions`` in ``keyspace``."""
+        return cls(keyspace.engine_head(0)[:_KEYSPACE_PREFIX_BYTES], partition_mask(partitions))
 
-    def __contains__(self, head: object) -> bool:
-        return isinstance(head, bytes) and head.startswith(self.space) and bool(self.partitions & _partition_bit(head))
+    def __contains__(self, prefix: object) -> bool:
+        return (
+            isinstance(prefix, bytes)
+            and prefix.startswith(self.keyspace_prefix)
+            and bool(self.partitions & _partition_bit(prefix))
+        )
 
 
 @dataclass(slots=True)
 class Watch:
-    """A request for the changes after the sequence number ``number`` in the node's change log.
+    """A request for the changes after the sequence number ``sequence`` in the node's change log.
 
-    The request times out at ``until`` (monotonic seconds). ``id`` increases in the order of arrival. ``is_led`` is True
-    if all watched partitions had a Raft leader at the last check.
+    The request times out at ``deadline`` (monotonic seconds). ``id`` increases in the order of arrival. ``has_leader``
+    is True if all watched partitions had a Raft leader at the last check.
     """
 
     id: int
     call: Call
     keyspace: Keyspace
-    heads: EngineHeads
+    partition_prefixes: PartitionPrefixes
     prefix: bytes
-    number: int
-    until: float
+    sequence: int
+    deadline: float
     needs_leader: bool = False
-    is_led: bool = True
+    has_leader: bool = True
 
 
 class WaitingWatches:
-    """All waiting watches of one node. ``with_leaders`` counts those that need a leader."""
+    """All waiting watches of one node. ``needing_leader`` counts those that need a leader."""
 
     def __init__(self) -> None:
-        self.with_leaders = 0
+        self.needing_leader = 0
         self._by_id: dict[int, Watch] = {}
         self._by_client: dict[object, dict[int, Watch]] = {}
         # The watches, indexed by keyspace number and prefix, and then by partition mask.
         self._by_prefix: dict[bytes, dict[int, dict[int, Watch]]] = {}
         self._prefix_lengths: Counter[int] = Counter()
-        # A heap of (until, id). Up to half of its entries may belong to watches that have been removed.
+        # A heap of (deadline, id). Up to half of its entries may belong to watches that have been removed.
         self._timeouts: list[tuple[float, int]] = []
 
     def __len__(self) -> int:
@@ -91,15 +95,19 @@ class WaitingWatches:
             raise _overloaded(f"{_MAX_WATCHES} watches already wait at this node")
         self._by_id[watch.id] = watch
         self._by_client.setdefault(client, {})[watch.id] = watch
-        by_mask = self._by_prefix.setdefault(watch.heads.space + watch.prefix, {})
-        by_mask.setdefault(watch.heads.partitions, {})[watch.id] = watch
+        by_mask = self._by_prefix.setdefault(watch.partition_prefixes.keyspace_prefix + watch.prefix, {})
+        by_mask.setdefault(watch.partition_prefixes.partitions, {})[watch.id] = watch
         self._prefix_lengths[len(watch.prefix)] += 1
-        self.with_leaders += watch.needs_leader
-        heappush(self._timeouts, (watch.until, watch.id))
+        self.needing_leader += watch.needs_leader
+        heappush(self._timeouts, (watch.deadline, watch.id))
 
     def remove(self, watch: Watch) -> None:
         """Remove a waiting watch."""
-        client, prefix, mask = watch.call.origin[0], watch.heads.space + watch.prefix, watch.heads.partitions
+        client, prefix, mask = (
+            watch.call.origin[0],
+            watch.partition_prefixes.keyspace_prefix + watch.prefix,
+            watch.partition_prefixes.partitions,
+        )
         del self._by_id[watch.id], self._by_client[client][watch.id], self._by_prefix[prefix][mask][watch.id]
         if not self._by_client[client]:
             del self._by_client[client]
@@ -110,9 +118,9 @@ class WaitingWatches:
         self._prefix_lengths[len(watch.prefix)] -= 1
         if not self._prefix_lengths[len(watch.prefix)]:
             del self._prefix_lengths[len(watch.prefix)]
-        self.with_leaders -= watch.needs_leader
+        self.needing_leader -= watch.needs_leader
         if len(self._timeouts) > 2 * len(self._by_id):
-            self._timeouts = [(each.until, each.id) for each in self._by_id.values()]
+            self._timeouts = [(each.deadline, each.id) for each in self._by_id.values()]
             heapify(self._timeouts)
 
     def remove_client(self, client: bytes) -> None:
@@ -129,15 +137,15 @@ class WaitingWatches:
         changed: dict[bytes, int] = {}
         for key in engine_keys:
             for length in self._prefix_lengths:
-                prefix = key[:_SPACE_BYTES] + key[ENGINE_HEAD_BYTES : ENGINE_HEAD_BYTES + length]
+                prefix = key[:_KEYSPACE_PREFIX_BYTES] + key[ENGINE_HEAD_BYTES : ENGINE_HEAD_BYTES + length]
                 if prefix in self._by_prefix:
                     changed[prefix] = changed.get(prefix, 0) | _partition_bit(key)
-        found: dict[int, Watch] = {}
+        matches: dict[int, Watch] = {}
         for prefix, partitions in changed.items():
             for mask, watches in self._by_prefix[prefix].items():
                 if mask & partitions:
-                    found |= watches
-        return [found[watch_id] for watch_id in sorted(found)]
+                    matches |= watches
+        return [matches[watch_id] for watch_id in sorted(matches)]
 
     def next_to_time_out(self) -> Watch | None:
         """Return the watch with the earliest timeout."""
@@ -148,7 +156,7 @@ class WaitingWatches:
 
 
 def _partition_bit(engine_key: bytes) -> int:
-    return 1 << int.from_bytes(engine_key[_SPACE_BYTES:ENGINE_HEAD_BYTES], "big")
+    return 1 << int.from_bytes(engine_key[_KEYSPACE_PREFIX_BYTES:ENGINE_HEAD_BYTES], "big")
 
 
 def _overloaded(reason: str) -> Overloaded:

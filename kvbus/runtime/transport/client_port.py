@@ -1,7 +1,7 @@
 """The client port: the socket on which a node receives client requests and sends replies.
 
-The node processes requests in batches. A *tick* is one such batch, the input of one step of the node. The *intake*
-parses the requests and adds them to the tick.
+The node processes requests in batches. A *tick* is one such batch, the input of one step of the node. The
+*request_parser* parses the requests and adds them to the tick.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from kvbus.runtime.transport.request_queue import QueuedRequest, RequestQueue
 from kvbus.runtime.transport.sockets import plain_send
 from kvbus.runtime.transport.unread_replies import TRACKED_BYTES, UNREAD_BYTES, UnreadReplies
 from kvbus.wire.client_replies import Refusal, encode_reply
-from kvbus.wire.client_requests import RETRY_AFTER_MS, Intake
+from kvbus.wire.client_requests import RETRY_AFTER_MS, RequestParser
 from kvbus.wire.request_fields import leading_id
 
 _MESSAGES_PER_TICK = 512
@@ -68,7 +68,7 @@ class ClientPort:
     def __init__(
         self,
         socket: zmq.Socket[bytes],
-        intake: Intake,
+        request_parser: RequestParser,
         reply_bytes: int,
         metrics: Metrics,
         connections: ClientConnections,
@@ -79,7 +79,7 @@ class ClientPort:
         zmq.Frame(b"-", track=True, copy=False, copy_threshold=0)
         self._socket = socket
         self._send = plain_send(socket)
-        self._intake = intake
+        self._request_parser = request_parser
         self._reply_bytes = reply_bytes
         self._connections = connections
         self._routes = connections.routes
@@ -91,7 +91,7 @@ class ClientPort:
         self.dropped_replies_total = 0
 
     def receive(self) -> bool:
-        """Pass a bounded number of pending requests to the intake, and return whether more may be pending."""
+        """Pass a bounded number of pending requests to the parser, and return whether more may be pending."""
         has_queued = len(self._queue) > 0
         drained = self._queue_pending() if has_queued else self._receive_pending()
         has_closed = self._connections.poll(is_drained=drained)
@@ -99,15 +99,15 @@ class ClientPort:
         return len(self._queue) > 0 or has_sent or has_closed or not drained
 
     def _receive_pending(self) -> bool:
-        """Pass one tick's requests to the intake and queue the rest. Return whether the socket is drained."""
+        """Pass one tick's requests to the parser and queue the rest. Return whether the socket is drained."""
         socket = self._socket
         if not int(socket.getsockopt(zmq.EVENTS)) & _READABLE:
             return True
-        intake = self._intake
+        request_parser = self._request_parser
         receive, get_option, add = (
             socket.recv,
             socket.getsockopt,
-            self._add if self._unread_replies.slow_readers else intake.add,
+            self._add if self._unread_replies.slow_readers else request_parser.add,
         )
         origin_of = self._connections.origin
         size = 0
@@ -122,7 +122,7 @@ class ClientPort:
                 else:
                     add(origin, body)
                     size += len(body)
-                if intake.operations >= _OPERATIONS_PER_TICK or size >= _BYTES_PER_TICK:
+                if request_parser.operations >= _OPERATIONS_PER_TICK or size >= _BYTES_PER_TICK:
                     break
                 # Check whether a second message is pending. Usually there is none, and catching ``zmq.Again`` would
                 # cost three times as much as this check.
@@ -182,7 +182,7 @@ class ClientPort:
 
     def _add(self, origin: ClientOrigin, body: bytes) -> None:
         if not self._reject_if_not_reading(origin, body, monotonic()):
-            self._intake.add(origin, body)
+            self._request_parser.add(origin, body)
 
     def _enqueue(self, origin: ClientOrigin, body: bytes) -> None:
         if self._unread_replies.slow_readers and self._reject_if_not_reading(origin, body, self._queueing_now):
@@ -191,19 +191,19 @@ class ClientPort:
             self._refuse(origin, body, _QUEUE_FULL, self._queueing_now)
 
     def _dispatch_queued(self) -> bool:
-        """Pass at most one tick's queued requests to the intake. Return True if any request was rejected instead."""
-        queue, intake, now = self._queue, self._intake, monotonic()
+        """Pass at most one tick's queued requests to the parser. Return True if any request was rejected instead."""
+        queue, request_parser, now = self._queue, self._request_parser, monotonic()
         size = 0
         has_sent = False
         for _ in range(min(len(queue), _MESSAGES_PER_TICK)):
-            if intake.operations >= _OPERATIONS_PER_TICK or size >= _BYTES_PER_TICK:
+            if request_parser.operations >= _OPERATIONS_PER_TICK or size >= _BYTES_PER_TICK:
                 break
             request = queue.pop()
             if self._unread_replies.slow_readers and self._reject_if_not_reading(request.origin, request.body, now):
                 has_sent = True
                 continue
             size += len(request.body)
-            intake.add(request.origin, request.body, round((now - request.received_at) * 1000))
+            request_parser.add(request.origin, request.body, round((now - request.received_at) * 1000))
         return has_sent
 
     def _reject_if_not_reading(self, origin: ClientOrigin, body: bytes, now: float) -> bool:
@@ -227,7 +227,7 @@ class ClientPort:
         """Reject a request that has not started. This must be cheap, so that a flood is shed faster than it arrives."""
         request_id = leading_id(body)
         if request_id is None:
-            self._intake.shed(origin, body)
+            self._request_parser.shed(origin, body)
             return
         self._metrics.shed_total += 1
         if not self._unread_replies.of(origin.routing_id).should_send_rejection(now):
@@ -296,5 +296,5 @@ class ClientPort:
         if first == b"" and count == 2:
             accept(origin._replace(delimited=True), rest[0])
         else:
-            self._intake.refuse_frames(origin._replace(delimited=first == b"" and count > 1), count)
+            self._request_parser.refuse_frames(origin._replace(delimited=first == b"" and count > 1), count)
         return size

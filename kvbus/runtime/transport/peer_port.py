@@ -137,13 +137,13 @@ class PeerPort:
         tick.is_rebuilding, self.is_rebuilding = self.is_rebuilding, False
         tick.has_left, self.has_left = self.has_left, False
         if self._fences:
-            tick.fences, self._fences = self._fences, []
+            tick.fencing_reasons, self._fences = self._fences, []
         has_more = False
         if has_message(self._router):
             has_more = self._drain(tick.frames)
-            tick.offer, self._offer = self._offer, b""
+            tick.offered_document, self._offer = self._offer, b""
         if self._reached_by:
-            tick.reached_by, self._reached_by = self._reached_by, []
+            tick.inbound_peers, self._reached_by = self._reached_by, []
         if self._changes:
             tick.links += self._changes
             self._changes = []
@@ -293,9 +293,9 @@ class PeerPort:
 
         If the identity of an accepted peer has changed, save the new identity.
         """
-        before = self._handshake.known.get(hello.name)
+        before = self._handshake.known_peers.get(hello.name)
         refusal = self._handshake.check_hello(hello)
-        if refusal is None and self._handshake.known[hello.name] != before:
+        if refusal is None and self._handshake.known_peers[hello.name] != before:
             self._remember_peers()
         return refusal
 
@@ -305,7 +305,7 @@ class PeerPort:
         self._logged_refusals.pop((name, _THIS_NODE), None)
         if self._handshake.handle_welcome(needs_rebuild):
             self._remember_peers()
-        self.is_rebuilding = self._handshake.filling
+        self.is_rebuilding = self._handshake.is_rebuilding
 
     def rebuild_finished(self) -> None:
         """Record that this node's rebuild is complete."""
@@ -371,7 +371,9 @@ class PeerPort:
         self._reached_by.append(sender)
         if not self.sockets[sender].connected:
             self.sockets[sender].dialer.dial_now()
-        self._answer(routing_id, encode_welcome(self._handshake.hello_to(self._names[sender]), fills=needs_rebuild))
+        self._answer(
+            routing_id, encode_welcome(self._handshake.hello_to(self._names[sender]), must_rebuild=needs_rebuild)
+        )
 
     def _refuse(self, routing_id: bytes, name: str, refusal: Refusal) -> None:
         self.refusals_total += 1

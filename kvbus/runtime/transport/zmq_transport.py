@@ -28,7 +28,7 @@ from kvbus.runtime.transport.gossip_port import GossipPort, Subscription
 from kvbus.runtime.transport.peer_port import PeerPort, PeerSocket
 from kvbus.runtime.transport.sockets import Log, SocketSettings, bind, open_context, open_socket
 from kvbus.system.dns import Resolve, Resolver, resolve
-from kvbus.wire.client_requests import Intake
+from kvbus.wire.client_requests import RequestParser
 from kvbus.wire.handshake import Handshake
 from kvbus.wire.peer_frames import MAX_FRAME_BYTES
 
@@ -75,7 +75,7 @@ class NetworkSettings:
 class ClientSide:
     """The parser of client requests, and the size limits of requests and replies."""
 
-    intake: Intake
+    request_parser: RequestParser
     request_bytes: int
     reply_bytes: int
 
@@ -107,10 +107,10 @@ class ZmqTransport:
     def __init__(
         self, network: NetworkSettings, client_side: ClientSide, peer_side: PeerSide, *, metrics: Metrics, log: Log
     ) -> None:
-        listen, keys, intake = network.listen, network.keys, client_side.intake
+        listen, keys, request_parser = network.listen, network.keys, client_side.request_parser
         me, topology, handshake = peer_side.me, peer_side.topology, peer_side.handshake
         self._context = open_context()
-        self._intake = intake
+        self._request_parser = request_parser
         self._handshake = handshake
         self._metrics = metrics
         self._log = log
@@ -145,7 +145,9 @@ class ZmqTransport:
         gossip_port = GossipPort if self._faults is None else partial(FaultyGossipPort, self._faults)
         set_keys = no_keys if self._authenticator is None else self._authenticator.keys.configure_client
         self._dialer = partial(Dialer, Resolver(network.resolve), log, set_keys=set_keys)
-        self._client_port = ClientPort(self._client_socket, intake, client_side.reply_bytes, metrics, self._connections)
+        self._client_port = ClientPort(
+            self._client_socket, request_parser, client_side.reply_bytes, metrics, self._connections
+        )
         self._peer_port = peer_port(
             self._context,
             self._peer_socket,
@@ -183,7 +185,7 @@ class ZmqTransport:
             ) from error
 
     def _sync_link(self, peer: NodeIndex, member: Member, on_close: Callable[[int], object]) -> None:
-        is_peer = self._topology.living >> peer & 1 and peer != self._me
+        is_peer = self._topology.member_mask >> peer & 1 and peer != self._me
         addresses = (member.peer, member.gossip) if is_peer else None
         if self._addresses.get(peer) == addresses:
             return
@@ -205,7 +207,7 @@ class ZmqTransport:
         # then in the same tick, and the node stores the peer's write first.
         more_requests = self._client_port.receive()
         self.has_pending_input = self._peer_port.receive(tick) or more_requests
-        for call in self._intake.drain_into(tick):
+        for call in self._request_parser.drain_into(tick):
             # Ask for another receive. This reply is sent after the socket's last poll, and a send can consume the
             # edge-triggered notification of new input.
             self.has_pending_input = True

@@ -149,7 +149,9 @@ class Operator:
             elif not process.is_up:
                 if not self.injector.recovery_failures:
                     self.injector.apply(Fault(0.0, "start", {"node": name}))
-            elif self.losses.is_pending(name) and not self._knows_a_member(name, process.topology.state.living()):
+            elif self.losses.is_pending(name) and not self._knows_a_member(
+                name, process.topology.state.current_members()
+            ):
                 self._install(name, None)
             elif process.assembly.handshake.min_incarnation:
                 # The peers' refusal asks for another start.
@@ -246,7 +248,7 @@ class Operator:
                 if is_second_loss:
                     losses.ap_writes_after = started_at
             return not self._removals[name] and (
-                bool(world.topology.living >> node & 1) or losses.have_caught_up(started_at)
+                bool(world.topology.member_mask >> node & 1) or losses.have_caught_up(started_at)
             )
 
         self._remove(name, {"name": name, "lost": True}, via)
@@ -259,7 +261,7 @@ class Operator:
         process = self._world.processes[name]
         if process.is_up and not self.losses.is_pending(name):
             self._world.kill(name)
-            self._backups[process.index] = _Backup(deepcopy(process.disk), process.topology.state.living())
+            self._backups[process.index] = _Backup(deepcopy(process.disk), process.topology.state.current_members())
             self.injector.apply(Fault(0.0, "start", {"node": name}))
 
     def _replace(self, name: str, *, restores: bool) -> bool:
@@ -300,12 +302,12 @@ class Operator:
         The result is also True if ``name`` is the only member.
         """
         topology = self._world.topology
-        others = topology.living & ~(1 << topology.index[name])
+        others = topology.member_mask & ~(1 << topology.index[name])
         return not others or any(others >> node & 1 for node in known)
 
     def _is_rebuilt(self, name: str, node: NodeIndex) -> bool:
         world = self._world
-        if not world.topology.living >> node & 1:
+        if not world.topology.member_mask >> node & 1:
             return not world.is_rebalancing()
         process = world.processes[name]
         return name not in self._joining and process.is_up and process.node.is_ready()
@@ -330,7 +332,7 @@ class Operator:
         self.injector.corrupted[name] = None
 
         def is_repaired() -> bool:
-            if self._world.topology.living >> process.index & 1:
+            if self._world.topology.member_mask >> process.index & 1:
                 if name in self.injector.corrupted:
                     self.losses.weak_writes_after = self._world.timeline.now
                 return name not in self.injector.corrupted

@@ -348,7 +348,7 @@ class SwarmScenario:
         replicas, violations = topology.replicas, list[str]()
         if total_replicas(replicas) < self._operator.replicas:
             violations.append(f"the topology has {replicas} replicas, but {self._operator.replicas} were confirmed")
-        expected = replication_factor(replicas, [topology.members[node] for node in topology.state.living()])
+        expected = replication_factor(replicas, [topology.members[node] for node in topology.state.current_members()])
         violations += [
             f"a partition has {len(row)} owners, not {expected}" for row in topology.owners if len(row) != expected
         ]

@@ -86,7 +86,7 @@ class ApExporter:
         owners = {partition: self._owners(partition) for partition in request.partitions if partition in own}
         preparation = _Preparation(request, done, self._topology.epoch, owners, dict.fromkeys(owners, 1 << self._me))
         self.preparations[name] = preparation
-        for peer in self._topology.state.living():
+        for peer in self._topology.state.current_members():
             shared = [partition for partition, mask in owners.items() if mask >> peer & 1]
             if shared and peer != self._me and self._links.responsive(now) >> peer & 1:
                 self._background.begin(name, peer, self._reconcile(preparation, peer, shared), out, urgent=True)
@@ -196,7 +196,7 @@ class ApExporter:
         takes at least three earlier owners.
         """
         replicas = self._topology.groups[self._topology.group_of[partition]]
-        data_centres = dict.fromkeys(self._topology.members[node].dc for node in self._topology.state.living())
+        data_centres = dict.fromkeys(self._topology.members[node].dc for node in self._topology.state.current_members())
         sizes = (keyspace.w, "quorum")
         quorums = [target_clauses(size, replicas, dc) for size in sizes for dc in data_centres]
         removed = self._unreplaced_members(len(replicas.nodes))
@@ -210,7 +210,7 @@ class ApExporter:
         """Return how many owners a partition with ``owner_count`` owners may have lost without a replacement."""
         state = self._topology.state
         factor = total_replicas(state.replicas)
-        return min(max(0, factor - owner_count), len(state.entries) - len(state.living()))
+        return min(max(0, factor - owner_count), len(state.entries) - len(state.current_members()))
 
     def _owners(self, partition: int) -> int:
         return self._topology.groups[self._topology.group_of[partition]].mask

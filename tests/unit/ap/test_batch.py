@@ -61,8 +61,8 @@ def test_releasing_a_batch_cancels_one_expected_response_per_peer() -> None:
     tally = batch(2, is_strict=False, awaited=0b011)
     tally.release(links)
     assert tally.awaited == 0
-    links.heard(NODES[1], 10.1)
-    links.heard(NODES[2], 10.1)
+    links.record_frame(NODES[1], 10.1)
+    links.record_frame(NODES[2], 10.1)
     assert links.responsive(11.0) == 0b011
 
 

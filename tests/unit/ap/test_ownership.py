@@ -23,21 +23,21 @@ def member(name: str) -> Member:
 def grown() -> Topology:
     """Return a topology in which n4 is the target for partitions of the three other nodes."""
     topology = Topology.first(members=[member(f"n{i + 1}") for i in range(3)], partitions=16, replicas=3)
-    topology.renew(add_member(topology.state, member("n4"), "v4"))
+    topology.update(add_member(topology.state, member("n4"), "v4"))
     return topology
 
 
 def test_target_does_not_count_until_it_has_the_previous_owners_data() -> None:
     topology = grown()
     target, partition = Ownership(N4, topology), partitions_to_copy(topology.state, N4)[0]
-    topology.renew(transfer_ownership(topology.state, N4, [partition]))
+    topology.update(transfer_ownership(topology.state, N4, [partition]))
     source = topology.state.moves[partition].source
     target.renew()
     assert target.pending_takeovers == {partition: source}
     assert target.refuses_any([partition], topology.epoch)
     target.finish_takeover(partition)
     assert not target.refuses_any([partition], topology.epoch)
-    topology.renew(finish_moves(topology.state, N4, [partition]))
+    topology.update(finish_moves(topology.state, N4, [partition]))
     target.renew()
     assert not target.refuses_any([partition], topology.epoch)
 
@@ -46,7 +46,7 @@ def test_only_unmoved_replicas_count_for_requests_from_before_a_move() -> None:
     topology = grown()
     nodes = [Ownership(NodeIndex(i), topology) for i in range(4)]
     before, partition = topology.epoch, partitions_to_copy(topology.state, N4)[0]
-    topology.renew(transfer_ownership(topology.state, N4, [partition]))
+    topology.update(transfer_ownership(topology.state, N4, [partition]))
     source = topology.state.moves[partition].source
     for node in nodes:
         node.renew()
@@ -61,8 +61,8 @@ def test_no_replica_counts_for_unknown_epochs_or_those_before_a_force_remove() -
     topology = grown()
     node, before = Ownership(NodeIndex(0), topology), topology.epoch
     assert node.refuses_any([0], before + 1)
-    topology.renew(force_remove_members(topology.state, "n2"))
-    topology.renew(transfer_ownership(topology.state, N4, partitions_to_copy(topology.state, N4)[:1]))
+    topology.update(force_remove_members(topology.state, "n2"))
+    topology.update(transfer_ownership(topology.state, N4, partitions_to_copy(topology.state, N4)[:1]))
     node.renew()
     assert node.refuses_any(range(16), before)
     assert not node.refuses_any([0], topology.epoch)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from kvbus.cluster.failure_detector import FailureDetector, Heartbeat
-from kvbus.core.topology.member import Verdict
+from kvbus.core.topology.member import MemberHealth
 from kvbus.core.types import NodeIndex
 
 ME, ACCUSED, FIRST, SECOND = map(NodeIndex, range(4))
-DOWN = Verdict("down", (FIRST, SECOND))
+DOWN = MemberHealth("down", (FIRST, SECOND))
 
 
 def accused(heartbeat: Heartbeat = (1, 5)) -> FailureDetector:
@@ -20,25 +20,25 @@ def accused(heartbeat: Heartbeat = (1, 5)) -> FailureDetector:
 
 
 def test_two_suspicions_of_the_current_heartbeat_mark_a_node_down() -> None:
-    assert accused().verdict(ACCUSED) == DOWN
+    assert accused().health(ACCUSED) == DOWN
 
 
 def test_higher_heartbeat_from_any_node_clears_all_suspicions() -> None:
     for higher in ((1, 6), (2, 1)):
         detector = accused()
         detector.merge(FIRST, [(1, 1), higher, (1, 10), (1, 9)], 0)
-        assert detector.verdict(ACCUSED) == Verdict("up", ())
+        assert detector.health(ACCUSED) == MemberHealth("up", ())
 
 
 def test_suspicion_of_an_old_heartbeat_is_ignored() -> None:
     detector = accused((1, 6))
     detector.merge(FIRST, [(1, 1), (1, 5), (1, 10), (1, 9)], 1 << ACCUSED)
-    assert detector.verdict(ACCUSED) == Verdict("suspect", (SECOND,))
+    assert detector.health(ACCUSED) == MemberHealth("suspect", (SECOND,))
 
 
 def test_only_a_newer_digest_withdraws_a_suspicion() -> None:
     detector = accused()
     detector.merge(FIRST, [(1, 1), (1, 5), (1, 8), (1, 9)], 0)
-    assert detector.verdict(ACCUSED) == DOWN
+    assert detector.health(ACCUSED) == DOWN
     detector.merge(FIRST, [(1, 1), (1, 5), (1, 10), (1, 9)], 0)
-    assert detector.verdict(ACCUSED) == Verdict("suspect", (SECOND,))
+    assert detector.health(ACCUSED) == MemberHealth("suspect", (SECOND,))

@@ -35,19 +35,19 @@ class Cluster:
         self.rng, self.now = Random(seed), 0.0
         self.under_way: list[tuple[int, int, bytes]] = []
         self.decided: dict[int, Document] = {}
-        self.kept = {i: PaxosState(document=first(nodes), voter=f"v{i}") for i in range(nodes)}
+        self.states = {i: PaxosState(document=first(nodes), voter=f"v{i}") for i in range(nodes)}
         self.nodes = {i: self.start(i) for i in range(nodes)}
         self.loss = 0.0
         self.cut_off: int | None = None
 
     def start(self, i: int) -> Paxos:
-        return Paxos(NodeIndex(i), self.kept[i], partial(self.save, i), Random(f"{i} {self.rng.random()}"))
+        return Paxos(NodeIndex(i), self.states[i], partial(self.save, i), Random(f"{i} {self.rng.random()}"))
 
-    def save(self, i: int, kept: PaxosState) -> bool:
+    def save(self, i: int, state: PaxosState) -> bool:
         if self.loss and self.rng.random() < 0.05:
             return False
-        self.kept[i] = kept
-        assert self.decided.setdefault(kept.document.epoch, kept.document) == kept.document
+        self.states[i] = state
+        assert self.decided.setdefault(state.document.epoch, state.document) == state.document
         return True
 
     def send(self, sender: int, to: int, frame: bytes) -> None:
@@ -100,9 +100,9 @@ def test_each_epoch_has_one_document_and_every_change_is_applied(seed: int) -> N
         broken = rng.randrange(len(cluster.nodes))
         if not cluster.nodes[broken].changes:
             if rng.random() < 0.5:
-                cluster.kept[broken] = PaxosState(document=first(len(cluster.nodes)), voter=f"v{broken} {round_}")
+                cluster.states[broken] = PaxosState(document=first(len(cluster.nodes)), voter=f"v{broken} {round_}")
             cluster.nodes[broken] = cluster.start(broken)
-            voter = cluster.kept[broken].voter
+            voter = cluster.states[broken].voter
             outcomes.append(cluster.ask(broken, partial(add_member, member=member(f"n{broken}"), voter=voter)))
         run(cluster, outcomes)
     assert len(cluster.decided) > 5
@@ -119,7 +119,7 @@ def test_first_change_needs_all_members_and_names_the_unresponsive_ones() -> Non
     (refusal,) = outcome
     assert isinstance(refusal, NoQuorum)
     assert "needs all members, as it is the first one, and n1, n2 did not answer" in str(refusal)
-    assert cluster.kept[0].document.epoch == 1
+    assert cluster.states[0].document.epoch == 1
 
 
 def test_member_removed_or_replaced_by_the_first_change_need_not_agree() -> None:

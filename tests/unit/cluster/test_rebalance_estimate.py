@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvbus.cluster.rebalance_estimate import RebalanceEstimate
+from kvbus.cluster.membership import RebalanceEstimate
 
 
 def left_after(*looks: tuple[float, int]) -> int:

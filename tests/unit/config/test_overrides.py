@@ -31,7 +31,7 @@ class Node:
 
     def decide(self, change):
         self._cluster.document = change(self._cluster.document)
-        assert self._directory.save_topology(replace(self._directory.kept, document=self._cluster.document))
+        assert self._directory.save_topology(replace(self._directory.paxos_state, document=self._cluster.document))
 
 
 def with_founder(number, **changed):

@@ -126,7 +126,7 @@ def test_the_groups_stay_evenly_spread_as_members_come_and_go() -> None:
         after = add_member(document, member, "") if kind == "joined" else decommission(document, member.name)
         document = replace(after, owners=after.goal)
         held = Counter(node for row in document.owners[::8] for node in row)
-        staying = [node for node in document.living() if not document.entries[node].is_leaving]
+        staying = [node for node in document.current_members() if not document.entries[node].is_leaving]
         assert {held[node] for node in staying} <= {24 // len(staying), -(-24 // len(staying))}
 
 
@@ -136,7 +136,7 @@ def test_groups_have_leaders_while_a_cluster_grows_to_its_replication_factor(nod
     document = add_member(growing.state, Member(name="n9", client="", peer="", gossip=""), "")
     for partition in range(64):
         document = transfer_ownership(document, NodeIndex(nodes), [partition])
-        growing.renew(document)
+        growing.update(document)
         led = Counter(growing.raft_owners[group][0] for group in range(0, 64, 8))
         assert sum(led.values()) == 8
     assert max(led.values()) <= -(-8 // (nodes + 1))

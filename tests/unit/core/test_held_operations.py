@@ -10,17 +10,17 @@ from kvbus.core.tick import Effects, Tick
 from kvbus.plugins import mode_plugin
 from kvbus.ports.mode import Limits
 from kvbus.wire.cbor import dumps
-from kvbus.wire.client_requests import Intake, ServedKeyspace
+from kvbus.wire.client_requests import RequestParser, ServedKeyspace
 
 SERVED = {name: ServedKeyspace("ap", "ctx", mode_plugin("ap").operations) for name in ("default", "ledger")}
 
 
 class Desk:
-    """An intake whose requests the test answers manually. A request's id is its number."""
+    """A request parser whose requests the test answers manually. A request's id is its number."""
 
     def __init__(self, most: int = 100) -> None:
         self.held = HeldOperations(most)
-        self.intake = Intake(SERVED, Limits(), self.held)
+        self.request_parser = RequestParser(SERVED, Limits(), self.held)
         self.now = 0.0
         self.calls: dict[object, Call] = {}
         self.refused: list[tuple[object, str]] = []
@@ -28,9 +28,9 @@ class Desk:
     def send(self, *requests: dict[str, Any], client: bytes = b"client") -> list[RequestColumns]:
         """Submit requests and return the operations that start immediately."""
         for fields in requests:
-            self.intake.add(ClientOrigin(client, False), dumps(fields))
+            self.request_parser.add(ClientOrigin(client, False), dumps(fields))
         tick = Tick(self.now, 0)
-        self.refused += [(call.id, call.error.code) for call in self.intake.drain_into(tick) if call.error]
+        self.refused += [(call.id, call.error.code) for call in self.request_parser.drain_into(tick) if call.error]
         return self.began(tick.requests)
 
     def answer(self, *ids: int) -> list[RequestColumns]:

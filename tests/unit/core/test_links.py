@@ -40,7 +40,7 @@ def test_peer_with_an_overdue_response_is_silent_until_it_responds(links: Links)
     assert links.responsive(1.49) == 0b111
     assert links.responsive(1.5) == 0b101
     assert links.states(1.51)[A] == "silent"
-    links.heard(A, 2.0)
+    links.record_frame(A, 2.0)
     assert links.responsive(2.1) == 0b111
     assert links.responsive(2.51) == 0b101
 
@@ -48,7 +48,7 @@ def test_peer_with_an_overdue_response_is_silent_until_it_responds(links: Links)
 def test_peer_without_pending_requests_is_never_silent(links: Links) -> None:
     links.sent(A, 1.0)
     links.sent(A, 1.1)
-    links.heard(A, 1.2)
+    links.record_frame(A, 1.2)
     links.settled(A)
     assert links.responsive(1.71) == 0b101
     links.settled(A)
@@ -61,7 +61,7 @@ def test_peer_stays_silent_after_its_requests_are_abandoned(links: Links) -> Non
     links.sent(A, 1.0)
     links.cancel_request(A)
     assert links.responsive(9.0) == 0b101
-    links.heard(A, 9.0)
+    links.record_frame(A, 9.0)
     assert links.responsive(99.0) == 0b111
 
 
@@ -102,7 +102,7 @@ def test_lagging_peer_gets_no_writes_until_half_its_backlog_is_acknowledged() ->
     assert links.writable() == 0b011
     links.sent(A, 0.0, MIB, 5)
     assert (links.writable(), links.reachable()) == (0b001, 0b011)
-    links.heard(A, 1.0)
+    links.record_frame(A, 1.0)
     links.record_write_ack(A, 2)
     assert links.writable() == 0b001
     links.record_write_ack(A, 3)
@@ -137,7 +137,7 @@ def test_each_silence_is_reported_once_and_on_time(links: Links) -> None:
     links.sent(A, 1.0)
     links.sent(B, 1.2)
     assert [links.poll(now) for now in (1.4, 1.5, 1.6, 1.7, 9.0)] == [False, True, False, True, False]
-    links.heard(A, 9.0)
+    links.record_frame(A, 9.0)
     assert links.next_silence == 9.5
 
 

@@ -24,11 +24,11 @@ DC1, DC2 = 0b000111, 0b111000
 SIX = ReplicaSet(tuple(NodeIndex(i) for i in range(6)), 0b111111, {"dc1": DC1, "dc2": DC2})
 
 
-def resolved(**asked: Any) -> Requirement:
+def resolved(**options: Any) -> Requirement:
     defaults: dict[str, Any] = {
-        "asked": None, "primaries": None, "level": None, "default": 2, "is_default_strict": False,
+        "requested": None, "primaries": None, "level": None, "default": 2, "is_default_strict": False,
     }  # fmt: skip
-    return requirement(replicas=SIX, local_dc="dc1", **{**defaults, **asked})
+    return requirement(replicas=SIX, local_dc="dc1", **{**defaults, **options})
 
 
 @given(st.integers(1, 0xFFFF), st.integers(0, 0xFFFF), st.integers(1, 16))
@@ -60,17 +60,17 @@ def test_levels_are_clauses(level: str, clauses: tuple[tuple[int, int], ...]) ->
 
 
 def test_an_unknown_level_and_a_level_beside_numbers_are_bad_requests() -> None:
-    for asked in ({"level": "most"}, {"level": "one", "asked": 1}, {"level": "one", "primaries": 1}):
+    for options in ({"level": "most"}, {"level": "one", "requested": 1}, {"level": "one", "primaries": 1}):
         with pytest.raises(BadRequest):
-            resolved(**asked)
+            resolved(**options)
 
 
 def test_explicit_quorum_is_strict_and_the_default_is_best_effort() -> None:
     assert resolved() == Requirement(((63, 2),), False)
     assert resolved(is_default_strict=True) == Requirement(((63, 2),), True)
-    assert resolved(asked=1) == Requirement(((63, 1),), True)
+    assert resolved(requested=1) == Requirement(((63, 1),), True)
     assert resolved(primaries=3) == Requirement(((63, 3),), True)
-    assert resolved(asked=4, primaries=3) == Requirement(((63, 4),), True)
+    assert resolved(requested=4, primaries=3) == Requirement(((63, 4),), True)
     assert resolved(default=9) == Requirement(((63, 6),), False)
 
 
@@ -81,15 +81,15 @@ def test_a_local_level_needs_a_replica_in_the_local_data_centre() -> None:
 
 
 @pytest.mark.parametrize(
-    ("asked", "alive", "details"),
-    [({}, 0, {"required": 1, "alive": 0}), ({"asked": 2}, 0, {"required": 2, "alive": 0}), ({}, 1, None),
-     ({"asked": 2}, 1, {"required": 2, "alive": 1}),
-     ({"asked": 2}, 3, None), ({"level": "each_quorum"}, 0b001011, {"required": 2, "alive": 1}),
-     ({"level": "each_quorum"}, 0b011011, None), ({"asked": 7}, 63, {"required": 7, "alive": 6})],
+    ("options", "alive", "details"),
+    [({}, 0, {"required": 1, "alive": 0}), ({"requested": 2}, 0, {"required": 2, "alive": 0}), ({}, 1, None),
+     ({"requested": 2}, 1, {"required": 2, "alive": 1}),
+     ({"requested": 2}, 3, None), ({"level": "each_quorum"}, 0b001011, {"required": 2, "alive": 1}),
+     ({"level": "each_quorum"}, 0b011011, None), ({"requested": 7}, 63, {"required": 7, "alive": 6})],
 )  # fmt: skip
 def test_only_unsatisfiable_quorums_are_rejected(
-    asked: dict[str, Any], alive: int, details: dict[str, int] | None
+    options: dict[str, Any], alive: int, details: dict[str, int] | None
 ) -> None:
-    refused = resolved(**asked).refusal(alive)
+    refused = resolved(**options).refusal(alive)
     assert (refused.details if refused else None) == details
     assert refused is None or refused.definite

@@ -14,7 +14,7 @@ from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus.core.request import DEFAULT_OPTIONS, Call, ClientOrigin, RequestColumns
 from kvbus.core.topology import Member, Topology, changes
 from kvbus.core.topology.changes import add_member, advance_moves, partitions_to_copy
-from kvbus.core.topology.member import Verdict
+from kvbus.core.topology.member import MemberHealth
 from kvbus.core.types import NodeIndex
 
 
@@ -59,7 +59,7 @@ def test_names_are_looked_up_by_short_id() -> None:
 
 def test_document_reports_ownership_and_member_state() -> None:
     topology = Topology.first(members=members(2), partitions=4, replicas=1)
-    verdicts = {NodeIndex(0): Verdict("up", ()), NodeIndex(1): Verdict("suspect", (NodeIndex(0),))}
+    verdicts = {NodeIndex(0): MemberHealth("up", ()), NodeIndex(1): MemberHealth("suspect", (NodeIndex(0),))}
     document = topology.document({NodeIndex(0): "up"}, verdicts, {"n0": "id0"})
     assert document["nodes"] == [
         {
@@ -81,16 +81,16 @@ def test_document_reports_ownership_and_member_state() -> None:
 
 def test_document_reports_a_member_as_leaving_until_it_has_left() -> None:
     topology = Topology.first(members=members(4), partitions=4, replicas=3)
-    verdicts = {NodeIndex(i): Verdict("up", ()) for i in range(4)}
+    verdicts = {NodeIndex(i): MemberHealth("up", ()) for i in range(4)}
 
     def leaving() -> list[object]:
         found = cast("list[dict[str, object]]", topology.document({}, verdicts, {})["nodes"])
         return [entry["name"] for entry in found if entry.get("leaving")]
 
-    topology.renew(changes.decommission(topology.state, "n2"))
+    topology.update(changes.decommission(topology.state, "n2"))
     assert leaving() == ["n2"]
     left = replace(topology.state.entries[2], is_gone=True)
-    topology.renew(replace(topology.state.next(), entries=topology.state.with_entry(NodeIndex(2), left)))
+    topology.update(replace(topology.state.next(), entries=topology.state.with_entry(NodeIndex(2), left)))
     assert leaving() == []
 
 
@@ -99,7 +99,7 @@ def test_wildcard_listen_address_is_never_advertised(listen: str) -> None:
     topology = Topology.first(
         members=[Member(name="n1", client=listen, peer=listen, gossip=listen)], partitions=1, replicas=1
     )
-    document = topology.document({}, {NodeIndex(0): Verdict("up", ())}, {})
+    document = topology.document({}, {NodeIndex(0): MemberHealth("up", ())}, {})
     assert listen not in str(document)
 
 

@@ -42,11 +42,11 @@ def carried_out(document: Document) -> Document:
     """Let all target nodes take over their partitions, two at a time."""
     while pending_moves(document):
         before = document
-        for node in document.living():
+        for node in document.current_members():
             document = transfer_ownership(document, node, partitions_to_copy(document, node)[:2])
         changed = [(old, new) for old, new in zip(before.owners, document.owners, strict=True) if set(old) != set(new)]
         assert all(len(set(old) - set(new)) <= 1 and len(set(new)) == len(new) for old, new in changed)
-        for node in document.living():
+        for node in document.current_members():
             document = finish_moves(document, node, list(document.moves))
         assert document is not before
     return document
@@ -85,7 +85,7 @@ def test_leaving_member_stays_an_owner_until_its_data_are_copied() -> None:
     done = carried_out(after)
     assert copies(done) == {"n1": 64, "n2": 64, "n3": 64}
     assert moved(before, done) == copies(before)["n4"]
-    assert finish_decommission(done, N4).living() == [0, 1, 2]
+    assert finish_decommission(done, N4).current_members() == [0, 1, 2]
     assert finish_decommission(before, N4) is before
 
 
@@ -120,7 +120,7 @@ def test_node_cannot_take_over_or_finish_another_nodes_move() -> None:
 def test_force_removed_replicas_have_no_source_and_older_requests_do_not_count() -> None:
     before = first(4)
     after = force_remove_members(before, "n4")
-    assert after.living() == [0, 1, 2]
+    assert after.current_members() == [0, 1, 2]
     chosen = partitions_to_copy(after, NodeIndex(0))[0]
     after = transfer_ownership(after, NodeIndex(0), [chosen])
     assert after.moves == {chosen: Move(NodeIndex(0), None, after.epoch)}
@@ -145,7 +145,7 @@ def test_a_member_that_comes_back_at_another_address_moves_nothing() -> None:
 
 def test_reused_name_of_a_force_removed_member_gets_a_new_id() -> None:
     after = add_member(force_remove_members(first(4), "n4"), member("n4"), "new")
-    assert after.living() == [0, 1, 2, 4]
+    assert after.current_members() == [0, 1, 2, 4]
     assert after.named("n4") == 4
 
 

@@ -14,7 +14,7 @@ from kvbus.core.tick import Effects
 from kvbus.errors import Unauthorized
 from kvbus.plugins import mode_plugin
 from kvbus.ports.mode import Limits
-from kvbus.wire.client_requests import Intake, ServedKeyspace
+from kvbus.wire.client_requests import RequestParser, ServedKeyspace
 from tests.unit.core.test_held_operations import Desk
 
 PARAMS = default_params("default", 5000)
@@ -34,7 +34,9 @@ def ids(started):
 
 def test_a_node_releases_the_keys_of_a_transaction_that_waited_too_long():
     desk = Desk()
-    desk.intake = Intake({"default": ServedKeyspace("cp", "rev", mode_plugin("cp").operations)}, Limits(), desk.held)
+    desk.request_parser = RequestParser(
+        {"default": ServedKeyspace("cp", "rev", mode_plugin("cp").operations)}, Limits(), desk.held
+    )
     started = desk.send(
         {"id": 1, "op": "mget", "keys": [b"a", b"b"]},
         {"id": 2, "op": "txn", "delete": [b"c", b"a", b"b"], "deadline_ms": 100},

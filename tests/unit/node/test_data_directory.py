@@ -51,13 +51,13 @@ def start(disk: MemoryDisk, config: NodeConfig, members: Members) -> DataDirecto
 def test_node_with_a_new_address_joins_again_as_the_same_voter() -> None:
     disk, joining = MemoryDisk(), replace(FIRST, members=(member("n3"),), join=("tcp://n1:1",))
     members = Members(joining)
-    assert start(disk, joining, members).kept.voter == "new"
+    assert start(disk, joining, members).paxos_state.voter == "new"
     start(disk, joining, members)
     assert members.asked == [(("tcp://n1:1",), "")]
     moved = start(disk, replace(joining, members=(member("n3", "b"),)), members)
     assert members.asked[1:] == [(("tcp://n1:1",), "new")]
     assert moved.topology.members[2].peer == "bn3"
-    assert moved.kept.voter == "new"
+    assert moved.paxos_state.voter == "new"
     assert start(disk, replace(joining, members=(member("n3", "b"),)), members).topology.epoch == moved.topology.epoch
     assert len(members.asked) == 2
 
@@ -66,7 +66,7 @@ def test_node_with_a_new_address_joins_again_as_the_same_voter() -> None:
 def test_founder_with_a_new_address_contacts_the_known_members(place: str) -> None:
     disk, members = MemoryDisk(), Members(FIRST)
     before = start(disk, FIRST, members)
-    before.save_topology(replace(before.kept, document=members.document))
+    before.save_topology(replace(before.paxos_state, document=members.document))
     start(disk, replace(FIRST, members=(*FOUNDERS[:2], member("n3", place))), members)
     assert [addresses for addresses, _ in members.asked] == [["tcp://n1:1", "tcp://n2:1"]] * bool(place)
 

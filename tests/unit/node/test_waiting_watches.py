@@ -14,7 +14,7 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.request import Call, ClientOrigin, NodeRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.errors import Overloaded
-from kvbus.node.watch.handler import Watches
+from kvbus.node.watch.handler import WatchHandler
 
 KEYSPACES = {name: Keyspace(name=name, mode="ap") for name in ("default", "other")}
 
@@ -25,8 +25,8 @@ class Node:
     def __init__(self):
         self.now = 0.0
         self.changes = ChangeLog()
-        self.changes.switch(True)
-        self.watches = Watches(
+        self.changes.set_recording(True)
+        self.watches = WatchHandler(
             me=0,
             incarnation=1,
             topology=SimpleNamespace(owners=[(0,), (0,)]),

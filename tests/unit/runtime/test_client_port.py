@@ -16,7 +16,7 @@ from kvbus.core.tick import Tick
 from kvbus.ports.mode import Limits
 from kvbus.runtime.transport.client_port import ClientPort
 from kvbus.wire.cbor import decode_map, dumps
-from kvbus.wire.client_requests import Intake, ServedKeyspace
+from kvbus.wire.client_requests import RequestParser, ServedKeyspace
 from kvbus_modes.ap.coordinator.dispatch import OPERATIONS
 
 MIB = 1 << 20
@@ -81,9 +81,9 @@ class Room:
 
     def __init__(self) -> None:
         self.router = Router()
-        self.intake = Intake({"default": ServedKeyspace("ap", "ctx", OPERATIONS)}, Limits())
+        self.request_parser = RequestParser({"default": ServedKeyspace("ap", "ctx", OPERATIONS)}, Limits())
         self.connections = Connections()
-        self.port = ClientPort(self.router, self.intake, 4 * MIB, Metrics(), self.connections)
+        self.port = ClientPort(self.router, self.request_parser, 4 * MIB, Metrics(), self.connections)
 
     def reply(self, size: int, kind: str = "get", client: bytes = b"one") -> str:
         """Send a reply of ``size`` bytes and return "ok", the error code or "dropped"."""
@@ -101,7 +101,7 @@ class Room:
         self.router.waiting = [client, dumps({"id": 7, "op": op, "key": b"k", **fields})]
         before, tick = len(self.router.sent), Tick(0.0, 0)
         self.port.receive()
-        for call in self.intake.drain_into(tick):
+        for call in self.request_parser.drain_into(tick):
             self.port.reply(call)
         if tick.requests:
             return "begun"
@@ -204,8 +204,8 @@ def outcomes_of_a_burst(count: int, body: dict[str, object], *, delimited: bool 
     try:
         router.bind("inproc://port")
         dealer.connect("inproc://port")
-        intake = Intake({}, Limits())
-        port = ClientPort(router, intake, 4 * MIB, Metrics(), Connections())
+        request_parser = RequestParser({}, Limits())
+        port = ClientPort(router, request_parser, 4 * MIB, Metrics(), Connections())
         for number in range(count):
             dealer.send_multipart([*([b""] if delimited else []), dumps({"id": number, **body})])
         outcomes: list[object] = ["taken"] * count
@@ -214,7 +214,7 @@ def outcomes_of_a_burst(count: int, body: dict[str, object], *, delimited: bool 
         while more:
             tick = Tick(0.0, 0)
             more = port.receive()
-            for call in intake.drain_into(tick):
+            for call in request_parser.drain_into(tick):
                 port.reply(call)
             taken += len(tick.node_requests)
         while dealer.poll(0):
@@ -240,7 +240,7 @@ def test_flood_after_an_idle_period_does_not_starve_the_node(monkeypatch: pytest
             return int(zmq.POLLIN) if option == zmq.EVENTS else 0
 
     monkeypatch.setattr("kvbus.runtime.transport.client_port.monotonic", lambda: next(now))
-    port = ClientPort(Flood(), Intake({}, Limits()), 4 * MIB, Metrics(), Connections())
+    port = ClientPort(Flood(), RequestParser({}, Limits()), 4 * MIB, Metrics(), Connections())
     assert port.receive()
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from kvbus.config.loader import load_config
 from kvbus.core.topology import Member, Topology, changes
-from kvbus.core.topology.member import Verdict
+from kvbus.core.topology.member import MemberHealth
 from kvbus.errors import ClientError, ConfigError
 from kvbus.node.data_directory import DataDirectory
 from kvbus.node.identity import IdentityFile
@@ -52,8 +52,8 @@ def fill(folder, document):
         directory = DataDirectory(
             disk, settings(folder), print, wall_ms=int(time() * 1000), join=lambda members, voter: (JOINED, "old")
         )
-        directory.save_topology(replace(directory.kept, document=document))
-        IdentityFile(disk, "").save(replace(directory.identity, known={"a": KnownPeer("id of a", 1)}))
+        directory.save_topology(replace(directory.paxos_state, document=document))
+        IdentityFile(disk, "").save(replace(directory.identity, known_peers={"a": KnownPeer("id of a", 1)}))
         disk.replace("tables/1", b"data")
     (folder / "lost+found").mkdir()
     return directory.identity.node_id
@@ -68,8 +68,8 @@ def start(tmp_path, monkeypatch):
             if document is None or address != "tcp://b:7400":
                 raise ClientError("nobody answers")
             topology = first()
-            topology.renew(document)
-            verdicts = dict.fromkeys(range(len(document.entries)), Verdict("up", ()))
+            topology.update(document)
+            verdicts = dict.fromkeys(range(len(document.entries)), MemberHealth("up", ()))
             return topology.document({}, verdicts, {"a": id_of_a})
 
         with closing(OsDisk(tmp_path)) as disk:

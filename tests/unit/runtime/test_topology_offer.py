@@ -50,7 +50,7 @@ def offer_at(port):
     tick = Tick(0.0, 0)
     port.receive(tick)
     assert not tick.frames
-    return tick.offer
+    return tick.offered_document
 
 
 def test_a_document_is_taken_only_from_a_connection_that_was_asked_for_it(monkeypatch):
@@ -58,7 +58,7 @@ def test_a_document_is_taken_only_from_a_connection_that_was_asked_for_it(monkey
     router, dealer = Socket(), Socket()
     router.far, dealer.far = dealer, router
     newer = topology("n1", "n2")
-    newer.renew(add_member(newer.state, replace(newer.members[0], name="n3"), "v3"))
+    newer.update(add_member(newer.state, replace(newer.members[0], name="n3"), "v3"))
     outdated, newcomer = open_port("n1", topology("n1", "n2"), router), open_port("n3", newer, Socket())
     newcomer.sockets[0] = PeerSocket(dealer, Mock(events=Mock(side_effect=[[True], []]), poll=Mock(return_value=False)))
     newcomer.poll(0.0)

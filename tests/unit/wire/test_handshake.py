@@ -28,7 +28,7 @@ def handshake(**known: KnownPeer) -> Handshake:
 def test_a_member_is_accepted_and_remembered() -> None:
     shake = handshake()
     assert shake.check_hello(PEER) is None
-    assert shake.known == {"n2": KnownPeer("id2", 5)}
+    assert shake.known_peers == {"n2": KnownPeer("id2", 5)}
     assert shake.member("n2") == 1
 
 
@@ -45,7 +45,7 @@ def test_rejection_names_the_fix_and_records_nothing(change: dict[str, object], 
     assert refused is not None
     assert reason in refused.reason
     assert refused.fences is (not change.keys().isdisjoint(("node_id", "incarnation")))
-    assert shake.known == {"n2": KnownPeer("id2", 5)}
+    assert shake.known_peers == {"n2": KnownPeer("id2", 5)}
 
 
 def test_two_clusters_with_the_same_name_reject_and_forget_each_other() -> None:
@@ -55,7 +55,7 @@ def test_two_clusters_with_the_same_name_reject_and_forget_each_other() -> None:
     assert refused is not None
     assert "another cluster" in refused.reason
     assert not refused.fences
-    assert ours.known == {"n2": KnownPeer("id2", 5)}
+    assert ours.known_peers == {"n2": KnownPeer("id2", 5)}
     # A member with a new directory either does not know this node yet or knows its current identity.
     assert ours.check_hello(replace(theirs, to="n1")) is None
     assert handshake(n2=KnownPeer("id2", 5)).check_hello(replace(theirs, to="n1", knows="id1")) is None
@@ -97,14 +97,14 @@ def test_unknown_member_is_new_but_must_rebuild_if_killed_before_joining() -> No
 
 def test_each_peer_verdict_on_the_local_directory_is_reported_once() -> None:
     shake = Handshake(OWN, MEMBERS, {}, joined=False)
-    assert [shake.handle_welcome(fills) for fills in (False, False, True, True, False)] == [
+    assert [shake.handle_welcome(must_rebuild) for must_rebuild in (False, False, True, True, False)] == [
         True,
         False,
         True,
         False,
         False,
     ]
-    assert (shake.own.joined, shake.filling) == (True, True)
+    assert (shake.local_hello.joined, shake.is_rebuilding) == (True, True)
 
 
 def _fields(hello: Hello) -> dict[str, object]:
@@ -112,8 +112,8 @@ def _fields(hello: Hello) -> dict[str, object]:
 
 
 def test_welcome_identifies_its_sender_except_from_older_versions() -> None:
-    for fills in (False, True):
-        assert decode_welcome(encode_welcome(OWN, fills=fills)) == (fills, OWN)
+    for must_rebuild in (False, True):
+        assert decode_welcome(encode_welcome(OWN, must_rebuild=must_rebuild)) == (must_rebuild, OWN)
     assert [decode_welcome(frame) for frame in (b"\x02", b"\x02\x01")] == [(False, None), (True, None)]
 
 
@@ -146,7 +146,7 @@ def topology(*names: str) -> Topology:
 
 def test_departed_member_is_fenced_and_notified_regardless_of_its_topology() -> None:
     known = topology("n1", "n2", "n3")
-    known.renew(force_remove_members(known.state, "n2"))
+    known.update(force_remove_members(known.state, "n2"))
     shake = Handshake(OWN, known.index, {}, joined=True, topology=known)
     refused = shake.check_hello(PEER)
     assert refused is not None
@@ -162,17 +162,17 @@ def test_member_from_a_newer_topology_is_asked_to_wait_and_then_accepted() -> No
     assert refused is not None
     assert not refused.fences
     assert "has not received yet" in refused.reason
-    known.renew(add_member(known.state, replace(known.members[0], name="n3"), "v3"))
+    known.update(add_member(known.state, replace(known.members[0], name="n3"), "v3"))
     shake.topology_changed()
     assert shake.check_hello(newcomer) is None
-    assert shake.own.epoch == 2
+    assert shake.local_hello.epoch == 2
 
 
 def test_new_member_with_a_reused_name_is_not_mistaken_for_the_old_one() -> None:
     known = topology("n1", "n2", "n3")
     shake = Handshake(OWN, known.index, {"n2": KnownPeer("id2", 5)}, joined=True, topology=known)
-    known.renew(force_remove_members(known.state, "n2"))
-    known.renew(add_member(known.state, replace(known.members[0], name="n2"), "v2"))
+    known.update(force_remove_members(known.state, "n2"))
+    known.update(add_member(known.state, replace(known.members[0], name="n2"), "v2"))
     shake.topology_changed()
-    assert shake.known == {}
+    assert shake.known_peers == {}
     assert shake.check_hello(replace(PEER, node_id="id9", incarnation=1, epoch=3)) is None

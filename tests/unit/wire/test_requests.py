@@ -16,7 +16,7 @@ from kvbus.plugins import mode_plugin
 from kvbus.ports.mode import Limits
 from kvbus.wire.cbor import dumps
 from kvbus.wire.client_replies import encode_reply
-from kvbus.wire.client_requests import Intake, ServedKeyspace
+from kvbus.wire.client_requests import RequestParser, ServedKeyspace
 from kvbus.wire.request_fields import leading_id
 
 ORIGIN = ClientOrigin(b"client", False)
@@ -25,16 +25,16 @@ LIMITS = Limits(key_bytes=8, value_bytes=16, batch_keys=4, request_bytes=500, sc
 GETS_ONLY: dict[str, frozenset[str]] = {"get": frozenset()}
 
 
-def intake() -> Intake:
+def request_parser() -> RequestParser:
     served = {
         "default": ServedKeyspace("ap", "ctx", mode_plugin("ap").operations),
         "bare": ServedKeyspace("plain", "rev", GETS_ONLY),
     }
-    return Intake(served, LIMITS)
+    return RequestParser(served, LIMITS)
 
 
 def taken(*bodies: dict[Any, Any] | bytes, origin: ClientOrigin | PeerOrigin = ORIGIN) -> tuple[Tick, list[Call]]:
-    collector, tick = intake(), Tick(0.0, 0)
+    collector, tick = request_parser(), Tick(0.0, 0)
     for body in bodies:
         collector.add(origin, body if isinstance(body, bytes) else dumps(body))
     refused = collector.drain_into(tick)
@@ -179,7 +179,7 @@ def test_id_is_not_guessed_if_it_is_not_the_first_field(body: bytes) -> None:
 
 
 def test_shed_request_is_answered_with_its_id_at_any_position() -> None:
-    collector = intake()
+    collector = request_parser()
     for body in (dumps({"id": 7, "op": "ping"}), dumps({"op": "ping", "id": 8}), b"\xff"):
         collector.shed(ORIGIN, body)
     results = [(call.id, call.error and call.error.code) for call in collector.drain_into(Tick(0.0, 0))]
@@ -187,7 +187,7 @@ def test_shed_request_is_answered_with_its_id_at_any_position() -> None:
 
 
 def test_queue_time_reduces_the_deadline_in_steps_so_columns_stay_shared() -> None:
-    collector, tick = intake(), Tick(0.0, 0)
+    collector, tick = request_parser(), Tick(0.0, 0)
     for number, waited_ms in enumerate((0, 49, 60, 99, 1234)):
         collector.add(ORIGIN, dumps({"id": number, "op": "get", "key": b"k"}), waited_ms)
     assert collector.drain_into(tick) == []
@@ -204,7 +204,7 @@ def test_queue_time_reduces_the_deadline_in_steps_so_columns_stay_shared() -> No
 def test_request_that_waited_past_its_deadline_is_not_started(
     fields: dict[str, object], waited_ms: int, expected: str | None
 ) -> None:
-    collector, tick = intake(), Tick(0.0, 0)
+    collector, tick = request_parser(), Tick(0.0, 0)
     collector.add(ORIGIN, dumps({"id": 1, "op": "ping", **fields}), waited_ms)
     refused = collector.drain_into(tick)
     assert [call.error and call.error.code for call in refused] == ([] if expected is None else [expected])
@@ -289,7 +289,7 @@ def test_rejected_request_retains_nothing_from_its_tick() -> None:
 
     def receive() -> tuple[ReferenceType[Turn], list[Call]]:
         turn, tick = Turn(), Tick(0.0, 0)
-        collector = intake()
+        collector = request_parser()
         for body in (b"\xff", dumps({"id": 1, "op": "get", "key": bytes(400)}), dumps({"id": 1, "op": "nothing"})):
             collector.add(ORIGIN, body)
         return ref(turn), collector.drain_into(tick)

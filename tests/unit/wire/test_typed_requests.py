@@ -7,7 +7,7 @@ from kvbus.core.tick import Tick
 from kvbus.plugins import mode_plugin
 from kvbus.ports.mode import Limits
 from kvbus.wire.cbor import dumps
-from kvbus.wire.client_requests import Intake, ServedKeyspace
+from kvbus.wire.client_requests import RequestParser, ServedKeyspace
 
 SERVED = {"default": ServedKeyspace("cp", "rev", mode_plugin("cp").typed_operations, typed=True)}
 
@@ -36,7 +36,7 @@ SERVED = {"default": ServedKeyspace("cp", "rev", mode_plugin("cp").typed_operati
     ],
 )
 def test_malformed_request_is_rejected(op, fields, code):
-    intake, tick = Intake(SERVED, Limits()), Tick(0, 0)
-    intake.add(ClientOrigin(b"client", False), dumps({"id": 1, "op": op, "key": b"k", **fields}))
-    assert [call.error.code for call in intake.drain_into(tick)] == [code]
+    request_parser, tick = RequestParser(SERVED, Limits()), Tick(0, 0)
+    request_parser.add(ClientOrigin(b"client", False), dumps({"id": 1, "op": op, "key": b"k", **fields}))
+    assert [call.error.code for call in request_parser.drain_into(tick)] == [code]
     assert not tick.requests

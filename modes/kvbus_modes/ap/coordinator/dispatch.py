@@ -20,7 +20,7 @@ from kvbus.core.typed.writes import TOUCH
 from kvbus.core.types import BatchId, NodeIndex
 from kvbus.errors import ClientError, Corrupt, StaleEpoch
 from kvbus.ports.mode import ModeContext
-from kvbus.wire.client_requests import Intake, ServedKeyspace
+from kvbus.wire.client_requests import RequestParser, ServedKeyspace
 from kvbus.wire.peer_frames import HEAD_BYTES, Head
 from kvbus_modes.ap.alarm import Alarm
 from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData
@@ -78,7 +78,9 @@ class Coordinator:
         self._ownership, self._new_batch = local.ownership, new_batch
         self._locators = {name: Locator(topology, keyspace) for name, keyspace in keyspaces.items()}
         self._fallbacks = FallbackSelector(links, topology)
-        self._intake = Intake({name: _forwarded(each) for name, each in keyspaces.items()}, context.limits)
+        self._request_parser = RequestParser(
+            {name: _forwarded(each) for name, each in keyspaces.items()}, context.limits
+        )
         self.answers = Replies(links, topology, context.limits.reply_bytes, context.metrics)
         env = BatchEnv(new_batch=new_batch, links=links, alarm=alarm, replies=self.answers, metrics=context.metrics)
         self.writes = WriteCoordinator(
@@ -92,12 +94,12 @@ class Coordinator:
     def open(self, keyspace: Keyspace) -> None:
         """Start serving a new keyspace, or apply changed settings to an existing one."""
         self._locators[keyspace.name] = Locator(self._topology, keyspace)
-        self._intake.open(keyspace.name, _forwarded(keyspace))
+        self._request_parser.open(keyspace.name, _forwarded(keyspace))
 
     def drop(self, keyspace: Keyspace) -> None:
         """Stop serving a keyspace."""
         del self._locators[keyspace.name]
-        self._intake.drop(keyspace.name)
+        self._request_parser.drop(keyspace.name)
 
     @property
     def is_open(self) -> bool:
@@ -127,7 +129,7 @@ class Coordinator:
 
     def _resolve_quorum(self, reading: bool, options: Options, keyspace: Keyspace, replicas: ReplicaSet) -> Requirement:
         return requirement(
-            asked=options.r if reading else options.w,
+            requested=options.r if reading else options.w,
             primaries=options.pr if reading else options.pw,
             level=options.cl,
             default=keyspace.r if reading else keyspace.w,
@@ -256,8 +258,8 @@ class Coordinator:
         """Parse a request that ``peer`` forwarded, and return the operations that this node should coordinate."""
         requests: list[RequestColumns] = []
         forwarded = Tick(tick.now, tick.wall_ms)
-        self._intake.add(PeerOrigin(peer, head.batch), frame[HEAD_BYTES:])
-        for call in self._intake.drain_into(forwarded):
+        self._request_parser.add(PeerOrigin(peer, head.batch), frame[HEAD_BYTES:])
+        for call in self._request_parser.drain_into(forwarded):
             self.answers.finish(call, out)
         for columns in forwarded.requests:
             # The request identifies its keyspace by name, but that keyspace may have been dropped and its name reused.

@@ -56,7 +56,10 @@ class FallbackSelector:
         All coordinators use the same order, except that a coordinator puts itself first.
         """
         first = owners.nodes[-1]
-        count, eligible = len(self._topology.members), self._topology.living & ~(owners.mask | self._topology.witnesses)
+        count, eligible = (
+            len(self._topology.members),
+            self._topology.member_mask & ~(owners.mask | self._topology.witnesses),
+        )
         others = [NodeIndex((first + step) % count) for step in range(1, count)]
         others = [node for node in others if eligible >> node & 1]
         others.sort(key=lambda node: node != self._me)

@@ -109,7 +109,7 @@ class AntiEntropy:
         owners = self._topology.owners
         return {
             peer: [p for p, row in enumerate(owners) if self._me in row and peer in row]
-            for peer in self._topology.state.living()
+            for peer in self._topology.state.current_members()
             if peer != self._me
         }
 

@@ -105,7 +105,7 @@ class Rebalancer:
             self._background.begin(name, peer, work, out, urgent=True)
 
     def _other_owners(self, partition: int) -> list[NodeIndex]:
-        others = self._topology.living & ~(1 << self._me)
+        others = self._topology.member_mask & ~(1 << self._me)
         return [owner for owner in self._topology.owners[partition] if others >> owner & 1]
 
     def _sources(self, partition: int) -> list[NodeIndex]:

@@ -104,7 +104,7 @@ class Rebuild:
             heads = (keyspace.engine_head(partition) for keyspace in self._keyspaces.values())
             for head in heads:
                 if owners & me and head not in self._rebuilt:
-                    missing = owners & topology.living & ~me & ~self._compared.get(head, 0)
+                    missing = owners & topology.member_mask & ~me & ~self._compared.get(head, 0)
                     awaited |= missing
                     if not missing:
                         self._rebuilt.add(head)

@@ -232,7 +232,7 @@ class TwoRounds(ABC):
         return away | self._replica.is_rebuilding << self._context.me
 
     def _others(self) -> list[NodeIndex]:
-        return [node for node in self._context.topology.state.living() if node != self._context.me]
+        return [node for node in self._context.topology.state.current_members() if node != self._context.me]
 
     def _begin(self, new_task: Callable[[], Work], out: Effects) -> None:
         """Start the tasks that a round lacks."""

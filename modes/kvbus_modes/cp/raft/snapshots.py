@@ -283,7 +283,7 @@ class Snapshots:
             self._engine.apply(keys, records)
             if is_last:
                 group.log.end_snapshot()
-                self._changes.lose()
+                self._changes.invalidate()
         except (ReadOnly, CorruptionError):
             return
         if is_last:

@@ -192,9 +192,9 @@ class CpRebalancer:
         member's vote, so the most complete log wins.
         """
         incoming, owners = self.target.transfers.get(group_id), mask_of(self._topology.owners[group_id])
-        if incoming is None or incoming.is_moving or incoming.is_corrupt or not owners & ~self._topology.living:
+        if incoming is None or incoming.is_moving or incoming.is_corrupt or not owners & ~self._topology.member_mask:
             return False
-        return incoming.empty_sources != 0 and not owners & self._topology.living & ~incoming.empty_sources
+        return incoming.empty_sources != 0 and not owners & self._topology.member_mask & ~incoming.empty_sources
 
     def _keeps_quorum(self, group_id: int) -> bool:
         """Return whether a group can still commit once this node is a member.

@@ -16,14 +16,14 @@ _RESERVED_FRAME_KINDS = range(0x30, 0x40)
 """The peer frame kinds of membership changes and the watch relay, and those that are kept for future use."""
 
 
-class ServedModes:
+class ModeRegistry:
     """The modes that a node runs and the keyspaces that they serve.
 
     Attributes:
         modes: The mode instances, by mode name.
         operations: The operations that each mode supports, by mode name.
         capabilities: The capabilities of every installed mode, including those that no keyspace uses yet.
-        served: The request parser's view of each keyspace, by keyspace name.
+        served_keyspaces: The request parser's view of each keyspace, by keyspace name.
         frame_modes: The name of the mode that handles each peer frame kind.
     """
 
@@ -48,7 +48,7 @@ class ServedModes:
         self.modes: dict[str, Mode] = {}
         self.frame_modes: dict[int, str] = {}
         self.operations: dict[str, Mapping[str, frozenset[str]]] = {}
-        self.served: dict[str, ServedKeyspace] = {}
+        self.served_keyspaces: dict[str, ServedKeyspace] = {}
         names = [each.mode for each in keyspaces.values()] + [each.mode for each in context.topology.state.dropped]
         for name, plugin in {name: find_mode(name) for name in names}.items():
             self._create(name, plugin)
@@ -75,9 +75,9 @@ class ServedModes:
         """
         keyspace = self.keyspaces.get(dropped.name)
         if keyspace is not None and keyspace.generation == dropped.generation:
-            del self.keyspaces[dropped.name], self.served[dropped.name]
+            del self.keyspaces[dropped.name], self.served_keyspaces[dropped.name]
             self.modes[keyspace.mode].drop(keyspace)
-            self._context.changes.lose()
+            self._context.changes.invalidate()
         if dropped.mode in self.modes:
             return {}
         self._create(dropped.mode, self._find_mode(dropped.mode))
@@ -113,4 +113,6 @@ class ServedModes:
         operations = self.operations[keyspace.mode]
         if keyspace.typed:
             operations = getattr(self._find_mode(keyspace.mode), "typed_operations", operations)
-        self.served[keyspace.name] = ServedKeyspace(keyspace.mode, mode.token_name, operations, keyspace.typed)
+        self.served_keyspaces[keyspace.name] = ServedKeyspace(
+            keyspace.mode, mode.token_name, operations, keyspace.typed
+        )
