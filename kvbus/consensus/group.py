@@ -108,15 +108,15 @@ class Group:
         self.commit_index = self.log.applied_index
         self.leader_state: LeaderState | None = None
         self.me, self._peers = me, tuple(member for member in members if member != me)
-        self._rank, self._size = list(members).index(me), len(members)
+        self._member_position, self._member_count = list(members).index(me), len(members)
         self._random, self._timing = random, timing
         # The time of the last contact with a leader, and the last time at which a leader was known to have a majority.
         self._leader_contact_at, self._leader_active_at = now - timing.election_seconds, now
         # The votes received as a pre-candidate or a candidate.
-        self._votes = VoteTally(self._size)
+        self._votes = VoteTally(self._member_count)
         # The read index and the tokens of the reads that a quorum has confirmed and that wait for entries to apply.
         self.confirmed_reads: deque[tuple[int, list[object]]] = deque()
-        # None once this replica has had every committed entry. The only replica of a group always has them.
+        # It becomes None once this replica has had every committed entry. A sole replica always has them.
         self._catch_up = CatchUp(self.log, timing.election_seconds) if self._peers else None
         self._election_at = self._election_timeout = 0.0
         self._reset_election_timer(now)
@@ -128,13 +128,13 @@ class Group:
         """
         peers = tuple(member for member in members if member != self.me)
         if set(peers) != set(self._peers):
-            self._peers, self._size = peers, len(members)
+            self._peers, self._member_count = peers, len(members)
             self._abandon_election()
             if self.leader_state is not None:
                 self.leader_state.set_followers(peers, now)
                 for peer in peers:
                     self._send_append(peer, output, send_if_empty=True)
-        self._rank = list(members).index(self.me)
+        self._member_position = list(members).index(self.me)
 
     def stop(self, now: float, output: Output) -> None:
         """Stop participating in the group, because another node has replaced this replica."""
@@ -172,10 +172,11 @@ class Group:
         if leader_state is None:
             if now >= self._election_at:
                 self._start_pre_vote(now, output)
-        elif (
-            self.log.learner_id > leader_state.learner_id
-            or leader_state.quorum_contact_at(now) < now - self._timing.election_seconds
-        ):
+        elif self.log.learner_id > leader_state.learner_id:
+            # The leader has lost state during its term.
+            self._become_follower(now, None, output)
+        elif leader_state.quorum_contact_at(now) < now - self._timing.election_seconds:
+            # CheckQuorum has failed.
             self._become_follower(now, None, output)
         elif now >= leader_state.heartbeat_at or leader_state.has_new_reads:
             for peer, heartbeat in leader_state.start_heartbeat_round(now, self._timing, self.commit_index):
@@ -198,7 +199,7 @@ class Group:
     def persisted(self, lsn: Lsn, now: float, output: Output) -> None:
         """Record that the node's commit log is durable up to ``lsn``."""
         self.log.persisted(lsn)
-        if self.role is Role.CANDIDATE and self.log.state_lsn <= lsn:
+        if self.role is Role.CANDIDATE and self.log.hard_state_lsn <= lsn:
             self._count_vote(self.me, self.log.learner_id > 0, now, output)
         self._advance_commit_and_reads(output)
         self._report_applicable(output)
@@ -251,6 +252,11 @@ class Group:
         """The highest index that is committed and is in this replica's log, and can therefore be applied."""
         log = self.log
         return min(self.commit_index, log.last_index) if log.is_complete else 0
+
+    @property
+    def has_committed_in_term(self) -> bool:
+        """Whether this replica is the leader and has committed an entry of its term, so its commit index is current."""
+        return self.leader_state is not None and self.commit_index >= self.leader_state.noop_index
 
     @property
     def has_caught_up(self) -> bool:
@@ -328,7 +334,7 @@ class Group:
             if isinstance(message, _LEADER_MESSAGES):
                 # The newer term in the response makes the stale leader step down.
                 rejection = AppendResponse(self.log.term, 0, False, learner_id=self.log.learner_id)
-                self._send(output, peer, rejection, self.log.state_lsn)
+                self._send(output, peer, rejection, self.log.hard_state_lsn)
             return
         if message.term > self.log.term:
             self.log.save_hard_state(message.term, 0)
@@ -362,12 +368,12 @@ class Group:
         if not log.match_term(previous_index, message.previous_term):
             hint = log.find_conflict_by_term(previous_index, message.previous_term, self.commit_index)
             rejection = AppendResponse(log.term, previous_index, False, hint, log.term_at(hint), log.learner_id)
-            self._send(output, leader, rejection, log.state_lsn)
+            self._send(output, leader, rejection, log.hard_state_lsn)
             return
         log.append_from_leader(previous_index, message.terms, message.entries, self.commit_index)
         match_index = previous_index + len(message.terms)
         response = AppendResponse(log.term, match_index, True, 0, 0, log.learner_id)
-        self._send(output, leader, response, max(log.state_lsn, log.append_lsn))
+        self._send(output, leader, response, max(log.hard_state_lsn, log.append_lsn))
         self._commit_to(min(message.commit, match_index), output)
 
     def _handle_heartbeat(self, leader: NodeIndex, message: Heartbeat, output: Output) -> None:
@@ -377,7 +383,7 @@ class Group:
                 # This replica may have voted for another candidate in this term and lost the record of that vote.
                 log.save_hard_state(message.term, leader + 1)
             log.promote()
-        self._send(output, leader, HeartbeatResponse(message.term, message.round, log.learner_id), log.state_lsn)
+        self._send(output, leader, HeartbeatResponse(message.term, message.round, log.learner_id), log.hard_state_lsn)
         # A learner ignores the heartbeat's commit index. The leader derives that index from what the replica once
         # acknowledged, but the learner may have lost those entries or been restored with different ones.
         if not log.learner_id:
@@ -429,7 +435,9 @@ class Group:
             if is_granted:
                 self._reset_election_timer(now)
         term = message.term if is_granted else log.term
-        self._send(output, peer, VoteResponse(term, is_granted, message.is_pre_vote, log.learner_id), log.state_lsn)
+        self._send(
+            output, peer, VoteResponse(term, is_granted, message.is_pre_vote, log.learner_id), log.hard_state_lsn
+        )
 
     # ── elections ──
 
@@ -441,11 +449,11 @@ class Group:
                 self.log.resume_after_applied()
         if not self.log.is_complete:
             return
-        self.role, self._votes = Role.PRE_CANDIDATE, VoteTally(self._size)
+        self.role, self._votes = Role.PRE_CANDIDATE, VoteTally(self._member_count)
         log = self.log
         request = RequestVote(log.term + 1, log.last_index, log.term_at(log.last_index), is_pre_vote=True)
         for peer in self._peers:
-            self._send(output, peer, request, log.state_lsn)
+            self._send(output, peer, request, log.hard_state_lsn)
         self._count_vote(self.me, log.learner_id > 0, now, output)
 
     def _campaign(self, now: float, output: Output, *, is_leader_transfer: bool = False) -> None:
@@ -456,12 +464,12 @@ class Group:
             self._abandon_election()
             return
         self._become_follower(now, None, output)
-        self.role, self._votes = Role.CANDIDATE, VoteTally(self._size)
+        self.role, self._votes = Role.CANDIDATE, VoteTally(self._member_count)
         request = RequestVote(
             log.term, log.last_index, log.term_at(log.last_index), is_leader_transfer=is_leader_transfer
         )
         for peer in self._peers:
-            self._send(output, peer, request, log.state_lsn)
+            self._send(output, peer, request, log.hard_state_lsn)
 
     def _count_vote(self, voter: NodeIndex, is_learner: bool, now: float, output: Output) -> None:
         """Count a vote. In an election, this replica's own vote is counted only after it is durable."""
@@ -507,7 +515,9 @@ class Group:
 
     def _reset_election_timer(self, now: float) -> None:
         """Choose a randomized election timeout and restart the timer. The first member's timeout is the shortest."""
-        self._election_timeout = self._timing.election_seconds * (1 + (self._rank + self._random.random()) / self._size)
+        self._election_timeout = self._timing.election_seconds * (
+            1 + (self._member_position + self._random.random()) / self._member_count
+        )
         self._election_at = now + self._election_timeout
 
     # ── leader ──
@@ -530,14 +540,14 @@ class Group:
             return
         if self.commit_index < self.log.last_index:
             self._commit_to(leader_state.quorum_commit_index(), output)
-        if self._catch_up is not None and self.commit_index >= leader_state.noop_index:
+        if self._catch_up is not None and self.has_committed_in_term:
             self._catch_up = None
-        if 0 < self.log.learner_id == leader_state.learner_id and self.commit_index >= leader_state.noop_index:
+        if 0 < self.log.learner_id == leader_state.learner_id and self.has_committed_in_term:
             with suppress(ReadOnly):
                 self.log.promote()
         if (
             leader_state.has_pending_reads
-            and self.commit_index >= leader_state.noop_index
+            and self.has_committed_in_term
             and (tokens := leader_state.pop_confirmed_reads())
         ):
             self.confirmed_reads.append((self.commit_index, tokens))

@@ -344,8 +344,8 @@ class LeaderState:
         else:
             return None
         if sum(map(len, entries)) > _MAX_APPEND_BYTES:
-            ends = accumulate(map(len, entries))
-            entries = entries[: max(1, sum(end <= _MAX_APPEND_BYTES for end in ends))]
+            end_offsets = accumulate(map(len, entries))
+            entries = entries[: max(1, sum(end <= _MAX_APPEND_BYTES for end in end_offsets))]
         if first > self.noop_index:
             # These entries and the preceding one are all from the current term.
             previous_term, terms = self.term, (self.term,) * len(entries)

@@ -21,7 +21,7 @@ _MIN_TRIM_ENTRIES, _MIN_TRIM_BYTES = 128, 256 << 10
 _PIN_SECONDS = 10.0
 """How long entries are kept for a node that is copying this replica and makes no progress."""
 _VOTER_MARK_FLAG = 1 << 31
-"""A flag that turns a group's number into the number of a pseudo-group, which has a hard state but no entries.
+"""A flag that turns a group's id into the id of a pseudo-group, which has a hard state but no entries.
 
 The pseudo-group's hard state serves as a marker, called the *voter mark*. If the mark exists, this node's replica of
 the real group is a voter.
@@ -46,7 +46,7 @@ class GroupLog:
         first_index: The index of the first entry that has not been trimmed.
         learner_id: 0 for a voter. For a learner (see :mod:`.quorum`), a number that increases each time that it loses
             its state.
-        state_lsn: The LSN that must be durable before a message may report the hard state.
+        hard_state_lsn: The LSN that must be durable before a message may report the hard state.
         append_lsn: The LSN that must be durable before the appended entries may be acknowledged.
         size_bytes: The approximate memory use of the entries.
         is_complete: False while a snapshot is being installed, in which case ``last_index`` is the snapshot's last
@@ -75,7 +75,7 @@ class GroupLog:
         self.is_complete = self.first_index - 1 <= self.applied_index <= self.last_index
         self.durable_index = self.last_index if self.is_complete else 0
         self.size_bytes = _size(self.entries(self.first_index, self.last_index))
-        self.state_lsn = self.append_lsn = Lsn(0)
+        self.hard_state_lsn = self.append_lsn = Lsn(0)
         self._unsynced.clear()
 
     @property
@@ -108,7 +108,7 @@ class GroupLog:
         if self.applied_index > self.last_index:
             after_lsn = self._storage.trim(self._group_id, self.applied_index, max(self.term, 1))
             self.reload()
-            self.state_lsn = after_lsn
+            self.hard_state_lsn = after_lsn
 
     def promote(self) -> None:
         """Promote this replica to a voter, because none of the state that it may have lost matters any more.
@@ -136,7 +136,7 @@ class GroupLog:
         """
         self._become_learner()
         if self._has_voter_mark:
-            self.state_lsn = self._storage.forget(_VOTER_MARK_FLAG | self._group_id)
+            self.hard_state_lsn = self._storage.forget(_VOTER_MARK_FLAG | self._group_id)
 
     def remove(self) -> None:
         """Delete all state of the group, because this node no longer has a replica of it.
@@ -163,7 +163,7 @@ class GroupLog:
         self._storage.forget(self._group_id)
         after_lsn = self._storage.save_hard_state(self._group_id, HardState(self.term, self.vote))
         self.reload()
-        self.state_lsn = after_lsn
+        self.hard_state_lsn = after_lsn
 
     def begin_snapshot(self, index: int, term: int) -> None:
         """Start installing a snapshot whose last included entry has ``index`` and ``term``.
@@ -183,7 +183,7 @@ class GroupLog:
         if is_voter:
             after_lsn = self._mark_as_voter()
         self.reload()
-        self.state_lsn = after_lsn
+        self.hard_state_lsn = after_lsn
 
     def end_snapshot(self) -> None:
         """Record that the snapshot is completely installed.
@@ -193,7 +193,7 @@ class GroupLog:
         """
         after_lsn = self._storage.apply(self._group_id, self.last_index, (), ())
         self.reload()
-        self.state_lsn = after_lsn
+        self.hard_state_lsn = after_lsn
 
     def save_hard_state(self, term: int, vote: int) -> None:
         """Persist the current term and the vote in that term. A ``vote`` of 0 means no vote.
@@ -211,7 +211,7 @@ class GroupLog:
         Raises:
             ReadOnly: The disk is full. Nothing was saved.
         """
-        self.state_lsn = self._storage.save_hard_state(self._group_id, HardState(term, vote))
+        self.hard_state_lsn = self._storage.save_hard_state(self._group_id, HardState(term, vote))
         self.term, self.vote = term, vote
 
     def grant_vote(self, candidate: NodeIndex, request: RequestVote) -> bool:
@@ -259,7 +259,7 @@ class GroupLog:
 
     def is_unsynced(self, durable_lsn: Lsn) -> bool:
         """Return whether this group has written anything after the LSN ``durable_lsn``."""
-        return self.append_lsn > durable_lsn or self.state_lsn > durable_lsn
+        return self.append_lsn > durable_lsn or self.hard_state_lsn > durable_lsn
 
     @property
     def applied_index(self) -> int:

@@ -1,10 +1,10 @@
 """The CP mode on one node. Reads and writes are rejected unless a majority of their Raft group is reachable.
 
-Each step receives a *tick*, which holds the time and the input that has arrived. Client operations arrive in *columns*:
-batches of one kind of operation, stored as parallel lists. A *learner* is a replica that may have lost votes or entries
-(see :mod:`kvbus.consensus.quorum`).
+Each step receives a *tick*, which holds the time and the input that has arrived. A *call* is one client request. Its
+operations arrive in *columns*: batches of one kind of operation, stored as parallel lists. A *learner* is a replica
+that may have lost votes or entries (see :mod:`kvbus.consensus.quorum`). A *witness* votes but stores no data.
 
-A request flows one way. Each part calls only the parts to its right, and ``Calls`` builds the client's reply::
+A request flows one way. No part calls back to its left, and ``Calls`` builds the client's reply::
 
     get   ──────────▶ LocalReads ─┐
     scan  ─▶ Scans ─▶ LocalReads ─┤
@@ -27,7 +27,7 @@ from kvbus.core.locator import Locator
 from kvbus.core.quorum import mask_of
 from kvbus.core.request import RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import ClientError, Overloaded, PeerProtocolError
 from kvbus.ports.mode import DataState, Mode, ModeContext, ReplicaState
 from kvbus.wire.peer_frames import HEAD_BYTES, unpack_head
@@ -56,9 +56,12 @@ class CpMode(Mode):
     """The state machine of the CP mode on one node. See :class:`kvbus.ports.mode.Mode`."""
 
     def __init__(self, context: ModeContext) -> None:
-        self._context, self._pacer = context, context.pacer
+        self._context = context
+        # The pacer throttles background work according to the client load that is reported to it.
+        self._pacer = context.pacer
         topology = context.topology
         self._keyspaces = {name: keyspace for name, keyspace in context.keyspaces.items() if keyspace.mode == MODE}
+        # A locator maps the keys of one keyspace to their partitions and their keys in the storage engine.
         self._locators = {name: Locator(topology, keyspace) for name, keyspace in self._keyspaces.items()}
         batch_ids = count((context.incarnation << frames.BATCH_COUNTER_BITS) + 1)
         calls = self._calls = Calls(context.me, topology, context.metrics, self._keyspaces)
@@ -134,9 +137,9 @@ class CpMode(Mode):
         While the node shuts down, the count includes the groups that it still leads and the requests forwarded by
         peers.
         """
-        return self._calls.pending + (
-            self._led_group_count + len(self._dispatcher.in_flight) if self._transfer_deadline is not None else 0
-        )
+        if self._transfer_deadline is None:
+            return self._calls.pending
+        return self._calls.pending + self._led_group_count + len(self._dispatcher.in_flight)
 
     def exporter(self) -> CpExporter:
         """Return the part of the mode that supports backups."""
@@ -149,10 +152,11 @@ class CpMode(Mode):
     def replica_states(self) -> Mapping[int, ReplicaState]:
         """Map each group to the state of this node's replica. Learners are omitted, as they may have lost entries."""
         context, states = self._context, dict[int, ReplicaState]()
-        is_intact = not (context.topology.witnesses >> context.me & 1 or context.engine.stats().get("damaged_tables"))
+        is_intact = not (self._replicas.leader_transfer.is_witness or context.engine.stats().get("damaged_tables"))
         for group_id, group in self._replicas.groups.items():
-            log, leader_state, caught_up = group.log, group.leader_state, 0
-            if leader_state is not None and group.commit_index >= leader_state.noop_index:
+            log, leader_state = group.log, group.leader_state
+            caught_up: NodeMask = 0
+            if leader_state is not None and group.has_committed_in_term:
                 peers = [
                     peer
                     for peer, follower in leader_state.progress.items()
@@ -224,7 +228,7 @@ class CpMode(Mode):
 
     @property
     def groups(self) -> Mapping[int, Group]:
-        """This node's replicas, by group number."""
+        """This node's replicas, by group id."""
         return self._replicas.groups
 
     def check_invariants(self) -> None:
@@ -232,10 +236,10 @@ class CpMode(Mode):
         self._replicas.check_invariants()
 
     def _handle_link_changes(self, tick: Tick, out: Effects) -> None:
-        if lost := [peer for peer, is_up in tick.links if not is_up]:
+        if lost_peers := [peer for peer, is_up in tick.links if not is_up]:
             # The peers may reconnect with a different version of kvbus.
-            self._local_reads.read_index_peers &= ~mask_of(lost)
-            self._dispatcher.links_lost(lost, tick.now, out)
+            self._local_reads.read_index_peers &= ~mask_of(lost_peers)
+            self._dispatcher.links_lost(lost_peers, tick.now, out)
         self._forward_server.send_unsent(tick.now, out)
 
     def _flush(self, now: float, out: Effects) -> None:
@@ -244,46 +248,48 @@ class CpMode(Mode):
         self._dispatcher.flush(now, out)
 
     def _handle_frame(self, peer: NodeIndex, frame: bytes, now: float, out: Effects) -> None:
-        head = unpack_head(frame)
-        if head.kind in _CLIENT_FRAME_KINDS:
+        header = unpack_head(frame)
+        # In the frames that concern one Raft group, the header's ``space`` field holds the group id.
+        group_id = header.space
+        if header.kind in _CLIENT_FRAME_KINDS:
             self._pacer.record_frame(frame)
-        if head.kind in _RAFT_FRAME_KINDS:
-            self._local_reads.read_index_peers |= (head.flags & frames.SUPPORTS_READ_INDEX) << peer
-            self._replicas.handle_frame(peer, head, frame, now)
-        elif head.kind == frames.READ_INDEX:
-            self._local_reads.serve(peer, head.batch, frame[HEAD_BYTES:], out)
-        elif head.kind == frames.READ_INDEX_ANSWER:
-            self._local_reads.handle_response(peer, head, frame[HEAD_BYTES:], now, out)
-        elif head.kind in (frames.FORWARD, frames.INCREMENT, frames.SET_EXPIRY, frames.TRANSACTION):
-            self._forward_server.serve(peer, head, frames.read_forward(frame[HEAD_BYTES:]), now, out)
-        elif head.kind == frames.FORWARD_ANSWER:
-            self._dispatcher.handle_response(peer, head, frame[HEAD_BYTES:], now, out)
-        elif head.kind == frames.SNAPSHOT and head.epoch < self._context.topology.epoch:
+        if header.kind in _RAFT_FRAME_KINDS:
+            self._local_reads.read_index_peers |= (header.flags & frames.SUPPORTS_READ_INDEX) << peer
+            self._replicas.handle_frame(peer, header, frame, now)
+        elif header.kind == frames.READ_INDEX:
+            self._local_reads.serve(peer, header.batch, frame[HEAD_BYTES:], out)
+        elif header.kind == frames.READ_INDEX_ANSWER:
+            self._local_reads.handle_response(peer, header, frame[HEAD_BYTES:], now, out)
+        elif header.kind in (frames.FORWARD, frames.INCREMENT, frames.SET_EXPIRY, frames.TRANSACTION):
+            self._forward_server.serve(peer, header, frames.read_forward(frame[HEAD_BYTES:]), now, out)
+        elif header.kind == frames.FORWARD_ANSWER:
+            self._dispatcher.handle_response(peer, header, frame[HEAD_BYTES:], now, out)
+        elif header.kind == frames.SNAPSHOT and header.epoch < self._context.topology.epoch:
             # The sender may not know about a new keyspace yet, so its snapshot could omit that keyspace's records.
             return
-        elif head.kind == frames.SNAPSHOT:
-            self._replicas.snapshots.handle_part(peer, head.space, frame[HEAD_BYTES:], self._replicas.output, out)
-        elif head.kind == frames.SNAPSHOT_ANSWER:
-            self._replicas.snapshots.handle_ack(peer, head.space, frame[HEAD_BYTES:], now, out)
+        elif header.kind == frames.SNAPSHOT:
+            self._replicas.snapshots.handle_part(peer, group_id, frame[HEAD_BYTES:], self._replicas.output, out)
+        elif header.kind == frames.SNAPSHOT_ANSWER:
+            self._replicas.snapshots.handle_ack(peer, group_id, frame[HEAD_BYTES:], now, out)
             self._replicas.schedule_transfers()
-        elif head.kind in (frames.REBUILD_REQUEST, frames.REBUILD_GRANT):
-            self._replicas.corrupt_replicas.handle_frame(peer, head, now, out)
-        elif head.kind == frames.TRANSFER:
-            self._replicas.handle_transfer_request(peer, head.space, frame[HEAD_BYTES:], now, out)
-        elif head.kind == frames.TRANSFER_ANSWER:
-            self._replicas.rebalancer.target.handle_response(peer, head.space, frame[HEAD_BYTES:], now, out)
+        elif header.kind in (frames.REBUILD_REQUEST, frames.REBUILD_GRANT):
+            self._replicas.corrupt_replicas.handle_frame(peer, header, now, out)
+        elif header.kind == frames.REPLICA_TRANSFER:
+            self._replicas.handle_transfer_request(peer, group_id, frame[HEAD_BYTES:], now, out)
+        elif header.kind == frames.REPLICA_TRANSFER_ANSWER:
+            self._replicas.rebalancer.target.handle_response(peer, group_id, frame[HEAD_BYTES:], now, out)
             self._replicas.schedule_transfers()
         else:
-            raise PeerProtocolError(f"unknown CP frame kind {head.kind:#x}")
+            raise PeerProtocolError(f"unknown CP frame kind {header.kind:#x}")
 
     def _start_operations(self, columns: RequestColumns, now: float, out: Effects) -> None:
-        operations = len(columns.calls)
-        self._pacer.record_operations(operations)
-        if self._calls.pending + operations > self._context.limits.pending_ops:
-            self._context.metrics.shed_total += operations
+        operation_count = len(columns.calls)
+        self._pacer.record_operations(operation_count)
+        if self._calls.pending + operation_count > self._context.limits.pending_ops:
+            self._context.metrics.shed_total += operation_count
             self._calls.fail(columns, _overloaded(), out)
             return
-        self._calls.pending += operations
+        self._calls.pending += operation_count
         options = columns.options
         if columns.kind == "get" and not (options.stale or options.receipt or options.with_ttl):
             self._local_reads.begin(columns, self._locators[columns.keyspace].engine_keys(columns.keys), now, out)
@@ -318,11 +324,9 @@ class CpMode(Mode):
     def _transfer_all_leaderships(self, now: float) -> None:
         if self._transfer_deadline is None:
             self._transfer_deadline = now + _LEADER_TRANSFER_SECONDS
-        self._led_group_count = (
-            self._replicas.leader_transfer.transfer_all(now, self._replicas.output)
-            if now < self._transfer_deadline
-            else 0
-        )
+        self._led_group_count = 0
+        if now < self._transfer_deadline:
+            self._led_group_count = self._replicas.leader_transfer.transfer_all(now, self._replicas.output)
 
 
 def _overloaded() -> Overloaded:

@@ -56,7 +56,7 @@ A smaller batch is applied at the next poll, or earlier if a client is waiting f
 
 
 class Replicas:
-    """All Raft groups that this node is a member of. A group's number is that of its first partition."""
+    """All Raft groups that this node is a member of. A group's id is the number of its first partition."""
 
     def __init__(self, context: ModeContext, keyspaces: Sequence[Keyspace]) -> None:
         self._me = context.me
@@ -134,7 +134,7 @@ class Replicas:
         )
         if self.engine.applied_lsn > self.engine.durable_lsn:
             # The state that the replica has just loaded may not be durable, so its votes and acknowledgements wait.
-            group.log.state_lsn = self.engine.applied_lsn
+            group.log.hard_state_lsn = self.engine.applied_lsn
         if self.rebalancer.source.cancel_removal(group_id):
             # The data directory was restored from a time before the replica moved back to this node. The replica's
             # later votes and entries are lost.

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from kvbus.consensus import log as log_module
-from kvbus.consensus.group import Group
+from kvbus.consensus.group import Group, Role
 from kvbus.consensus.leader import Timing
 from kvbus.consensus.log import GroupLog
 from kvbus.consensus.messages import (
@@ -409,3 +409,28 @@ def test_candidate_that_discards_its_data_abandons_the_election(is_pre_vote):
         replica.commit()
     assert replica.group.leader_state is None
     assert replica.group.log.last_index == 3
+
+
+def test_election_passes_through_every_role():
+    replica = Replica(log=(1, 1, 1))
+    group, term = replica.group, replica.group.log.term + 1
+    assert group.role is Role.FOLLOWER
+    replica.wait(3.0)
+    assert group.role is Role.PRE_CANDIDATE
+    replica.hear(1, VoteResponse(term, True, True))
+    replica.commit()
+    assert group.role is Role.CANDIDATE
+    replica.hear(1, VoteResponse(term, True, False))
+    assert group.role is Role.LEADER
+    group.check_invariants()
+    replica.hear(2, Heartbeat(term + 1, 1, 0, 0))
+    assert group.role is Role.FOLLOWER
+
+
+def test_log_refuses_an_older_term_and_a_second_vote():
+    log = Replica().group.log
+    log.save_hard_state(9, 1)
+    with pytest.raises(AssertionError, match="never decreases"):
+        log.save_hard_state(8, 0)
+    with pytest.raises(AssertionError, match="at most once"):
+        log.save_hard_state(9, 2)

@@ -1,1 +1,1 @@
-"""The node's Raft replicas: applying entries, snapshots, log retention and leader transfer."""
+"""The parts around a Raft replica: its entries, snapshots, log retention, expiry, repair and leader transfer."""

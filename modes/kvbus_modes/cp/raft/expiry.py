@@ -86,7 +86,7 @@ class ExpiryCollector:
     """Scans for expired records.
 
     The callback ``prefixes`` returns the prefixes under which the engine stores a group's records. The callback
-    ``on_corrupt`` receives the number of a group whose data is unreadable.
+    ``on_corrupt`` receives the id of a group whose data is unreadable.
 
     Attributes:
         is_scanning: Whether the last poll left spans that are due.

@@ -331,7 +331,7 @@ class Snapshots:
         """Report that the log matches the leader's up to the end of the snapshot, so that replication resumes there."""
         group.commit_index = max(group.commit_index, position.last_index)
         accepted = AppendResponse(position.term, position.last_index, True, learner_id=group.log.learner_id)
-        after_lsn = max(group.log.state_lsn, group.log.append_lsn)
+        after_lsn = max(group.log.hard_state_lsn, group.log.append_lsn)
         output.messages.append(Outgoing(group.group_id, peer, accepted, after_lsn))
 
     def handle_commit(self, tick: Tick, out: Effects) -> None:

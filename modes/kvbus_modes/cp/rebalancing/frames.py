@@ -37,7 +37,7 @@ class TransferRequest(NamedTuple):
     parts: int
 
     def encode(self) -> bytes:
-        """Encode the payload of a TRANSFER frame, with which the target requests data."""
+        """Encode the payload of a REPLICA_TRANSFER frame, with which the target requests data."""
         return _REQUEST.pack(*self)
 
 
@@ -53,24 +53,24 @@ class Entries(NamedTuple):
     entries: Sequence[bytes]
 
     def encode(self) -> bytes:
-        """Encode the payload of a TRANSFER_ANSWER frame, with which the source responds."""
+        """Encode the payload of a REPLICA_TRANSFER_ANSWER frame, with which the source responds."""
         head = _ENTRIES.pack(*self[:5], len(self.terms))
         return b"\0" + head + array("Q", self.terms).tobytes() + pack_full_column(list(self.entries))
 
 
 def read_transfer_request(payload: bytes) -> TransferRequest:
-    """Decode a TRANSFER.
+    """Decode a REPLICA_TRANSFER.
 
     Raises:
         PeerProtocolError: The payload has the wrong length.
     """
     if len(payload) != _REQUEST.size:
-        raise PeerProtocolError(f"invalid TRANSFER length: {len(payload)} bytes")
+        raise PeerProtocolError(f"invalid REPLICA_TRANSFER length: {len(payload)} bytes")
     return TransferRequest(*_REQUEST.unpack(payload))
 
 
 def read_entries(payload: bytes) -> Entries:
-    """Decode the entries of a TRANSFER_ANSWER, which follow its first byte.
+    """Decode the entries of a REPLICA_TRANSFER_ANSWER, which follow its first byte.
 
     Raises:
         PeerProtocolError: The payload is malformed.
@@ -82,7 +82,7 @@ def read_entries(payload: bytes) -> Entries:
         terms.frombytes(payload[offset : offset + 8 * count])
         entries, end = unpack_full_column(payload, offset + 8 * count)
     except (struct_error, ColumnError, ValueError) as error:
-        raise PeerProtocolError(f"invalid entries in a TRANSFER_ANSWER: {error}") from error
+        raise PeerProtocolError(f"invalid entries in a REPLICA_TRANSFER_ANSWER: {error}") from error
     if not len(entries) == len(terms) == count or end != len(payload):
-        raise PeerProtocolError("a TRANSFER_ANSWER must have one term per entry and no trailing bytes")
+        raise PeerProtocolError("a REPLICA_TRANSFER_ANSWER must have one term per entry and no trailing bytes")
     return Entries(previous_index, commit, term, vote, flags, list(terms), entries)

@@ -306,5 +306,6 @@ class TransferSource:
 
     def _send(self, peer: NodeIndex, group_id: int, payload: bytes, out: Effects) -> None:
         out.send_peer(
-            peer, pack_head(frames.TRANSFER_ANSWER, space=group_id, batch=0, epoch=self._topology.epoch) + payload
+            peer,
+            pack_head(frames.REPLICA_TRANSFER_ANSWER, space=group_id, batch=0, epoch=self._topology.epoch) + payload,
         )

@@ -309,7 +309,7 @@ class TransferTarget:
         request = TransferRequest(log.last_index, log.term_at(log.last_index), log.applied_index, 0, 0)
         if not log.is_complete:
             request = TransferRequest(0, 0, 0, incoming.snapshot_index, incoming.parts)
-        head = pack_head(frames.TRANSFER, space=group_id, batch=0, epoch=self._epoch())
+        head = pack_head(frames.REPLICA_TRANSFER, space=group_id, batch=0, epoch=self._epoch())
         out.send_peer(incoming.source, head + request.encode())
 
 

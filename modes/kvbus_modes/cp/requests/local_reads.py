@@ -171,7 +171,7 @@ class LocalReads:
         """Send a peer this node's term and commit index for the requested groups.
 
         Raises:
-            PeerProtocolError: The payload is not a list of group numbers.
+            PeerProtocolError: The payload is not a list of group ids.
         """
         fields, groups = [max(self._replicas.wall_ms, 0)], self._replicas.groups
         for group_id in _unpack_u64s(payload):
@@ -294,9 +294,7 @@ def _term_and_commit(group: Group | None) -> tuple[int, int]:
         return 0, 0
     return (
         group.log.term,
-        group.commit_index
-        if group.leader_state is not None and group.commit_index >= group.leader_state.noop_index
-        else 0,
+        group.commit_index if group.has_committed_in_term else 0,
     )
 
 
