@@ -49,7 +49,7 @@ class FailureDetector:
         self._suspicions: dict[NodeIndex, tuple[Heartbeat, dict[NodeIndex, Heartbeat]]] = {}
 
     def begin_round(self, local_heartbeat: Heartbeat, connected: NodeMask) -> None:
-        """Start the next round with this node's heartbeat. ``connected`` holds the connected nodes.
+        """Start the next round with this node's heartbeat. ``connected`` is the set of linked peers.
 
         A connected member that has never sent a heartbeat is assumed to run without gossip and counts as alive.
         """

@@ -207,7 +207,8 @@ class Paxos:
             self._proposed = self._highest_accepted[1] or self._with_voter_ids(self._next_proposal())
         if not self.state.document.is_decided_by(self._votes, self._proposed, self._write_failures):
             return
-        if self._phase == ACCEPTED and self._proposed is not None:
+        if self._phase == ACCEPTED:
+            assert self._proposed is not None, "the accept phase begins with a proposal"
             self.learn(self._proposed)
             return
         if self._proposed is None or self._proposed is self.state.document:
@@ -217,6 +218,7 @@ class Paxos:
                 self._complete_change(self.state.document)
             return
         if self._highest_accepted[1] is None:
+            self.state.document.check_successor(self._proposed)
             self._proposed_for, self._proposed_in_epoch = self.changes[0], self.state.document.epoch
         self._broadcast(ACCEPT, {"document": json.loads(self._proposed.encode())}, send)
 
@@ -302,6 +304,10 @@ class Paxos:
             send(to, frame)
 
     def _persist(self, state: PaxosState) -> bool:
+        assert state.voter == self.state.voter, "the voter id is fixed while the process runs"
+        assert state.document is self.state.document, "only learn() changes the chosen document"
+        assert state.document.epoch >= self.durable_document.epoch, "the stored document never gets older"
+        assert state.promised >= self.state.promised, "an acceptor never takes back a promise"
         if not self._save(state):
             return False
         self.state, self.durable_document = state, state.document

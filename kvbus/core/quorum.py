@@ -110,7 +110,7 @@ class Requirement(NamedTuple):
                     f"{count} replicas are required, but {reachable} can be reached from this node; {fix}",
                     details={"required": count, "alive": reachable},
                 )
-        return None
+        raise AssertionError("a requirement that is not met has a clause that is not met")
 
 
 def level_clauses(level: str, replicas: ReplicaSet, local_dc: str) -> tuple[Clause, ...]:
@@ -131,6 +131,8 @@ def level_clauses(level: str, replicas: ReplicaSet, local_dc: str) -> tuple[Clau
     if level == "local_quorum":
         return ((local, majority(local)),)
     if level == "each_quorum":
+        # Disjoint masks add up to their union. ``Requirement.needed`` relies on disjoint clauses.
+        assert sum(replicas.dc_masks.values()) == replicas.owners, "each owner is in exactly one data centre"
         return tuple((mask, majority(mask)) for mask in replicas.dc_masks.values())
     raise BadRequest(f"cl must be one of {', '.join(LEVELS)}, not {level!r}")
 

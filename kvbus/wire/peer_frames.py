@@ -165,7 +165,7 @@ def _features(fields: Mapping[str, object]) -> tuple[str, ...]:
 def encode_welcome(hello: Hello, *, must_rebuild: bool = False) -> bytes:
     """Encode the response to an accepted hello.
 
-    The response includes the responder's ``hello`` hello, so that the receiver can check the responder too.
+    The response includes the responder's ``hello``, so that the receiver can check the responder too.
     ``must_rebuild`` notifies the receiver that its data directory replaces another one and must be rebuilt.
     """
     return bytes([WELCOME, FILLS if must_rebuild else 0]) + hello.encode()

@@ -191,6 +191,36 @@ class Document:
             after.entries[each].is_gone or after.entries[each].voter != self.entries[each].voter for each in silent
         )
 
+    def check_successor(self, after: Document) -> None:
+        """Assert that ``after``, which this node has derived from this document, may follow it."""
+        assert after.epoch == self.epoch + 1
+        assert len(after.entries) >= len(self.entries), "a short id is never reused"
+        for old, new in zip(self.entries, after.entries, strict=False):
+            assert new.member.name == old.member.name, "a short id always refers to the same member"
+            assert new.is_gone or not old.is_gone, "a removed member never returns"
+        assert (after.founders, after.raft_groups) == (self.founders, self.raft_groups)
+        assert len(after.owners) == len(self.owners), "the number of partitions is fixed"
+        assert all(feature in after.features for feature in self.features), "features are never removed"
+        assert after.dropped[: len(self.dropped)] == self.dropped, "dropped keyspaces are never forgotten"
+
+    def check_invariants(self) -> None:
+        """Assert that the placement is consistent with the members. Only the simulator and the tests call this."""
+        members = self.current_members()
+        names = [self.entries[node].member.name for node in members]
+        assert len(set(names)) == len(names), "current members have distinct names"
+        assert FIRST_EPOCH <= self.least <= self.epoch
+        assert self.voters(), "the next document can be decided"
+        eligible = {
+            node for node in members if not (self.entries[node].is_leaving or self.entries[node].member.witness)
+        }
+        for owners, goal in zip(self.owners, self.goal, strict=True):
+            assert len(set(owners)) == len(owners), "a node holds at most one replica of a partition"
+            assert len(eligible.intersection(goal)) == len(goal), "the goal has distinct members that stay"
+        for partition, move in self.moves.items():
+            assert move.target in self.owners[partition], "the target of a move is an owner"
+            assert move.source not in self.owners[partition], "the source of a move is no longer an owner"
+            assert move.epoch <= self.epoch
+
     def next(self) -> Document:
         """Return an identical document with the next epoch."""
         return replace(self, epoch=Epoch(self.epoch + 1))

@@ -27,12 +27,15 @@ class _RaftMode(Protocol):
         ...
 
 
-def assert_replica_invariants(world: World) -> None:
-    """Make every running node check its own Raft replicas, now and periodically for the rest of the run."""
+def assert_replica_invariants(world: World, checked_epoch: int = 0) -> None:
+    """Make every running node check its topology and Raft replicas, now and periodically for the rest of the run."""
     for process in world.processes.values():
+        if process.is_up and process.node.topology.epoch > checked_epoch:
+            process.node.topology.state.check_invariants()
+            checked_epoch = process.node.topology.epoch
         if process.is_up and "cp" in process.node.modes:
             cast("_RaftMode", process.node.modes["cp"]).check_invariants()
-    world.timeline.at(world.timeline.now + _ASSERTION_SECONDS, partial(assert_replica_invariants, world))
+    world.timeline.at(world.timeline.now + _ASSERTION_SECONDS, partial(assert_replica_invariants, world, checked_epoch))
 
 
 class RaftInvariants:

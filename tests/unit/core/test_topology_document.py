@@ -99,3 +99,27 @@ def test_epoch_1_follows_from_the_configuration_regardless_of_votes() -> None:
     first = replace(known(3), epoch=FIRST_EPOCH)
     TopologyFile(disk, "data").save(PaxosState(document=first, voter="v0"))
     assert TopologyFile(disk, "data").read() is None
+
+
+@pytest.mark.parametrize(
+    ("defect", "message"),
+    [
+        (lambda document: {"entries": document.entries[:-1]}, "never reused"),
+        (lambda document: {"entries": document.entries[::-1]}, "same member"),
+        (lambda document: {"entries": known(4).entries}, "never returns"),
+        (lambda document: {"owners": document.owners[1:]}, "partitions is fixed"),
+        (lambda document: {"features": ()}, "never removed"),
+    ],
+)
+def test_invalid_successor_fails_an_assertion(defect, message):
+    document = replace(force_remove_members(known(4), "n2"), features=("copysets",))
+    document.check_successor(document.next())
+    with pytest.raises(AssertionError, match=message):
+        document.check_successor(replace(document.next(), **defect(document)))
+
+
+def test_goal_that_includes_a_removed_member_fails_an_assertion():
+    document = force_remove_members(known(4), "n2")
+    document.check_invariants()
+    with pytest.raises(AssertionError, match="members that stay"):
+        replace(document, goal=known(4).goal).check_invariants()
