@@ -24,18 +24,18 @@ def fallback_says_absent() -> None:
 
 def changed_copy_removed() -> None:
     """Hinted handoff removes a record that was overwritten while its older version was being handed off."""
-    original = Replica.forget
+    original = Replica.purge_unchanged
 
     def forget(self: Replica, keys: list[bytes], records: list[bytes]) -> int:
-        present = self.present(keys)
+        present = self.current_records(keys)
         return original(self, keys, [now or before for now, before in zip(present, records, strict=True)])
 
-    replace_method(Replica, "forget", forget)
+    replace_method(Replica, "purge_unchanged", forget)
 
 
 def handed_to_those_there() -> None:
     """Hinted handoff removes records as soon as the reachable owners have them, even if no owner is reachable."""
-    original = HintedHandoff._hand_over
+    original = HintedHandoff._hand_off_partition
 
     def hand_over(self: HintedHandoff, head: bytes) -> Generator[PeerRequest | None, bytes, None]:
         owners = self._owners[head]
@@ -45,7 +45,7 @@ def handed_to_those_there() -> None:
         finally:
             self._owners[head] = owners
 
-    replace_method(HintedHandoff, "_hand_over", hand_over)
+    replace_method(HintedHandoff, "_hand_off_partition", hand_over)
 
 
 def owners_asked_only() -> None:
@@ -68,7 +68,7 @@ def owners_asked_only() -> None:
         return prints
 
     override_method(TombstoneCollector, "_others", reachable)
-    override_method(TombstoneCollector, "_ask", ask)
+    override_method(TombstoneCollector, "_collect_votes", ask)
 
 
 def pruned_without_absent_members() -> None:

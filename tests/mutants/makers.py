@@ -101,12 +101,12 @@ def epoch_reused() -> None:
 
 def failed_index_acknowledged() -> None:
     """An acknowledgement covers the whole batch, including the records that the replica could not store."""
-    original = frames.read_ack
+    original = frames.decode_ack
 
-    def read_ack(*given: Any) -> tuple[tuple[int, ...], dict[bytes, bytes]]:
+    def decode_ack(*given: Any) -> tuple[tuple[int, ...], dict[bytes, bytes]]:
         return (), original(*given)[1]
 
-    replace_function(original, read_ack)
+    replace_function(original, decode_ack)
 
 
 def promised_before_durable() -> None:
@@ -130,6 +130,8 @@ def own_copy_counted_twice() -> None:
         return taken
 
     replace_method(Batch, "mark_answered", take_answer)
+    # Disable the assertion, so that the history checkers must find the bug.
+    replace_method(Batch, "check_invariants", lambda self: None)
 
 
 def sibling_dropped() -> None:

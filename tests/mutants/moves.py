@@ -13,7 +13,7 @@ _OWNERSHIP = "tests/unit/ap/test_ownership.py"
 
 def taker_counts_at_once() -> None:
     """A target node serves a partition as soon as the topology names it as an owner, even before it has the data."""
-    original = Ownership._refuses
+    original = Ownership._is_fenced
 
     def refuses(self: Ownership, partition: int, epoch: int) -> bool:
         lacks, self.pending_takeovers = self.pending_takeovers, dict[int, NodeIndex | None]()
@@ -22,18 +22,18 @@ def taker_counts_at_once() -> None:
         finally:
             self.pending_takeovers = lacks
 
-    replace_method(Ownership, "_refuses", refuses)
+    replace_method(Ownership, "_is_fenced", refuses)
 
 
 def previous_owner_goes_on_counting() -> None:
     """After a move, the source node still responds to coordinators with the old topology, as does the new owner."""
-    original = Ownership.renew
+    original = Ownership.apply_topology
 
     def renew(self: Ownership) -> None:
         original(self)
-        self._since = dict[int, Epoch]()
+        self._changed_in_epoch = dict[int, Epoch]()
 
-    replace_method(Ownership, "renew", renew)
+    replace_method(Ownership, "apply_topology", renew)
 
 
 def carried_without_vote() -> None:

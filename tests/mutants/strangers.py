@@ -76,7 +76,7 @@ def answered_before_sync() -> None:
 
     def step(self: ApMode, tick: Tick, out: Effects) -> None:
         original(self, tick, out)
-        take: Any = self._replica.take
+        take: Any = self._replica.run_commit_callbacks
         waiting = take.__self__._waiting
         while waiting:
             waiting.popleft()[1](True, tick.now, out)
@@ -116,12 +116,17 @@ def timeout_said_definite() -> None:
 def batch_number_reused() -> None:
     """A batch uses the lowest free number, so a late response counts for the batch that now has that number."""
 
-    def new_batch(self: ApMode) -> BatchId:
-        found = self._coordination
-        taken = {**found.writes.open, **found.reads.open, **found.scans.open, **found.forwarding.open}
+    def new_batch_id(self: ApMode) -> BatchId:
+        found = self._coordinator
+        taken = {
+            **found.writes.in_flight,
+            **found.reads.in_flight,
+            **found.scans.in_flight,
+            **found.forwarder.in_flight,
+        }
         return next(BatchId(number) for number in count(1) if BatchId(number) not in taken)
 
-    replace_method(ApMode, "_new_batch", new_batch)
+    replace_method(ApMode, "_new_batch_id", new_batch_id)
 
 
 def lease_outlives_failed_append() -> None:
@@ -204,18 +209,20 @@ def forward_answered_early() -> None:
     """A write is acknowledged as soon as it has been forwarded."""
     original = Forwarder.start
 
-    def start(self: Forwarder, batch_id: BatchId, replicas: Any, columns: Any, now: float, out: Effects) -> None:
-        original(self, batch_id, replicas, columns, now, out)
-        if self.open.pop(batch_id, None) is not None:
+    def start(
+        self: Forwarder, batch_id: BatchId, peer: Any, space: int, columns: Any, now: float, out: Effects
+    ) -> None:
+        original(self, batch_id, peer, space, columns, now, out)
+        if self.in_flight.pop(batch_id, None) is not None:
             reply: dict[str, object] = {"ctxs": [None] * len(columns.keys), "errors": []}
-            self._answers.relay(columns, reply, 0.0, out)
+            self._replies.relay(columns, reply, 0.0, out)
 
     replace_method(Forwarder, "start", start)
 
 
 def deadline_never_fires() -> None:
     """A forwarded request that gets no response never times out."""
-    replace_method(Forwarder, "sweep", lambda self, now, out: None)
+    replace_method(Forwarder, "check_deadlines", lambda self, now, out: None)
 
 
 def hedge_counts_twice() -> None:
@@ -223,7 +230,7 @@ def hedge_counts_twice() -> None:
     original = ReadCoordinator._query_next
 
     def ask_next(self: ReadCoordinator, batch: ReadBatch, now: float, wall_ms: int, out: Effects) -> None:
-        if batch.answers and now > batch.started:
+        if batch.responses and now > batch.started:
             slow = batch.awaited & ~(1 << self._me)
             batch.awaited &= ~slow
             batch.answered |= slow

@@ -12,7 +12,7 @@ from kvbus.core.types import NodeIndex
 from kvbus.sim.world import World as Processes
 from kvbus_modes.ap import frames
 from kvbus_modes.ap.repair import anti_entropy_frames, merkle_trees
-from kvbus_modes.ap.repair.anti_entropy import REPAIR_JOB
+from kvbus_modes.ap.repair.anti_entropy import ANTI_ENTROPY_JOB
 from tests.sim.world import World
 
 
@@ -41,7 +41,7 @@ def cut_off(world: World, node: int, is_up: bool) -> None:
 def repair(world: World) -> None:
     """Trigger the periodic anti-entropy job on all nodes."""
     for node in world.nodes:
-        world.deliver(node, lambda tick: tick.jobs.append(REPAIR_JOB))
+        world.deliver(node, lambda tick: tick.jobs.append(ANTI_ENTROPY_JOB))
 
 
 @pytest.mark.parametrize("lone", range(3))

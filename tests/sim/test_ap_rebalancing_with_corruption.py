@@ -65,7 +65,7 @@ def test_a_corrupt_target_copies_the_partition_again(monkeypatch, phase):
         patch.setattr(ApMode, "has_copied" if phase == "copying" else "has_taken", lambda *given: False)
         leave(world, source)
         process = world.processes[target]
-        wait_for(world, lambda: process.node.modes["ap"]._moving.copied)
+        wait_for(world, lambda: process.node.modes["ap"]._rebalancer.copied)
         wait_for(world, lambda: phase == "copying" or process.topology.state.moves)
         corrupt(world, target)
     finish(world)
@@ -78,11 +78,11 @@ def test_a_target_whose_copies_of_changed_keys_are_corrupt_copies_the_partition_
     with monkeypatch.context() as patch:
         patch.setattr(ApMode, "has_copied", lambda *given: False)
         leave(world, source)
-        wait_for(world, lambda: world.processes[target].node.modes["ap"]._moving.copied)
+        wait_for(world, lambda: world.processes[target].node.modes["ap"]._rebalancer.copied)
         write(world, ONLY_COPIES, source)
         world.kill(target)
         world.start(target)
-        wait_for(world, lambda: world.processes[target].node.modes["ap"]._moving.copied)
+        wait_for(world, lambda: world.processes[target].node.modes["ap"]._rebalancer.copied)
         corrupt(world, target, 0.7)
         assert unreadable(world, target, list(ONLY_COPIES))
     finish(world)

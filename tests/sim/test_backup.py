@@ -182,7 +182,7 @@ def test_owner_that_missed_writes_exports_them():
     engine = world.processes["n3"].engine
     keyspace = world.processes["n3"].node.keyspaces["default"]
     engine.purge([key for key, _ in engine.scan(keyspace.engine_head(0), keyspace.engine_head(8))])
-    world.processes["n3"].node.modes["ap"]._replica.changes.forget_all()
+    world.processes["n3"].node.modes["ap"]._replica.changes.discard_all_trees()
     assert ask(world, "n3", "admin.pin", pin=b"p", partitions=list(range(8)))["partitions"] == list(range(8))
     pages = [Page.decode(ask(world, "n3", "admin.export", pin=b"p", partition=each)["page"]) for each in range(8)]
     assert sorted(key for page in pages for key in page.keys) == KEYS

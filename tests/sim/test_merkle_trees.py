@@ -54,10 +54,10 @@ def followed(process: Process) -> dict[bytes, Tree]:
     """Bring the node's Merkle trees up to date and return them."""
     mode: Any = process.node.modes["ap"]
     found: dict[bytes, Tree] = {}
-    for head in mode._replica.changes.followed:
+    for head in mode._replica.changes.tracked_trees:
         for _ in mode._anti_entropy.trees.tree(head):
             pass
-        found[head] = mode._replica.changes.followed[head].tree
+        found[head] = mode._replica.changes.tracked_trees[head].tree
     return found
 
 

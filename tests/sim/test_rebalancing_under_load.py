@@ -57,7 +57,7 @@ def test_rebalance_finishes_when_writes_outpace_the_copy(mode: str, nodes: int) 
 
 
 def test_replicas_are_compared_if_the_source_has_lost_its_list_of_writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tree_changes, "_MOST_LISTED_KEYS", 2)
+    monkeypatch.setattr(tree_changes, "_MAX_LISTED_KEYS", 2)
     join_under_writes("ap", 1)
 
 

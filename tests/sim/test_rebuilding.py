@@ -183,7 +183,7 @@ def test_a_node_restored_to_a_time_when_it_owned_nothing_rebuilds_the_partitions
 def test_a_rebuild_waits_for_writes_that_a_rebalancing_source_has_not_handed_over(monkeypatch):
     world = cluster("ap", nodes=4)
     with monkeypatch.context() as patch:
-        patch.setattr(Rebalancer, "_end_if_heard", lambda *_: None)
+        patch.setattr(Rebalancer, "_finish_takeover_if_drained", lambda *_: None)
         assert ask(world, "n1", "admin.leave", name="n4")["ok"]
         world.timeline.run(30, until=lambda: bool(world.topology.state.moves))
         partition, move = next(iter(world.topology.state.moves.items()))

@@ -29,7 +29,7 @@ def test_rejected_tombstone_purge_leaves_the_merkle_tree_unchanged():
     assert full.is_read_only
     expected = Tree()
     expected.add(stored(full))
-    (followed,) = full.node.modes["ap"]._replica.changes.followed.values()
+    (followed,) = full.node.modes["ap"]._replica.changes.tracked_trees.values()
     assert (followed.tree.keys, followed.tree.root()) == (expected.keys, expected.root())
     assert expected.keys >= len(KEYS)
 

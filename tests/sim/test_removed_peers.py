@@ -63,9 +63,9 @@ def test_target_forgets_a_copied_partition_that_it_will_no_longer_own():
     leave(world, source)
     mode = world.processes[target].node.modes["ap"]
     mode.has_copied = lambda partition: False
-    wait_for(world, lambda: mode._moving.copied)
+    wait_for(world, lambda: mode._rebalancer.copied)
     world.join("n5")
     wait_for(world, lambda: "n5" in world.processes)
     leave(world, target)
     wait_for(world, lambda: world.processes[target].topology.state.entries[world.topology.index[target]].is_leaving)
-    assert not mode._moving.copied
+    assert not mode._rebalancer.copied

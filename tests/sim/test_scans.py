@@ -14,7 +14,7 @@ from kvbus.core.tick import Tick
 from kvbus.core.types import Epoch, NodeIndex
 from kvbus.ports.mode import Limits
 from kvbus.wire.peer_frames import pack_head, unpack_head
-from kvbus_modes.ap.frames import MAX_SCAN_PARTITIONS, SCAN, SCAN_ANSWER, read_scan, write_payload
+from kvbus_modes.ap.frames import MAX_SCAN_PARTITIONS, SCAN, SCAN_ANSWER, decode_scan, write_payload
 from kvbus_modes.ap.versions.context import ENTRY, VECTOR_OF_ONE
 from tests.sim.copies import store, version
 from tests.sim.world import Reply, World
@@ -185,7 +185,7 @@ def test_many_partitions_are_requested_in_chunks() -> None:
     spans: list[int] = []
 
     def tap(way: tuple[int, int], frames: list[bytes]) -> None:
-        for start, end, _, _ in (read_scan(frame) for frame in frames if frame[0] == SCAN):
+        for start, end, _, _ in (decode_scan(frame) for frame in frames if frame[0] == SCAN):
             spans.append(partition_of_key(end) - partition_of_key(start) + 1)
 
     world.network.tap = tap
@@ -199,7 +199,7 @@ def test_replica_with_a_malformed_response_is_replaced_immediately() -> None:
 
     def answer(way: tuple[int, int], frames: list[bytes]) -> None:
         for frame in (frame for frame in frames if way == (0, 1) and frame[0] == SCAN):
-            bad = write_payload([read_scan(frame)[0] + b"k"], [b"\x01\x01\x00 no record"])
+            bad = write_payload([decode_scan(frame)[0] + b"k"], [b"\x01\x01\x00 no record"])
             forged = pack_head(SCAN_ANSWER, space=0, batch=unpack_head(frame).batch, epoch=Epoch(1)) + bad
             world.deliver(0, partial(_arrive, forged))
 

@@ -146,7 +146,7 @@ def test_a_get_does_not_bypass_a_newer_version_that_only_its_own_node_has():
     ask(world, "n1", op="put", key=b"other", value=b"1")
     # Without its hints, n1 remains the only node with the new version after the network has healed.
     for peer in (1, 2):
-        world.processes["n1"].node.modes["ap"]._hints.take(peer)
+        world.processes["n1"].node.modes["ap"]._hints.pop(peer)
     world.processes["n1"].node.modes["ap"]._anti_entropy.exchange = lambda *_, **__: None
     world.heal()
     world.timeline.run(30, until=world.is_linked)
@@ -198,10 +198,10 @@ def test_replicas_are_not_declared_equal_while_one_has_unsynced_records(name):
     world.heal()
     world.timeline.run(10)
     replica = world.processes["n1"].node.modes["ap"]._replica
-    assert replica.uncompared >> 2 & 1
+    assert replica.unreconciled_peers >> 2 & 1
     recover(world, name)
     world.timeline.run(5)
-    assert not replica.uncompared
+    assert not replica.unreconciled_peers
 
 
 def test_a_mode_that_does_not_opt_in_is_never_stepped_during_a_commit(monkeypatch):

@@ -237,14 +237,14 @@ def test_collection_keeps_up_with_continuous_writes(bottleneck: str, monkeypatch
     else:
         monkeypatch.setattr(background, "RELAXED_SECONDS", 0.2)
         monkeypatch.setattr(background, "_NEXT_STEP_SECONDS", 0.2)
-    refused, answered = [], background.BackgroundTasks.answered
+    refused, answered = [], background.BackgroundTasks.on_response
 
     def note_refusal(tasks, peer, head, *rest):
         if head.flags & anti_entropy_frames.CANNOT_READ:
             refused.append(peer)
         answered(tasks, peer, head, *rest)
 
-    monkeypatch.setattr(background.BackgroundTasks, "answered", note_refusal)
+    monkeypatch.setattr(background.BackgroundTasks, "on_response", note_refusal)
     for batch in range(100):
         write_expired(world, 50, b"%d " % batch)
         world.timeline.run(1)

@@ -134,7 +134,7 @@ def test_operations_of_one_tick_form_one_version_per_key(monkeypatch):
 
     def record(process, peer, sent):
         writes = [frame for frame in sent if frame[0] == frames.WRITE and process is world.processes["n2"]]
-        rows.extend(len(frames.read_write(frame, frames.WRITE_HEAD_BYTES)[0]) for frame in writes)
+        rows.extend(len(frames.decode_keys_and_records(frame, frames.WRITE_HEAD_BYTES)[0]) for frame in writes)
         receive_frames(process, peer, sent)
 
     monkeypatch.setattr(Process, "receive_frames", record)
@@ -153,7 +153,7 @@ def test_replica_that_rejects_a_key_counts_for_no_operation_on_that_key(monkeypa
     for name in ("n2", "n3"):
         ownership = world.processes[name].node.modes["ap"]._ownership
         monkeypatch.setattr(
-            ownership, "refused", lambda keys, epoch: [at for at, key in enumerate(keys) if b"bad" in key]
+            ownership, "fenced_keys", lambda keys, epoch: [at for at, key in enumerate(keys) if b"bad" in key]
         )
     with world.client("n1").pipeline(raise_on_error=False) as batch:
         tickets = [(key, batch.add(key, b"%d" % number)) for number in range(20) for key in ("bad", "good", "fine")]

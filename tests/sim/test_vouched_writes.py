@@ -9,7 +9,14 @@ import pytest
 from kvbus.core.tick import Tick
 from kvbus.core.types import Epoch, NodeIndex
 from kvbus.wire.peer_frames import HEAD_BYTES, pack_head, unpack_head
-from kvbus_modes.ap.frames import NO_DIGEST, WRITE, WRITE_HEAD_BYTES, read_write, write_digest, write_payload
+from kvbus_modes.ap.frames import (
+    NO_DIGEST,
+    WRITE,
+    WRITE_HEAD_BYTES,
+    decode_keys_and_records,
+    write_digest,
+    write_payload,
+)
 from kvbus_modes.ap.versions.incoming import all_valid
 from kvbus_modes.ap.versions.record import assemble, encode_one, spans
 from tests.sim.world import World
@@ -81,7 +88,7 @@ def test_coordinator_sends_a_digest_that_matches_the_replica(count: int) -> None
         nonlocal matched
         for frame in frames:
             if way == (0, 1) and unpack_head(frame).kind == WRITE:
-                keys, _ = read_write(frame, WRITE_HEAD_BYTES)
+                keys, _ = decode_keys_and_records(frame, WRITE_HEAD_BYTES)
                 present = world.engines[1].multi_get(keys)
                 matched += frame[HEAD_BYTES:WRITE_HEAD_BYTES] == write_digest(frame[WRITE_HEAD_BYTES:], present)
 

@@ -14,6 +14,14 @@ _POLL_SECONDS = 0.02
 _ASSERTION_SECONDS = 0.1
 
 
+class _CheckedMode(Protocol):
+    """A mode that can check its own state."""
+
+    def check_invariants(self) -> None:
+        """Raise ``AssertionError`` if the state of one of the node's replicas is invalid."""
+        ...
+
+
 class _RaftMode(Protocol):
     """A mode that keeps its data in Raft groups."""
 
@@ -22,19 +30,16 @@ class _RaftMode(Protocol):
         """The node's replicas, by Raft group number."""
         ...
 
-    def check_invariants(self) -> None:
-        """Raise ``AssertionError`` if the state of one of the node's replicas is invalid."""
-        ...
-
 
 def assert_replica_invariants(world: World, checked_epoch: int = 0) -> None:
-    """Make every running node check its topology and Raft replicas, now and periodically for the rest of the run."""
+    """Make every running node check its topology and replicas, now and periodically for the rest of the run."""
     for process in world.processes.values():
         if process.is_up and process.node.topology.epoch > checked_epoch:
             process.node.topology.state.check_invariants()
             checked_epoch = process.node.topology.epoch
-        if process.is_up and "cp" in process.node.modes:
-            cast("_RaftMode", process.node.modes["cp"]).check_invariants()
+        for name in ("ap", "cp"):
+            if process.is_up and name in process.node.modes:
+                cast("_CheckedMode", process.node.modes[name]).check_invariants()
     world.timeline.at(world.timeline.now + _ASSERTION_SECONDS, partial(assert_replica_invariants, world, checked_epoch))
 
 

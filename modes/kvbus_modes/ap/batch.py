@@ -3,12 +3,11 @@
 A batch has one of three outcomes at any time:
 
 - ``MET``: The nodes that have responded satisfy the quorum.
-- ``WAIT``: The quorum is not satisfied yet, but the outstanding responses may satisfy it.
-- ``SHORT``: The quorum has failed. A strict quorum fails when too few nodes can still respond. A best-effort quorum
+- ``PENDING``: The quorum is not satisfied yet, but the outstanding responses may satisfy it.
+- ``FAILED``: The quorum has failed. A strict quorum fails when too few nodes can still respond. A best-effort quorum
   fails when it is unmet and all nodes that the batch still waits for are unresponsive.
 
-Sets of nodes are bit masks. ``answered``, ``lost`` and ``awaited`` are disjoint. A response from a node that is no
-longer awaited is ignored.
+A response from a node that is no longer awaited is ignored.
 """
 
 from __future__ import annotations
@@ -19,9 +18,9 @@ from enum import Enum
 from kvbus.core.links import Links
 from kvbus.core.quorum import ReplicaSet, Requirement
 from kvbus.core.request import DEADLINE_SHARE, DEFAULT_OPTIONS, RequestColumns
-from kvbus.core.types import BatchId, NodeIndex
+from kvbus.core.types import BatchId, NodeIndex, NodeMask
 from kvbus.errors import ClientError, Corrupt, NoQuorum
-from kvbus_modes.ap.alarm import SWEEP_SECONDS, round_up_to
+from kvbus_modes.ap.deadline_timer import TIMER_RESOLUTION_SECONDS, round_up_to
 
 LINGER_SECONDS, _LINGER_STEP_SECONDS = 1.0, 0.05
 """How long a batch waits for late responses after the reply, and the interval to which that time is rounded.
@@ -29,7 +28,7 @@ LINGER_SECONDS, _LINGER_STEP_SECONDS = 1.0, 0.05
 Late responses are needed to track each link's outstanding requests and latency.
 """
 _STEP_SHARE = 0.05
-"""The interval to which a deadline is rounded, as a fraction of the timeout. ``SWEEP_SECONDS`` is the maximum."""
+"""The interval to which a deadline is rounded, as a fraction of the timeout, up to ``TIMER_RESOLUTION_SECONDS``."""
 PEER_UNREADABLE = "another node's replica is corrupt or is still being rebuilt"
 REBUILDING = "this node's data directory is new or restored and is still being rebuilt"
 MOVING = "a replica is still being moved or rebuilt"
@@ -40,8 +39,8 @@ class QuorumState(Enum):
     """The state of a batch's quorum."""
 
     MET = "met"
-    WAIT = "wait"
-    SHORT = "short"
+    PENDING = "wait"
+    FAILED = "short"
 
 
 class Batch:
@@ -51,7 +50,6 @@ class Batch:
         "answered",
         "awaited",
         "columns",
-        "damage",
         "deadline",
         "id",
         "lost",
@@ -59,6 +57,7 @@ class Batch:
         "replied",
         "requirement",
         "started",
+        "unreadable_reason",
     )
 
     def __init__(
@@ -70,34 +69,43 @@ class Batch:
         self.requirement = requirement
         self.started = now
         seconds = columns.options.deadline_ms * (DEADLINE_SHARE / 1000)
-        self.deadline = round_up_to(now + seconds, min(seconds * _STEP_SHARE, SWEEP_SECONDS))
-        self.answered = 0
-        self.awaited = 0
-        self.lost = 0
+        self.deadline = round_up_to(now + seconds, min(seconds * _STEP_SHARE, TIMER_RESOLUTION_SECONDS))
+        # These are disjoint subsets of the replicas. ``lost`` holds the nodes that are unreachable or have failed.
+        self.answered: NodeMask = 0
+        self.awaited: NodeMask = 0
+        self.lost: NodeMask = 0
         self.replied = False
         # The reason why a replica could not be read. It is empty if no replica was unreadable.
-        self.damage = ""
+        self.unreadable_reason = ""
 
     def too_few_replicas_error(self) -> ClientError:
         """Return the error for a quorum that failed because replicas are corrupt, rebuilding or being moved."""
         intact = (self.answered | self.awaited).bit_count()
-        if self.damage in (REBUILDING, MOVING):
+        if self.unreadable_reason in (REBUILDING, MOVING):
             return NoQuorum(
-                f"{self.damage}, and too few other replicas respond; retry shortly or use another node",
+                f"{self.unreadable_reason}, and too few other replicas respond; retry shortly or use another node",
                 details={"required": self.requirement.needed, "alive": intact},
             )
         return Corrupt(
-            f"{self.damage}; intact replicas: at most {intact} of the {self.requirement.needed} required. "
+            f"{self.unreadable_reason}; intact replicas: at most {intact} of the {self.requirement.needed} required. "
             "Use a smaller quorum, overwrite the key, or restore the node's data"
         )
 
-    def quorum_state(self, responsive: int) -> QuorumState:
+    def quorum_state(self, responsive: NodeMask) -> QuorumState:
         """Evaluate the quorum. ``responsive`` is the mask of the nodes that are expected to respond soon."""
+        self.check_invariants()
         if self.requirement.met_by(self.answered):
             return QuorumState.MET
         if self.requirement.is_strict:
-            return QuorumState.WAIT if self.requirement.met_by(self.answered | self.awaited) else QuorumState.SHORT
-        return QuorumState.WAIT if self.awaited & responsive else QuorumState.SHORT
+            return QuorumState.PENDING if self.requirement.met_by(self.answered | self.awaited) else QuorumState.FAILED
+        return QuorumState.PENDING if self.awaited & responsive else QuorumState.FAILED
+
+    def check_invariants(self) -> None:
+        """Assert that no node is counted twice, and that only the batch's replicas are counted."""
+        answered, awaited, lost = self.answered, self.awaited, self.lost
+        assert not answered & (awaited | lost), "a replica has responded but is also awaited or lost"
+        assert not awaited & lost, "a replica is both awaited and lost"
+        assert not (answered | awaited | lost) & ~self.replicas.mask, "a node that is not a replica is counted"
 
     def mark_answered(self, node: NodeIndex) -> bool:
         """Move ``node`` from ``awaited`` to ``answered``. Return False if it was not awaited."""

@@ -18,7 +18,7 @@ from kvbus.core.quorum import Requirement, target_clauses
 from kvbus.core.tick import Effects
 from kvbus.core.topology.document import FIRST_EPOCH
 from kvbus.core.topology.replication_factor import total_replicas
-from kvbus.core.types import Epoch, NodeIndex
+from kvbus.core.types import Epoch, NodeIndex, NodeMask
 from kvbus.errors import CorruptionError, Unsupported
 from kvbus.ports.engine_ranges import iterate
 from kvbus.ports.export import PinRequest, Prepared
@@ -45,26 +45,26 @@ class _Preparation:
     request: PinRequest
     done: Callable[[Prepared], None]
     epoch: Epoch
-    owners: dict[int, int]
-    reconciled: dict[int, int]
+    owners: dict[int, NodeMask]
+    reconciled: dict[int, NodeMask]
     failure: str = ""
 
 
 class ApExporter:
-    """See :class:`kvbus.ports.export.Salvager`. The mode calls :meth:`proceed` while ``preparations`` is not empty."""
+    """See :class:`kvbus.ports.export.Salvager`. :meth:`finish_preparations` completes the ``preparations``."""
 
     def __init__(
         self,
         context: ModeContext,
         replica: Replica,
         ownership: Ownership,
-        background: BackgroundTasks,
+        background_tasks: BackgroundTasks,
         anti_entropy: AntiEntropy,
     ) -> None:
         self._me, self._topology, self._links = context.me, context.topology, context.links
         self._engine, self._keyspaces = context.engine, context.keyspaces
         self._replica, self._ownership = replica, ownership
-        self._background, self._anti_entropy = background, anti_entropy
+        self._background_tasks, self._anti_entropy = background_tasks, anti_entropy
         self._numbers = count()
         # The preparations by the name of their background tasks.
         self.preparations: dict[str, _Preparation] = {}
@@ -82,21 +82,21 @@ class ApExporter:
 
     def prepare(self, request: PinRequest, done: Callable[[Prepared], None], now: float, out: Effects) -> None:
         """Start to reconcile the partitions with each of their other owners."""
-        own, name = frozenset(self.exportable()), f"backup {next(self._numbers)}"
-        owners = {partition: self._owners(partition) for partition in request.partitions if partition in own}
+        exportable, name = frozenset(self.exportable()), f"backup {next(self._numbers)}"
+        owners = {partition: self._owners(partition) for partition in request.partitions if partition in exportable}
         preparation = _Preparation(request, done, self._topology.epoch, owners, dict.fromkeys(owners, 1 << self._me))
         self.preparations[name] = preparation
         for peer in self._topology.state.current_members():
             shared = [partition for partition, mask in owners.items() if mask >> peer & 1]
             if shared and peer != self._me and self._links.responsive(now) >> peer & 1:
-                self._background.begin(name, peer, self._reconcile(preparation, peer, shared), out, urgent=True)
+                self._background_tasks.start(name, peer, self._reconcile(preparation, peer, shared), out, urgent=True)
 
-    def proceed(self) -> None:
+    def finish_preparations(self) -> None:
         """Finish the preparations whose tasks have all ended. A task also ends when its peer is lost."""
         for name, preparation in list(self.preparations.items()):
             if preparation.epoch != self._topology.epoch or self._replica.is_rebuilding:
                 self._drop_moved(preparation)
-            if not self._background.peers(name):
+            if not self._background_tasks.peers(name):
                 del self.preparations[name]
                 preparation.done(self._outcome(preparation))
 
@@ -139,9 +139,9 @@ class ApExporter:
         return {}
 
     def _has_records(self, partition: int) -> bool:
-        heads = [each.engine_head(partition) for each in self._keyspaces.values() if each.mode == "ap"]
+        prefixes = [each.engine_head(partition) for each in self._keyspaces.values() if each.mode == "ap"]
         try:
-            return any(next(iterate(self._engine, head, head + AFTER_KEYS), None) for head in heads)
+            return any(next(iterate(self._engine, prefix, prefix + AFTER_KEYS), None) for prefix in prefixes)
         except CorruptionError:
             return False
 
@@ -165,12 +165,12 @@ class ApExporter:
 
     def _drop_moved(self, preparation: _Preparation) -> None:
         """Give up the partitions whose owners have changed, because a quorum must not mix old and new owners."""
-        own = frozenset(self.exportable())
+        exportable = frozenset(self.exportable())
         preparation.epoch = self._topology.epoch
         preparation.owners = {
             partition: mask
             for partition, mask in preparation.owners.items()
-            if partition in own and mask == self._owners(partition)
+            if partition in exportable and mask == self._owners(partition)
         }
 
     def _outcome(self, preparation: _Preparation) -> Prepared:
@@ -184,7 +184,7 @@ class ApExporter:
             return Prepared(list(preparation.owners), stale, reason)
         return Prepared(sorted(preparation.owners.keys() - stale), (), reason)
 
-    def may_lack_writes(self, keyspace: Keyspace, partition: int, reconciled: int) -> bool:
+    def may_lack_writes(self, keyspace: Keyspace, partition: int, reconciled: NodeMask) -> bool:
         """Return whether the owners outside the bit mask ``reconciled`` could have acknowledged a write on their own.
 
         Two quorum sizes are checked: the keyspace's W and a majority. Checking W alone is not enough, because W may
@@ -212,5 +212,5 @@ class ApExporter:
         factor = total_replicas(state.replicas)
         return min(max(0, factor - owner_count), len(state.entries) - len(state.current_members()))
 
-    def _owners(self, partition: int) -> int:
+    def _owners(self, partition: int) -> NodeMask:
         return self._topology.groups[self._topology.group_of[partition]].mask

@@ -77,8 +77,10 @@ class Tree:
             return self._sums[0]
         return mmh3.mmh3_x64_128_uintdigest(self._sums.tobytes()) & _MASK
 
-    def differing(self, theirs: array[int]) -> list[int]:
+    def differing(self, peer_sums: array[int]) -> list[int]:
         """Return the buckets that differ from those of another replica."""
-        if self.sums == theirs:
+        if self.sums == peer_sums:
             return []
-        return [bucket for bucket, (mine, other) in enumerate(zip(self.sums, theirs, strict=True)) if mine != other]
+        return [
+            bucket for bucket, (local, other) in enumerate(zip(self.sums, peer_sums, strict=True)) if local != other
+        ]

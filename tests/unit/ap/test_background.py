@@ -22,13 +22,13 @@ def seconds_of_ten_turns(*, urgent: bool, beside: int) -> float:
     topology = Topology.first(members=[Member(name="n1", client="", peer="", gossip="")], partitions=2, replicas=1)
     pacer, now = Pacer(), 0.0
     pacer.record_operations(1)
-    background = BackgroundTasks(links=Links(ME, 1), topology=topology, new_batch=lambda: BatchId(0), pacer=pacer)
-    background.begin("work", ME, turns(10), Effects(), urgent=urgent)
+    background = BackgroundTasks(links=Links(ME, 1), topology=topology, new_batch_id=lambda: BatchId(0), pacer=pacer)
+    background.start("work", ME, turns(10), Effects(), urgent=urgent)
     for _ in range(beside):
-        background.begin("other", ME, turns(1000), Effects(), urgent=False)
+        background.start("other", ME, turns(1000), Effects(), urgent=False)
     while background.peers("work"):
         now += 0.0001
-        background.proceed(now, Effects())
+        background.run_ready(now, Effects())
     return now
 
 

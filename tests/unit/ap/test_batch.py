@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -45,10 +46,10 @@ def test_quorum_state_follows_from_received_and_pending_responses(
     if answers >= count:
         expected = QuorumState.MET
     elif is_strict:
-        expected = QuorumState.WAIT if answers + 3 - len(first) >= count else QuorumState.SHORT
+        expected = QuorumState.PENDING if answers + 3 - len(first) >= count else QuorumState.FAILED
     else:
         waiting = [node for node in range(3) if node not in first and responsive >> node & 1]
-        expected = QuorumState.WAIT if waiting else QuorumState.SHORT
+        expected = QuorumState.PENDING if waiting else QuorumState.FAILED
     assert tally.quorum_state(responsive) is expected
 
 
@@ -88,5 +89,13 @@ def test_a_retired_read_keeps_neither_operations_nor_records() -> None:
     assert not any(read.add_response(NODES[1], records) for records in strange)
     assert read.add_response(NODES[1], [None])
     read.retire(10.1)
-    assert (read.columns.keys, read.keys, read.answers) == ([], [], {})
+    assert (read.columns.keys, read.keys, read.responses) == ([], [], {})
     assert read.mark_answered(NODES[2])
+
+
+@pytest.mark.parametrize(("answered", "lost"), [(0b001, 0), (0, 0b001), (0b100, 0b100), (0b1000, 0)])
+def test_a_quorum_is_not_evaluated_if_a_node_counts_twice_or_is_no_replica(answered: int, lost: int) -> None:
+    tally = batch(2, is_strict=True, awaited=0b011)
+    tally.answered, tally.lost = answered, lost
+    with pytest.raises(AssertionError):
+        tally.quorum_state(0b111)

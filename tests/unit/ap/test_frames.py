@@ -25,12 +25,12 @@ from kvbus_modes.ap.frames import (
     WRITE,
     WRITE_HEAD_BYTES,
     ack_payload,
+    decode_ack,
+    decode_keys,
+    decode_keys_and_records,
+    decode_read_answer,
+    decode_scan,
     fitting_prefix,
-    read_ack,
-    read_keys,
-    read_records,
-    read_scan,
-    read_write,
     scan_payload,
     write_digest,
     write_payload,
@@ -42,7 +42,13 @@ from kvbus_modes.ap.versions.record import decode_record, encode_one
 from kvbus_modes.ap.versions.siblings import merge
 
 HEAD = pack_head(WRITE, space=7, batch=9, epoch=Epoch(3))
-DECODERS: list[Callable[[bytes], object]] = [read_ack, read_keys, read_records, read_scan, read_write]
+DECODERS: list[Callable[[bytes], object]] = [
+    decode_ack,
+    decode_keys,
+    decode_read_answer,
+    decode_scan,
+    decode_keys_and_records,
+]
 engine_keys = st.lists(st.binary(min_size=ENGINE_HEAD_BYTES + 1, max_size=20), max_size=6)
 
 
@@ -72,7 +78,7 @@ def test_short_header_and_reserved_bytes_are_rejected() -> None:
 @given(engine_keys)
 def test_writes_round_trip(names: list[bytes]) -> None:
     found = records(len(names))
-    assert read_write(HEAD + write_payload(names, found)) == (names, found)
+    assert decode_keys_and_records(HEAD + write_payload(names, found)) == (names, found)
 
 
 @given(st.lists(st.none() | st.integers(0, 3), max_size=5), st.lists(st.none() | st.integers(0, 3), max_size=5))
@@ -86,24 +92,24 @@ def test_different_record_lists_have_different_digests(some: list[int | None], o
 
 @given(engine_keys)
 def test_reads_round_trip(names: list[bytes]) -> None:
-    assert read_keys(HEAD + pack_column(names)) == names
+    assert decode_keys(HEAD + pack_column(names)) == names
 
 
 @given(st.lists(st.booleans(), max_size=6))
 def test_answers_round_trip(present: list[bool]) -> None:
     found = [record if here else None for record, here in zip(records(len(present)), present, strict=True)]
-    assert read_records(HEAD + pack_column(found)) == (found, b"")
-    assert read_records(HEAD + pack_column(found) + pack_column([b"path"]), EXPLAIN) == (found, b"path")
+    assert decode_read_answer(HEAD + pack_column(found)) == (found, b"")
+    assert decode_read_answer(HEAD + pack_column(found) + pack_column([b"path"]), EXPLAIN) == (found, b"path")
 
 
 @given(st.lists(st.integers(0, 2**32 - 1), max_size=6))
 def test_acks_round_trip(failed: list[int]) -> None:
-    assert read_ack(HEAD + ack_payload(failed)) == (tuple(failed), {})
+    assert decode_ack(HEAD + ack_payload(failed)) == (tuple(failed), {})
     kept = {b"space..key": records(1)[0]}
     frame = HEAD + ack_payload(failed) + write_payload(list(kept), list(kept.values()))
-    assert read_ack(frame, KEPT) == (tuple(failed), kept)
+    assert decode_ack(frame, KEPT) == (tuple(failed), kept)
     with pytest.raises(PeerProtocolError):
-        read_ack(frame)
+        decode_ack(frame)
 
 
 @given(
@@ -111,16 +117,16 @@ def test_acks_round_trip(failed: list[int]) -> None:
 )
 def test_scans_round_trip(start: bytes, tail: bytes, prefix: bytes, limit: int) -> None:
     end = start[:5] + tail
-    assert read_scan(HEAD + scan_payload(start, end, prefix, limit)) == (start, end, prefix, limit)
+    assert decode_scan(HEAD + scan_payload(start, end, prefix, limit)) == (start, end, prefix, limit)
 
 
 def test_oversized_scan_prefix_and_empty_user_key_are_rejected() -> None:
     start, end = bytes(6), bytes(6) + b"\xff"
-    assert read_scan(HEAD + scan_payload(start, end, bytes(MAX_PREFIX_BYTES), 1))
+    assert decode_scan(HEAD + scan_payload(start, end, bytes(MAX_PREFIX_BYTES), 1))
     with pytest.raises(PeerProtocolError, match="prefix"):
-        read_scan(HEAD + scan_payload(start, end, bytes(MAX_PREFIX_BYTES + 1), 1))
+        decode_scan(HEAD + scan_payload(start, end, bytes(MAX_PREFIX_BYTES + 1), 1))
     with pytest.raises(PeerProtocolError, match="user key"):
-        read_keys(HEAD + pack_column([bytes(ENGINE_HEAD_BYTES)]))
+        decode_keys(HEAD + pack_column([bytes(ENGINE_HEAD_BYTES)]))
 
 
 @pytest.mark.parametrize("decode", DECODERS)
@@ -136,7 +142,7 @@ def test_arbitrary_bodies_are_rejected_or_fully_decoded(decode: Callable[[bytes]
 
 def test_columns_of_different_lengths_are_rejected() -> None:
     with pytest.raises(PeerProtocolError, match="2 keys, 1 records"):
-        read_write(HEAD + pack_column([b"a", b"b"]) + pack_column(records(1)))
+        decode_keys_and_records(HEAD + pack_column([b"a", b"b"]) + pack_column(records(1)))
 
 
 PLAIN = encode_one(entry(1, 5, 3), VECTOR_OF_ONE + entry(1, 5, 2), 5, None, b"v")
@@ -194,9 +200,9 @@ def test_a_scan_of_too_many_partitions_is_rejected() -> None:
         frame = HEAD + scan_payload(start, end, b"", 1)
         if refused:
             with pytest.raises(PeerProtocolError, match="partitions"):
-                read_scan(frame)
+                decode_scan(frame)
         else:
-            assert read_scan(frame) == (start, end, b"", 1)
+            assert decode_scan(frame) == (start, end, b"", 1)
 
 
 def test_every_kind_lies_in_the_modes_range() -> None:

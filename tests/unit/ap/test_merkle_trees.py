@@ -71,7 +71,7 @@ def test_tree_tracks_writes_and_removals_during_its_construction(seed: int, monk
         if rng.random() < 0.3:
             keys = list(dict.fromkeys(keys))
             there = {key: record for key, record in zip(keys, replica.multi_get(keys), strict=True) if record}
-            replica.forget(list(there), list(there.values()))
+            replica.purge_unchanged(list(there), list(there.values()))
         else:
             records = [version(rng.randbytes(rng.randrange(3))) for _ in keys]
             write(replica, keys, records, is_known=rng.random() < 0.8)
@@ -86,12 +86,12 @@ def test_tree_tracks_writes_and_removals_during_its_construction(seed: int, monk
             under_way.remove(work)
         for _ in range(rng.randrange(3)):
             change()
-    followed = dict(replica.changes.followed)
+    followed = dict(replica.changes.tracked_trees)
     for head in HEADS:
         tree = finished(found, head)
         assert (tree.sums, tree.keys) == (scanned(replica, head).sums, scanned(replica, head).keys)
-    assert replica.changes.followed == followed
-    assert not replica.changes.noted
+    assert replica.changes.tracked_trees == followed
+    assert not replica.changes.replaced
 
 
 def test_comparison_finishes_under_continuous_writes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -109,7 +109,7 @@ def test_comparison_finishes_under_continuous_writes(monkeypatch: pytest.MonkeyP
 def test_change_tracking_uses_bounded_memory_and_large_records_cost_no_tree(
     count: int, trees_left: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tree_changes, "_MOST_NOTED_BYTES", 100_000)
+    monkeypatch.setattr(tree_changes, "_MAX_REPLACED_BYTES", 100_000)
     replica = new_replica()
     found = MerkleTrees(replica)
     keys = [head + b"%03d" % number for head in HEADS for number in range(count)]
@@ -118,11 +118,11 @@ def test_change_tracking_uses_bounded_memory_and_large_records_cost_no_tree(
         finished(found, head)
     for key in keys[:10] * 40:
         write(replica, [key], [version(b"")])
-    assert len(replica.changes.followed) == 3
+    assert len(replica.changes.tracked_trees) == 3
     for key in keys[10:]:
         write(replica, [key], [version(b"")])
-        assert sum(len(each) for each in replica.changes.noted.values() if isinstance(each, bytes)) < 100_000
-    assert len(replica.changes.followed) == trees_left
+        assert sum(len(each) for each in replica.changes.replaced.values() if isinstance(each, bytes)) < 100_000
+    assert len(replica.changes.tracked_trees) == trees_left
     for head in HEADS:
         assert finished(found, head).sums == scanned(replica, head).sums
 

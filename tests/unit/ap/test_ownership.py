@@ -32,14 +32,14 @@ def test_target_does_not_count_until_it_has_the_previous_owners_data() -> None:
     target, partition = Ownership(N4, topology), partitions_to_copy(topology.state, N4)[0]
     topology.update(transfer_ownership(topology.state, N4, [partition]))
     source = topology.state.moves[partition].source
-    target.renew()
+    target.apply_topology()
     assert target.pending_takeovers == {partition: source}
-    assert target.refuses_any([partition], topology.epoch)
+    assert target.is_any_fenced([partition], topology.epoch)
     target.finish_takeover(partition)
-    assert not target.refuses_any([partition], topology.epoch)
+    assert not target.is_any_fenced([partition], topology.epoch)
     topology.update(finish_moves(topology.state, N4, [partition]))
-    target.renew()
-    assert not target.refuses_any([partition], topology.epoch)
+    target.apply_topology()
+    assert not target.is_any_fenced([partition], topology.epoch)
 
 
 def test_only_unmoved_replicas_count_for_requests_from_before_a_move() -> None:
@@ -49,25 +49,25 @@ def test_only_unmoved_replicas_count_for_requests_from_before_a_move() -> None:
     topology.update(transfer_ownership(topology.state, N4, [partition]))
     source = topology.state.moves[partition].source
     for node in nodes:
-        node.renew()
+        node.apply_topology()
     nodes[N4].finish_takeover(partition)
-    refusing = [i for i, node in enumerate(nodes) if node.refuses_any([partition], before)]
+    refusing = [i for i, node in enumerate(nodes) if node.is_any_fenced([partition], before)]
     assert refusing == [source, N4]
     other = next(each for each in range(16) if each != partition)
-    assert not nodes[0].refuses_any([other], before)
+    assert not nodes[0].is_any_fenced([other], before)
 
 
 def test_no_replica_counts_for_unknown_epochs_or_those_before_a_force_remove() -> None:
     topology = grown()
     node, before = Ownership(NodeIndex(0), topology), topology.epoch
-    assert node.refuses_any([0], before + 1)
+    assert node.is_any_fenced([0], before + 1)
     topology.update(force_remove_members(topology.state, "n2"))
     topology.update(transfer_ownership(topology.state, N4, partitions_to_copy(topology.state, N4)[:1]))
-    node.renew()
-    assert node.refuses_any(range(16), before)
-    assert not node.refuses_any([0], topology.epoch)
+    node.apply_topology()
+    assert node.is_any_fenced(range(16), before)
+    assert not node.is_any_fenced([0], topology.epoch)
 
 
 def test_replica_rejects_requests_from_older_epochs_after_a_restart() -> None:
     topology = grown()
-    assert Ownership(NodeIndex(0), topology).refuses_any([0], topology.epoch - 1)
+    assert Ownership(NodeIndex(0), topology).is_any_fenced([0], topology.epoch - 1)

@@ -9,7 +9,7 @@ from kvbus.core.metrics import Metrics
 from kvbus.plugins import engine_plugin
 from kvbus.ports.engine import EngineSettings
 from kvbus.sim.disk import MemoryDisk
-from kvbus_modes.ap.replica.ranges import ANSWER_WORK, Range, collect, work_of
+from kvbus_modes.ap.replica.ranges import ANSWER_WORK, ScanResult, collect, work_of
 from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.versions.context import join_all
 from kvbus_modes.ap.versions.record import Sibling, encode_record
@@ -29,7 +29,7 @@ def replica_with(*records: bytes, partitions: int = 1) -> Replica:
     return Replica(engine, Metrics(), EpochLease(0, 1, 1))
 
 
-def all_of(replica: Replica, limit: int = EVERYTHING, prefix: bytes = b"") -> Range:
+def all_of(replica: Replica, limit: int = EVERYTHING, prefix: bytes = b"") -> ScanResult:
     return collect(replica, SPACE.engine_head(0), SPACE.engine_head(0xFF) + b"\xff" * 9, prefix, limit)
 
 
@@ -79,16 +79,18 @@ def test_peer_response_must_match_the_request() -> None:
     start, end = SPACE.engine_head(1), SPACE.engine_head(3)
     a, b, c = (SPACE.engine_head(1) + name for name in (b"ka", b"kb", b"kc"))
     good = version(b"v")
-    assert Range([a, b, c], [good] * 3, False).is_valid_for(start, end, b"k")
-    assert Range([], [], True).is_valid_for(start, end, b"k")
+    assert ScanResult([a, b, c], [good] * 3, False).is_valid_for(start, end, b"k")
+    assert ScanResult([], [], True).is_valid_for(start, end, b"k")
     for refused in (
-        Range([], [], False),
-        Range([b, a], [good] * 2, True),
-        Range([a, a], [good] * 2, True),
-        Range([SPACE.engine_head(0) + b"ka"], [good], True),
-        Range([SPACE.engine_head(3) + b"ka"], [good], True),
-        Range([SPACE.engine_head(1) + b"j"], [good], True),
-        Range([a], [good[:-1]], True),
-        Range([SPACE.engine_head(1) + b"k%06d" % n for n in range(ANSWER_WORK + 1)], [good] * (ANSWER_WORK + 1), False),
+        ScanResult([], [], False),
+        ScanResult([b, a], [good] * 2, True),
+        ScanResult([a, a], [good] * 2, True),
+        ScanResult([SPACE.engine_head(0) + b"ka"], [good], True),
+        ScanResult([SPACE.engine_head(3) + b"ka"], [good], True),
+        ScanResult([SPACE.engine_head(1) + b"j"], [good], True),
+        ScanResult([a], [good[:-1]], True),
+        ScanResult(
+            [SPACE.engine_head(1) + b"k%06d" % n for n in range(ANSWER_WORK + 1)], [good] * (ANSWER_WORK + 1), False
+        ),
     ):
         assert not refused.is_valid_for(start, end, b"k")

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from kvbus.core.links import Links
 from kvbus.core.metrics import Metrics
 from kvbus.core.types import BatchId
-from kvbus_modes.ap.alarm import Alarm
 from kvbus_modes.ap.coordinator.replies import Replies
-from kvbus_modes.ap.replica.corrupt_records import Repairs
+from kvbus_modes.ap.deadline_timer import DeadlineTimer
+from kvbus_modes.ap.replica.corrupt_records import CorruptionRepairer
 from kvbus_modes.ap.replica.ownership import Ownership
 from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.versions.siblings import EpochLease
@@ -24,21 +24,21 @@ class LocalData:
         replica: The local records.
         ownership: The partitions for which this node counts as a replica.
         lease: The source of unique identifiers for new versions.
-        repairs: The repair of corrupt records.
+        corruption_repairer: The repair of corrupt records.
     """
 
     replica: Replica
     ownership: Ownership
     lease: EpochLease
-    repairs: Repairs
+    corruption_repairer: CorruptionRepairer
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class BatchEnv:
     """The services for a batch in flight: a new id, the peer links, the timer, the client replies and the metrics."""
 
-    new_batch: Callable[[], BatchId]
+    new_batch_id: Callable[[], BatchId]
     links: Links
-    alarm: Alarm
+    deadline_timer: DeadlineTimer
     replies: Replies
     metrics: Metrics

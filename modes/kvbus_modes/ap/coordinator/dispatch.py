@@ -22,17 +22,17 @@ from kvbus.errors import ClientError, Corrupt, StaleEpoch
 from kvbus.ports.mode import ModeContext
 from kvbus.wire.client_requests import RequestParser, ServedKeyspace
 from kvbus.wire.peer_frames import HEAD_BYTES, Head
-from kvbus_modes.ap.alarm import Alarm
 from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData
 from kvbus_modes.ap.coordinator.explain import Explainer
 from kvbus_modes.ap.coordinator.forwarding import Forwarder, split_requests
 from kvbus_modes.ap.coordinator.reads import ReadBatch, ReadCoordinator, Records
-from kvbus_modes.ap.coordinator.replies import TOKEN, Replies, overloaded
+from kvbus_modes.ap.coordinator.replies import TOKEN_FIELD, Replies, overloaded
 from kvbus_modes.ap.coordinator.scans import ScanCoordinator
 from kvbus_modes.ap.coordinator.sloppy_quorum import FallbackSelector
 from kvbus_modes.ap.coordinator.touches import touch_records
 from kvbus_modes.ap.coordinator.write_batch import Versions
 from kvbus_modes.ap.coordinator.writes import WriteCoordinator
+from kvbus_modes.ap.deadline_timer import DeadlineTimer
 from kvbus_modes.ap.replica.hints import Hints
 from kvbus_modes.ap.replica.relays import Relays
 
@@ -53,7 +53,7 @@ TYPED_OPERATIONS: Mapping[str, frozenset[str]] = {
     "incr": _TYPED_WRITE | {"by"},
     "update": _TYPED_WRITE | {"add", "remove", "fields"},
 }
-READ_FIRST = ("get", "touch")
+READ_PHASE_KINDS = ("get", "touch")
 """The kinds of operations that begin with a quorum read. In a typed keyspace, a touch is an ordinary write."""
 
 
@@ -68,71 +68,82 @@ class Coordinator:
         *,
         hints: Hints,
         relays: Relays,
-        alarm: Alarm,
-        new_batch: Callable[[], BatchId],
+        deadline_timer: DeadlineTimer,
+        new_batch_id: Callable[[], BatchId],
     ) -> None:
         topology, links = context.topology, context.links
         self._me, self._links, self._topology = context.me, links, topology
         self._limits, self._metrics = context.limits, context.metrics
         self._keyspaces = keyspaces
-        self._ownership, self._new_batch = local.ownership, new_batch
+        self._ownership, self._new_batch_id = local.ownership, new_batch_id
         self._locators = {name: Locator(topology, keyspace) for name, keyspace in keyspaces.items()}
-        self._fallbacks = FallbackSelector(links, topology)
+        self._fallback_selector = FallbackSelector(links, topology)
         self._request_parser = RequestParser(
-            {name: _forwarded(each) for name, each in keyspaces.items()}, context.limits
+            {name: _served_keyspace(each) for name, each in keyspaces.items()}, context.limits
         )
-        self.answers = Replies(links, topology, context.limits.reply_bytes, context.metrics)
-        env = BatchEnv(new_batch=new_batch, links=links, alarm=alarm, replies=self.answers, metrics=context.metrics)
+        self.replies = Replies(links, topology, context.limits.reply_bytes, context.metrics)
+        env = BatchEnv(
+            new_batch_id=new_batch_id,
+            links=links,
+            deadline_timer=deadline_timer,
+            replies=self.replies,
+            metrics=context.metrics,
+        )
         self.writes = WriteCoordinator(
-            local, env, hints=hints, relays=relays, hand_over=self._forward_corrupt, sibling_cap=context.limits.siblings
+            local,
+            env,
+            hints=hints,
+            relays=relays,
+            forward_corrupt=self._forward_corrupt,
+            sibling_cap=context.limits.siblings,
         )
-        explainer = Explainer(context.me, topology, self.answers.guarantee)
+        explainer = Explainer(context.me, topology, self.replies.guarantee)
         self.reads = ReadCoordinator(local, env, explain=explainer.explain, on_touch_read=self._write_touched)
         self.scans = ScanCoordinator(local, env, topology=topology, reply_bytes=context.limits.reply_bytes)
-        self.forwarding = Forwarder(links=links, answers=self.answers, alarm=alarm, topology=topology)
+        self.forwarder = Forwarder(links=links, replies=self.replies, deadline_timer=deadline_timer, topology=topology)
 
-    def open(self, keyspace: Keyspace) -> None:
+    def open_keyspace(self, keyspace: Keyspace) -> None:
         """Start serving a new keyspace, or apply changed settings to an existing one."""
         self._locators[keyspace.name] = Locator(self._topology, keyspace)
-        self._request_parser.open(keyspace.name, _forwarded(keyspace))
+        self._request_parser.open(keyspace.name, _served_keyspace(keyspace))
 
-    def drop(self, keyspace: Keyspace) -> None:
+    def drop_keyspace(self, keyspace: Keyspace) -> None:
         """Stop serving a keyspace."""
         del self._locators[keyspace.name]
         self._request_parser.drop(keyspace.name)
 
     @property
-    def is_open(self) -> bool:
+    def has_batches_in_flight(self) -> bool:
         """Whether any operation is waiting for another node or for the disk."""
-        return bool(self.writes.open or self.reads.open or self.scans.open or self.forwarding.open)
+        return bool(self.writes.in_flight or self.reads.in_flight or self.scans.in_flight or self.forwarder.in_flight)
 
-    def proceed(self, now: float, wall_ms: int, out: Effects) -> None:
+    def start_queued(self, now: float, wall_ms: int, out: Effects) -> None:
         """Send the queued requests of this tick's reads and scans to the replicas."""
-        if self.reads.unasked:
-            self.reads.proceed(now, wall_ms, out)
+        if self.reads.queue:
+            self.reads.start_queued(now, wall_ms, out)
         if self.scans.queue:
-            self.scans.proceed(now, wall_ms, out)
+            self.scans.start_queued(now, wall_ms, out)
 
-    def links_lost(self, peers: Sequence[NodeIndex], now: float, wall_ms: int, out: Effects) -> None:
+    def on_links_lost(self, peers: Sequence[NodeIndex], now: float, wall_ms: int, out: Effects) -> None:
         """Stop waiting for ``peers``."""
-        self.writes.links_lost(peers, now, out)
-        self.reads.links_lost(peers, now, wall_ms, out)
-        self.scans.links_lost(peers, now, wall_ms, out)
-        self.forwarding.links_lost(peers, now, out)
+        self.writes.on_links_lost(peers, now, out)
+        self.reads.on_links_lost(peers, now, wall_ms, out)
+        self.scans.on_links_lost(peers, now, wall_ms, out)
+        self.forwarder.on_links_lost(peers, now, out)
 
-    def sweep(self, now: float, wall_ms: int, out: Effects) -> None:
+    def check_deadlines(self, now: float, wall_ms: int, out: Effects) -> None:
         """Check all batches in flight for expired deadlines and unresponsive peers."""
-        self.writes.sweep(now, out)
-        self.reads.sweep(now, wall_ms, out)
-        self.scans.sweep(now, wall_ms, out)
-        self.forwarding.sweep(now, out)
+        self.writes.check_deadlines(now, out)
+        self.reads.check_deadlines(now, wall_ms, out)
+        self.scans.check_deadlines(now, wall_ms, out)
+        self.forwarder.check_deadlines(now, out)
 
-    def _resolve_quorum(self, reading: bool, options: Options, keyspace: Keyspace, replicas: ReplicaSet) -> Requirement:
+    def _resolve_quorum(self, is_read: bool, options: Options, keyspace: Keyspace, replicas: ReplicaSet) -> Requirement:
         return requirement(
-            requested=options.r if reading else options.w,
-            primaries=options.pr if reading else options.pw,
+            requested=options.r if is_read else options.w,
+            primaries=options.pr if is_read else options.pw,
             level=options.cl,
-            default=keyspace.r if reading else keyspace.w,
+            default=keyspace.r if is_read else keyspace.w,
             is_default_strict=keyspace.availability == "quorum",
             replicas=replicas,
             local_dc=self._links.dc,
@@ -147,15 +158,15 @@ class Coordinator:
         columns = admitted
         if keyspace.conflicts == "newest" and columns.kind != "get":
             columns.contexts = [None] * len(columns.contexts)
-        is_read = columns.kind in READ_FIRST
+        is_read = columns.kind in READ_PHASE_KINDS
         if keyspace.typed and columns.kind == "touch":
             columns.values = [TOUCH] * len(columns.keys)
             is_read = False
-        for located, required in self._locate(columns, keyspace, is_read, now, out):
+        for located, quorum in self._locate(columns, keyspace, is_read, now, out):
             if is_read:
-                self.reads.start(located, keyspace, required, now, wall_ms, out)
+                self.reads.start(located, keyspace, quorum, now, wall_ms, out)
             elif located.replicas.mask >> self._me & 1:
-                self.writes.start(located, keyspace, required, now, wall_ms, out)
+                self.writes.start(located, keyspace, quorum, now, wall_ms, out)
             else:
                 stale = StaleEpoch(
                     "forwarded to a node that is not a replica of the key", details={"epoch": self._ownership.epoch}
@@ -172,31 +183,31 @@ class Coordinator:
         responsive = links.readable(now) if is_read else links.responsive(now)
         for located in self._locators[columns.keyspace].locate(columns):
             try:
-                required = self._resolve_quorum(is_read, columns.options, keyspace, located.replicas)
+                quorum = self._resolve_quorum(is_read, columns.options, keyspace, located.replicas)
             except ClientError as error:
-                self.answers.fail(located.columns, error, 0.0, out)
+                self.replies.fail(located.columns, error, 0.0, out)
                 continue
-            if not required.is_strict and not required.met_by(responsive):
-                located = self._fallbacks.add_fallbacks(located, required, is_read, now)
-            refusal = required.refusal(located.replicas.mask & alive)
+            if not quorum.is_strict and not quorum.met_by(responsive):
+                located = self._fallback_selector.add_fallbacks(located, quorum, is_read, now)
+            refusal = quorum.refusal(located.replicas.mask & alive)
             if refusal is None:
-                yield located, required
+                yield located, quorum
             else:
-                self.answers.fail(located.columns, refusal, 0.0, out)
+                self.replies.fail(located.columns, refusal, 0.0, out)
 
     def _write_touched(self, batch: ReadBatch, records: Records, now: float, wall_ms: int, out: Effects) -> None:
         """Start the write phase of touches (TTL updates) whose read phase is complete.
 
         The replicas are looked up again, because they may have changed during the read.
         """
-        columns, touched = touch_records(batch, records, self.answers, now, wall_ms, out)
+        columns, touched = touch_records(batch, records, self.replies, now, wall_ms, out)
         if touched and batch.keyspace.space in self._topology.dropped_spaces:
-            self.answers.fail(columns, keyspace_dropped(batch.keyspace.name), now - batch.started, out)
+            self.replies.fail(columns, keyspace_dropped(batch.keyspace.name), now - batch.started, out)
         elif touched:
-            for located, required in self._locate(columns, batch.keyspace, False, now, out):
+            for located, quorum in self._locate(columns, batch.keyspace, False, now, out):
                 keys = located.engine_keys
                 versions = Versions(located, [None] * len(keys), [touched[key] for key in keys], wall_ms)
-                self.writes.start_touched(versions, batch.keyspace, required, batch.started, now, out)
+                self.writes.start_touched(versions, batch.keyspace, quorum, batch.started, now, out)
 
     def _admit(self, columns: RequestColumns, now: float, out: Effects) -> RequestColumns | None:
         """Count the operations as pending, and reject any that exceed the limit on pending operations.
@@ -204,14 +215,14 @@ class Coordinator:
         Return the admitted operations, or None if all were rejected.
         """
         count = len(columns.calls)
-        room = max(0, self._limits.pending_ops - self.answers.pending)
-        self.answers.pending += count
-        if count > room:
-            self._metrics.shed_total += count - room
-            self.answers.fail(columns.select(range(room, count)), overloaded(), 0.0, out)
-            if not room:
+        capacity = max(0, self._limits.pending_ops - self.replies.pending)
+        self.replies.pending += count
+        if count > capacity:
+            self._metrics.shed_total += count - capacity
+            self.replies.fail(columns.select(range(capacity, count)), overloaded(), 0.0, out)
+            if not capacity:
                 return None
-            columns = columns.select(range(room))
+            columns = columns.select(range(capacity))
         return columns
 
     def _forward_corrupt(self, located: Located, now: float, out: Effects) -> None:
@@ -225,20 +236,20 @@ class Coordinator:
         if others.mask & self._links.reachable():
             self._forward(Located(others, located.columns, located.engine_keys), error, now, out)
         else:
-            self.answers.fail(located.columns, error, 0.0, out)
+            self.replies.fail(located.columns, error, 0.0, out)
 
     def _forward(self, located: Located, refusal: ClientError, now: float, out: Effects) -> None:
         """Forward clients' operations to a replica. Operations that a peer already forwarded fail with ``refusal``."""
         columns = located.columns
-        ours = [i for i, call in enumerate(columns.calls) if not isinstance(call.origin, PeerOrigin)]
-        if len(ours) < len(columns.calls):
+        from_clients = [i for i, call in enumerate(columns.calls) if not isinstance(call.origin, PeerOrigin)]
+        if len(from_clients) < len(columns.calls):
             from_peers = [i for i, call in enumerate(columns.calls) if isinstance(call.origin, PeerOrigin)]
-            self.answers.fail(columns.select(from_peers), refusal, 0.0, out)
-            columns = columns.select(ours)
-        coordinator = self.forwarding.coordinator(located.replicas, now)
+            self.replies.fail(columns.select(from_peers), refusal, 0.0, out)
+            columns = columns.select(from_clients)
+        coordinator = self.forwarder.coordinator(located.replicas, now)
         space = space_of_key(located.engine_keys[0])
         for part in split_requests(columns, self._limits):
-            self.forwarding.start(self._new_batch(), coordinator, space, part, now, out)
+            self.forwarder.start(self._new_batch_id(), coordinator, space, part, now, out)
 
     def start_scan(self, scan: ScanRequest, now: float, out: Effects) -> None:
         keyspace = self._keyspaces[scan.keyspace]
@@ -250,9 +261,9 @@ class Coordinator:
         try:
             self.scans.start(scan, columns, keyspace, resolve, now)
         except ClientError as error:
-            self.answers.fail(columns, error, 0.0, out)
+            self.replies.fail(columns, error, 0.0, out)
 
-    def serve_forward(
+    def handle_forward(
         self, peer: NodeIndex, head: Head, frame: bytes, tick: Tick, out: Effects
     ) -> list[RequestColumns]:
         """Parse a request that ``peer`` forwarded, and return the operations that this node should coordinate."""
@@ -260,17 +271,17 @@ class Coordinator:
         forwarded = Tick(tick.now, tick.wall_ms)
         self._request_parser.add(PeerOrigin(peer, head.batch), frame[HEAD_BYTES:])
         for call in self._request_parser.drain_into(forwarded):
-            self.answers.finish(call, out)
+            self.replies.finish(call, out)
         for columns in forwarded.requests:
             # The request identifies its keyspace by name, but that keyspace may have been dropped and its name reused.
             # The keyspace number in the header detects this. Older releases send 0 as the number.
             if head.space in (0, self._keyspaces[columns.keyspace].space):
                 requests.append(columns)
             elif (admitted := self._admit(columns, tick.now, out)) is not None:
-                self.answers.fail(admitted, keyspace_dropped(columns.keyspace), 0.0, out)
+                self.replies.fail(admitted, keyspace_dropped(columns.keyspace), 0.0, out)
         return requests
 
 
-def _forwarded(keyspace: Keyspace) -> ServedKeyspace:
+def _served_keyspace(keyspace: Keyspace) -> ServedKeyspace:
     """Return the parser's view of a keyspace for the writes that peers forward, which all travel as an ``mput``."""
-    return ServedKeyspace("ap", TOKEN, OPERATIONS, keyspace.typed)
+    return ServedKeyspace("ap", TOKEN_FIELD, OPERATIONS, keyspace.typed)

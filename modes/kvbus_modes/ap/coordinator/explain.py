@@ -33,21 +33,21 @@ class Explainer:
         self, batch: ReadBatch, keyspace: Keyspace, merged: list[bytes | None], wall_ms: int
     ) -> dict[str, object]:
         """Return the map for the batch's first key. TTLs are evaluated at ``wall_ms``."""
-        topology, answers = self._topology, batch.answers
-        h1 = key_hash(keyspace.name, tag_of(keyspace.placement, batch.columns.keys[0]))
-        partition = partition_of(h1, topology.shift)
+        topology, responses = self._topology, batch.responses
+        hash_value = key_hash(keyspace.name, tag_of(keyspace.placement, batch.columns.keys[0]))
+        partition = partition_of(hash_value, topology.shift)
         replicas: list[dict[str, object]] = []
         fallbacks = [node for node in batch.replicas.nodes if batch.replicas.fallbacks >> node & 1]
         for node in (*topology.owners[partition], *fallbacks):
             bit = 1 << node
-            state = "answered" if node in answers else "lost" if batch.lost & bit else "not asked"
+            state = "answered" if node in responses else "lost" if batch.lost & bit else "not asked"
             if batch.awaited & bit:
                 state = "awaited"
-            elif batch.damaged & bit:
+            elif batch.unreadable & bit:
                 state = "damaged"
             entry: dict[str, object] = {"node": topology.members[node].name, "state": state}
-            if node in answers:
-                record = answers[node][0]
+            if node in responses:
+                record = responses[node][0]
                 entry["siblings"] = 0 if record is None else live_count(record, wall_ms)
                 entry |= batch.paths.get(node, {})
             replicas.append(entry)
@@ -59,7 +59,7 @@ class Explainer:
                 folded["type"] = fold(record, wall_ms).typed_value().type
         return {
             **folded,
-            "hash": f"{h1:016x}",
+            "hash": f"{hash_value:016x}",
             "partition": partition,
             "partitions": topology.partitions,
             "ring_position": partition / topology.partitions,
@@ -67,12 +67,12 @@ class Explainer:
             "required": batch.requirement.needed,
             "demanded": batch.requirement.is_strict,
             "replicas": replicas,
-            "merge": "one answer" if len(answers) == 1 else "equal" if _equal(answers) else "merged",
+            "merge": "one answer" if len(responses) == 1 else "equal" if _equal(responses) else "merged",
             "siblings": 0 if record is None else live_count(record, wall_ms),
             "guarantee": self._guarantee(batch, keyspace),
         }
 
 
-def _equal(answers: dict[NodeIndex, list[bytes | None]]) -> bool:
-    columns = list(answers.values())
+def _equal(responses: dict[NodeIndex, list[bytes | None]]) -> bool:
+    columns = list(responses.values())
     return all(column == columns[0] for column in columns[1:])

@@ -21,8 +21,8 @@ from kvbus.errors import NoQuorum, PeerProtocolError, RequestTimeout, error_from
 from kvbus.ports.mode import Limits
 from kvbus.wire.cbor import CborError, decode_map, dumps
 from kvbus.wire.peer_frames import pack_head
-from kvbus_modes.ap.alarm import SWEEP_SECONDS, Alarm, round_up_to
-from kvbus_modes.ap.coordinator.replies import TOKEN, Replies
+from kvbus_modes.ap.coordinator.replies import TOKEN_FIELD, Replies
+from kvbus_modes.ap.deadline_timer import TIMER_RESOLUTION_SECONDS, DeadlineTimer, round_up_to
 from kvbus_modes.ap.frames import FORWARD
 
 _HEAD_BYTES = 512
@@ -48,18 +48,18 @@ class ForwardedBatch:
 class Forwarder:
     """The forwarded batches that are in flight."""
 
-    def __init__(self, *, links: Links, answers: Replies, alarm: Alarm, topology: Topology) -> None:
+    def __init__(self, *, links: Links, replies: Replies, deadline_timer: DeadlineTimer, topology: Topology) -> None:
         self._links = links
-        self._alarm = alarm
-        self._answers = answers
+        self._deadline_timer = deadline_timer
+        self._replies = replies
         self._topology = topology
-        self.open: dict[BatchId, ForwardedBatch] = {}
-        self._turn = 0
+        self.in_flight: dict[BatchId, ForwardedBatch] = {}
+        self._rotation = 0
 
     def coordinator(self, replicas: ReplicaSet, now: float) -> NodeIndex | None:
         """Choose a reachable replica as the coordinator. All parts of a batch are sent to that replica, in order."""
-        self._turn += 1
-        candidates = self._links.candidates(replicas, self._turn, now)
+        self._rotation += 1
+        candidates = self._links.candidates(replicas, self._rotation, now)
         return candidates[-1] if candidates else None
 
     def start(
@@ -71,23 +71,23 @@ class Forwarder:
         """
         if peer is None:
             error = NoQuorum("no replica of the key can be reached", details={"required": 1, "alive": 0})
-            self._answers.fail(columns, error, 0.0, out)
+            self._replies.fail(columns, error, 0.0, out)
             return
         seconds = columns.options.deadline_ms * (_DEADLINE_SHARE / 1000)
-        deadline = round_up_to(now + seconds, min(seconds * _STEP_SHARE, SWEEP_SECONDS))
-        self.open[batch_id] = ForwardedBatch(peer, columns, now, deadline)
-        self._alarm.wake_by(deadline)
+        deadline = round_up_to(now + seconds, min(seconds * _STEP_SHARE, TIMER_RESOLUTION_SECONDS))
+        self.in_flight[batch_id] = ForwardedBatch(peer, columns, now, deadline)
+        self._deadline_timer.wake_by(deadline)
         head = pack_head(FORWARD, space=space, batch=batch_id, epoch=self._topology.epoch)
         out.send_peer(peer, head + _request_body(batch_id, columns))
         self._links.sent(peer, now)
 
-    def answered(self, node: NodeIndex, batch_id: BatchId, body: bytes, now: float, out: Effects) -> None:
+    def on_response(self, node: NodeIndex, batch_id: BatchId, body: bytes, now: float, out: Effects) -> None:
         """Relay the coordinator's reply.
 
         Raises:
             PeerProtocolError: The reply is malformed or does not match the batch.
         """
-        batch = self.open.get(batch_id)
+        batch = self.in_flight.get(batch_id)
         if batch is None or batch.peer != node:
             return
         try:
@@ -97,46 +97,46 @@ class Forwarder:
         columns = batch.columns
         if not _is_valid_reply(reply, len(columns.calls)):
             raise PeerProtocolError(f"FORWARD_ANSWER does not answer {len(columns.calls)} operations")
-        del self.open[batch_id]
+        del self.in_flight[batch_id]
         self._links.settled(node)
         if not reply.get("ok"):
             error_map = cast("dict[str, object]", reply["error"])
-            self._answers.fail(columns, error_from_map(error_map), now - batch.started, out)
+            self._replies.fail(columns, error_from_map(error_map), now - batch.started, out)
             return
-        self._answers.relay(columns, reply, now - batch.started, out)
+        self._replies.relay(columns, reply, now - batch.started, out)
 
-    def links_lost(self, nodes: Sequence[NodeIndex], now: float, out: Effects) -> None:
+    def on_links_lost(self, nodes: Sequence[NodeIndex], now: float, out: Effects) -> None:
         """Fail the batches that were forwarded to ``nodes``."""
-        for batch_id, batch in list(self.open.items()):
+        for batch_id, batch in list(self.in_flight.items()):
             if batch.peer in nodes:
                 self._time_out(batch_id, batch, "the coordinator's link was lost", now, out)
 
-    def sweep(self, now: float, out: Effects) -> None:
+    def check_deadlines(self, now: float, out: Effects) -> None:
         """Fail the batches whose deadline has passed."""
-        for batch_id, batch in list(self.open.items()):
+        for batch_id, batch in list(self.in_flight.items()):
             if now >= batch.deadline:
                 self._links.cancel_request(batch.peer)
                 self._time_out(batch_id, batch, "the deadline passed", now, out)
             else:
-                self._alarm.wake_by(batch.deadline)
+                self._deadline_timer.wake_by(batch.deadline)
 
     def _time_out(self, batch_id: BatchId, batch: ForwardedBatch, cause: str, now: float, out: Effects) -> None:
-        del self.open[batch_id]
+        del self.in_flight[batch_id]
         error = RequestTimeout(f"{cause}; the write may still be applied", details={"cause": cause})
-        self._answers.fail(batch.columns, error, now - batch.started, out)
+        self._replies.fail(batch.columns, error, now - batch.started, out)
 
 
 def split_requests(columns: RequestColumns, limits: Limits) -> Iterator[RequestColumns]:
     """Split a batch of operations into requests that stay within the limits on size and key count."""
     chosen: list[int] = []
-    room = limits.request_bytes - _HEAD_BYTES
-    for index, texts in enumerate(zip(columns.keys, columns.values, columns.contexts, strict=True)):
-        size = sum(len(text) + _ITEM_OVERHEAD_BYTES for text in texts if text)
-        if chosen and (size > room or len(chosen) == limits.batch_keys):
+    free_bytes = limits.request_bytes - _HEAD_BYTES
+    for index, fields in enumerate(zip(columns.keys, columns.values, columns.contexts, strict=True)):
+        size = sum(len(text) + _ITEM_OVERHEAD_BYTES for text in fields if text)
+        if chosen and (size > free_bytes or len(chosen) == limits.batch_keys):
             yield columns.select(chosen)
-            chosen, room = [], limits.request_bytes - _HEAD_BYTES
+            chosen, free_bytes = [], limits.request_bytes - _HEAD_BYTES
         chosen.append(index)
-        room -= size
+        free_bytes -= size
     if chosen:
         yield columns.select(chosen)
 
@@ -145,7 +145,7 @@ def _is_valid_reply(reply: Mapping[str, object], count: int) -> bool:
     """Return whether a coordinator's reply has the structure that :meth:`Replies.relay` expects."""
     if reply.get("ok") is not True:
         return isinstance(reply.get("error"), dict)
-    tokens, errors, receipt = reply.get(TOKEN + "s"), reply.get("errors"), reply.get("receipt")
+    tokens, errors, receipt = reply.get(TOKEN_FIELD + "s"), reply.get("errors"), reply.get("receipt")
     if type(tokens) is not list or len(cast("list[object]", tokens)) != count or type(errors) is not list:
         return False
     if any(token is not None and type(token) is not bytes for token in cast("list[object]", tokens)):

@@ -19,11 +19,11 @@ class VersionFactory:
     """Assigns each write a dot (its unique identifier), a causal context and a timestamp."""
 
     def __init__(
-        self, *, replica: Replica, lease: EpochLease, answers: Replies, metrics: Metrics, sibling_cap: int
+        self, *, replica: Replica, lease: EpochLease, replies: Replies, metrics: Metrics, sibling_cap: int
     ) -> None:
         self._replica = replica
-        self._lease = lease
-        self._answers = answers
+        self._epoch_lease = lease
+        self._replies = replies
         self._metrics = metrics
         self._sibling_cap = sibling_cap
 
@@ -37,34 +37,36 @@ class VersionFactory:
         expiry_ms = columns.options.expires_at_ms if ttl_ms is None else wall_ms + ttl_ms
         timestamp = self._replica.timestamp(wall_ms)
         confirmed_ms = self._replica.confirmed_ms(wall_ms)
-        fresh: dict[bytes, bytes] | None = None
+        latest_records: dict[bytes, bytes] | None = None
         contexts = columns.contexts
         if len(set(keys)) != len(keys):
-            fresh, contexts = {}, _first_context_per_key(keys, contexts)
-        records, tokens, others = overwrite(current, contexts, columns.values, expiry_ms, timestamp, self._lease)
-        refused: dict[int, None] = {}
+            latest_records, contexts = {}, _first_context_per_key(keys, contexts)
+        records, tokens, others = overwrite(current, contexts, columns.values, expiry_ms, timestamp, self._epoch_lease)
+        assert len(records) == len(tokens) == len(keys), "each write has one record and one token"
+        assert others or not records or self._epoch_lease.has_issued(records[-1]), "a dot is outside the epoch lease"
+        rejected: dict[int, None] = {}
         siblings = self._metrics.siblings
         siblings.observe(1, len(keys) - len(others))
-        if fresh is not None:
-            fresh.update({key: record for key, record in zip(keys, records, strict=True) if record})
+        if latest_records is not None:
+            latest_records.update({key: record for key, record in zip(keys, records, strict=True) if record})
         for index in others:
-            present = current[index] if fresh is None else fresh.get(keys[index], current[index])
+            stored = current[index] if latest_records is None else latest_records.get(keys[index], current[index])
             try:
                 context, value = unseal(keys[index], columns.contexts[index]), columns.values[index]
                 records[index], tokens[index] = coordinate(
-                    present, context, value, expiry_ms, timestamp, self._lease, self._sibling_cap, confirmed_ms
+                    stored, context, value, expiry_ms, timestamp, self._epoch_lease, self._sibling_cap, confirmed_ms
                 )
             except ClientError as error:
-                refused[index] = None
-                self._answers.fail_one(columns, index, error, out)
+                rejected[index] = None
+                self._replies.fail_one(columns, index, error, out)
             else:
                 record = records[index]
                 siblings.observe(1 if record.startswith(ONE_SIBLING) else live_count(record, wall_ms))
-                if fresh is not None:
-                    fresh[keys[index]] = records[index]
+                if latest_records is not None:
+                    latest_records[keys[index]] = records[index]
         versions = Versions(located, seal_all(keys, tokens), records, wall_ms, current)
-        if refused:
-            versions = versions.select([index for index in range(len(keys)) if index not in refused])
+        if rejected:
+            versions = versions.select([index for index in range(len(keys)) if index not in rejected])
         return versions
 
 

@@ -24,7 +24,7 @@ from kvbus_modes.ap.batch import Batch
 from kvbus_modes.ap.frames import FORWARD_ANSWER
 
 MODE = "ap"
-TOKEN = "ctx"
+TOKEN_FIELD = "ctx"
 _RETRY_AFTER_MS = 20
 
 
@@ -82,16 +82,16 @@ class Replies:
                 if not call.remaining:
                     self.finish(call, out)
             return
-        for call, slot, token, found in zip(columns.calls, columns.slots, tokens, values, strict=True):
+        for call, slot, token, key_values in zip(columns.calls, columns.slots, tokens, values, strict=True):
             call.tokens[slot] = token
-            call.values[slot] = found
+            call.values[slot] = key_values
             call.remaining -= 1
             if not call.remaining:
                 self.finish(call, out)
 
-    def fail(self, columns: RequestColumns, error: ClientError, waited: float, out: Effects) -> None:
+    def fail(self, columns: RequestColumns, error: ClientError, elapsed_seconds: float, out: Effects) -> None:
         """Fail every operation of ``columns`` with the same error."""
-        self._observe(columns.kind, error.code, waited, len(columns.calls))
+        self._observe(columns.kind, error.code, elapsed_seconds, len(columns.calls))
         if error.code in ("no_quorum", "timeout"):
             self._metrics.quorum_failed(error.code, len(columns.calls))
         for call, slot in zip(columns.calls, columns.slots, strict=True):
@@ -102,16 +102,16 @@ class Replies:
         self._observe(columns.kind, error.code, 0.0, 1)
         self._fail_slot(columns.calls[index], columns.slots[index], error, out)
 
-    def relay(self, columns: RequestColumns, reply: Mapping[str, object], waited: float, out: Effects) -> None:
+    def relay(self, columns: RequestColumns, reply: Mapping[str, object], elapsed_seconds: float, out: Effects) -> None:
         """Complete forwarded operations with their coordinator's tokens, errors, ``degraded`` flag and receipt."""
-        tokens = cast("list[bytes | None]", reply[TOKEN + "s"])
-        named = cast("list[tuple[int, dict[str, object]]]", reply["errors"])
-        errors = {index: error_from_map(error) for index, error in named}
+        tokens = cast("list[bytes | None]", reply[TOKEN_FIELD + "s"])
+        error_maps = cast("list[tuple[int, dict[str, object]]]", reply["errors"])
+        errors = {index: error_from_map(error) for index, error in error_maps}
         for index, error in errors.items():
             columns.calls[index].errors.append((columns.slots[index], error))
-            self._observe(columns.kind, error.code, waited, 1)
+            self._observe(columns.kind, error.code, elapsed_seconds, 1)
         if len(errors) < len(columns.calls):
-            self._observe(columns.kind, "ok", waited, len(columns.calls) - len(errors))
+            self._observe(columns.kind, "ok", elapsed_seconds, len(columns.calls) - len(errors))
         receipt = cast("dict[str, Any]", reply.get("receipt"))
         for call, slot, token in zip(columns.calls, columns.slots, tokens, strict=True):
             if reply.get("degraded"):

@@ -40,7 +40,7 @@ from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.ap.batch import MOVING, PEER_UNREADABLE, REBUILDING, Batch, QuorumState
 from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData
 from kvbus_modes.ap.frames import MAX_SCAN_PARTITIONS, REVERSE, SCAN, scan_payload
-from kvbus_modes.ap.replica.ranges import ANSWER_WORK, UNREADABLE_RANGE, Range, collect, partitions_of
+from kvbus_modes.ap.replica.ranges import ANSWER_WORK, UNREADABLE_SCAN, ScanResult, collect, partitions_of
 from kvbus_modes.ap.versions.expiry import dead_since, remaining_ttls
 from kvbus_modes.ap.versions.siblings import merge, read
 from kvbus_modes.ap.versions.typed_reads import read_typed
@@ -58,19 +58,19 @@ class ScanBatch(Batch):
     """A scan page in flight, with the current run of partitions and the results of earlier runs."""
 
     __slots__ = (
-        "answers",
         "end",
-        "found",
+        "items",
         "keyspace",
         "last_partition",
-        "lives",
         "queued",
         "request",
         "resolve",
+        "responses",
         "size",
-        "spare",
         "start",
         "stride",
+        "ttls_ms",
+        "unqueried",
     )
 
     request: ScanRequest
@@ -78,10 +78,10 @@ class ScanBatch(Batch):
     start: bytes
     end: bytes
     last_partition: int
-    spare: list[NodeIndex]
-    answers: dict[NodeIndex, Range]
-    found: list[tuple[bytes, list[bytes]]]
-    lives: list[list[int | None]]
+    unqueried: list[NodeIndex]
+    responses: dict[NodeIndex, ScanResult]
+    items: list[tuple[bytes, list[bytes]]]
+    ttls_ms: list[list[int | None]]
     """The remaining TTLs of the values found, if the request asked for them."""
     size: int
     stride: int
@@ -103,7 +103,7 @@ class ScanBatch(Batch):
         self.replicas = replicas
         self.requirement = requirement
         self.answered = self.awaited = self.lost = 0
-        self.answers = {}
+        self.responses = {}
 
     def is_late(self, now: float) -> bool:
         """Return whether the page has used so much time that it should be returned now."""
@@ -116,18 +116,18 @@ class ScanCoordinator:
     def __init__(self, local: LocalData, env: BatchEnv, *, topology: Topology, reply_bytes: int) -> None:
         self._replica = local.replica
         self._links = env.links
-        self._answers = env.replies
-        self._alarm = env.alarm
+        self._replies = env.replies
+        self._deadline_timer = env.deadline_timer
         self._ownership = local.ownership
         self._topology = topology
         self._reply_bytes = reply_bytes
-        self._new_batch = env.new_batch
+        self._new_batch_id = env.new_batch_id
         self._me = env.links.me
-        self.open: dict[BatchId, ScanBatch] = {}
-        # The batches in ``open`` that are waiting to start their next run, in FIFO order.
+        self.in_flight: dict[BatchId, ScanBatch] = {}
+        # The batches in ``in_flight`` that are waiting to start their next run, in FIFO order.
         self.queue: deque[ScanBatch] = deque()
         self._work = 0
-        self._turn = 0
+        self._rotation = 0
 
     def start(
         self,
@@ -137,21 +137,21 @@ class ScanCoordinator:
         resolve: Resolve,
         now: float,
     ) -> None:
-        """Queue a page that starts at the request's cursor. :meth:`proceed` starts reading it.
+        """Queue a page that starts at the request's cursor. :meth:`start_queued` starts reading it.
 
         Raises:
             BadRequest: The cursor was not issued by this cluster.
         """
         replicas = self._topology.groups[0]
-        batch = ScanBatch(self._new_batch(), columns, replicas, resolve(replicas), now)
+        batch = ScanBatch(self._new_batch_id(), columns, replicas, resolve(replicas), now)
         batch.request, batch.keyspace, batch.resolve = request, keyspace, resolve
         batch.start, batch.end = request.range or (self._resume(request, keyspace), b"")
-        batch.found, batch.lives, batch.spare, batch.size, batch.stride = [], [], [], 0, 1
-        self.open[batch.id] = batch
-        self._alarm.wake_by(batch.deadline)
+        batch.items, batch.ttls_ms, batch.unqueried, batch.size, batch.stride = [], [], [], 0, 1
+        self.in_flight[batch.id] = batch
+        self._deadline_timer.wake_by(batch.deadline)
         self._enqueue(batch)
 
-    def proceed(self, now: float, wall_ms: int, out: Effects) -> None:
+    def start_queued(self, now: float, wall_ms: int, out: Effects) -> None:
         """Start queued runs up to the work limit of one tick. The others wait for the next tick."""
         self._work = 0
         while self.queue and self._work < _TICK_WORK:
@@ -163,49 +163,56 @@ class ScanCoordinator:
         if self.queue:
             out.wake(now)
 
-    def answered(
-        self, node: NodeIndex, batch_id: BatchId, found: Range, is_moving: bool, now: float, wall_ms: int, out: Effects
+    def on_response(
+        self,
+        node: NodeIndex,
+        batch_id: BatchId,
+        response: ScanResult,
+        is_moving: bool,
+        now: float,
+        wall_ms: int,
+        out: Effects,
     ) -> None:
         """Handle a replica's response. ``is_moving`` means that rebalancing or a rebuild made the range unreadable.
 
         Raises:
             PeerProtocolError: The response does not match the request. The replica counts as lost.
         """
-        batch = self.open.get(batch_id)
+        batch = self.in_flight.get(batch_id)
         if batch is None or not batch.awaited >> node & 1:
             return
         self._links.settled(node)
-        if found == UNREADABLE_RANGE:
+        if response == UNREADABLE_SCAN:
             batch.mark_lost(node)
-            batch.damage = MOVING if is_moving else PEER_UNREADABLE
+            batch.unreadable_reason = MOVING if is_moving else PEER_UNREADABLE
             self._check_quorum(batch, now, wall_ms, out)
             return
-        fits = found.is_valid_for(batch.start, batch.end, batch.request.prefix, batch.answers.values())
-        if fits:
+        is_valid = response.is_valid_for(batch.start, batch.end, batch.request.prefix, batch.responses.values())
+        if is_valid:
             batch.mark_answered(node)
-            batch.answers[node] = found
+            batch.responses[node] = response
         else:
             batch.mark_lost(node)
         self._check_quorum(batch, now, wall_ms, out)
-        if not fits:
+        if not is_valid:
             raise PeerProtocolError(
                 "a SCAN_ANSWER must hold valid records in key order within the range, and at least one if truncated"
             )
 
-    def links_lost(self, nodes: Sequence[NodeIndex], now: float, wall_ms: int, out: Effects) -> None:
+    def on_links_lost(self, nodes: Sequence[NodeIndex], now: float, wall_ms: int, out: Effects) -> None:
         """Query other replicas instead of ``nodes``."""
-        for batch in list(self.open.values()):
-            batch.spare = [node for node in batch.spare if node not in nodes]
+        for batch in list(self.in_flight.values()):
+            batch.unqueried = [node for node in batch.unqueried if node not in nodes]
             if batch.mark_all_lost(nodes):
                 self._check_quorum(batch, now, wall_ms, out)
 
-    def sweep(self, now: float, wall_ms: int, out: Effects) -> None:
+    def check_deadlines(self, now: float, wall_ms: int, out: Effects) -> None:
         """Stop waiting for unresponsive replicas, and time out the pages whose deadline has passed."""
-        for batch in list(self.open.values()):
+        for batch in list(self.in_flight.values()):
             if now >= batch.deadline:
                 self._fail(batch, RequestTimeout("the deadline passed", details={"cause": "deadline"}), now, out)
                 continue
-            self._alarm.wake_by(batch.deadline)
+            self._deadline_timer.wake_by(batch.deadline)
             if not batch.queued:
                 self._check_quorum(batch, now, wall_ms, out)
         if self.queue:
@@ -228,8 +235,8 @@ class ScanCoordinator:
         partition = partition_of_key(batch.start)
         group = topology.group_of[partition]
         last = partition
-        behind = min(topology.partitions, partition + MAX_SCAN_PARTITIONS)
-        while last + 1 < behind and topology.group_of[last + 1] == group:
+        partition_limit = min(topology.partitions, partition + MAX_SCAN_PARTITIONS)
+        while last + 1 < partition_limit and topology.group_of[last + 1] == group:
             if batch.request.next_partition(last + 1) != last + 1:
                 break
             last += 1
@@ -240,58 +247,65 @@ class ScanCoordinator:
         if refusal is not None:
             self._fail(batch, refusal, now, out)
             return
-        del self.open[batch.id]
-        batch.begin_run(self._new_batch(), replicas, requirement)
-        self.open[batch.id] = batch
+        del self.in_flight[batch.id]
+        batch.begin_run(self._new_batch_id(), replicas, requirement)
+        self.in_flight[batch.id] = batch
         batch.last_partition = last
         if batch.request.range is None:
             batch.end = batch.keyspace.engine_head(last) + AFTER_ALL
-        self._turn += 1
-        batch.spare = self._links.candidates(replicas, self._turn, now)
-        while batch.spare and not batch.requirement.met_by(batch.awaited | batch.answered):
+        self._rotation += 1
+        batch.unqueried = self._links.candidates(replicas, self._rotation, now)
+        while batch.unqueried and not batch.requirement.met_by(batch.awaited | batch.answered):
             self._query_next(batch, now, wall_ms, out)
 
     def _query_next(self, batch: ScanBatch, now: float, wall_ms: int, out: Effects) -> None:
-        node = batch.spare.pop()
+        node = batch.unqueried.pop()
         batch.awaited |= 1 << node
         request = batch.request
-        limit = min((request.limit - len(batch.found) + 1) * batch.stride, ANSWER_WORK)
+        limit = min((request.limit - len(batch.items) + 1) * batch.stride, ANSWER_WORK)
         if node != self._me:
             flags = REVERSE if request.reverse else 0
             head = pack_head(SCAN, space=batch.keyspace.space, batch=batch.id, epoch=batch.replicas.epoch, flags=flags)
             out.send_peer(node, head + scan_payload(batch.start, batch.end, request.prefix, limit))
             self._links.sent(node, now)
             return
-        if self._ownership.refuses_any(partitions_of(batch.start, batch.end), batch.replicas.epoch):
+        if self._ownership.is_any_fenced(partitions_of(batch.start, batch.end), batch.replicas.epoch):
             batch.mark_lost(node)
-            batch.damage = MOVING
+            batch.unreadable_reason = MOVING
             return
         try:
-            found = collect(self._replica, batch.start, batch.end, request.prefix, limit, request.reverse)
+            response = collect(self._replica, batch.start, batch.end, request.prefix, limit, request.reverse)
         except CorruptionError as error:
             batch.mark_lost(node)
-            batch.damage = self._replica.report_corruption(error, out)
+            batch.unreadable_reason = self._replica.report_corruption(error, out)
             return
-        if found == UNREADABLE_RANGE:
+        if response == UNREADABLE_SCAN:
             batch.mark_lost(node)
-            batch.damage = REBUILDING
+            batch.unreadable_reason = REBUILDING
             return
-        self._work += found.work
+        self._work += response.work
         unsynced = self._replica.unsynced_keys.lsn_for_range(batch.start, batch.end, request.prefix)
         if unsynced is None:
             batch.mark_answered(node)
-            batch.answers[node] = found
+            batch.responses[node] = response
         else:
-            self._replica.when_durable(unsynced, partial(self._on_local_durable, batch, batch.id, found, wall_ms))
+            self._replica.when_durable(unsynced, partial(self._on_local_durable, batch, batch.id, response, wall_ms))
 
     def _on_local_durable(
-        self, batch: ScanBatch, run: BatchId, found: Range, wall_ms: int, durable: bool, now: float, out: Effects
+        self,
+        batch: ScanBatch,
+        run: BatchId,
+        response: ScanResult,
+        wall_ms: int,
+        durable: bool,
+        now: float,
+        out: Effects,
     ) -> None:
         if run != batch.id or batch.queued:
             # The run has ended without the local replica while the fsync was in flight.
             return
         if durable and batch.mark_answered(self._me):
-            batch.answers[self._me] = found
+            batch.responses[self._me] = response
         elif not durable:
             batch.mark_lost(self._me)
         self._check_quorum(batch, now, wall_ms, out)
@@ -299,24 +313,26 @@ class ScanCoordinator:
     def _check_quorum(self, batch: ScanBatch, now: float, wall_ms: int, out: Effects) -> None:
         """Evaluate the current run's quorum, and then wait, query another replica, retry, fail or finish the run."""
         while not batch.replied:
-            verdict = batch.quorum_state(self._links.readable(now))
-            if verdict is QuorumState.WAIT:
+            state = batch.quorum_state(self._links.readable(now))
+            if state is QuorumState.PENDING:
                 return
-            if verdict is QuorumState.SHORT and batch.spare:
+            if state is QuorumState.FAILED and batch.unqueried:
                 self._query_next(batch, now, wall_ms, out)
             elif (
-                verdict is QuorumState.SHORT and batch.damage == MOVING and batch.replicas.epoch < self._topology.epoch
+                state is QuorumState.FAILED
+                and batch.unreadable_reason == MOVING
+                and batch.replicas.epoch < self._topology.epoch
             ):
                 # The topology has changed. Every owner may have rejected the run because one of the run's partitions
                 # has moved away from that owner. Retry the run under the new topology.
                 batch.release(self._links)
-                batch.damage = ""
+                batch.unreadable_reason = ""
                 self._enqueue(batch)
                 out.wake(now)
                 return
-            elif verdict is QuorumState.SHORT and (not batch.answers or batch.requirement.is_strict):
+            elif state is QuorumState.FAILED and (not batch.responses or batch.requirement.is_strict):
                 timeout = RequestTimeout("too few replicas answered", details={"cause": "replicas"})
-                self._fail(batch, batch.too_few_replicas_error() if batch.damage else timeout, now, out)
+                self._fail(batch, batch.too_few_replicas_error() if batch.unreadable_reason else timeout, now, out)
             else:
                 self._finish_run(batch, now, wall_ms, out)
                 return
@@ -324,14 +340,14 @@ class ScanCoordinator:
     def _finish_run(self, batch: ScanBatch, now: float, wall_ms: int, out: Effects) -> None:
         """Add the keys up to the frontier to the page. Then queue the next run or send the page."""
         batch.release(self._links)
-        self._answers.mark(batch, batch.keyspace, now)
-        answers = list(batch.answers.values())
+        self._replies.mark(batch, batch.keyspace, now)
+        responses = list(batch.responses.values())
         reverse = batch.request.reverse
-        frontiers = [answer.keys[0 if reverse else -1] for answer in answers if not answer.exhausted]
+        frontiers = [response.keys[0 if reverse else -1] for response in responses if not response.exhausted]
         low = max(frontiers, default=batch.start) if reverse else batch.start
         high = min(frontiers) + b"\x00" if frontiers and not reverse else batch.end
         try:
-            records = _merged(answers, low, high)
+            records = _merged(responses, low, high)
         except ValueError as error:
             self._fail(batch, TooManySiblings(str(error)), now, out)
             return
@@ -346,10 +362,10 @@ class ScanCoordinator:
                 self._fail(batch, error, now, out)
                 return
             if values and not self._add(batch, key, values):
-                self._send_page(batch, batch.found[-1][0] + (b"" if reverse else b"\x00"), now, out)
+                self._send_page(batch, batch.items[-1][0] + (b"" if reverse else b"\x00"), now, out)
                 return
             if values and batch.request.with_ttl:
-                batch.lives.append(ttls or remaining_ttls(records[key], wall_ms, newest))
+                batch.ttls_ms.append(ttls or remaining_ttls(records[key], wall_ms, newest))
         if frontiers:
             batch.start, batch.end = (batch.start, low) if reverse else (high, batch.end)
             batch.stride = min(batch.stride * 4, ANSWER_WORK)
@@ -372,37 +388,37 @@ class ScanCoordinator:
         size = len(key) + _ITEM_OVERHEAD_BYTES
         if batch.request.with_values:
             size += sum(map(len, values)) + _ITEM_OVERHEAD_BYTES * len(values)
-        if len(batch.found) >= batch.request.limit or (batch.found and batch.size + size > self._reply_bytes):
+        if len(batch.items) >= batch.request.limit or (batch.items and batch.size + size > self._reply_bytes):
             return False
         batch.size += size
-        batch.found.append((key, values))
+        batch.items.append((key, values))
         return True
 
     def _send_page(self, batch: ScanBatch, resume_at: bytes | None, now: float, out: Effects) -> None:
         batch.replied = True
-        del self.open[batch.id]
-        fields = {**batch.request.beside, "keys": [key[ENGINE_HEAD_BYTES:] for key, _ in batch.found]}
+        del self.in_flight[batch.id]
+        fields = {**batch.request.beside, "keys": [key[ENGINE_HEAD_BYTES:] for key, _ in batch.items]}
         if batch.request.with_values:
-            fields["values"] = [values for _, values in batch.found]
-        if any(ttl is not None for ttls in batch.lives for ttl in ttls):
-            fields["ttls_ms"] = batch.lives
+            fields["values"] = [values for _, values in batch.items]
+        if any(ttl is not None for ttls in batch.ttls_ms for ttl in ttls):
+            fields["ttls_ms"] = batch.ttls_ms
         fields["cursor"] = None if resume_at is None else resume_at[4:]
         batch.columns.calls[0].fields = fields
-        self._answers.settle(batch, [None], None, batch.keyspace, now, out)
+        self._replies.settle(batch, [None], None, batch.keyspace, now, out)
 
     def _fail(self, batch: ScanBatch, error: ClientError, now: float, out: Effects) -> None:
         batch.replied = True
         batch.release(self._links)
-        del self.open[batch.id]
-        self._answers.fail(batch.columns, error, now - batch.started, out)
+        del self.in_flight[batch.id]
+        self._replies.fail(batch.columns, error, now - batch.started, out)
 
 
-def _merged(answers: Sequence[Range], low: bytes, high: bytes) -> dict[bytes, bytes]:
+def _merged(responses: Sequence[ScanResult], low: bytes, high: bytes) -> dict[bytes, bytes]:
     records: dict[bytes, bytes] = {}
-    for answer in answers:
-        if records and answer.keys == answers[0].keys and answer.records == answers[0].records:
+    for response in responses:
+        if records and response.keys == responses[0].keys and response.records == responses[0].records:
             continue
-        for key, record in zip(answer.keys, answer.records, strict=True):
+        for key, record in zip(response.keys, response.records, strict=True):
             if low <= key < high:
                 records[key] = record if key not in records else merge(records[key], record)
     return records

@@ -13,7 +13,7 @@ from kvbus.core.links import Links
 from kvbus.core.locator import Located
 from kvbus.core.quorum import ReplicaSet, Requirement, mask_of
 from kvbus.core.topology import Topology
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import NoQuorum
 
 
@@ -66,7 +66,7 @@ class FallbackSelector:
         return others
 
 
-def includes_owner(replicas: ReplicaSet, answered: int) -> bool:
+def includes_owner(replicas: ReplicaSet, answered: NodeMask) -> bool:
     """Return whether the mask ``answered`` includes an owner, which is needed to report a key as absent."""
     return bool(answered & replicas.owners)
 

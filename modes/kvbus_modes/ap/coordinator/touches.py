@@ -9,7 +9,7 @@ from __future__ import annotations
 from kvbus.core.request import RequestColumns
 from kvbus.core.tick import Effects
 from kvbus_modes.ap.coordinator.reads import ReadBatch, Records
-from kvbus_modes.ap.coordinator.replies import TOKEN, Replies
+from kvbus_modes.ap.coordinator.replies import TOKEN_FIELD, Replies
 from kvbus_modes.ap.versions.seals import seal_all
 from kvbus_modes.ap.versions.siblings import read_column
 from kvbus_modes.ap.versions.touches import touch
@@ -28,14 +28,16 @@ def touch_records(
     values, contexts = read_column(records, wall_ms, newest)
     contexts = seal_all(batch.keys, contexts)
     touched: dict[bytes, bytes] = {}
-    for call, key, record, found, context in zip(columns.calls, batch.keys, records, values, contexts, strict=True):
-        call.fields = {"touched": len(found) == 1}
-        if len(found) > 1:
-            call.fields |= {"values": found, TOKEN: context}
-        elif record and found:
+    for call, key, record, key_values, context in zip(
+        columns.calls, batch.keys, records, values, contexts, strict=True
+    ):
+        call.fields = {"touched": len(key_values) == 1}
+        if len(key_values) > 1:
+            call.fields |= {"values": key_values, TOKEN_FIELD: context}
+        elif record and key_values:
             touched[key] = touch(record, expiry_ms, wall_ms, newest)
     # A degraded read makes the whole touch degraded.
     replies.mark(batch, batch.keyspace, now)
-    batch.columns = columns.select([index for index, found in enumerate(values) if len(found) != 1])
+    batch.columns = columns.select([index for index, key_values in enumerate(values) if len(key_values) != 1])
     replies.settle(batch, [None] * len(batch.columns.keys), None, batch.keyspace, now, out)
-    return columns.select([index for index, found in enumerate(values) if len(found) == 1]), touched
+    return columns.select([index for index, key_values in enumerate(values) if len(key_values) == 1]), touched

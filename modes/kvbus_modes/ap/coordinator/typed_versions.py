@@ -26,10 +26,10 @@ from kvbus_modes.ap.versions.typed_writes import WriteContext, apply_writes, nee
 class TypedVersionFactory:
     """Creates the versions of typed writes, and of their repeats."""
 
-    def __init__(self, *, replica: Replica, lease: EpochLease, answers: Replies) -> None:
+    def __init__(self, *, replica: Replica, lease: EpochLease, replies: Replies) -> None:
         self._replica = replica
-        self._lease = lease
-        self._answers = answers
+        self._epoch_lease = lease
+        self._replies = replies
 
     def make(
         self, located: Located, current: list[bytes | None], is_fallback: bool, wall_ms: int, out: Effects
@@ -41,10 +41,10 @@ class TypedVersionFactory:
             try:
                 write = decode_write(value)
             except ValueError as error:
-                self._answers.fail_one(columns, index, BadRequest(f"malformed typed write: {error}"), out)
+                self._replies.fail_one(columns, index, BadRequest(f"malformed typed write: {error}"), out)
                 continue
             if is_fallback and current[index] is None and needs_record(write):
-                self._answers.fail_one(columns, index, no_owner_error(), out)
+                self._replies.fail_one(columns, index, no_owner_error(), out)
             else:
                 writes[index] = write
                 columns.contexts[index] = None if needs_repeat(write) else b""
@@ -58,32 +58,34 @@ class TypedVersionFactory:
                 record, results = None, [unreadable_state(error)] * len(indices)
             for index, result in zip(indices, results, strict=True):
                 if isinstance(result, ClientError):
-                    self._answers.fail_one(columns, index, result, out)
+                    self._replies.fail_one(columns, index, result, out)
                 else:
                     versions.records[index], versions.tokens[index] = record or b"", result.encode()
         if not all(versions.records):
             versions = versions.select([index for index, record in enumerate(versions.records) if record])
         return versions
 
-    def repeat(self, versions: Versions, kept: Mapping[bytes, bytes]) -> dict[int, bytes]:
+    def repeat(self, versions: Versions, extra_siblings: Mapping[bytes, bytes]) -> dict[int, bytes]:
         """Return the new record of each operation that must be repeated, and correct the results in ``versions``.
 
-        ``kept`` holds the records that replicas have reported.
+        ``extra_siblings`` holds the records that replicas have reported.
         """
         keys, columns = versions.located.engine_keys, versions.located.columns
-        reported = [index for index, key in enumerate(keys) if key in kept and columns.contexts[index] is None]
+        reported = [
+            index for index, key in enumerate(keys) if key in extra_siblings and columns.contexts[index] is None
+        ]
         context = self._context(versions)
         repeated: dict[int, bytes] = {}
         for indices in _by_key(keys, reported):
             key, first = keys[indices[0]], versions.records[indices[0]]
-            (present,) = self._replica.present([key])
-            if present is None or not Context.from_bytes(read(present, 0)[1]).contains(spans(first)[0].dot):
+            (stored,) = self._replica.current_records([key])
+            if stored is None or not Context.from_bytes(read(stored, 0)[1]).contains(spans(first)[0].dot):
                 # The local record has been purged since. A version that built on the reported record could reuse a dot.
                 continue
             writes = [decode_write(columns.values[index]) for index in indices]
             results = [Result.decode(versions.tokens[index] or b"") for index in indices]
             try:
-                record, results = repeat_removals(present, kept[key], first, writes, results, context)
+                record, results = repeat_removals(stored, extra_siblings[key], first, writes, results, context)
             except ValueError:
                 # The reported state is unreadable. Reads of the key report that as an error.
                 continue
@@ -96,8 +98,10 @@ class TypedVersionFactory:
     def _context(self, versions: Versions) -> WriteContext:
         options, wall_ms = versions.located.columns.options, versions.wall_ms
         expiry_ms = options.expires_at_ms if options.ttl_ms is None else wall_ms + options.ttl_ms
-        doubt_ms = wall_ms - self._replica.confirmed_ms(wall_ms)
-        return WriteContext(self._lease, self._replica.timestamp(wall_ms), wall_ms, expiry_ms, doubt_ms)
+        clock_uncertainty_ms = wall_ms - self._replica.confirmed_ms(wall_ms)
+        return WriteContext(
+            self._epoch_lease, self._replica.timestamp(wall_ms), wall_ms, expiry_ms, clock_uncertainty_ms
+        )
 
 
 def _by_key(keys: Sequence[bytes], indices: Iterable[int]) -> Iterable[list[int]]:

@@ -22,7 +22,7 @@ class Versions(NamedTuple):
         wall_ms: The time of the writes.
         previous: The records that the writes replace, or None if they are unknown. :meth:`select` sets this to None,
             because storing one part of a batch can change the records that a later part replaces.
-        again: True if the writes have been stored and sent once before.
+        is_repeat: True if the writes have been stored and sent once before.
     """
 
     located: Located
@@ -30,7 +30,7 @@ class Versions(NamedTuple):
     records: list[bytes]
     wall_ms: int
     previous: list[bytes | None] | None = None
-    again: bool = False
+    is_repeat: bool = False
 
     def select(self, chosen: Sequence[int]) -> Versions:
         """Return the operations at the indices ``chosen``."""
@@ -52,14 +52,14 @@ class WriteBatch(Batch):
         positions: Maps an operation's index in the frame that was sent to its index in ``versions``. It is None while
             the two indexes are the same.
         stragglers: Maps the frame index of each rejected operation to a batch that holds only that operation.
-        refused: True if this batch is one of those single-operation batches.
-        kept: Maps an engine key to the siblings that replicas reported holding in addition to the new version. The
-            siblings carry values only in a typed keyspace.
+        is_rejected: True if this batch is one of those single-operation batches.
+        extra_siblings: Maps an engine key to the siblings that replicas reported holding in addition to the new
+            version. The siblings carry values only in a typed keyspace.
         rows: The row of each operation in the frame that was sent, if several operations share a row. The frame indexes
             in ``positions`` and ``stragglers`` then count operations, not rows.
     """
 
-    __slots__ = ("kept", "keyspace", "positions", "refused", "rows", "stragglers", "versions")
+    __slots__ = ("extra_siblings", "is_rejected", "keyspace", "positions", "rows", "stragglers", "versions")
 
     def __init__(
         self, id: BatchId, versions: Versions, requirement: Requirement, now: float, *, keyspace: Keyspace
@@ -70,28 +70,28 @@ class WriteBatch(Batch):
         self.versions = versions
         self.positions: dict[int, int] | None = None
         self.stragglers: dict[int, WriteBatch] = {}
-        self.kept: dict[bytes, bytes] = {}
-        self.refused = False
+        self.extra_siblings: dict[bytes, bytes] = {}
+        self.is_rejected = False
         self.rows: Sequence[int] = ()
 
     def retire(self, now: float) -> None:
         """Free everything except the set of nodes that have not acknowledged yet."""
         super().retire(now)
-        self.versions, self.stragglers, self.kept = _NONE, {}, {}
+        self.versions, self.stragglers, self.extra_siblings = _NONE, {}, {}
 
     def split_failed(self, failed: tuple[int, ...]) -> None:
         """Move each operation that a node could not store into a batch with its own quorum state."""
         positions = self.positions or {index: index for index in range(len(self.columns.keys))}
-        leaving = [index for index in failed if index in positions and index not in self.stragglers]
-        for index in leaving:
+        newly_failed = [index for index in failed if index in positions and index not in self.stragglers]
+        for index in newly_failed:
             part = self.versions.select([positions[index]])
             straggler = WriteBatch(self.id, part, self.requirement, self.started, keyspace=self.keyspace)
             straggler.answered, straggler.awaited, straggler.lost = self.answered, self.awaited, self.lost
-            straggler.replied, straggler.refused, straggler.kept = self.replied, True, self.kept
+            straggler.replied, straggler.is_rejected, straggler.extra_siblings = self.replied, True, self.extra_siblings
             self.stragglers[index] = straggler
-        staying = [index for index in positions if index not in self.stragglers]
-        self.keep([positions[index] for index in staying])
-        self.positions = {index: position for position, index in enumerate(staying)}
+        remaining = [index for index in positions if index not in self.stragglers]
+        self.keep([positions[index] for index in remaining])
+        self.positions = {index: position for position, index in enumerate(remaining)}
 
     def keep(self, chosen: Sequence[int]) -> None:
         """Keep only the operations at the indices ``chosen`` of ``versions``."""

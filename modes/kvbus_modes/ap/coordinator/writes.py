@@ -16,7 +16,7 @@ In a typed keyspace, :mod:`typed_versions` creates the versions and decides whic
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from math import ceil
@@ -26,11 +26,10 @@ from kvbus.core.locator import Located
 from kvbus.core.quorum import Requirement
 from kvbus.core.request import RequestColumns
 from kvbus.core.tick import Effects
-from kvbus.core.types import BatchId, Lsn, NodeIndex
+from kvbus.core.types import BatchId, Lsn, NodeIndex, NodeMask
 from kvbus.errors import Corrupt, CorruptionError, ReadOnly, RequestTimeout
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.ap.batch import QuorumState
-from kvbus_modes.ap.coordinator.contested_keys import ContestedKeys
 from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData
 from kvbus_modes.ap.coordinator.new_versions import VersionFactory
 from kvbus_modes.ap.coordinator.replies import MODE
@@ -65,7 +64,42 @@ _NOTHING_TO_DELETE = (
 )
 
 _MAY_APPLY = "the write may still be applied"
-_REFUSED = ", because a node's record of the key is corrupt or being rebuilt, or its disk is full"
+_REJECTED = ", because a node's record of the key is corrupt or being rebuilt, or its disk is full"
+
+
+_MAX_CONTESTED_KEYS = 1 << 16
+
+
+class ContestedKeys:
+    """The contested keys. A key is contested if a replica acknowledged a write and also reported other versions.
+
+    A lagging replica coordinates writes without having seen the other replicas' writes, and each such write forces a
+    merge on every replica. A coordinator that learns of the conflict therefore waits for all replicas on its next
+    writes to these keys. This keeps a backlog of merges from building up.
+    """
+
+    def __init__(self) -> None:
+        self._keys: dict[bytes, None] = {}
+
+    def add(self, keys: Iterable[bytes]) -> None:
+        """Mark ``keys`` as contested.
+
+        If the set is full, it is cleared first. The only effect is that writes to the forgotten keys no longer wait for
+        all replicas.
+        """
+        if len(self._keys) >= _MAX_CONTESTED_KEYS:
+            self._keys.clear()
+        self._keys.update(dict.fromkeys(keys))
+
+    def contains_any(self, keys: Iterable[bytes]) -> bool:
+        """Return whether any of ``keys`` is contested."""
+        return bool(self._keys) and not self._keys.keys().isdisjoint(keys)
+
+    def remove(self, keys: Iterable[bytes]) -> None:
+        """Unmark ``keys``, because all replicas have the same versions of them."""
+        if self._keys:
+            for key in keys:
+                self._keys.pop(key, None)
 
 
 class WriteCoordinator:
@@ -78,28 +112,28 @@ class WriteCoordinator:
         *,
         hints: Hints,
         relays: Relays,
-        hand_over: Callable[[Located, float, Effects], None],
+        forward_corrupt: Callable[[Located, float, Effects], None],
         sibling_cap: int,
     ) -> None:
         self._replica = local.replica
-        self._repairs = local.repairs
+        self._corruption_repairer = local.corruption_repairer
         self._hints = hints
-        self._hand_over = hand_over
-        self._lease = local.lease
+        self._forward_corrupt = forward_corrupt
+        self._epoch_lease = local.lease
         self._links = env.links
-        self._answers = env.replies
-        self._alarm = env.alarm
+        self._replies = env.replies
+        self._deadline_timer = env.deadline_timer
         self._metrics = env.metrics
         self._ownership = local.ownership
         self._relays = relays
-        self._new_versions = VersionFactory(
-            replica=local.replica, lease=local.lease, answers=env.replies, metrics=env.metrics, sibling_cap=sibling_cap
+        self._version_factory = VersionFactory(
+            replica=local.replica, lease=local.lease, replies=env.replies, metrics=env.metrics, sibling_cap=sibling_cap
         )
-        self._typed_versions = TypedVersionFactory(replica=local.replica, lease=local.lease, answers=env.replies)
-        self._new_batch = env.new_batch
+        self._typed_version_factory = TypedVersionFactory(replica=local.replica, lease=local.lease, replies=env.replies)
+        self._new_batch_id = env.new_batch_id
         self._me = env.links.me
-        self._contested = ContestedKeys()
-        self.open: dict[BatchId, WriteBatch] = {}
+        self._contested_keys = ContestedKeys()
+        self.in_flight: dict[BatchId, WriteBatch] = {}
 
     def start(
         self, located: Located, keyspace: Keyspace, requirement: Requirement, now: float, wall_ms: int, out: Effects
@@ -120,30 +154,30 @@ class WriteCoordinator:
             current = self._replica.multi_get(keys)
         except CorruptionError as error:
             self._replica.report_corruption(error, out)
-            found, damaged = self._replica.read_each(keys)
-            if damaged:
-                part = located.select(damaged)
+            stored_records, corrupt = self._replica.read_each(keys)
+            if corrupt:
+                part = located.select(corrupt)
                 repaired = partial(self._on_repaired, part, keyspace, requirement, now, wall_ms)
-                self._repairs.before_write(part, repaired, now, out)
-            intact = sorted(set(range(len(keys))).difference(damaged))
+                self._corruption_repairer.before_write(part, repaired, now, out)
+            intact = sorted(set(range(len(keys))).difference(corrupt))
             if not intact:
                 return
             # Reuse the records that were just read. A second read could fail, because a record that came from memory
             # may be corrupt on disk.
-            located, current = located.select(intact), [found[index] for index in intact]
+            located, current = located.select(intact), [stored_records[index] for index in intact]
         self._start(located, current, keyspace, requirement, now, wall_ms, out)
 
     def start_touched(
-        self, versions: Versions, keyspace: Keyspace, requirement: Requirement, begun: float, now: float, out: Effects
+        self, versions: Versions, keyspace: Keyspace, requirement: Requirement, started: float, now: float, out: Effects
     ) -> None:
         """Replicate records whose TTL was updated by a touch.
 
-        ``begun`` is the time at which the request arrived. This node does not have to be a replica.
+        ``started`` is the time at which the request arrived. This node does not have to be a replica.
         """
         columns = versions.located.columns
         # A touch replaces no version, so it must be treated neither as a delete nor as a write without a context.
         columns.values, columns.contexts = [b""] * len(columns.keys), [b""] * len(columns.keys)
-        _reduce_deadline(columns, now - begun)
+        _reduce_deadline(columns, now - started)
         self._replicate(versions, keyspace, requirement, now, out)
 
     def _on_repaired(
@@ -151,25 +185,27 @@ class WriteCoordinator:
         located: Located,
         keyspace: Keyspace,
         requirement: Requirement,
-        begun: float,
+        started: float,
         wall_ms: int,
-        lost: Mapping[bytes, None] | None,
+        corrupt_elsewhere: Mapping[bytes, None] | None,
         now: float,
         out: Effects,
     ) -> None:
-        _reduce_deadline(located.columns, now - begun)
-        if lost is None:
-            self._hand_over(located, now, out)
+        _reduce_deadline(located.columns, now - started)
+        if corrupt_elsewhere is None:
+            self._forward_corrupt(located, now, out)
             return
         columns, rest = located.columns, list[int]()
         for index, key in enumerate(located.engine_keys):
-            if key in lost and columns.values[index] is None and not columns.contexts[index]:
-                self._answers.fail_one(columns, index, Corrupt(_NOTHING_TO_DELETE), out)
+            if key in corrupt_elsewhere and columns.values[index] is None and not columns.contexts[index]:
+                self._replies.fail_one(columns, index, Corrupt(_NOTHING_TO_DELETE), out)
             else:
                 rest.append(index)
         if rest:
             located = located.select(rest)
-            self._start(located, self._replica.present(located.engine_keys), keyspace, requirement, now, wall_ms, out)
+            self._start(
+                located, self._replica.current_records(located.engine_keys), keyspace, requirement, now, wall_ms, out
+            )
 
     def _start(
         self,
@@ -183,13 +219,13 @@ class WriteCoordinator:
     ) -> None:
         is_fallback = bool(located.replicas.fallbacks >> self._me & 1)
         if keyspace.typed:
-            versions = self._typed_versions.make(located, current, is_fallback, wall_ms, out)
+            versions = self._typed_version_factory.make(located, current, is_fallback, wall_ms, out)
         else:
             if is_fallback and (unknown := unknown_deletes(located, current)):
-                self._answers.fail(located.columns.select(unknown), no_owner_error(), 0.0, out)
+                self._replies.fail(located.columns.select(unknown), no_owner_error(), 0.0, out)
                 known = sorted(set(range(len(current))).difference(unknown))
                 located, current = located.select(known), [current[index] for index in known]
-            versions = self._new_versions.make(located, current, wall_ms, out)
+            versions = self._version_factory.make(located, current, wall_ms, out)
         if versions.records:
             self._replicate(versions, keyspace, requirement, now, out)
 
@@ -219,30 +255,32 @@ class WriteCoordinator:
             else:
                 lsn = self._replica.store(keys, records, payload, previous, out)
         except ReadOnly as error:
-            self._lease.end()
-            self._answers.fail(columns, RequestTimeout(f"{error}; {_MAY_APPLY}") if versions.again else error, 0.0, out)
+            self._epoch_lease.end()
+            self._replies.fail(
+                columns, RequestTimeout(f"{error}; {_MAY_APPLY}") if versions.is_repeat else error, 0.0, out
+            )
             return
-        batch = WriteBatch(self._new_batch(), versions, requirement, now, keyspace=keyspace)
+        batch = WriteBatch(self._new_batch_id(), versions, requirement, now, keyspace=keyspace)
         batch.rows = rows
         batch.awaited = located.replicas.mask & self._links.writable()
         if missed := located.replicas.mask & ~batch.awaited:
             self._hints.add_per_dc(missed, located.replicas, self._links.dc, keys)
-        if lsn is None or self._ownership.refused(keys, located.replicas.epoch):
+        if lsn is None or self._ownership.fenced_keys(keys, located.replicas.epoch):
             # This node does not count as a replica for these keys. Any records that it has stored will be handed off to
             # the owners.
             batch.awaited &= ~(1 << self._me)
-        elif keyspace.typed and self._replica.is_rebuilding and None in columns.contexts and not versions.again:
+        elif keyspace.typed and self._replica.is_rebuilding and None in columns.contexts and not versions.is_repeat:
             # A removal relies on its quorum to know the earlier writes, which this node may have lost. If no other
             # replica is available, a best-effort write still succeeds.
             others = batch.awaited & ~(1 << self._me)
             if others or requirement.is_strict:
                 batch.awaited = others
         batch.lost = located.replicas.mask & ~batch.awaited
-        self.open[batch.id] = batch
-        self._alarm.wake_by(batch.deadline)
+        self.in_flight[batch.id] = batch
+        self._deadline_timer.wake_by(batch.deadline)
         digest = NO_DIGEST if previous is None else write_digest(payload, previous)
         flags = COUNTS | SAW_NOTHING if _blind_deletes(columns) else COUNTS
-        if None in columns.contexts and not versions.again:
+        if None in columns.contexts and not versions.is_repeat:
             flags |= REPLACES | WITH_VALUES if keyspace.typed else REPLACES
         self._send(batch, flags, digest + payload, now, out)
         if self._replica.is_rebuilding and flags & REPLACES and requirement.is_strict and not keyspace.typed:
@@ -277,7 +315,11 @@ class WriteCoordinator:
 
     def _send(self, batch: WriteBatch, flags: int, body: bytes, now: float, out: Effects) -> None:
         replicas, space = batch.replicas, batch.keyspace.space
-        relays = self._relays.choose(batch, self._possibly_newer_nodes(batch), now) if len(replicas.dc_masks) > 1 else 0
+        relays = (
+            self._relays.choose(batch, batch.versions.located.engine_keys, self._possibly_newer_nodes(batch), now)
+            if len(replicas.dc_masks) > 1
+            else 0
+        )
         frame = relayed = pack_head(WRITE, space=space, batch=batch.id, epoch=replicas.epoch, flags=flags) + body
         if relays:
             relayed = pack_head(WRITE, space=space, batch=batch.id, epoch=replicas.epoch, flags=flags | PASS_ON) + body
@@ -287,64 +329,64 @@ class WriteCoordinator:
                 self._links.sent(node, now, len(frame), batch.id)
                 self._links.expect_durable(node, now)
 
-    def acknowledged(
+    def on_ack(
         self,
         node: NodeIndex,
         batch_id: BatchId,
         failed: tuple[int, ...],
-        kept: Mapping[bytes, bytes],
+        extra_siblings: Mapping[bytes, bytes],
         now: float,
         out: Effects,
     ) -> None:
         """Count a peer's acknowledgement.
 
-        ``failed`` lists the operations that the peer could not store. ``kept`` maps engine keys to the peer's records
-        that have siblings which the write did not replace. Only a typed keyspace includes their values.
+        ``failed`` lists the operations that the peer could not store. ``extra_siblings`` maps engine keys to the peer's
+        records that have siblings which the write did not replace. Only a typed keyspace includes their values.
         """
-        if kept:
-            self._contested.add(kept)
-        batch = self.open.get(batch_id)
+        if extra_siblings:
+            self._contested_keys.add(extra_siblings)
+        batch = self.in_flight.get(batch_id)
         if batch is None or not batch.awaited >> node & 1:
             return
         self._links.settled(node)
-        if kept and (batch.stragglers or not batch.replied) and all_valid(kept.values()):
-            for key, record in kept.items():
-                batch.kept[key] = merge(record, batch.kept.get(key, record))
+        if extra_siblings and (batch.stragglers or not batch.replied) and all_valid(extra_siblings.values()):
+            for key, record in extra_siblings.items():
+                batch.extra_siblings[key] = merge(record, batch.extra_siblings.get(key, record))
         if failed and batch.rows:
             failed_rows = set(failed)
             failed = tuple(index for index, row in enumerate(batch.rows) if row in failed_rows)
         if failed and not batch.replied:
             batch.split_failed(failed)
-        lost = dict.fromkeys(failed)
+        failed_indices = dict.fromkeys(failed)
         for index, straggler in batch.stragglers.items():
-            if index in lost:
+            if index in failed_indices:
                 straggler.mark_lost(node)
             else:
                 straggler.mark_answered(node)
         batch.mark_answered(node)
         self._check_quorums(batch, now, out)
 
-    def links_lost(self, nodes: Sequence[NodeIndex], now: float, out: Effects) -> None:
+    def on_links_lost(self, nodes: Sequence[NodeIndex], now: float, out: Effects) -> None:
         """Stop waiting for ``nodes`` in every batch."""
-        self._relays.lost(nodes)
-        for batch in list(self.open.values()):
+        self._relays.on_relays_lost(nodes)
+        for batch in list(self.in_flight.values()):
             if batch.mark_all_lost(nodes):
                 for straggler in batch.stragglers.values():
                     straggler.mark_all_lost(nodes)
                 self._check_quorums(batch, now, out)
 
-    def sweep(self, now: float, out: Effects) -> None:
+    def check_deadlines(self, now: float, out: Effects) -> None:
         """Complete the batches that wait only for unresponsive nodes, and time out those past their deadline."""
-        for batch in list(self.open.values()):
+        for batch in list(self.in_flight.values()):
             if now >= batch.deadline:
                 for each in (batch, *batch.stragglers.values()):
                     self._expire(each, now, out)
                 batch.release(self._links)
-                self._relays.expired(batch.id)
-                del self.open[batch.id]
+                self._relays.on_batch_expired(batch.id)
+                del self.in_flight[batch.id]
             else:
                 self._check_quorums(batch, now, out)
-                self._alarm.wake_by(batch.deadline)
+                self._deadline_timer.wake_by(batch.deadline)
 
     def _on_local_durable(self, batch: WriteBatch, durable: bool, now: float, out: Effects) -> None:
         for each in (batch, *batch.stragglers.values()):
@@ -359,30 +401,30 @@ class WriteCoordinator:
 
         After the reply, keep only the state that is needed for late responses.
         """
-        is_over = True
+        all_replied = True
         for straggler in batch.stragglers.values():
             self._check_quorum(straggler, now, out)
-            is_over = is_over and straggler.replied
+            all_replied = all_replied and straggler.replied
         self._check_quorum(batch, now, out)
-        if batch.awaited and batch.replied and is_over:
+        if batch.awaited and batch.replied and all_replied:
             batch.retire(now)
-            self._alarm.wake_by(batch.deadline)
+            self._deadline_timer.wake_by(batch.deadline)
 
     def _check_quorum(self, batch: WriteBatch, now: float, out: Effects) -> None:
         if not batch.replied:
-            verdict = batch.quorum_state(self._links.responsive(now))
-            if verdict is QuorumState.MET:
+            state = batch.quorum_state(self._links.responsive(now))
+            if state is QuorumState.MET:
                 if not (
                     (possibly_newer := self._possibly_newer_nodes(batch))
                     and possibly_newer & self._links.responsive(now)
                 ):
                     self._complete(batch, now, out)
-            elif verdict is QuorumState.SHORT:
+            elif state is QuorumState.FAILED:
                 self._quorum_missed(batch, "too few replicas acknowledged", now, out)
         if not batch.awaited:
-            self.open.pop(batch.id, None)
+            self.in_flight.pop(batch.id, None)
 
-    def _possibly_newer_nodes(self, batch: WriteBatch) -> int:
+    def _possibly_newer_nodes(self, batch: WriteBatch) -> NodeMask:
         """Return the mask of the awaited nodes that may hold versions which the coordinator lacks.
 
         This matters only for writes that were sent without a context. Such a write should replace those versions too.
@@ -390,9 +432,9 @@ class WriteCoordinator:
         writes until anti-entropy has run. If other nodes are writing the key concurrently, any replica may have newer
         versions.
         """
-        is_contested = self._contested.contains_any(batch.versions.located.engine_keys)
+        is_contested = self._contested_keys.contains_any(batch.versions.located.engine_keys)
         peers = batch.awaited & ~(1 << self._me)
-        possibly_newer = peers if is_contested else peers & self._replica.uncompared
+        possibly_newer = peers if is_contested else peers & self._replica.unreconciled_peers
         return possibly_newer if possibly_newer and None in batch.columns.contexts else 0
 
     def _expire(self, batch: WriteBatch, now: float, out: Effects) -> None:
@@ -412,24 +454,24 @@ class WriteCoordinator:
             return
         batch.replied = True
         required, acks = batch.requirement.needed, batch.answered.bit_count()
-        refusal = _REFUSED if batch.refused else ""
+        refusal = _REJECTED if batch.is_rejected else ""
         error = RequestTimeout(
             f"{cause}: {acks} of {required}{refusal}; {_MAY_APPLY}",
             details={"cause": cause, "acks": acks},
         )
-        self._answers.fail(batch.columns, error, now - batch.started, out)
+        self._replies.fail(batch.columns, error, now - batch.started, out)
 
     def _complete(self, batch: WriteBatch, now: float, out: Effects) -> None:
         batch.replied = True
-        if batch.kept and batch.keyspace.typed:
+        if batch.extra_siblings and batch.keyspace.typed:
             self._repeat_typed_write(batch, now, out)
-        elif batch.kept:
+        elif batch.extra_siblings:
             self._repeat_write(batch, now, out)
-        elif not (batch.awaited & ~(1 << self._me) or batch.lost or batch.versions.again):
-            self._contested.remove(batch.versions.located.engine_keys)
+        elif not (batch.awaited & ~(1 << self._me) or batch.lost or batch.versions.is_repeat):
+            self._contested_keys.remove(batch.versions.located.engine_keys)
         tokens = batch.versions.tokens
         self._metrics.quorums(batch.columns.kind, MODE).observe(now - batch.started, len(tokens))
-        self._answers.settle(batch, tokens, None, batch.keyspace, now, out)
+        self._replies.settle(batch, tokens, None, batch.keyspace, now, out)
 
     def _repeat_write(self, batch: WriteBatch, now: float, out: Effects) -> None:
         """Repeat writes so that they also replace the versions that replicas reported and this node did not have.
@@ -441,11 +483,11 @@ class WriteCoordinator:
         """
         versions = batch.versions
         keys, contexts = versions.located.engine_keys, versions.located.columns.contexts
-        reported = [index for index, key in enumerate(keys) if key in batch.kept and contexts[index] is None]
-        found = self._replica.present([keys[index] for index in reported])
+        reported = [index for index, key in enumerate(keys) if key in batch.extra_siblings and contexts[index] is None]
+        stored_records = self._replica.current_records([keys[index] for index in reported])
         known: dict[int, bytes | None] = {}
-        for index, present in zip(reported, found, strict=True):
-            record = present and merge(present, batch.kept[keys[index]])
+        for index, stored in zip(reported, stored_records, strict=True):
+            record = stored and merge(stored, batch.extra_siblings[keys[index]])
             if record and has_dot(record, versions.records[index][DOT_BEGIN:DOT_END]):
                 known[index] = record
         if not known:
@@ -453,14 +495,14 @@ class WriteCoordinator:
         part = versions.located.select(list(known))
         batch.keep([index for index in range(len(keys)) if index not in known])
         _reduce_deadline(part.columns, now - batch.started)
-        repeated = self._new_versions.make(part, list(known.values()), versions.wall_ms, out)
-        self._replicate(repeated._replace(previous=None, again=True), batch.keyspace, batch.requirement, now, out)
+        repeated = self._version_factory.make(part, list(known.values()), versions.wall_ms, out)
+        self._replicate(repeated._replace(previous=None, is_repeat=True), batch.keyspace, batch.requirement, now, out)
 
     def _repeat_typed_write(self, batch: WriteBatch, now: float, out: Effects) -> None:
         """Repeat the removals that missed versions which replicas reported. The repeated writes move to a new batch."""
         versions = batch.versions
-        if records := self._typed_versions.repeat(versions, batch.kept):
-            repeated = versions.select(list(records))._replace(records=list(records.values()), again=True)
+        if records := self._typed_version_factory.repeat(versions, batch.extra_siblings):
+            repeated = versions.select(list(records))._replace(records=list(records.values()), is_repeat=True)
             batch.keep([index for index in range(len(versions.records)) if index not in records])
             _reduce_deadline(repeated.located.columns, now - batch.started)
             self._replicate(repeated, batch.keyspace, batch.requirement, now, out)
@@ -476,5 +518,5 @@ def _blind_deletes(columns: RequestColumns) -> list[int]:
 
 def _reduce_deadline(columns: RequestColumns, seconds: float) -> None:
     """Subtract ``seconds`` of waiting from the operations' deadline, leaving at least 1 ms."""
-    left_ms = columns.options.deadline_ms - ceil(seconds * 1000)
-    columns.options = columns.options._replace(deadline_ms=max(left_ms, 1))
+    remaining_ms = columns.options.deadline_ms - ceil(seconds * 1000)
+    columns.options = columns.options._replace(deadline_ms=max(remaining_ms, 1))

@@ -40,15 +40,15 @@ from kvbus_modes.ap.repair import anti_entropy_frames as frames
 from kvbus_modes.ap.repair.background import BackgroundTasks, PeerCannotServe, PeerRequest, Work
 from kvbus_modes.ap.repair.cross_dc_pairs import CrossDcPairs
 from kvbus_modes.ap.repair.durability import until_durable
-from kvbus_modes.ap.repair.merkle_trees import DAMAGED, MerkleTrees
+from kvbus_modes.ap.repair.merkle_trees import CORRUPT_ROOT, MerkleTrees
 from kvbus_modes.ap.repair.partition_streaming import is_nearly_empty, receive, send_partition
 from kvbus_modes.ap.repair.rebuild import Rebuild
 from kvbus_modes.ap.replica.hints import Hints
 from kvbus_modes.ap.replica.store import Replica
 
-REPAIR_JOB = "repair"
-EXCHANGE, PARTITION_EXCHANGE, HAND_OFF = "exchange", "partition exchange", "hand-off"
-_SERVING = "serving"
+ANTI_ENTROPY_JOB = "repair"
+EXCHANGE_TASK, PARTITION_EXCHANGE_TASK, _HINT_REPLAY_TASK = "exchange", "partition exchange", "hand-off"
+_RESPONSE_TASK = "serving"
 _ROUND_KEYS = 16_384
 """The approximate number of keys that each replica compares in one round of a partition."""
 _MAX_ROUNDS = 1000
@@ -65,12 +65,12 @@ class AntiEntropy:
         context: ModeContext,
         keyspaces: Mapping[str, Keyspace],
         replica: Replica,
-        background: BackgroundTasks,
+        background_tasks: BackgroundTasks,
         hints: Hints,
     ) -> None:
         self._topology = context.topology
         self._replica = replica
-        self._background = background
+        self._background_tasks = background_tasks
         self._hints = hints
         self._links = context.links
         self._keyspaces = keyspaces
@@ -78,31 +78,33 @@ class AntiEntropy:
         self._me = context.me
         # A frame is sent in one piece, so under a rate limit it may hold at most one second's worth of bytes.
         self._frame_bytes = context.repair_far_bytes_s
-        self._list_names = (frames.numbers([context.incarnation, number]) for number in itertools.count())
+        self._list_ids = (frames.numbers([context.incarnation, number]) for number in itertools.count())
         spaces = [each.space for each in keyspaces.values()]
         # Some requests concern no keys but must still name an AP keyspace. They use this keyspace number, which may
         # belong to a dropped keyspace.
         self.any_space = (spaces or [each.space for each in context.topology.state.dropped])[0]
-        self._far = CrossDcPairs(context.me, context.topology)
+        self._cross_dc_pairs = CrossDcPairs(context.me, context.topology)
         self._shared = self._shared_partitions()
         self.trees = MerkleTrees(replica, context.prunable_actors)
-        self._filling = Rebuild(context, keyspaces, replica, self.trees, background, self._shared, EXCHANGE)
+        self._rebuild = Rebuild(context, keyspaces, replica, self.trees, background_tasks, self._shared, EXCHANGE_TASK)
         # The peers with which a rebuild must start a new exchange. An exchange that began under an older topology is
         # not enough.
         self._to_repeat: list[NodeIndex] = []
 
-    def renew(self) -> None:
+    def apply_topology(self) -> None:
         """Apply a newer topology."""
         # The dictionary is updated in place, because the rebuild holds a reference to it.
         self._shared.clear()
         self._shared.update(self._shared_partitions())
-        self._filling.renew()
+        self._rebuild.apply_topology()
         self._to_repeat = list(self._shared) if self._replica.is_rebuilding else []
         changes, moving = (
             self._replica.changes,
             {partition for partition, _, _ in pending_moves(self._topology.state)},
         )
-        changes.listed = {head: each for head, each in changes.listed.items() if partition_of_key(head) in moving}
+        changes.change_lists = {
+            head: each for head, each in changes.change_lists.items() if partition_of_key(head) in moving
+        }
 
     def _shared_partitions(self) -> dict[NodeIndex, list[int]]:
         """Map each other member to the partitions that this node shares with that member."""
@@ -113,48 +115,52 @@ class AntiEntropy:
             if peer != self._me
         }
 
-    def begin(self, tick: Tick, out: Effects) -> None:
+    def start_due_tasks(self, tick: Tick, out: Effects) -> None:
         """Start exchanges with peers that have just reconnected, and with all peers when the repair job is due.
 
         The node with the lower short id initiates the exchange. A rebuilding node always initiates one.
         """
-        if REPAIR_JOB in tick.jobs:
+        if ANTI_ENTROPY_JOB in tick.jobs:
             self.trees.expire_old(tick.now)
         if tick.is_rebuilding and not self._replica.is_rebuilding:
-            self._filling.begin()
+            self._rebuild.start()
             self._to_repeat = list(self._shared)
-        is_ordered = REPAIR_NOW in tick.jobs
-        is_due = is_ordered or REPAIR_JOB in tick.jobs
-        back = dict.fromkeys(peer for peer, is_up in tick.links if is_up)
-        for peer in back:
+        is_requested = REPAIR_NOW in tick.jobs
+        is_due = is_requested or ANTI_ENTROPY_JOB in tick.jobs
+        reconnected = dict.fromkeys(peer for peer, is_up in tick.links if is_up)
+        for peer in reconnected:
             if self._shared.get(peer):
-                self._replica.uncompared |= 1 << peer
+                self._replica.unreconciled_peers |= 1 << peer
         for peer in self._hints.pending():
             if peer not in self._shared:
                 # The peer was removed from the cluster and will never collect its hints.
-                self._hints.take(peer)
+                self._hints.pop(peer)
         # Replay hints to reconnected peers. When the repair job is due, replay hints to all peers, because a peer can
         # also miss writes through backpressure while its link stays up.
-        for peer in self._shared if is_due else back:
-            if self._links.writable() >> peer & 1 and (missed := self._hints.take(peer)):
+        for peer in self._shared if is_due else reconnected:
+            if self._links.writable() >> peer & 1 and (missed := self._hints.pop(peer)):
                 self._metrics.hint_replays_total += len(missed)
-                self._background.begin(HAND_OFF, peer, self._replay_hints(missed), out, urgent=True)
+                self._background_tasks.start(_HINT_REPLAY_TASK, peer, self._replay_hints(missed), out, urgent=True)
         is_rebuilding = self._replica.is_rebuilding
         for peer in self._shared:
-            if peer in back:
-                self._far.reconnected(peer)
-            elif REPAIR_JOB in tick.jobs:
-                self._far.begin_round(peer)
-            if (peer > self._me or is_rebuilding) and (is_due or tick.is_rebuilding or peer in back):
-                is_urgent = is_rebuilding or is_ordered or (peer in back and not self._far.is_remote(peer))
+            if peer in reconnected:
+                self._cross_dc_pairs.reconnected(peer)
+            elif ANTI_ENTROPY_JOB in tick.jobs:
+                self._cross_dc_pairs.begin_round(peer)
+            if (peer > self._me or is_rebuilding) and (is_due or tick.is_rebuilding or peer in reconnected):
+                is_urgent = (
+                    is_rebuilding or is_requested or (peer in reconnected and not self._cross_dc_pairs.is_remote(peer))
+                )
                 self.exchange(peer, out, urgent=is_urgent)
             for partition in tick.repairs:
                 if peer > self._me and partition in self._shared[peer] and self._links.reachable() >> peer & 1:
-                    self._background.begin(PARTITION_EXCHANGE, peer, self._exchange_one(partition), out, urgent=True)
+                    self._background_tasks.start(
+                        PARTITION_EXCHANGE_TASK, peer, self._exchange_one(partition), out, urgent=True
+                    )
 
     def restart_timed_out(self, now: float, out: Effects) -> None:
         """Restart the exchanges with peers that have not responded to a request."""
-        for peer in self._background.drop_unanswered(now, out):
+        for peer in self._background_tasks.cancel_timed_out(now, out):
             self.exchange(peer, out, urgent=True)
 
     def finish_rebuild(self, out: Effects) -> None:
@@ -164,11 +170,11 @@ class AntiEntropy:
         this node must keep reporting to the new owner that its copy is incomplete.
         """
         if self._to_repeat:
-            busy = self._background.peers(EXCHANGE)
+            busy = self._background_tasks.peers(EXCHANGE_TASK)
             for peer in self._to_repeat:
                 self.exchange(peer, out, urgent=True)
             self._to_repeat = [peer for peer in self._to_repeat if peer in busy]
-        if self._filling.is_complete() and all(move.source != self._me for move in self._topology.state.moves.values()):
+        if self._rebuild.is_complete() and all(move.source != self._me for move in self._topology.state.moves.values()):
             self._replica.is_rebuilding = False
 
     def exchange(self, peer: NodeIndex, out: Effects, *, urgent: bool) -> None:
@@ -179,11 +185,11 @@ class AntiEntropy:
         if (
             self._shared.get(peer)
             and self._links.reachable() >> peer & 1
-            and peer not in self._background.peers(EXCHANGE)
+            and peer not in self._background_tasks.peers(EXCHANGE_TASK)
         ):
-            self._background.begin(EXCHANGE, peer, self._exchange(peer, urgent), out, urgent=urgent)
+            self._background_tasks.start(EXCHANGE_TASK, peer, self._exchange(peer, urgent), out, urgent=urgent)
 
-    def serve(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
+    def handle_request(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
         """Start responding to a peer's request.
 
         Raises:
@@ -192,28 +198,32 @@ class AntiEntropy:
         if head.kind not in frames.REQUESTS:
             raise PeerProtocolError(f"no AP frame has kind {head.kind:#x}")
         if head.space in self._topology.dropped_spaces:
-            if head.kind == frames.WANTED and not frames.read_wanted(frame):
+            if head.kind == frames.WANTED and not frames.decode_wanted(frame):
                 # The request only confirms that earlier frames were delivered.
-                self._background.begin(_SERVING, peer, self._serve_wanted([]), out, urgent=True, answers=head.batch)
+                self._background_tasks.start(
+                    _RESPONSE_TASK, peer, self._serve_wanted([]), out, urgent=True, request_id=head.batch
+                )
             else:
-                out.send_peer(peer, self._background.refusal(head.batch))
+                out.send_peer(peer, self._background_tasks.refusal(head.batch))
             return
         if head.kind == frames.EQUAL:
-            self._replica.uncompared &= ~(1 << peer)
-            self._background.begin(_SERVING, peer, self._serve_wanted([]), out, urgent=True, answers=head.batch)
+            self._replica.unreconciled_peers &= ~(1 << peer)
+            self._background_tasks.start(
+                _RESPONSE_TASK, peer, self._serve_wanted([]), out, urgent=True, request_id=head.batch
+            )
             return
         keyspace = next((each for each in self._keyspaces.values() if each.space == head.space), None)
         if keyspace is None:
             raise PeerProtocolError("an anti-entropy request names an unknown keyspace")
         if head.kind != frames.WANTED and (head.epoch != self._topology.epoch or peer not in self._shared):
             # The two nodes do not agree on who owns what, or the peer was removed while its request was in flight.
-            out.send_peer(peer, self._background.refusal(head.batch))
+            out.send_peer(peer, self._background_tasks.refusal(head.batch))
             return
-        work = self._answer(peer, keyspace, head.kind, frame)
+        work = self._response_task(peer, keyspace, head.kind, frame)
         urgent = bool(head.flags & frames.URGENT)
-        self._background.begin(_SERVING, peer, work, out, urgent=urgent, answers=head.batch)
+        self._background_tasks.start(_RESPONSE_TASK, peer, work, out, urgent=urgent, request_id=head.batch)
 
-    def serve_complete(self, peer: NodeIndex, head: Head, partitions: Sequence[int], out: Effects) -> None:
+    def handle_completeness_request(self, peer: NodeIndex, head: Head, partitions: Sequence[int], out: Effects) -> None:
         """Respond to a ROOTS request that lists no roots, which asks for the complete replicas on this node.
 
         ``partitions`` lists the partitions of those replicas.
@@ -222,26 +232,28 @@ class AntiEntropy:
             PeerProtocolError: The request names an unknown keyspace.
         """
         if head.epoch != self._topology.epoch or head.space in self._topology.dropped_spaces:
-            out.send_peer(peer, self._background.refusal(head.batch))
+            out.send_peer(peer, self._background_tasks.refusal(head.batch))
         elif all(each.space != head.space for each in self._keyspaces.values()):
             raise PeerProtocolError("an anti-entropy request names an unknown keyspace")
         else:
-            self._background.begin(_SERVING, peer, _respond(partitions), out, urgent=True, answers=head.batch)
+            self._background_tasks.start(
+                _RESPONSE_TASK, peer, _respond(partitions), out, urgent=True, request_id=head.batch
+            )
 
-    def _answer(self, peer: NodeIndex, keyspace: Keyspace, kind: int, frame: bytes) -> Work:
+    def _response_task(self, peer: NodeIndex, keyspace: Keyspace, kind: int, frame: bytes) -> Work:
         if kind == frames.WANTED:
-            return self._serve_wanted(frames.read_wanted(frame))
+            return self._serve_wanted(frames.decode_wanted(frame))
         if kind == frames.BUCKETS:
-            partition, count, sums = frames.read_partition(frame)
+            partition, count, sums = frames.decode_partition(frame)
             if partition >= self._topology.partitions:
                 raise PeerProtocolError(f"a BUCKETS request names partition {partition}, which does not exist")
             return self._durably(self._compare_buckets(keyspace, partition, count, sums))
         if kind == frames.CHANGED:
-            named = frames.read_numbers(frame[HEAD_BYTES:])
-            if len(named) != 1 or named[0] >= self._topology.partitions:
+            partitions = frames.decode_numbers(frame[HEAD_BYTES:])
+            if len(partitions) != 1 or partitions[0] >= self._topology.partitions:
                 raise PeerProtocolError("a CHANGED request must name exactly one existing partition")
-            return self._serve_changed(keyspace.engine_head(named[0]))
-        roots = frames.read_numbers(frame[HEAD_BYTES:])
+            return self._serve_changed(keyspace.engine_head(partitions[0]))
+        roots = frames.decode_numbers(frame[HEAD_BYTES:])
         if len(roots) != len(self._shared[peer]):
             raise PeerProtocolError(f"received {len(roots)} roots for {len(self._shared[peer])} shared partitions")
         return self._durably(self._compare_roots(keyspace, self._shared[peer], roots))
@@ -254,32 +266,32 @@ class AntiEntropy:
 
     # ── initiator ──
 
-    def _exchange(self, peer: NodeIndex, is_all: bool) -> Work:
-        is_whole, compared, rollbacks = True, list[bytes](), self._replica.rollbacks
+    def _exchange(self, peer: NodeIndex, reconcile_all: bool) -> Work:
+        is_complete, compared, rollbacks = True, list[bytes](), self._replica.rollbacks
         for keyspace in list(self._keyspaces.values()):
             if self._replica.is_rebuilding:
-                yield from self._filling.stream_from(peer, keyspace)
-                compared += self._filling.comparable_heads(peer, keyspace)
+                yield from self._rebuild.stream_from(peer, keyspace)
+                compared += self._rebuild.comparable_prefixes(peer, keyspace)
             for partition in (yield from self.differing(keyspace, peer)):
-                if not is_all and self._far.should_skip(peer, partition, self._links.reachable()):
-                    is_whole = False
+                if not reconcile_all and self._cross_dc_pairs.should_skip(peer, partition, self._links.reachable()):
+                    is_complete = False
                     continue
                 try:
                     yield from self.reconcile(keyspace, partition)
                 except (CorruptionError, PeerCannotServe):
                     # A corrupt replica cannot be compared, and a node with a full disk cannot store records.
-                    is_whole = False
+                    is_complete = False
         self._metrics.merkle_exchanges_total += 1
-        if is_whole:
+        if is_complete:
             yield from until_durable(self._replica, rollbacks)
-            self._filling.compared(peer, compared)
-            self._replica.uncompared &= ~(1 << peer)
+            self._rebuild.compared(peer, compared)
+            self._replica.unreconciled_peers &= ~(1 << peer)
             yield PeerRequest(frames.EQUAL, 0, b"")
         return b""
 
     def complete_at_peer(self, keyspace: Keyspace) -> Generator[PeerRequest | None, bytes, Sequence[int]]:
         """Return the partitions that the peer owns and has completely, with no rebuild or incoming move in progress."""
-        return frames.read_numbers((yield PeerRequest(frames.ROOTS, keyspace.space, b"")))
+        return frames.decode_numbers((yield PeerRequest(frames.ROOTS, keyspace.space, b"")))
 
     def differing(self, keyspace: Keyspace, peer: NodeIndex) -> Generator[PeerRequest | None, bytes, list[int]]:
         """Return the shared partitions whose roots differ from the peer's.
@@ -288,15 +300,15 @@ class AntiEntropy:
         differs in two consecutive comparisons.
         """
         partitions = self._shared.get(peer, [])
-        heads = list(map(keyspace.engine_head, partitions))
+        prefixes = list(map(keyspace.engine_head, partitions))
         differing = set(partitions)
         for _ in range(2):
-            roots = yield from self.trees.roots(heads)
+            roots = yield from self.trees.roots(prefixes)
             if partitions != self._shared.get(peer):
                 # The topology has changed, so the peer would match the roots to the wrong partitions.
                 raise PeerCannotServe
             differing &= set(
-                frames.read_numbers((yield PeerRequest(frames.ROOTS, keyspace.space, frames.numbers(roots))))
+                frames.decode_numbers((yield PeerRequest(frames.ROOTS, keyspace.space, frames.numbers(roots))))
             )
             if not differing:
                 break
@@ -309,10 +321,10 @@ class AntiEntropy:
 
     def copy(self, keyspace: Keyspace, partition: int) -> Step:
         """Copy a partition from the peer. Stream all of it if the local replica is nearly empty, and then reconcile."""
-        head = keyspace.engine_head(partition)
-        if is_nearly_empty(self._replica, head):
+        prefix = keyspace.engine_head(partition)
+        if is_nearly_empty(self._replica, prefix):
             # Building the Merkle tree afterwards is cheaper than updating it for each incoming record.
-            self._replica.changes.forget(head)
+            self._replica.changes.discard_tree(prefix)
             yield from receive(keyspace, partition)
         yield from self.reconcile(keyspace, partition)
 
@@ -327,19 +339,19 @@ class AntiEntropy:
         yield from until_durable(self._replica, rollbacks)
 
     def _reconcile_in_rounds(self, keyspace: Keyspace, partition: int) -> Step:
-        head = keyspace.engine_head(partition)
+        prefix = keyspace.engine_head(partition)
         for _ in range(_MAX_ROUNDS):
-            tree = yield from self.trees.tree(head)
+            tree = yield from self.trees.tree(prefix)
             if all(each.space != keyspace.space for each in self._keyspaces.values()):
                 # The keyspace was dropped. Its records are removed without updating the tree, so the tree is invalid.
                 raise PeerCannotServe
             payload = frames.partition_payload(partition, tree.keys, tree.sums)
-            buckets, peer_fingerprints = frames.read_differing(
+            buckets, peer_fingerprints = frames.decode_differing(
                 (yield PeerRequest(frames.BUCKETS, keyspace.space, payload))
             )
             missing: list[bytes] = []
             if buckets:
-                yield from self.trees.read(head, partial(_compare, frozenset(buckets), peer_fingerprints, missing))
+                yield from self.trees.read(prefix, partial(_compare, frozenset(buckets), peer_fingerprints, missing))
             if not missing and not peer_fingerprints:
                 return
             yield from self._send_records(missing)
@@ -352,38 +364,44 @@ class AntiEntropy:
     # ── responder ──
 
     def _compare_roots(self, keyspace: Keyspace, partitions: Sequence[int], peer_roots: Sequence[int]) -> Work:
-        yield from self._filling.wait_for_streams()
-        mine = yield from self.trees.roots(list(map(keyspace.engine_head, partitions)))
-        found = zip(partitions, mine, peer_roots, strict=True)
-        return frames.numbers([partition for partition, own, peer_root in found if own != peer_root or own == DAMAGED])
+        yield from self._rebuild.wait_for_streams()
+        local_roots = yield from self.trees.roots(list(map(keyspace.engine_head, partitions)))
+        roots = zip(partitions, local_roots, peer_roots, strict=True)
+        return frames.numbers(
+            [
+                partition
+                for partition, local_root, peer_root in roots
+                if local_root != peer_root or local_root == CORRUPT_ROOT
+            ]
+        )
 
     def _compare_buckets(self, keyspace: Keyspace, partition: int, count: int, sums: array[int]) -> Work:
-        head = keyspace.engine_head(partition)
+        prefix = keyspace.engine_head(partition)
         if not count:
-            yield from send_partition(self._replica, head, self._metrics, self._frame_bytes)
+            yield from send_partition(self._replica, prefix, self._metrics, self._frame_bytes)
             return frames.differing_payload([], [], [])
-        yield from self._filling.wait_for_streams()
-        tree = yield from self.trees.tree(head)
-        most = max(1, _ROUND_KEYS * BUCKETS // max(count, tree.keys, 1))
+        yield from self._rebuild.wait_for_streams()
+        tree = yield from self.trees.tree(prefix)
+        max_buckets = max(1, _ROUND_KEYS * BUCKETS // max(count, tree.keys, 1))
         differing = tree.differing(sums)
-        buckets = differing[:most]
-        found: dict[bytes, int] = {}
+        buckets = differing[:max_buckets]
+        fingerprints: dict[bytes, int] = {}
         if buckets:
-            yield from self.trees.read(head, partial(_add_fingerprints, frozenset(buckets), found))
-            if len(differing) <= most:
+            yield from self.trees.read(prefix, partial(_add_fingerprints, frozenset(buckets), fingerprints))
+            if len(differing) <= max_buckets:
                 buckets.append(frames.NO_MORE)
-        return frames.differing_payload(buckets, list(found), list(found.values()))
+        return frames.differing_payload(buckets, list(fingerprints), list(fingerprints.values()))
 
-    def _serve_changed(self, head: bytes) -> Work:
-        name, keys = self._replica.changes.listed.setdefault(head, (next(self._list_names), set()))
-        lacks = frames.LACKS if self._replica.is_rebuilding else b""
+    def _serve_changed(self, prefix: bytes) -> Work:
+        list_id, keys = self._replica.changes.change_lists.setdefault(prefix, (next(self._list_ids), set()))
+        incomplete_flag = frames.LACKS if self._replica.is_rebuilding else b""
         try:
             for key in sorted(keys):
                 self._replica.multi_get([key])
         except CorruptionError:
-            lacks = frames.LACKS
+            incomplete_flag = frames.LACKS
         yield from self._send_records(sorted(keys))
-        return name + lacks
+        return list_id + incomplete_flag
 
     def _replay_hints(self, missed: list[bytes]) -> Work:
         # First send an empty request and wait for the response, which shows that the peer's end of the link is up. If
@@ -400,21 +418,21 @@ class AntiEntropy:
 
     def _send_records(self, keys: Sequence[bytes]) -> Step:
         """Send the local records at ``keys`` to the peer, and wait for the acknowledgement of each frame."""
-        at, count, is_whole = 0, _WRITE_KEYS, True
+        at, count, is_complete = 0, _WRITE_KEYS, True
         while at < len(keys):
             chosen = list(keys[at : at + count])
-            records = fitting_prefix(self._replica.present_slice(chosen), self._frame_bytes)
+            records = fitting_prefix(self._replica.current_slice(chosen), self._frame_bytes)
             at, count = at + len(records), min(_WRITE_KEYS, 2 * len(records))
             present = [(key, record) for key, record in zip(chosen, records, strict=False) if record is not None]
             if present:
                 payload = write_payload([key for key, _ in present], [record for _, record in present])
                 self._metrics.merkle_keys_repaired_total += len(present)
-                refused = yield PeerRequest(WRITE, 0, NO_DIGEST + payload)
-                if int.from_bytes(refused[:4], "little") == len(present):
+                ack = yield PeerRequest(WRITE, 0, NO_DIGEST + payload)
+                if int.from_bytes(ack[:4], "little") == len(present):
                     # The peer's disk is full, or all of these records are corrupt there and are being repaired.
                     raise PeerCannotServe
-                is_whole = is_whole and not any(refused[:4])
-        if not is_whole:
+                is_complete = is_complete and not any(ack[:4])
+        if not is_complete:
             raise PeerCannotServe
 
 
@@ -423,9 +441,11 @@ def _respond(partitions: Sequence[int]) -> Work:
     return frames.numbers(partitions)
 
 
-def _add_fingerprints(buckets: frozenset[int], found: dict[bytes, int], pairs: Sequence[tuple[bytes, bytes]]) -> None:
-    """Add the fingerprints of the records in ``buckets`` to ``found``."""
-    found.update({key: fingerprint(key, record) for key, record in pairs if bucket_of(key) in buckets})
+def _add_fingerprints(
+    buckets: frozenset[int], fingerprints: dict[bytes, int], pairs: Sequence[tuple[bytes, bytes]]
+) -> None:
+    """Add the fingerprints of the records in ``buckets`` to ``fingerprints``."""
+    fingerprints.update({key: fingerprint(key, record) for key, record in pairs if bucket_of(key) in buckets})
 
 
 def _compare(

@@ -33,7 +33,7 @@ CANNOT_READ = 2
 """Flag of ANSWER: the responder cannot serve the request, for example because its replica is corrupt."""
 CORRUPT = 4
 """Flag of ANSWER, with CANNOT_READ: the cause is corruption, and not a different topology or a full disk."""
-NAME_BYTES = 16
+LIST_ID_BYTES = 16
 """The length of the ID of a list of changed keys."""
 LACKS = b"\1"
 """A byte that follows the list ID in the response to CHANGED if the responder's replica is incomplete.
@@ -50,12 +50,12 @@ Older releases treat it as an empty bucket.
 _PARTITION_BYTES = 8
 
 
-def numbers(found: Sequence[int]) -> bytes:
+def numbers(values: Sequence[int]) -> bytes:
     """Encode unsigned 64-bit integers."""
-    return _little(array("Q", found)).tobytes()
+    return _little(array("Q", values)).tobytes()
 
 
-def read_numbers(data: bytes) -> array[int]:
+def decode_numbers(data: bytes) -> array[int]:
     """Decode unsigned 64-bit integers.
 
     Raises:
@@ -71,12 +71,12 @@ def partition_payload(partition: int, keys: int, sums: array[int]) -> bytes:
     return pack("<II", partition, keys) + numbers(sums)
 
 
-def read_partition(frame: bytes) -> tuple[int, int, array[int]]:
+def decode_partition(frame: bytes) -> tuple[int, int, array[int]]:
     """Decode a BUCKETS request into the partition, the key count and the bucket hashes."""
     if len(frame) != HEAD_BYTES + _PARTITION_BYTES + 8 * BUCKET_COUNT:
         raise PeerProtocolError(f"a BUCKETS request has an invalid length of {len(frame)} bytes")
     partition, keys = unpack_from("<II", frame, HEAD_BYTES)
-    return partition, keys, read_numbers(frame[HEAD_BYTES + _PARTITION_BYTES :])
+    return partition, keys, decode_numbers(frame[HEAD_BYTES + _PARTITION_BYTES :])
 
 
 def differing_payload(buckets: Sequence[int], keys: Sequence[bytes], fingerprints: Sequence[int]) -> bytes:
@@ -84,20 +84,20 @@ def differing_payload(buckets: Sequence[int], keys: Sequence[bytes], fingerprint
     return pack_full_column([numbers(buckets), numbers(fingerprints)]) + pack_full_column(keys)
 
 
-def read_differing(payload: bytes) -> tuple[list[int], dict[bytes, int]]:
+def decode_differing(payload: bytes) -> tuple[list[int], dict[bytes, int]]:
     """Decode the response to BUCKETS into the differing buckets and the fingerprints by key."""
     try:
         (buckets, fingerprints), end = unpack_full_column(payload, 0)
         keys, end = unpack_full_column(payload, end)
-        found = dict(zip(keys, read_numbers(fingerprints), strict=True))
+        by_key = dict(zip(keys, decode_numbers(fingerprints), strict=True))
     except ValueError as error:
         raise PeerProtocolError(f"malformed response to BUCKETS: {error}") from error
     if end != len(payload):
         raise PeerProtocolError("trailing bytes after a response to BUCKETS")
-    return list(read_numbers(buckets)), found
+    return list(decode_numbers(buckets)), by_key
 
 
-def read_wanted(frame: bytes) -> list[bytes]:
+def decode_wanted(frame: bytes) -> list[bytes]:
     """Decode a WANTED request into the engine keys whose records are requested."""
     try:
         keys, end = unpack_full_column(frame, HEAD_BYTES)
@@ -113,19 +113,19 @@ def fingerprints_payload(fingerprints: Mapping[bytes, int]) -> bytes:
     return pack_full_column(list(fingerprints)) + numbers(list(fingerprints.values()))
 
 
-def read_fingerprints(frame: bytes) -> dict[bytes, int]:
+def decode_fingerprints(frame: bytes) -> dict[bytes, int]:
     """Decode a COLLECT or a PURGE."""
     try:
         keys, end = unpack_full_column(frame, HEAD_BYTES)
-        found = dict(zip(keys, read_numbers(frame[end:]), strict=True))
+        by_key = dict(zip(keys, decode_numbers(frame[end:]), strict=True))
     except ValueError as error:
         raise PeerProtocolError(f"malformed COLLECT or PURGE: {error}") from error
     if keys and min(map(len, keys)) <= ENGINE_HEAD_BYTES:
         raise PeerProtocolError("an engine key without a user key")
-    return found
+    return by_key
 
 
-def _little(found: array[int]) -> array[int]:
+def _little(values: array[int]) -> array[int]:
     if sys.byteorder == "big":
-        found.byteswap()
-    return found
+        values.byteswap()
+    return values

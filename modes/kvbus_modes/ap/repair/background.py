@@ -57,60 +57,77 @@ _NEXT_STEP_SECONDS = 1e-6
 """The minimum pause in all other cases. It lets the node receive input between any two time slices."""
 _BULK_BYTES, _BULK_SLICES = 4096, 2
 """A WRITE of at least ``_BULK_BYTES`` counts as ``_BULK_SLICES`` time slices, because the peer must store it too."""
-_KEEPALIVE_SECONDS, _SILENCE_SECONDS = 1.0, 5.0
+_KEEPALIVE_SECONDS, _TIMEOUT_SECONDS = 1.0, 5.0
 """The interval between keep-alives to a peer that awaits a response, and the timeout for a silent peer."""
 
 
 class _Task:
     """A running task.
 
-    ``asked`` is the peer that received the task's last request. ``heard_at`` is the time of that request, or of that
-    peer's last keep-alive. ``told_at`` is the time at which this node last sent a keep-alive.
+    ``awaited_peer`` is the peer that received the task's last request. ``last_activity_at`` is the time of that
+    request, or of that peer's last keep-alive. ``keepalive_sent_at`` is the time at which this node last sent a keep-
+    alive.
     """
 
-    __slots__ = ("answers", "asked", "heard_at", "name", "peer", "resume", "told_at", "urgent", "work")
+    __slots__ = (
+        "awaited_peer",
+        "keepalive_sent_at",
+        "last_activity_at",
+        "name",
+        "peer",
+        "request_id",
+        "resume",
+        "urgent",
+        "work",
+    )
 
-    def __init__(self, name: str, peer: NodeIndex, work: Work, urgent: bool, answers: int | None) -> None:
+    def __init__(self, name: str, peer: NodeIndex, work: Work, urgent: bool, request_id: int | None) -> None:
         self.name = name
-        self.peer = self.asked = peer
+        self.peer = self.awaited_peer = peer
         self.work = work
         self.urgent = urgent
-        self.answers = answers
-        self.heard_at = self.told_at = 0.0
+        self.request_id = request_id
+        self.last_activity_at = self.keepalive_sent_at = 0.0
         self.resume: Callable[[], PeerRequest | None] = partial(next, work)
 
 
 class BackgroundTasks:
     """Runs the background tasks of one node.
 
-    Traffic to remote data centres is limited to ``far_bytes_s`` bytes per second. The value 0 disables the limit.
+    Traffic to remote data centres is limited to ``remote_bytes_s`` bytes per second. The value 0 disables the limit.
     """
 
     def __init__(
-        self, *, links: Links, topology: Topology, new_batch: Callable[[], BatchId], pacer: Pacer, far_bytes_s: int = 0
+        self,
+        *,
+        links: Links,
+        topology: Topology,
+        new_batch_id: Callable[[], BatchId],
+        pacer: Pacer,
+        remote_bytes_s: int = 0,
     ) -> None:
         self._links = links
         self._topology = topology
-        self._new_batch = new_batch
+        self._new_batch_id = new_batch_id
         self._ready: deque[_Task] = deque()
         self._pacer = pacer
-        self._next_turn = 0.0
-        self._far_bytes_s = far_bytes_s
+        self._next_slice_at = 0.0
+        self._remote_bytes_s = remote_bytes_s
         # The time at which tasks whose peer is in a remote data centre may continue under the rate limit.
-        self._far_turn = 0.0
+        self._next_remote_send_at = 0.0
         # A task sets this flag after it has changed local data, so that the step requests a commit.
         self.has_written = False
         # Log events that tasks have added. The step passes them to the node's log.
         self.traces: list[tuple[str, dict[str, object]]] = []
         # The tasks that are waiting for a response, by request ID.
-        self.open: dict[BatchId, _Task] = {}
+        self.in_flight: dict[BatchId, _Task] = {}
 
-    def begin(
-        self, name: str, peer: NodeIndex, work: Work, out: Effects, *, urgent: bool, answers: int | None = None
+    def start(
+        self, name: str, peer: NodeIndex, work: Work, out: Effects, *, urgent: bool, request_id: int | None = None
     ) -> None:
-        """Start ``work`` as a task with ``peer``. If the peer requested the task, ``answers`` is that request's ID."""
-        self._ready.append(_Task(name, peer, work, urgent, answers))
-        out.wake(self._next_turn)
+        """Start ``work`` as a task with ``peer``. ``request_id`` identifies the peer's request for it, if any."""
+        self._ready.append(_Task(name, peer, work, urgent, request_id))
+        out.wake(self._next_slice_at)
 
     def refusal(self, request: int) -> bytes:
         """Return the response that rejects a peer's request because the data cannot be compared now."""
@@ -118,43 +135,43 @@ class BackgroundTasks:
 
     def peers(self, *names: str) -> set[NodeIndex]:
         """Return the peers of the running tasks that have one of these names."""
-        return {task.peer for task in (*self._ready, *self.open.values()) if task.name in names}
+        return {task.peer for task in (*self._ready, *self.in_flight.values()) if task.name in names}
 
     def count(self, name: str) -> int:
         """Return the number of running tasks with this name."""
-        return sum(task.name == name for task in (*self._ready, *self.open.values()))
+        return sum(task.name == name for task in (*self._ready, *self.in_flight.values()))
 
-    def answered(self, peer: NodeIndex, head: Head, payload: bytes, now: float, out: Effects) -> None:
+    def on_response(self, peer: NodeIndex, head: Head, payload: bytes, now: float, out: Effects) -> None:
         """Handle a keep-alive or a response. A response resumes its task immediately, unless the task is throttled.
 
         After the acknowledgement of a WRITE, the task also waits until the pause between time slices is over, because
         the task may send more records.
         """
         batch = BatchId(head.batch)
-        task = self.open.get(batch)
-        if task is None or task.asked != peer:
+        task = self.in_flight.get(batch)
+        if task is None or task.awaited_peer != peer:
             return
         if head.kind == ANSWER and head.flags & IN_PROGRESS:
-            task.heard_at = now
+            task.last_activity_at = now
             return
-        del self.open[batch]
+        del self.in_flight[batch]
         if head.kind == ANSWER and head.flags & CANNOT_READ:
             task.resume = partial(task.work.throw, PeerCorrupt() if head.flags & CORRUPT else PeerCannotServe())
         else:
             task.resume = partial(task.work.send, payload)
-        if self._is_throttled(task, now) or (head.kind != ANSWER and now < self._next_turn):
+        if self._is_throttled(task, now) or (head.kind != ANSWER and now < self._next_slice_at):
             self._ready.append(task)
         else:
             self._resume(task, now, out)
 
-    def proceed(self, now: float, out: Effects) -> None:
+    def run_ready(self, now: float, out: Effects) -> None:
         """If the pause is over, run the ready tasks until one of them has used up a time slice.
 
         A task waits until this node's link to the task's peer is up, because a response sent earlier would be lost.
         """
         reachable = self._links.reachable()
         for _ in range(len(self._ready)):
-            if now < self._next_turn:
+            if now < self._next_slice_at:
                 break
             task = self._ready.popleft()
             if reachable >> task.peer & 1 and not self._is_throttled(task, now):
@@ -164,39 +181,43 @@ class BackgroundTasks:
         for task in self._ready:
             if reachable >> task.peer & 1 and self._is_throttled(task, now):
                 self._send_keepalive(task, now, out)
-                out.wake(min(self._far_turn, now + _KEEPALIVE_SECONDS))
+                out.wake(min(self._next_remote_send_at, now + _KEEPALIVE_SECONDS))
             elif reachable >> task.peer & 1:
-                out.wake(self._next_turn)
+                out.wake(self._next_slice_at)
 
-    def links_lost(self, peers: Container[NodeIndex]) -> None:
+    def on_links_lost(self, peers: Container[NodeIndex]) -> None:
         """Cancel the tasks that involve ``peers``. The work is restarted when they reconnect."""
         self._ready = deque(task for task in self._ready if task.peer not in peers)
-        self.open = {
-            batch: task for batch, task in self.open.items() if task.peer not in peers and task.asked not in peers
+        self.in_flight = {
+            batch: task
+            for batch, task in self.in_flight.items()
+            if task.peer not in peers and task.awaited_peer not in peers
         }
 
-    def drop_unanswered(self, now: float, out: Effects) -> set[NodeIndex]:
+    def cancel_timed_out(self, now: float, out: Effects) -> set[NodeIndex]:
         """Cancel the tasks whose request has timed out, and return the peers that did not respond.
 
         Such a peer has lost the request or does not support it.
         """
-        lost = {batch: task for batch, task in self.open.items() if now >= task.heard_at + _SILENCE_SECONDS}
-        for batch in lost:
-            del self.open[batch]
-        if self.open:
-            out.wake(min(task.heard_at for task in self.open.values()) + _SILENCE_SECONDS)
-        return {task.asked for task in lost.values()}
+        timed_out = {
+            batch: task for batch, task in self.in_flight.items() if now >= task.last_activity_at + _TIMEOUT_SECONDS
+        }
+        for batch in timed_out:
+            del self.in_flight[batch]
+        if self.in_flight:
+            out.wake(min(task.last_activity_at for task in self.in_flight.values()) + _TIMEOUT_SECONDS)
+        return {task.awaited_peer for task in timed_out.values()}
 
     def _is_throttled(self, task: _Task, now: float) -> bool:
-        return now < self._far_turn and (self._is_remote(task.peer) or self._is_remote(task.asked))
+        return now < self._next_remote_send_at and (self._is_remote(task.peer) or self._is_remote(task.awaited_peer))
 
     def _is_remote(self, peer: NodeIndex) -> bool:
         return self._topology.members[peer].dc != self._links.dc
 
     def _send_keepalive(self, task: _Task, now: float, out: Effects) -> None:
-        if task.answers is not None and now - task.told_at >= _KEEPALIVE_SECONDS:
-            task.told_at = now
-            self._send(task, ANSWER, 0, BatchId(task.answers), b"", now, out, IN_PROGRESS)
+        if task.request_id is not None and now - task.keepalive_sent_at >= _KEEPALIVE_SECONDS:
+            task.keepalive_sent_at = now
+            self._send(task, ANSWER, 0, BatchId(task.request_id), b"", now, out, IN_PROGRESS)
 
     def _resume(self, task: _Task, now: float, out: Effects) -> None:
         self._send_keepalive(task, now, out)
@@ -204,14 +225,14 @@ class BackgroundTasks:
         try:
             request = resume()
         except StopIteration as end:
-            if task.answers is not None:
-                self._send(task, ANSWER, 0, BatchId(task.answers), end.value, now, out)
+            if task.request_id is not None:
+                self._send(task, ANSWER, 0, BatchId(task.request_id), end.value, now, out)
             return
         except (CorruptionError, PeerCannotServe) as error:
             out.trace("copy_not_compared", peer=task.peer, reason=str(error))
-            if task.answers is not None:
+            if task.request_id is not None:
                 flags = CANNOT_READ | CORRUPT * isinstance(error, CorruptionError)
-                self._send(task, ANSWER, 0, BatchId(task.answers), b"", now, out, flags)
+                self._send(task, ANSWER, 0, BatchId(task.request_id), b"", now, out, flags)
             return
         finally:
             out.commit, self.has_written = out.commit or self.has_written, False
@@ -224,11 +245,11 @@ class BackgroundTasks:
             self._pause(task, _BULK_SLICES if is_bulk else 1, now)
         if request is None:
             return
-        task.asked = task.peer if request.peer is None else request.peer
-        batch = self._new_batch()
+        task.awaited_peer = task.peer if request.peer is None else request.peer
+        batch = self._new_batch_id()
         if request.waits:
-            task.heard_at = now
-            self.open[batch] = task
+            task.last_activity_at = now
+            self.in_flight[batch] = task
         self._send(task, request.kind, request.space, batch, request.payload, now, out, request.flags)
 
     def _pause(self, task: _Task, slices: int, now: float) -> None:
@@ -236,7 +257,7 @@ class BackgroundTasks:
         # Use the short pause while any task is urgent. Otherwise the long pauses of other tasks would delay the urgent
         # task.
         is_relaxed = self._pacer.has_clients and not (task.urgent or any(each.urgent for each in self._ready))
-        self._next_turn = max(due, now + (RELAXED_SECONDS if is_relaxed else _NEXT_STEP_SECONDS))
+        self._next_slice_at = max(due, now + (RELAXED_SECONDS if is_relaxed else _NEXT_STEP_SECONDS))
 
     def _send(
         self,
@@ -251,9 +272,9 @@ class BackgroundTasks:
     ) -> None:
         if task.urgent and kind in REQUESTS:
             flags = URGENT
-        peer = task.peer if kind == ANSWER else task.asked
-        if self._far_bytes_s and self._is_remote(peer):
-            self._far_turn = max(self._far_turn, now) + len(payload) / self._far_bytes_s
+        peer = task.peer if kind == ANSWER else task.awaited_peer
+        if self._remote_bytes_s and self._is_remote(peer):
+            self._next_remote_send_at = max(self._next_remote_send_at, now) + len(payload) / self._remote_bytes_s
         out.send_peer(
             peer, pack_head(kind, space=space, batch=batch, epoch=self._topology.epoch, flags=flags) + payload
         )
@@ -270,8 +291,8 @@ def redirect_to(
         except StopIteration:
             return
         try:
-            answer = yield request if request is None else request._replace(peer=peer)
+            response = yield request if request is None else request._replace(peer=peer)
         except PeerCannotServe as error:
             resume = partial(step.throw, error)
         else:
-            resume = partial(step.send, answer)
+            resume = partial(step.send, response)

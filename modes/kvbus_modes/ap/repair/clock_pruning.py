@@ -42,15 +42,15 @@ class ClockPruner(TwoRounds):
         self,
         context: ModeContext,
         replica: Replica,
-        background: BackgroundTasks,
+        background_tasks: BackgroundTasks,
         anti_entropy: AntiEntropy,
         ownership: Ownership,
-        new_batch: Callable[[], BatchId],
+        new_batch_id: Callable[[], BatchId],
         *,
         lease: EpochLease,
     ) -> None:
-        super().__init__(context, replica, background, anti_entropy, ownership, new_batch)
-        self._lease = lease
+        super().__init__(context, replica, background_tasks, anti_entropy, ownership, new_batch_id)
+        self._epoch_lease = lease
 
     def _proposal(self, wall_ms: int) -> Proposal | None:
         return self._find(wall_ms) if self._trees.prunable and self._context.all_support(PRUNE_CLOCKS) else None
@@ -59,7 +59,7 @@ class ClockPruner(TwoRounds):
         return self._matching(key, record, expected) is not None
 
     def _report(self) -> bytes:
-        return self._lease.next_epoch.to_bytes(8, "little")
+        return self._epoch_lease.next_epoch.to_bytes(8, "little")
 
     def _confirmed(self, fingerprints: Fingerprints, reports: dict[NodeIndex, bytes]) -> Fingerprints:
         """Leave out the records that name an epoch which its server has not issued.
@@ -75,28 +75,28 @@ class ClockPruner(TwoRounds):
         }
 
     def _apply(self, fingerprints: Fingerprints, out: Effects) -> None:
-        if found := dict(self._still_matching(fingerprints)):
-            keys, records = list(found), [retired.pruned() for retired in found.values()]
+        if matching := dict(self._still_matching(fingerprints)):
+            keys, records = list(matching), [retired.pruned() for retired in matching.values()]
             self._replica.store(keys, records, write_payload(keys, records), None, out)
-            self._context.metrics.pruned_actors_total += sum(retired.removable for retired in found.values())
+            self._context.metrics.pruned_actors_total += sum(retired.removable for retired in matching.values())
 
     def _find(self, wall_ms: int) -> Proposal:
-        found: Fingerprints = {}
-        noted = self._trees.prunable
-        for count, key in enumerate(list(noted), 1):
-            record = self._replica.present([key])[0] if self._owners(key)[0] == self._context.me else None
+        part: Fingerprints = {}
+        prunable = self._trees.prunable
+        for count, key in enumerate(list(prunable), 1):
+            record = self._replica.current_records([key])[0] if self._owners(key)[0] == self._context.me else None
             # A deleted or expired record is left to tombstone garbage collection.
             if record is not None and dead_since(record) > wall_ms and (retired := self._retired(key, record)):
-                found[key] = fingerprint(key, retired.summary)
+                part[key] = fingerprint(key, retired.summary)
             else:
-                del noted[key]
+                del prunable[key]
             if not count % _PART_KEYS:
-                yield found
-                found = {}
-        yield found
+                yield part
+                part = {}
+        yield part
 
     def _still_matching(self, fingerprints: Fingerprints) -> Iterator[tuple[bytes, Retired]]:
-        records = self._replica.present(list(fingerprints))
+        records = self._replica.current_records(list(fingerprints))
         for (key, expected), record in zip(fingerprints.items(), records, strict=True):
             if record is not None and (retired := self._matching(key, record, expected)):
                 yield key, retired

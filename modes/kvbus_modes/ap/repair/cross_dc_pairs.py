@@ -13,7 +13,7 @@ later:
 from __future__ import annotations
 
 from kvbus.core.topology import Topology
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 
 _IN_PAIRS, _ALL, _EVERY = 4, 5, 6
 
@@ -23,7 +23,7 @@ class CrossDcPairs:
 
     def __init__(self, me: NodeIndex, topology: Topology) -> None:
         self._me, self._topology = me, topology
-        self._turns: dict[NodeIndex, int] = {}
+        self._rounds: dict[NodeIndex, int] = {}
 
     def is_remote(self, peer: NodeIndex) -> bool:
         """Return whether ``peer`` is in another data centre."""
@@ -32,16 +32,16 @@ class CrossDcPairs:
 
     def reconnected(self, peer: NodeIndex) -> None:
         """Reset the round count of ``peer``."""
-        self._turns[peer] = 0
+        self._rounds[peer] = 0
 
     def begin_round(self, peer: NodeIndex) -> None:
         """Count an anti-entropy round."""
-        self._turns[peer] = self._turns.get(peer, 0) + 1
+        self._rounds[peer] = self._rounds.get(peer, 0) + 1
 
-    def should_skip(self, peer: NodeIndex, partition: int, reachable: int) -> bool:
-        """Return whether this node and ``peer`` skip the partition in this round. ``reachable`` is a node mask."""
-        turn = self._turns.get(peer, 0)
-        if not self.is_remote(peer) or turn % _EVERY == _ALL:
+    def should_skip(self, peer: NodeIndex, partition: int, reachable: NodeMask) -> bool:
+        """Return whether this node and ``peer`` skip the partition in this round."""
+        round_number = self._rounds.get(peer, 0)
+        if not self.is_remote(peer) or round_number % _EVERY == _ALL:
             return False
         members = self._topology.members
         sides = [
@@ -51,7 +51,7 @@ class CrossDcPairs:
         if sides == [[self._me], [peer]]:
             # Neither data centre has another owner.
             return False
-        if turn != _IN_PAIRS:
+        if round_number != _IN_PAIRS:
             return True
         available = reachable | 1 << self._me
         return [next((node for node in side if available >> node & 1), None) for side in sides] != [self._me, peer]

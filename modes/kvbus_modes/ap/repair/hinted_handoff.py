@@ -4,7 +4,7 @@ Every local record in a partition that this node does not own is a hint. An owne
 reconnects. This node removes the records once all owners have them. A record that is written during the handoff stays
 until a later pass delivers it.
 
-A partition of a keyspace is identified by its ``head``, the prefix of its keys in the storage engine.
+A partition of a keyspace is identified by the ``prefix`` of its keys in the storage engine.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Generator, Mapping, Sequence
 from kvbus.core.keyspace import AFTER_ALL, Keyspace, partition_of_key
 from kvbus.core.quorum import mask_of
 from kvbus.core.tick import Effects, Tick
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.mode import ModeContext
 from kvbus_modes.ap.frames import fitting_prefix
@@ -30,9 +30,9 @@ from kvbus_modes.ap.repair.background import (
 from kvbus_modes.ap.repair.salvage import send_readable, write_to
 from kvbus_modes.ap.replica.store import Replica, take_slice
 
-_NAME = "fallback copies"
+_TASK = "fallback copies"
 _BATCH_KEYS = 128
-_LONGEST_PAUSE_SECONDS = 64.0
+_MAX_BACKOFF_SECONDS = 64.0
 # The first pause is a second.
 _NO_BACKOFF = 0.0, 0.5
 
@@ -45,14 +45,14 @@ class HintedHandoff:
         context: ModeContext,
         keyspaces: Mapping[str, Keyspace],
         replica: Replica,
-        background: BackgroundTasks,
+        background_tasks: BackgroundTasks,
         anti_entropy: AntiEntropy,
     ) -> None:
         self._me = context.me
         self._links = context.links
         self._metrics = context.metrics
         self._replica = replica
-        self._background = background
+        self._background_tasks = background_tasks
         self._keyspaces = keyspaces
         self._anti_entropy = anti_entropy
         # Maps each partition that has moved away from this node to its new owner. This node reconciles with the new
@@ -62,7 +62,7 @@ class HintedHandoff:
         self._owners = self._owners_elsewhere()
         # Maps each partition to the mask of the nodes that have received all its local records. This node's own bit is
         # set once it has scanned the partition. After a restart, every partition must be scanned.
-        self._delivered_to = dict.fromkeys(self._owners, 0)
+        self._delivered_to: dict[bytes, NodeMask] = dict.fromkeys(self._owners, 0)
         # Whether another pass is needed, because something has happened since the current pass began.
         self._is_due = False
         self._now = 0.0
@@ -73,39 +73,41 @@ class HintedHandoff:
         # backoff.
         self._resend_backoff: dict[bytes, tuple[float, float]] = {}
 
-    def renew(self) -> None:
+    def apply_topology(self) -> None:
         """Apply a newer topology. Keep the records of partitions that this node now owns, and hand off the others."""
         before, self._owners = self._owners, self._owners_elsewhere()
         for partition, move in self._topology.state.moves.items():
-            heads = [keyspace.engine_head(partition) for keyspace in self._keyspaces.values()]
-            if move.source == self._me and heads and heads[0] not in before:
-                self._targets.update(dict.fromkeys(heads, move.target))
-        self._targets = {head: target for head, target in self._targets.items() if target in self._owners.get(head, ())}
+            prefixes = [keyspace.engine_head(partition) for keyspace in self._keyspaces.values()]
+            if move.source == self._me and prefixes and prefixes[0] not in before:
+                self._targets.update(dict.fromkeys(prefixes, move.target))
+        self._targets = {
+            prefix: target for prefix, target in self._targets.items() if target in self._owners.get(prefix, ())
+        }
         self._delivered_to = {
-            head: self._delivered_to.get(head, 0) if before.get(head) == owners else 0
-            for head, owners in self._owners.items()
-            if head in self._delivered_to or before.get(head) != owners
+            prefix: self._delivered_to.get(prefix, 0) if before.get(prefix) == owners else 0
+            for prefix, owners in self._owners.items()
+            if prefix in self._delivered_to or before.get(prefix) != owners
         }
 
     def _owners_elsewhere(self) -> dict[bytes, tuple[NodeIndex, ...]]:
         """Map each partition to its owners, leaving out the partitions that this node owns or will own."""
         state = self._topology.state
-        found: dict[bytes, tuple[NodeIndex, ...]] = {}
+        by_prefix: dict[bytes, tuple[NodeIndex, ...]] = {}
         for partition, owners in enumerate(state.owners):
             if self._me not in owners and self._me not in state.goal[partition]:
-                found |= {keyspace.engine_head(partition): owners for keyspace in self._keyspaces.values()}
-        return found
+                by_prefix |= {keyspace.engine_head(partition): owners for keyspace in self._keyspaces.values()}
+        return by_prefix
 
-    def begin(self, tick: Tick, out: Effects) -> None:
+    def start_due_tasks(self, tick: Tick, out: Effects) -> None:
         """Start sending reachable owners the records that they do not have yet."""
         self._now = tick.now
         if tick.links:
             self._resend_backoff.clear()
-        for head in sorted(self._replica.changes.written & self._owners.keys()):
-            self._delivered_to.setdefault(head, 0)
+        for prefix in sorted(self._replica.changes.written & self._owners.keys()):
+            self._delivered_to.setdefault(prefix, 0)
         self._is_due = True
-        if self._delivered_to and self._me not in self._background.peers(_NAME):
-            self._background.begin(_NAME, self._me, self._hand_over_all(), out, urgent=True)
+        if self._delivered_to and self._me not in self._background_tasks.peers(_TASK):
+            self._background_tasks.start(_TASK, self._me, self._hand_off_all(), out, urgent=True)
 
     def rescan_after_rollback(self) -> None:
         """Schedule a scan of all partitions after a rollback, which may have restored removed records."""
@@ -116,34 +118,34 @@ class HintedHandoff:
         """Return the number of partitions that may hold records awaiting handoff."""
         return len(self._delivered_to.keys() | self._replica.changes.written & self._owners.keys())
 
-    def _hand_over_all(self) -> Work:
+    def _hand_off_all(self) -> Work:
         while self._is_due:
             self._is_due = False
-            for head in list(self._delivered_to):
-                if head not in self._delivered_to:
+            for prefix in list(self._delivered_to):
+                if prefix not in self._delivered_to:
                     continue
                 try:
-                    yield from self._hand_over_or_salvage(head)
+                    yield from self._hand_off_or_salvage(prefix)
                 except (CorruptionError, ReadOnly, PeerCannotServe):
                     # The partition is retried in a later pass, so that it does not block the others.
                     continue
         return b""
 
-    def _hand_over_or_salvage(self, head: bytes) -> Generator[PeerRequest | None, bytes, None]:
+    def _hand_off_or_salvage(self, prefix: bytes) -> Generator[PeerRequest | None, bytes, None]:
         try:
-            yield from self._hand_over(head)
+            yield from self._hand_off_partition(prefix)
         except PeerCorrupt:
             # The new owner's replica is corrupt and cannot be compared, so send the records to all owners instead.
-            self._targets.pop(head, None)
+            self._targets.pop(prefix, None)
         except CorruptionError:
-            if head in self._owners:
-                yield from self.discard_corrupt(head, self._owners[head])
-                self._replica.changes.written.discard(head)
-                self._targets.pop(head, None)
-                self._delivered_to.pop(head, None)
+            if prefix in self._owners:
+                yield from self.discard_corrupt(prefix, self._owners[prefix])
+                self._replica.changes.written.discard(prefix)
+                self._targets.pop(prefix, None)
+                self._delivered_to.pop(prefix, None)
 
     def discard_corrupt(
-        self, head: bytes, receivers: Sequence[NodeIndex]
+        self, prefix: bytes, receivers: Sequence[NodeIndex]
     ) -> Generator[PeerRequest | None, bytes, None]:
         """Send ``receivers`` every readable record of a corrupt partition, and then drop the local replica.
 
@@ -151,12 +153,12 @@ class HintedHandoff:
             PeerCannotServe: A receiver is unreachable or rejects a record, or the partition's placement has changed.
             ReadOnly: The disk is full.
         """
-        changes, partition, before = self._replica.changes, partition_of_key(head), self._topology.state
-        if head in changes.watched or not receivers or mask_of(receivers) & ~self._links.reachable():
+        changes, partition, before = self._replica.changes, partition_of_key(prefix), self._topology.state
+        if prefix in changes.watched or not receivers or mask_of(receivers) & ~self._links.reachable():
             raise PeerCannotServe
-        fresh = changes.watch(head)
+        written_keys = changes.watch(prefix)
         try:
-            yield from send_readable(self._replica, head, receivers)
+            yield from send_readable(self._replica, prefix, receivers)
             while True:
                 state = self._topology.state
                 if (state.owners[partition], state.goal[partition]) != (
@@ -164,123 +166,123 @@ class HintedHandoff:
                     before.goal[partition],
                 ):
                     raise PeerCannotServe
-                if not fresh and self._replica.drop(head):
+                if not written_keys and self._replica.drop(prefix):
                     break
-                chosen = sorted(fresh)[:_BATCH_KEYS]
-                found = dict(zip(chosen, fitting_prefix(self._replica.present_slice(chosen)), strict=False))
-                fresh.difference_update(found)
-                if keys := [key for key in found if found[key]]:
-                    yield from write_to(receivers, keys, list(filter(None, found.values())))
+                chosen = sorted(written_keys)[:_BATCH_KEYS]
+                by_key = dict(zip(chosen, fitting_prefix(self._replica.current_slice(chosen)), strict=False))
+                written_keys.difference_update(by_key)
+                if keys := [key for key in by_key if by_key[key]]:
+                    yield from write_to(receivers, keys, list(filter(None, by_key.values())))
                 else:
                     yield None
         finally:
-            changes.watched.pop(head, None)
-        self._background.has_written = True
-        self._background.traces.append(("corrupt_replica_discarded", {"partition": partition}))
+            changes.watched.pop(prefix, None)
+        self._background_tasks.has_written = True
+        self._background_tasks.traces.append(("corrupt_replica_discarded", {"partition": partition}))
 
-    def _release_moved(self, head: bytes, target: NodeIndex) -> Generator[PeerRequest | None, bytes, None]:
+    def _release_moved(self, prefix: bytes, target: NodeIndex) -> Generator[PeerRequest | None, bytes, None]:
         """Reconcile a moved replica with its target node, and then remove it.
 
         Records that are written in the meantime are removed only after all owners have received them.
         """
-        fresh, rollbacks = self._replica.changes.watch(head), self._rollbacks
+        written_keys, rollbacks = self._replica.changes.watch(prefix), self._rollbacks
         try:
-            space, partition = head[:4], partition_of_key(head)
+            space, partition = prefix[:4], partition_of_key(prefix)
             keyspace = next(each for each in self._keyspaces.values() if each.engine_head(partition)[:4] == space)
             yield from redirect_to(target, self._anti_entropy.reconcile(keyspace, partition))
             # Building a Merkle tree of the remaining records is cheaper than updating it for each removal.
-            self._replica.changes.forget(head)
-            start = head
-            while pairs := take_slice(self._replica.iterate(start, head + AFTER_ALL), _BATCH_KEYS)[0]:
-                if head not in self._owners:
+            self._replica.changes.discard_tree(prefix)
+            start = prefix
+            while pairs := take_slice(self._replica.iterate(start, prefix + AFTER_ALL), _BATCH_KEYS)[0]:
+                if prefix not in self._owners:
                     # The partition has moved back to this node.
                     return
-                self._replica.remove({key: record for key, record in pairs if key not in fresh})
-                self._background.has_written = True
+                self._replica.remove({key: record for key, record in pairs if key not in written_keys})
+                self._background_tasks.has_written = True
                 start = pairs[-1][0] + b"\0"
                 yield None
-            yield from self._send_rest(head, fresh)
+            yield from self._send_rest(prefix, written_keys)
         finally:
-            self._replica.changes.watched.pop(head, None)
-        self._targets.pop(head, None)
-        if not fresh and rollbacks == self._rollbacks:
+            self._replica.changes.watched.pop(prefix, None)
+        self._targets.pop(prefix, None)
+        if not written_keys and rollbacks == self._rollbacks:
             # Mark the partition as finished without scanning it for remaining records. That scan would have to skip all
             # removed records in a single time slice.
-            self._replica.changes.written.discard(head)
-            self._delivered_to.pop(head, None)
+            self._replica.changes.written.discard(prefix)
+            self._delivered_to.pop(prefix, None)
 
-    def _send_rest(self, head: bytes, fresh: set[bytes]) -> Generator[PeerRequest | None, bytes, None]:
-        """Send the records at the keys in ``fresh`` to all owners.
+    def _send_rest(self, prefix: bytes, written_keys: set[bytes]) -> Generator[PeerRequest | None, bytes, None]:
+        """Send the records at the keys in ``written_keys`` to all owners.
 
-        Then remove the records and their keys in ``fresh``.
+        Then remove the records and their keys in ``written_keys``.
         """
-        while fresh and (owners := self._owners.get(head)) and not mask_of(owners) & ~self._links.reachable():
-            chosen = sorted(fresh)[:_BATCH_KEYS]
+        while written_keys and (owners := self._owners.get(prefix)) and not mask_of(owners) & ~self._links.reachable():
+            chosen = sorted(written_keys)[:_BATCH_KEYS]
             # The second lookup raises an error for a corrupt record, which the first one treats as absent.
-            chosen = chosen[: len(self._replica.present_slice(chosen))]
-            found = dict(zip(chosen, fitting_prefix(self._replica.multi_get(chosen)), strict=False))
-            fresh.difference_update(found)
-            keys, records = [key for key in found if found[key]], list(filter(None, found.values()))
+            chosen = chosen[: len(self._replica.current_slice(chosen))]
+            by_key = dict(zip(chosen, fitting_prefix(self._replica.multi_get(chosen)), strict=False))
+            written_keys.difference_update(by_key)
+            keys, records = [key for key in by_key if by_key[key]], list(filter(None, by_key.values()))
             if keys:
                 yield from write_to(owners, keys, records)
-            if self._owners.get(head) != owners:
-                fresh.update(found)
+            if self._owners.get(prefix) != owners:
+                written_keys.update(by_key)
                 return
-            self._replica.forget(keys, records)
-            self._background.has_written = True
+            self._replica.purge_unchanged(keys, records)
+            self._background_tasks.has_written = True
 
-    def _hand_over(self, head: bytes) -> Generator[PeerRequest | None, bytes, None]:
+    def _hand_off_partition(self, prefix: bytes) -> Generator[PeerRequest | None, bytes, None]:
         """Send a partition's records to the owners that lack them, and remove the records once all owners have them.
 
         While one owner is unreachable, new writes cause the whole partition to be resent to the reachable owners. These
         resends use exponential backoff, because reachable owners receive most writes directly.
         """
-        target = self._targets.get(head)
+        target = self._targets.get(prefix)
         if target is not None:
-            move = self._topology.state.moves.get(partition_of_key(head))
+            move = self._topology.state.moves.get(partition_of_key(prefix))
             if move is not None and move.source == self._me:
                 # The move is still in progress. The new owner is comparing its replica with this one, and would send
                 # back any records that this node removed.
                 return
-            yield from self._release_moved(head, target)
-        if head not in self._delivered_to:
+            yield from self._release_moved(prefix, target)
+        if prefix not in self._delivered_to:
             # No records remain, or the partition has moved or will move back to this node.
             return
-        owners = self._owners[head]
-        if head in self._replica.changes.written and self._now >= self._resend_backoff.get(head, _NO_BACKOFF)[0]:
-            self._replica.changes.written.discard(head)
-            self._delivered_to[head] = 0
-        delivered = self._delivered_to[head]
+        owners = self._owners[prefix]
+        if prefix in self._replica.changes.written and self._now >= self._resend_backoff.get(prefix, _NO_BACKOFF)[0]:
+            self._replica.changes.written.discard(prefix)
+            self._delivered_to[prefix] = 0
+        delivered = self._delivered_to[prefix]
         receivers = [owner for owner in owners if self._links.reachable() >> owner & 1 and not delivered >> owner & 1]
         if delivered and not receivers:
             return
         holders = delivered | 1 << self._me | sum(1 << owner for owner in receivers)
         is_everywhere = all(holders >> owner & 1 for owner in owners)
-        start, is_empty = head, True
-        while pairs := take_slice(self._replica.iterate(start, head + AFTER_ALL), _BATCH_KEYS)[0]:
+        start, is_empty = prefix, True
+        while pairs := take_slice(self._replica.iterate(start, prefix + AFTER_ALL), _BATCH_KEYS)[0]:
             is_empty = False
             records = [record for record in fitting_prefix([record for _, record in pairs]) if record is not None]
             keys = [key for key, _ in pairs[: len(records)]]
             yield from write_to(receivers, keys, records)
             self._metrics.hint_replays_total += len(keys) * len(receivers)
-            if self._owners.get(head) != owners:
+            if self._owners.get(prefix) != owners:
                 # The partition has moved in the meantime, possibly to this node.
                 return
             if is_everywhere:
-                self._replica.forget(keys, records)
-                self._background.has_written = True
+                self._replica.purge_unchanged(keys, records)
+                self._background_tasks.has_written = True
             start = keys[-1] + b"\0"
             yield None
-            if self._owners.get(head) != owners:
+            if self._owners.get(prefix) != owners:
                 return
         if is_empty:
-            del self._delivered_to[head]
+            del self._delivered_to[prefix]
         elif is_everywhere:
             # Records that were written in the meantime remain, so another pass is needed.
-            self._delivered_to[head], self._is_due = 0, True
-            self._resend_backoff.pop(head, None)
+            self._delivered_to[prefix], self._is_due = 0, True
+            self._resend_backoff.pop(prefix, None)
         else:
-            self._delivered_to[head] = holders
+            self._delivered_to[prefix] = holders
             # Read the backoff again, because a link change during this pass may have reset it.
-            pause = min(self._resend_backoff.get(head, _NO_BACKOFF)[1] * 2, _LONGEST_PAUSE_SECONDS)
-            self._resend_backoff[head] = self._now + pause, pause
+            pause = min(self._resend_backoff.get(prefix, _NO_BACKOFF)[1] * 2, _MAX_BACKOFF_SECONDS)
+            self._resend_backoff[prefix] = self._now + pause, pause

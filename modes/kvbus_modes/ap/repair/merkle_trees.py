@@ -3,7 +3,7 @@
 A tree can silently diverge from the data, for example if a table becomes corrupt. Old trees therefore expire and are
 built again.
 
-A partition of a keyspace is identified by its ``head``, the prefix of its keys in the storage engine.
+A partition of a keyspace is identified by the ``prefix`` of its keys in the storage engine.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kvbus_modes.ap.replica.tree_changes import TrackedTree
 from kvbus_modes.ap.versions.expiry import earliest_dead_since
 from kvbus_modes.ap.versions.pruning import keys_to_prune
 
-DAMAGED = (1 << 64) - 1
+CORRUPT_ROOT = (1 << 64) - 1
 """The placeholder for the root of a replica that cannot be read."""
 MAX_AGE_SECONDS = 6 * 3600.0
 """The age at which a tree expires."""
@@ -29,7 +29,7 @@ _SLICE_KEYS = 256
 """The number of records read in one time slice, which takes about a millisecond."""
 _SCAN_WORK = 8
 """The cost of starting a scan, expressed as the number of records that could be read in that time."""
-_RENEWED_KEYS_A_SECOND = 4000
+_REBUILT_KEYS_PER_SECOND = 4000
 """The rate at which expired trees are built again, in keys per second. This takes about 1% of a core."""
 _EXPANDED_TREES = 1024
 """With more trees than this, at 8 KiB each, those with few keys are compressed.
@@ -60,72 +60,74 @@ class MerkleTrees:
         # The number of records read in the current time slice.
         self._read_since = 0
         self._now = 0.0
-        self._renewable = 0.0
+        self._rebuild_budget_keys = 0.0
 
     def expire_old(self, now: float) -> None:
         """Discard expired trees, oldest first and at a limited rate."""
-        self._renewable = min(self._renewable, 0.0) + (now - self._now) * _RENEWED_KEYS_A_SECOND
+        self._rebuild_budget_keys = min(self._rebuild_budget_keys, 0.0) + (now - self._now) * _REBUILT_KEYS_PER_SECOND
         self._now = now
         # An abandoned cursor would keep tables from being deleted.
         self._changes.cursors.clear()
-        followed = self._changes.followed
-        while followed and self._renewable > 0:
-            head, oldest = next(iter(followed.items()))
-            if now - oldest.begun_at < MAX_AGE_SECONDS:
+        tracked_trees = self._changes.tracked_trees
+        while tracked_trees and self._rebuild_budget_keys > 0:
+            prefix, oldest = next(iter(tracked_trees.items()))
+            if now - oldest.started_at < MAX_AGE_SECONDS:
                 return
-            self._renewable -= oldest.tree.keys
-            self._changes.forget(head)
+            self._rebuild_budget_keys -= oldest.tree.keys
+            self._changes.discard_tree(prefix)
 
-    def roots(self, heads: Sequence[bytes]) -> Generator[None, bytes, list[int]]:
-        """Return the partitions' roots, with ``DAMAGED`` for a replica that cannot be read."""
+    def roots(self, prefixes: Sequence[bytes]) -> Generator[None, bytes, list[int]]:
+        """Return the partitions' roots, with ``CORRUPT_ROOT`` for a replica that cannot be read."""
         trees: dict[bytes, Tree | None] = {}
         # Visit each partition twice. The second pass is quick, because it only applies the writes made during the first
         # pass. All roots therefore describe nearly the same moment.
-        for head in (*heads, *heads):
+        for prefix in (*prefixes, *prefixes):
             try:
-                trees[head] = yield from self.tree(head)
+                trees[prefix] = yield from self.tree(prefix)
             except CorruptionError:
-                trees[head] = None
-        return [DAMAGED if tree is None else tree.root() for tree in trees.values()]
+                trees[prefix] = None
+        return [CORRUPT_ROOT if tree is None else tree.root() for tree in trees.values()]
 
-    def tree(self, head: bytes) -> Generator[None, bytes, Tree]:
-        """Return the tree of the partition whose keys begin with ``head``. It includes all writes before the call.
+    def tree(self, prefix: bytes) -> Generator[None, bytes, Tree]:
+        """Return the tree of the partition whose keys begin with ``prefix``. It includes all writes before the call.
 
         Raises:
             CorruptionError: Part of the replica is corrupt.
         """
         changes = self._changes
-        changes.written.discard(head)
-        partition = changes.followed.get(head) or self._begin(head)
+        changes.written.discard(prefix)
+        partition = changes.tracked_trees.get(prefix) or self._begin(prefix)
         while partition.reached < partition.end:
             pairs, has_more = self._replica.slice(partition.reached, _SLICE_KEYS)
-            changes.drop(key for key, _ in pairs)
+            changes.discard_replaced(key for key, _ in pairs)
             partition.tree.add(pairs)
             partition.reached = pairs[-1][0] + b"\0" if has_more else partition.end
-            self._note_expiries(head, pairs)
+            self._note_expiries(prefix, pairs)
             self._note_prunable(pairs)
             if self._should_yield(_work_of(pairs, has_more)):
                 yield None
-        left = len(changes.noted)
-        while left > 0 and changes.noted:
-            left -= self._catch_up()
+        remaining = len(changes.replaced)
+        while remaining > 0 and changes.replaced:
+            remaining -= self._catch_up()
             yield None
-        if len(changes.followed) > _EXPANDED_TREES:
+        if len(changes.tracked_trees) > _EXPANDED_TREES:
             partition.tree.compress()
         return partition.tree
 
-    def read(self, head: bytes, take: Callable[[list[tuple[bytes, bytes]]], object]) -> Generator[None, bytes, None]:
-        """Pass the partition's records to ``take``, one slice at a time.
+    def read(
+        self, prefix: bytes, callback: Callable[[list[tuple[bytes, bytes]]], object]
+    ) -> Generator[None, bytes, None]:
+        """Pass the partition's records to ``callback``, one slice at a time.
 
         Raises:
             CorruptionError: Part of the replica is corrupt.
         """
-        for pairs, is_time_up in self._slices(head):
-            take(pairs)
+        for pairs, is_time_up in self._slices(prefix):
+            callback(pairs)
             if is_time_up:
                 yield None
 
-    def slices_with_expiry(self, head: bytes) -> Iterator[tuple[list[tuple[bytes, bytes]], bool]]:
+    def slices_with_expiry(self, prefix: bytes) -> Iterator[tuple[list[tuple[bytes, bytes]], bool]]:
         """Yield the partition's records in slices, each with whether the caller should end its time slice.
 
         A scan that reaches the end recomputes the partition's ``earliest_expiry``, whose old value may belong to a
@@ -134,14 +136,14 @@ class MerkleTrees:
         Raises:
             CorruptionError: Part of the replica is corrupt.
         """
-        self._recomputed = {head: inf}
-        for pairs, is_time_up in self._slices(head):
-            self._note_expiries(head, pairs)
+        self._recomputed = {prefix: inf}
+        for pairs, is_time_up in self._slices(prefix):
+            self._note_expiries(prefix, pairs)
             yield pairs, is_time_up
-        self.earliest_expiry[head] = self._recomputed.pop(head)
+        self.earliest_expiry[prefix] = self._recomputed.pop(prefix)
 
-    def _slices(self, head: bytes) -> Iterator[tuple[list[tuple[bytes, bytes]], bool]]:
-        start = head
+    def _slices(self, prefix: bytes) -> Iterator[tuple[list[tuple[bytes, bytes]], bool]]:
+        start = prefix
         while True:
             pairs, has_more = self._replica.slice(start, _SLICE_KEYS)
             yield pairs, self._should_yield(_work_of(pairs, has_more))
@@ -149,29 +151,29 @@ class MerkleTrees:
                 return
             start = pairs[-1][0] + b"\0"
 
-    def _begin(self, head: bytes) -> TrackedTree:
-        partition = self._changes.followed[head] = TrackedTree(head, self._now)
+    def _begin(self, prefix: bytes) -> TrackedTree:
+        partition = self._changes.tracked_trees[prefix] = TrackedTree(prefix, self._now)
         return partition
 
     def _catch_up(self) -> int:
         """Apply one slice of pending changes to the trees, and return their number."""
-        keys = list(islice(self._changes.noted, _SLICE_KEYS))
-        records = dict(zip(keys, self._replica.present_slice(keys), strict=False))
+        keys = list(islice(self._changes.replaced, _SLICE_KEYS))
+        records = dict(zip(keys, self._replica.current_slice(keys), strict=False))
         changed: list[tuple[bytes, bytes]] = []
-        for key, old in self._changes.take(list(records)).items():
-            head, new = key[:ENGINE_HEAD_BYTES], records[key]
-            self._changes.followed[head].tree.replace(key, old, new)
+        for key, old in self._changes.pop_replaced(list(records)).items():
+            prefix, new = key[:ENGINE_HEAD_BYTES], records[key]
+            self._changes.tracked_trees[prefix].tree.replace(key, old, new)
             if new is not None:
-                self._note_expiries(head, [(key, new)])
+                self._note_expiries(prefix, [(key, new)])
                 changed.append((key, new))
         self._note_prunable(changed)
         return len(records)
 
-    def _note_expiries(self, head: bytes, pairs: Sequence[tuple[bytes, bytes]]) -> None:
+    def _note_expiries(self, prefix: bytes, pairs: Sequence[tuple[bytes, bytes]]) -> None:
         earliest = earliest_dead_since(pairs)
-        self.earliest_expiry[head] = min(earliest, self.earliest_expiry.get(head, inf))
-        if head in self._recomputed:
-            self._recomputed[head] = min(earliest, self._recomputed[head])
+        self.earliest_expiry[prefix] = min(earliest, self.earliest_expiry.get(prefix, inf))
+        if prefix in self._recomputed:
+            self._recomputed[prefix] = min(earliest, self._recomputed[prefix])
 
     def _note_prunable(self, pairs: Sequence[tuple[bytes, bytes]]) -> None:
         if len(self.prunable) < _MAX_PRUNABLE:

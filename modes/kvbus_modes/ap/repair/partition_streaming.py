@@ -25,13 +25,13 @@ _BATCHES_IN_FLIGHT = 16
 """The sender waits for an acknowledgement after this many frames."""
 
 
-def is_nearly_empty(replica: Replica, head: bytes) -> bool:
+def is_nearly_empty(replica: Replica, prefix: bytes) -> bool:
     """Return whether the local replica is so small that streaming the partition is cheaper than reconciling it.
 
     Raises:
         CorruptionError: Part of the replica is corrupt.
     """
-    return not take_slice(replica.iterate(head, head + AFTER_ALL), _FEW_KEYS)[1]
+    return not take_slice(replica.iterate(prefix, prefix + AFTER_ALL), _FEW_KEYS)[1]
 
 
 def receive(keyspace: Keyspace, partition: int) -> Generator[PeerRequest | None, bytes, None]:
@@ -44,40 +44,40 @@ def receive(keyspace: Keyspace, partition: int) -> Generator[PeerRequest | None,
 
 
 def send_partition(
-    replica: Replica, head: bytes, metrics: Metrics, frame_bytes: int
+    replica: Replica, prefix: bytes, metrics: Metrics, frame_bytes: int
 ) -> Generator[PeerRequest | None, bytes, None]:
-    """Send the peer all records whose keys begin with ``head``. A non-zero ``frame_bytes`` limits the frame size.
+    """Send the peer all records whose keys begin with ``prefix``. A non-zero ``frame_bytes`` limits the frame size.
 
     Raises:
         CorruptionError: Part of the replica is corrupt. The peer has acknowledged all readable records.
         PeerCannotServe: The peer does not store the records.
     """
     try:
-        yield from _send_intact(replica, head, metrics, frame_bytes)
+        yield from _send_intact(replica, prefix, metrics, frame_bytes)
     except CorruptionError:
         # Send everything readable again, and wait for each acknowledgement. A corrupt replica cannot be compared, so
         # the peer has no other way to verify that it stored the earlier frames.
-        yield from send_readable(replica, head, [None], frame_bytes)
+        yield from send_readable(replica, prefix, [None], frame_bytes)
         raise
 
 
 def _send_intact(
-    replica: Replica, head: bytes, metrics: Metrics, frame_bytes: int
+    replica: Replica, prefix: bytes, metrics: Metrics, frame_bytes: int
 ) -> Generator[PeerRequest, bytes, None]:
-    start, turns, count = head, 0, _BATCH_KEYS
+    start, frame_count, count = prefix, 0, _BATCH_KEYS
     while True:
         pairs, has_more = replica.slice(start, count)
         if not pairs:
             return
-        turns += 1
+        frame_count += 1
         records = [
             record for record in fitting_prefix([record for _, record in pairs], frame_bytes) if record is not None
         ]
         keys = [key for key, _ in pairs[: len(records)]]
         metrics.merkle_keys_repaired_total += len(keys)
-        waits = not turns % _BATCHES_IN_FLIGHT or not has_more
+        waits = not frame_count % _BATCHES_IN_FLIGHT or not has_more
         count = min(_BATCH_KEYS, 2 * len(keys))
-        refused = yield PeerRequest(WRITE, 0, NO_DIGEST + write_payload(keys, records), waits=waits)
-        if waits and int.from_bytes(refused[:4], "little") == len(keys):
+        ack = yield PeerRequest(WRITE, 0, NO_DIGEST + write_payload(keys, records), waits=waits)
+        if waits and int.from_bytes(ack[:4], "little") == len(keys):
             raise PeerCannotServe
         start = keys[-1] + b"\0"

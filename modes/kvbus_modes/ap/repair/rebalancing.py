@@ -29,7 +29,7 @@ from kvbus.core.topology.changes import partitions_to_copy, source_of
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
-from kvbus_modes.ap.repair.anti_entropy_frames import CHANGED, LACKS, NAME_BYTES, numbers
+from kvbus_modes.ap.repair.anti_entropy_frames import CHANGED, LACKS, LIST_ID_BYTES, numbers
 from kvbus_modes.ap.repair.background import BackgroundTasks, PeerCannotServe, PeerCorrupt, PeerRequest, Work
 from kvbus_modes.ap.repair.hinted_handoff import HintedHandoff
 from kvbus_modes.ap.repair.partition_streaming import receive
@@ -47,15 +47,15 @@ class _Progress:
 
     # Maps (peer, keyspace number) to the ID of the peer's list of changed keys. That list covers every key that the
     # local replica may lack.
-    lists: dict[tuple[NodeIndex, int], bytes] = field(default_factory=dict[tuple[NodeIndex, int], bytes])
+    change_list_ids: dict[tuple[NodeIndex, int], bytes] = field(default_factory=dict[tuple[NodeIndex, int], bytes])
     # The peers that have sent all their readable records since the takeover.
-    heard: set[NodeIndex] = field(default_factory=set[NodeIndex])
+    drained_peers: set[NodeIndex] = field(default_factory=set[NodeIndex])
     corrupt_peers: set[NodeIndex] = field(default_factory=set[NodeIndex])
     # Whether the local replica must be dropped before the move continues.
-    is_corrupt_here: bool = False
+    is_locally_corrupt: bool = False
     # Whether a corrupt local replica was dropped. That replica may have held writes that the source never had, so this
     # node must also reconcile with the other owners.
-    was_corrupt_here: bool = False
+    was_locally_corrupt: bool = False
 
 
 class Rebalancer:
@@ -67,42 +67,49 @@ class Rebalancer:
         keyspaces: Mapping[str, Keyspace],
         ownership: Ownership,
         links: Links,
-        background: BackgroundTasks,
+        background_tasks: BackgroundTasks,
         anti_entropy: AntiEntropy,
-        hand_off: HintedHandoff,
+        hinted_handoff: HintedHandoff,
     ) -> None:
         self._topology = topology
         self._keyspaces = keyspaces
         self._ownership = ownership
         self._links = links
         self._me = links.me
-        self._background = background
+        self._background_tasks = background_tasks
         self._anti_entropy = anti_entropy
-        self._hand_off = hand_off
+        self._hinted_handoff = hinted_handoff
+        # The partitions whose copy phase is complete. Each has an entry in ``_progress``.
         self.copied: set[int] = set()
         self._progress: dict[int, _Progress] = {}
 
-    def begin(self, out: Effects) -> None:
+    def start_due_tasks(self, out: Effects) -> None:
         """Start or resume all moves to this node."""
-        lacks, incoming = self._ownership.pending_takeovers, partitions_to_copy(self._topology.state, self._me)
+        takeovers, incoming = self._ownership.pending_takeovers, partitions_to_copy(self._topology.state, self._me)
         # Cancelled moves are forgotten, because their copied records will be removed.
-        self._progress = {each: self._progress.get(each) or _Progress() for each in (*lacks, *incoming)}
+        self._progress = {each: self._progress.get(each) or _Progress() for each in (*takeovers, *incoming)}
         self.copied.intersection_update(self._progress)
         for partition in incoming:
-            self._progress[partition].heard.clear()
-        for partition in list(lacks):
-            self._end_if_heard(partition)
-        for peer in sorted({peer for partition in lacks for peer in self._sources(partition)}):
+            self._progress[partition].drained_peers.clear()
+        for partition in list(takeovers):
+            self._finish_takeover_if_drained(partition)
+        for peer in sorted({peer for partition in takeovers for peer in self._sources(partition)}):
             self._start(_TAKE_OVER, peer, self._take_over(peer), out)
         sources = dict.fromkeys(self._copy_source(partition) for partition in incoming if partition not in self.copied)
         for peer in sorted(source for source in sources if source is not None):
             self._start(_COPY, peer, self._copy(peer), out)
-        if any(progress.is_corrupt_here for progress in self._progress.values()):
+        if any(progress.is_locally_corrupt for progress in self._progress.values()):
             self._start(_DISCARD, self._me, self._discard(), out)
+        self.check_invariants()
+
+    def check_invariants(self) -> None:
+        """Assert that a partition counts as copied only while it is moving here and its local replica is intact."""
+        assert self.copied <= self._progress.keys(), "a partition counts as copied although it is not moving here"
+        assert not any(self._progress[each].is_locally_corrupt for each in self.copied), "a copy is corrupt"
 
     def _start(self, name: str, peer: NodeIndex, work: Work, out: Effects) -> None:
-        if self._links.reachable() >> peer & 1 and peer not in self._background.peers(name):
-            self._background.begin(name, peer, work, out, urgent=True)
+        if self._links.reachable() >> peer & 1 and peer not in self._background_tasks.peers(name):
+            self._background_tasks.start(name, peer, work, out, urgent=True)
 
     def _other_owners(self, partition: int) -> list[NodeIndex]:
         others = self._topology.member_mask & ~(1 << self._me)
@@ -110,10 +117,13 @@ class Rebalancer:
 
     def _sources(self, partition: int) -> list[NodeIndex]:
         """Return the peers to reconcile with before this node counts as a replica of the partition."""
-        source, heard = self._ownership.pending_takeovers.get(partition), self._progress[partition].heard
-        if source is not None and source not in heard:
+        source, drained_peers = (
+            self._ownership.pending_takeovers.get(partition),
+            self._progress[partition].drained_peers,
+        )
+        if source is not None and source not in drained_peers:
             return [source]
-        return [owner for owner in self._other_owners(partition) if owner not in heard]
+        return [owner for owner in self._other_owners(partition) if owner not in drained_peers]
 
     def _copy_source(self, partition: int) -> NodeIndex | None:
         """Return the node to copy from. This is the source, or another owner if the source is corrupt or lost."""
@@ -133,20 +143,20 @@ class Rebalancer:
             progress = self._progress.get(partition)
             if (
                 not progress
-                or progress.is_corrupt_here
+                or progress.is_locally_corrupt
                 or partition in self.copied
                 or self._copy_source(partition) != peer
             ):
                 continue
             try:
                 for keyspace in list(self._keyspaces.values()):
-                    name = yield from self._fetch_changed(keyspace, partition)
+                    list_id = yield from self._fetch_changed(keyspace, partition)
                     yield from self._anti_entropy.copy(keyspace, partition)
-                    progress.lists[peer, keyspace.space] = name
+                    progress.change_list_ids[peer, keyspace.space] = list_id
             except PeerCorrupt:
                 progress.corrupt_peers.add(peer)
             except CorruptionError:
-                self._start_over(partition, is_corrupt_here=True)
+                self._restart_move(partition, is_locally_corrupt=True)
             else:
                 if self._progress.get(partition) is progress:
                     self.copied.add(partition)
@@ -172,29 +182,31 @@ class Rebalancer:
             if partition not in self._ownership.pending_takeovers or peer not in self._sources(partition):
                 continue
             progress = self._progress[partition]
-            if progress.is_corrupt_here:
+            if progress.is_locally_corrupt:
                 continue
             try:
-                is_whole = yield from self._fetch_remaining(peer, partition, progress)
+                is_complete = yield from self._fetch_remaining(peer, partition, progress)
             except CorruptionError:
-                self._start_over(partition, is_corrupt_here=True)
+                self._restart_move(partition, is_locally_corrupt=True)
                 continue
             if self._progress.get(partition) is progress:
-                progress.heard.add(peer)
-                is_enough = is_whole and not progress.was_corrupt_here
-                self._end_if_heard(partition, is_enough and self._ownership.pending_takeovers.get(partition) == peer)
+                progress.drained_peers.add(peer)
+                is_enough = is_complete and not progress.was_locally_corrupt
+                self._finish_takeover_if_drained(
+                    partition, is_enough and self._ownership.pending_takeovers.get(partition) == peer
+                )
         return b""
 
-    def _end_if_heard(self, partition: int, has_all: bool = False) -> None:
+    def _finish_takeover_if_drained(self, partition: int, has_all: bool = False) -> None:
         progress = self._progress[partition]
-        if partition not in self._ownership.pending_takeovers or progress.is_corrupt_here:
+        if partition not in self._ownership.pending_takeovers or progress.is_locally_corrupt:
             return
         if not has_all and self._sources(partition):
             return
-        if progress.heard and progress.heard <= progress.corrupt_peers and partition not in self.copied:
+        if progress.drained_peers and progress.drained_peers <= progress.corrupt_peers and partition not in self.copied:
             # No intact replica has been copied, so the local replica would report existing keys as absent. Ask all
             # peers again instead of finishing the takeover.
-            progress.heard.clear()
+            progress.drained_peers.clear()
             return
         self._ownership.finish_takeover(partition)
         self.copied.discard(partition)
@@ -207,27 +219,27 @@ class Rebalancer:
 
         Return whether the peer's replica is complete.
         """
-        is_whole = True
+        is_complete = True
         progress.corrupt_peers.discard(peer)
         for keyspace in list(self._keyspaces.values()):
-            name = yield PeerRequest(CHANGED, keyspace.space, numbers([partition]))
-            is_whole = is_whole and name[NAME_BYTES:] != LACKS
-            if name == progress.lists.get((peer, keyspace.space)):
+            list_id = yield PeerRequest(CHANGED, keyspace.space, numbers([partition]))
+            is_complete = is_complete and list_id[LIST_ID_BYTES:] != LACKS
+            if list_id == progress.change_list_ids.get((peer, keyspace.space)):
                 continue
             try:
                 yield from self._anti_entropy.reconcile(keyspace, partition)
             except PeerCorrupt:
-                is_whole = False
+                is_complete = False
                 progress.corrupt_peers.add(peer)
                 with suppress(PeerCorrupt):
                     # A corrupt replica cannot be compared, but it sends all records that it can read.
                     yield from receive(keyspace, partition)
                     yield from self._anti_entropy.reconcile(keyspace, partition)
-        return is_whole
+        return is_complete
 
-    def _start_over(self, partition: int, *, is_corrupt_here: bool) -> None:
+    def _restart_move(self, partition: int, *, is_locally_corrupt: bool) -> None:
         if partition in self._progress:
-            self._progress[partition] = _Progress(is_corrupt_here=is_corrupt_here, was_corrupt_here=True)
+            self._progress[partition] = _Progress(is_locally_corrupt=is_locally_corrupt, was_locally_corrupt=True)
             self.copied.discard(partition)
 
     def _discard(self) -> Work:
@@ -235,12 +247,12 @@ class Rebalancer:
 
         They may hold hints or new writes, so their readable records are sent to other nodes first.
         """
-        for partition in [partition for partition, progress in self._progress.items() if progress.is_corrupt_here]:
+        for partition in [partition for partition, progress in self._progress.items() if progress.is_locally_corrupt]:
             with suppress(ReadOnly, PeerCannotServe):
                 for keyspace in list(self._keyspaces.values()):
                     if partition not in self._progress:
                         break
                     receivers = self._other_owners(partition) or self._sources(partition)
-                    yield from self._hand_off.discard_corrupt(keyspace.engine_head(partition), receivers)
-                self._start_over(partition, is_corrupt_here=False)
+                    yield from self._hinted_handoff.discard_corrupt(keyspace.engine_head(partition), receivers)
+                self._restart_move(partition, is_locally_corrupt=False)
         return b""

@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.quorum import mask_of
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import CorruptionError
 from kvbus.ports.mode import ModeContext
 from kvbus_modes.ap.repair.background import BackgroundTasks, PeerCannotServe, PeerRequest
@@ -34,7 +34,7 @@ class Rebuild:
         keyspaces: Mapping[str, Keyspace],
         replica: Replica,
         trees: MerkleTrees,
-        background: BackgroundTasks,
+        background_tasks: BackgroundTasks,
         shared: Mapping[NodeIndex, Sequence[int]],
         exchange: str,
     ) -> None:
@@ -42,7 +42,7 @@ class Rebuild:
         self._keyspaces = keyspaces
         self._replica = replica
         self._trees = trees
-        self._background = background
+        self._background_tasks = background_tasks
         self._shared = shared
         self._exchange = exchange
         # The peers that are currently streaming partitions.
@@ -50,13 +50,13 @@ class Rebuild:
         # Maps each partition's key prefix to the peer that streams the partition, or to None once streaming is over.
         self._source: dict[bytes, NodeIndex | None] = {}
         # Maps each partition's key prefix to the mask of the peers whose replicas have been compared with this node's.
-        self._compared: dict[bytes, int] = {}
+        self._compared: dict[bytes, NodeMask] = {}
         # The key prefixes of the replicas that have been compared with all other owners under a current topology.
         self._rebuilt: set[bytes] = set()
         # The mask of the peers that are still needed, or None if it must be recomputed.
-        self._awaited: int | None = None
+        self._awaited: NodeMask | None = None
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Start a rebuild and discard any earlier progress."""
         self._replica.is_rebuilding = True
         self._source.clear()
@@ -64,11 +64,11 @@ class Rebuild:
         self._rebuilt.clear()
         self._awaited = None
 
-    def renew(self) -> None:
+    def apply_topology(self) -> None:
         """Apply a newer topology, which may have different keyspaces and owners."""
         self._awaited = None
 
-    def comparable_heads(self, peer: NodeIndex, keyspace: Keyspace) -> list[bytes]:
+    def comparable_prefixes(self, peer: NodeIndex, keyspace: Keyspace) -> list[bytes]:
         """Return the key prefixes of the partitions for which a comparison with ``peer`` counts towards the rebuild.
 
         These are the partitions that both nodes own, except for any partition that is still moving to the peer. The
@@ -78,10 +78,10 @@ class Rebuild:
         pending = {partition for partition, move in moves.items() if move.target == peer and move.source is not None}
         return [keyspace.engine_head(partition) for partition in self._shared.get(peer, ()) if partition not in pending]
 
-    def compared(self, peer: NodeIndex, heads: Sequence[bytes]) -> None:
+    def compared(self, peer: NodeIndex, prefixes: Sequence[bytes]) -> None:
         """Record that this node has all records that ``peer`` had in the partitions with these key prefixes."""
-        for head in heads:
-            self._compared[head] = self._compared.get(head, 0) | 1 << peer
+        for prefix in prefixes:
+            self._compared[prefix] = self._compared.get(prefix, 0) | 1 << peer
         self._awaited = None
 
     def is_complete(self) -> bool:
@@ -92,7 +92,7 @@ class Rebuild:
             self._awaited = self._note_rebuilt()
         return not self._awaited
 
-    def _note_rebuilt(self) -> int:
+    def _note_rebuilt(self) -> NodeMask:
         """Mark completed replicas as rebuilt.
 
         Return the mask of the peers that other replicas must be compared with.
@@ -101,13 +101,13 @@ class Rebuild:
         """
         topology, me, awaited = self._context.topology, 1 << self._context.me, 0
         for partition, owners in enumerate(map(mask_of, topology.owners)):
-            heads = (keyspace.engine_head(partition) for keyspace in self._keyspaces.values())
-            for head in heads:
-                if owners & me and head not in self._rebuilt:
-                    missing = owners & topology.member_mask & ~me & ~self._compared.get(head, 0)
+            prefixes = (keyspace.engine_head(partition) for keyspace in self._keyspaces.values())
+            for prefix in prefixes:
+                if owners & me and prefix not in self._rebuilt:
+                    missing = owners & topology.member_mask & ~me & ~self._compared.get(prefix, 0)
                     awaited |= missing
                     if not missing:
-                        self._rebuilt.add(head)
+                        self._rebuilt.add(prefix)
         return awaited
 
     def stream_from(self, peer: NodeIndex, keyspace: Keyspace) -> Generator[PeerRequest | None, bytes, None]:
@@ -117,25 +117,25 @@ class Rebuild:
             raise PeerCannotServe
         self._sources.add(peer)
         # An earlier request to this peer may have been lost with its link.
-        self._source = {head: source for head, source in self._source.items() if source != peer}
+        self._source = {prefix: source for prefix, source in self._source.items() if source != peer}
         partitions = self._shared[peer]
         first = len(partitions) * list(self._shared).index(peer) // len(self._shared)
         for partition in (*partitions[first:], *partitions[:first]):
-            head = keyspace.engine_head(partition)
+            prefix = keyspace.engine_head(partition)
             # Corruption on either node is left for the comparison to handle.
             with suppress(CorruptionError, PeerCannotServe):
-                if head not in self._source and is_nearly_empty(self._replica, head):
-                    self._source[head] = peer
+                if prefix not in self._source and is_nearly_empty(self._replica, prefix):
+                    self._source[prefix] = peer
                     # Building the Merkle tree afterwards is cheaper than updating it for each incoming record.
-                    self._replica.changes.forget(head)
+                    self._replica.changes.discard_tree(prefix)
                     yield from receive(keyspace, partition)
-                    yield from self._trees.tree(head)
-            if self._source.get(head) == peer:
-                self._source[head] = None
+                    yield from self._trees.tree(prefix)
+            if self._source.get(prefix) == peer:
+                self._source[prefix] = None
         self._sources.discard(peer)
         yield from self.wait_for_streams()
 
     def wait_for_streams(self) -> Generator[PeerRequest | None, bytes, None]:
         """Wait while partitions are being streamed to this node, because a comparison would transfer them twice."""
-        while self._sources & self._background.peers(self._exchange):
+        while self._sources & self._background_tasks.peers(self._exchange):
             yield None

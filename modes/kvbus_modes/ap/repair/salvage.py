@@ -22,16 +22,16 @@ The search distinguishes keys that are up to this many bytes longer than the las
 
 
 def send_readable(
-    replica: Replica, head: bytes, receivers: Sequence[NodeIndex | None], frame_bytes: int = 0
+    replica: Replica, prefix: bytes, receivers: Sequence[NodeIndex | None], frame_bytes: int = 0
 ) -> Generator[PeerRequest | None, bytes, None]:
-    """Send the readable records of the partition ``head``. A receiver of None stands for the task's own peer.
+    """Send the readable records of the partition ``prefix``. A receiver of None stands for the task's own peer.
 
     Raises:
         PeerCannotServe: A receiver did not store a record.
     """
-    start: bytes | None = head
+    start: bytes | None = prefix
     while start is not None:
-        pairs, is_corrupt = _read(replica, head, start, _BATCH_KEYS)
+        pairs, is_corrupt = _read(replica, prefix, start, _BATCH_KEYS)
         if pairs:
             records = [record for record in fitting_prefix([record for _, record in pairs], frame_bytes) if record]
             keys = [key for key, _ in pairs[: len(records)]]
@@ -39,7 +39,7 @@ def send_readable(
             yield None
             start = keys[-1] + b"\0"
         else:
-            start = (yield from _skip_corruption(replica, head, start)) if is_corrupt else None
+            start = (yield from _skip_corruption(replica, prefix, start)) if is_corrupt else None
 
 
 def write_to(
@@ -51,44 +51,44 @@ def write_to(
         PeerCannotServe: A receiver did not store a record.
     """
     for receiver in receivers:
-        refused = yield PeerRequest(WRITE, 0, NO_DIGEST + write_payload(keys, records), receiver)
-        if any(refused[:4]):
+        ack = yield PeerRequest(WRITE, 0, NO_DIGEST + write_payload(keys, records), receiver)
+        if any(ack[:4]):
             raise PeerCannotServe
 
 
-def _read(replica: Replica, head: bytes, start: bytes, most: int) -> tuple[list[tuple[bytes, bytes]], bool]:
-    """Return up to ``most`` records starting at ``start``, and whether corruption stopped the scan."""
+def _read(replica: Replica, prefix: bytes, start: bytes, limit: int) -> tuple[list[tuple[bytes, bytes]], bool]:
+    """Return up to ``limit`` records starting at ``start``, and whether corruption stopped the scan."""
     pairs: list[tuple[bytes, bytes]] = []
     size = 0
     try:
-        for pair in replica.scan(start, head + AFTER_ALL):
+        for pair in replica.scan(start, prefix + AFTER_ALL):
             pairs.append(pair)
             size += len(pair[1])
-            if len(pairs) == most or size >= SLICE_BYTES:
+            if len(pairs) == limit or size >= SLICE_BYTES:
                 break
     except CorruptionError:
         return pairs, True
     return pairs, False
 
 
-def _skip_corruption(replica: Replica, head: bytes, start: bytes) -> Generator[None, bytes, bytes | None]:
+def _skip_corruption(replica: Replica, prefix: bytes, start: bytes) -> Generator[None, bytes, bytes | None]:
     """Return a key after the corrupt range at ``start``, or None if that range reaches the partition's end.
 
     An engine does not report where a corrupt block ends. This function therefore treats keys as numbers, and uses an
     exponential search and then a binary search to find a key at which a scan succeeds. If a probe hits a second corrupt
     block, the records between the two blocks are skipped as well.
     """
-    width = len(start) - len(head) + _EXTRA_KEY_BYTES
+    width = len(start) - len(prefix) + _EXTRA_KEY_BYTES
     end = 1 << 8 * width
-    corrupt, readable, step = int.from_bytes(start[len(head) :].ljust(width, b"\0"), "big"), end, 1
+    corrupt, readable, step = int.from_bytes(start[len(prefix) :].ljust(width, b"\0"), "big"), end, 1
     for probes in count(1):
         if readable - corrupt <= 1:
             break
         probe = min(corrupt + step, (corrupt + readable) // 2)
-        if _read(replica, head, head + probe.to_bytes(width, "big"), 1)[1]:
+        if _read(replica, prefix, prefix + probe.to_bytes(width, "big"), 1)[1]:
             corrupt, step = probe, 2 * step
         else:
             readable = probe
         if not probes % _PROBES_PER_TURN:
             yield None
-    return None if readable == end else head + readable.to_bytes(width, "big")
+    return None if readable == end else prefix + readable.to_bytes(width, "big")

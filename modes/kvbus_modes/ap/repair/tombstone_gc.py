@@ -24,7 +24,7 @@ from kvbus.core.tick import Effects, Tick
 from kvbus.errors import CorruptionError
 from kvbus_modes.ap.merkle import fingerprint
 from kvbus_modes.ap.repair.background import Work
-from kvbus_modes.ap.repair.two_rounds import COLLECTION_JOB, Fingerprints, Proposal, TwoRounds
+from kvbus_modes.ap.repair.two_rounds import GARBAGE_COLLECTION_JOB, Fingerprints, Proposal, TwoRounds
 from kvbus_modes.ap.replica.store import SLICE_BYTES
 from kvbus_modes.ap.versions.expiry import dead_since
 
@@ -44,7 +44,7 @@ Concurrent tasks get more time slices, and their round trips overlap.
 class TombstoneCollector(TwoRounds):
     """Runs the collections that this node initiates, and responds to those of other members."""
 
-    _TASK = COLLECTION_JOB
+    _TASK = GARBAGE_COLLECTION_JOB
     _FLAGS = 0
 
     # The time of the next scan for collectable records in partitions that have no other owner.
@@ -60,19 +60,19 @@ class TombstoneCollector(TwoRounds):
 
     def status(self) -> dict[str, int]:
         """Return the lag, and a named gauge for each member that is blocking the collection."""
-        blocking = {f"collection_waits_for_{name}": 1 for name in self._context.topology.names(self._waits_for)}
+        blocking = {f"collection_waits_for_{name}": 1 for name in self._context.topology.names(self._blocking_members)}
         return {"collection_lag_seconds": int(self._lag_seconds), **blocking}
 
-    def begin(self, tick: Tick, out: Effects) -> None:
+    def start_due_tasks(self, tick: Tick, out: Effects) -> None:
         """Update the lag, and start the first or the second round, if one is due."""
-        if COLLECTION_JOB in tick.jobs:
+        if GARBAGE_COLLECTION_JOB in tick.jobs:
             self._started_at = min(self._started_at, tick.now)
             overdue = dict(self._overdue(tick))
             self._due = sorted(overdue, key=overdue.__getitem__, reverse=True)
             self._caught_up_at = min(self._caught_up_at, tick.now) if overdue else tick.now
             # A record that was written with an old expiry time, or expired while this node was down, has not waited.
             self._lag_seconds = min(max(overdue.values(), default=0.0), tick.now - self._caught_up_at)
-        super().begin(tick, out)
+        super().start_due_tasks(tick, out)
 
     def _grace_cutoff_ms(self, wall_ms: int) -> float:
         """Return the latest time from which a full grace period has certainly passed."""
@@ -84,71 +84,73 @@ class TombstoneCollector(TwoRounds):
     def _urgent_tasks(self) -> int:
         if self._proposed * _RECORDS_PER_TOMBSTONE < self._scanned and self._lag_seconds < _URGENT_LAG_SECONDS:
             return 0
-        return min(1 + max(0, int(self._lag_seconds / self.every_seconds) - _NORMAL_LAG_JOBS), _MAX_TASKS)
+        return min(1 + max(0, int(self._lag_seconds / self.interval_seconds) - _NORMAL_LAG_JOBS), _MAX_TASKS)
 
     def _matches(self, key: bytes, record: bytes, expected: int, wall_ms: int) -> bool:
         return fingerprint(key, record) == expected and dead_since(record) <= self._grace_cutoff_ms(wall_ms)
 
     def _apply(self, fingerprints: Fingerprints, out: Effects) -> None:
-        found = {
+        matching = {
             key: record
-            for key, record in zip(fingerprints, self._replica.present(list(fingerprints)), strict=True)
+            for key, record in zip(fingerprints, self._replica.current_records(list(fingerprints)), strict=True)
             if record is not None and fingerprint(key, record) == fingerprints[key]
         }
-        self._replica.remove(found)
-        self._context.metrics.collected_keys_total += len(found)
-        out.commit = out.commit or bool(found)
+        self._replica.remove(matching)
+        self._context.metrics.collected_keys_total += len(matching)
+        out.commit = out.commit or bool(matching)
 
     def _idle_work(self, now: float) -> Work | None:
         if now < self._next_scan_at:
             return None
         self._next_scan_at = now + self._context.tombstone_grace_seconds
-        return self._update_trees([head for head in sorted(self._replica.changes.written) if self._is_sole_owner(head)])
+        return self._update_trees(
+            [prefix for prefix in sorted(self._replica.changes.written) if self._is_sole_owner(prefix)]
+        )
 
     def _overdue(self, tick: Tick) -> Iterator[tuple[bytes, float]]:
         """Yield the key prefix of each partition that this node should collect, and for how many seconds it has."""
         me, grace_seconds = self._context.me, self._context.tombstone_grace_seconds
-        for head, earliest_ms in self._trees.earliest_expiry.items():
+        for prefix, earliest_ms in self._trees.earliest_expiry.items():
             seconds = (tick.wall_ms - earliest_ms) / 1000 - grace_seconds
-            if seconds >= 0 and me in (owners := self._owners(head)):
+            if seconds >= 0 and me in (owners := self._owners(prefix)):
                 if earlier := owners[: owners.index(me)]:
-                    proposed_at = max(self._asked_at.get(owner, self._started_at) for owner in earlier)
+                    proposed_at = max(self._last_request_at.get(owner, self._started_at) for owner in earlier)
                     # An active owner is silent during its pause, and while it waits for the periodic job.
                     idle_seconds = tick.now - proposed_at - 2 * self._pause_seconds
                     seconds = min(seconds, idle_seconds) - grace_seconds * len(earlier)
                 if seconds >= 0:
-                    yield head, seconds
+                    yield prefix, seconds
 
-    def _is_sole_owner(self, head: bytes) -> bool:
-        return list(self._owners(head)) == [self._context.me]
+    def _is_sole_owner(self, prefix: bytes) -> bool:
+        return list(self._owners(prefix)) == [self._context.me]
 
-    def _update_trees(self, heads: Sequence[bytes]) -> Generator[None, bytes, bytes]:
+    def _update_trees(self, prefixes: Sequence[bytes]) -> Generator[None, bytes, bytes]:
         """Update the trees of partitions that have no other owner. Anti-entropy does this for all other partitions."""
-        for head in heads:
-            yield from self._trees.tree(head)
+        for prefix in prefixes:
+            yield from self._trees.tree(prefix)
         return b""
 
-    def _find(self, heads: Sequence[bytes], latest_ms: float) -> Proposal:
+    def _find(self, prefixes: Sequence[bytes], latest_ms: float) -> Proposal:
         """Propose the records that were deleted or expired no later than ``latest_ms``."""
         self._scanned = self._proposed = 0
-        found: Fingerprints = {}
+        part: Fingerprints = {}
         size = 0
-        for head in heads:
+        for prefix in prefixes:
             # A corrupt partition must not keep the others from being collected. Anti-entropy reports it.
             with suppress(CorruptionError):
-                if self._is_sole_owner(head):
-                    yield from ({} for _ in self._trees.tree(head))
-                for pairs, is_time_up in self._trees.slices_with_expiry(head):
+                if self._is_sole_owner(prefix):
+                    yield from ({} for _ in self._trees.tree(prefix))
+                for pairs, is_time_up in self._trees.slices_with_expiry(prefix):
                     dead = [(key, record) for key, record in pairs if dead_since(record) <= latest_ms]
-                    found |= {key: fingerprint(key, record) for key, record in dead}
+                    part |= {key: fingerprint(key, record) for key, record in dead}
                     size += sum(len(record) for _, record in dead)
                     self._scanned += len(pairs)
                     self._proposed += len(dead)
                     # A collection that skips pauses does not let a small part wait for another time slice.
-                    is_hurried = len(found) * _RECORDS_PER_TOMBSTONE >= _PART_KEYS and self._skips_pauses()
-                    if len(found) >= _PART_KEYS or size >= SLICE_BYTES or (is_time_up and is_hurried):
-                        yield found
-                        found, size = {}, 0
+                    is_hurried = len(part) * _RECORDS_PER_TOMBSTONE >= _PART_KEYS and self._skips_pauses()
+                    if len(part) >= _PART_KEYS or size >= SLICE_BYTES or (is_time_up and is_hurried):
+                        yield part
+                        part, size = {}, 0
                     elif is_time_up:
                         yield {}
-        yield found
+        yield part

@@ -25,23 +25,24 @@ from functools import partial
 from math import inf
 from typing import ClassVar, TypeAlias
 
+from kvbus.core.columns import pack_full_column
 from kvbus.core.keyspace import partition_of_key
 from kvbus.core.tick import Effects, Tick
-from kvbus.core.types import BatchId, NodeIndex
+from kvbus.core.types import BatchId, NodeIndex, NodeMask
 from kvbus.errors import ReadOnly
 from kvbus.ports.mode import ModeContext
 from kvbus.wire.peer_frames import Head, pack_head
 from kvbus_modes.ap.repair import anti_entropy_frames as frames
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
+from kvbus_modes.ap.repair.anti_entropy_frames import WANTED
 from kvbus_modes.ap.repair.background import BackgroundTasks, PeerRequest, Work
-from kvbus_modes.ap.repair.delivery_tracking import DeliveryTracker
 from kvbus_modes.ap.repair.durability import until_durable
 from kvbus_modes.ap.replica.ownership import Ownership
 from kvbus_modes.ap.replica.peer_requests import send_if_durable
 from kvbus_modes.ap.replica.store import Replica
 
-COLLECTION_JOB = "collection"
-_LONGEST_PAUSE_SECONDS = 30.0
+GARBAGE_COLLECTION_JOB = "collection"
+_MAX_PAUSE_SECONDS = 30.0
 _MAX_AGREED_BYTES = 32 << 20
 """The memory for the keys that wait for the second round, at 18 bytes more than each key's length.
 
@@ -66,6 +67,40 @@ class _Agreed:
     reports: dict[NodeIndex, bytes] = field(default_factory=dict[NodeIndex, bytes])
 
 
+class DeliveryTracker:
+    """Tracks ``confirmed_at``, in monotonic seconds. Every frame sent before that time has either arrived or been lost.
+
+    Tombstone collection and clock pruning need this, because a frame with an old value can stay in flight for a long
+    time. Frames arrive in order, so the response to a later request confirms all earlier frames. Frames that were in
+    flight on a lost link never arrive.
+    """
+
+    def __init__(self, background_tasks: BackgroundTasks, space: int, task: str) -> None:
+        # Each tracker names its tasks differently, so that a busy tracker does not keep another from starting.
+        self._task = task
+        self._background_tasks = background_tasks
+        # Any keyspace will do, because the request must name one but asks for no keys.
+        self._space = space
+        self._unconfirmed: dict[NodeIndex, None] = {}
+        self.confirmed_at = -inf
+
+    def confirm(self, peers: Sequence[NodeIndex], now: float, out: Effects) -> None:
+        """Ask all ``peers`` to confirm the frames sent so far, unless a confirmation is already in progress."""
+        if not peers:
+            self.confirmed_at = now
+        elif not self._background_tasks.peers(self._task):
+            self._unconfirmed = dict.fromkeys(peers)
+            for peer in peers:
+                self._background_tasks.start(self._task, peer, self._confirm_with(peer, now), out, urgent=True)
+
+    def _confirm_with(self, peer: NodeIndex, now: float) -> Work:
+        yield PeerRequest(WANTED, self._space, pack_full_column([]))
+        self._unconfirmed.pop(peer, None)
+        if not self._unconfirmed:
+            self.confirmed_at = now
+        return b""
+
+
 class TwoRounds(ABC):
     """Runs the rounds that this node initiates, and responds to those of other members."""
 
@@ -78,21 +113,21 @@ class TwoRounds(ABC):
         self,
         context: ModeContext,
         replica: Replica,
-        background: BackgroundTasks,
+        background_tasks: BackgroundTasks,
         anti_entropy: AntiEntropy,
         ownership: Ownership,
-        new_batch: Callable[[], BatchId],
+        new_batch_id: Callable[[], BatchId],
     ) -> None:
         self._context = context
         self._replica = replica
-        self._background = background
+        self._background_tasks = background_tasks
         self._trees = anti_entropy.trees
         self._ownership = ownership
-        self._new_batch = new_batch
+        self._new_batch_id = new_batch_id
         # The topology epoch under which the members agreed.
         self._epoch = context.topology.epoch
-        self._pause_seconds = min(_LONGEST_PAUSE_SECONDS, context.tombstone_grace_seconds / 2)
-        self.every_seconds = self._pause_seconds / 2
+        self._pause_seconds = min(_MAX_PAUSE_SECONDS, context.tombstone_grace_seconds / 2)
+        self.interval_seconds = self._pause_seconds / 2
         self._agreed = _Agreed()
         # Creates a task that works on the running round, if there is one.
         self._new_task: Callable[[], Work] | None = None
@@ -100,14 +135,14 @@ class TwoRounds(ABC):
         self._second_round_at = inf
         # Maps each member to the time of its last COLLECT request. That member's second round can succeed only after
         # all frames that this node sent before that time have been delivered.
-        self._asked_at: dict[NodeIndex, float] = {}
-        self._deliveries = DeliveryTracker(background, anti_entropy.any_space, f"{self._TASK} delivery")
+        self._last_request_at: dict[NodeIndex, float] = {}
+        self._delivery_tracker = DeliveryTracker(background_tasks, anti_entropy.any_space, f"{self._TASK} delivery")
         # The keys that all members agreed to in both rounds.
-        self.decided: list[Fingerprints] = []
-        # Two node masks. ``_asked`` is the member whose response is awaited, and ``_waits_for`` holds the members that
+        self.decisions: list[Fingerprints] = []
+        # ``_awaited`` is the member whose response is awaited, and ``_blocking_members`` holds the members that
         # blocked the last round.
-        self._asked = 0
-        self._waits_for = 0
+        self._awaited: NodeMask = 0
+        self._blocking_members: NodeMask = 0
 
     @abstractmethod
     def _proposal(self, wall_ms: int) -> Proposal | None:
@@ -141,49 +176,51 @@ class TwoRounds(ABC):
         """Return the keys that enter the second round, given the :meth:`_report` of each member."""
         return fingerprints
 
-    def begin(self, tick: Tick, out: Effects) -> None:
+    def start_due_tasks(self, tick: Tick, out: Effects) -> None:
         """Start the first or the second round, if one is due."""
         if self._epoch != self._context.topology.epoch:
             self._epoch, self._agreed = self._context.topology.epoch, _Agreed()
-        if COLLECTION_JOB not in tick.jobs:
+        if GARBAGE_COLLECTION_JOB not in tick.jobs:
             return
-        if self._deliveries.proven_at < max(self._asked_at.values(), default=-inf):
-            self._deliveries.confirm(self._others(), tick.now, out)
-        if self._background.count(self._TASK):
+        if self._delivery_tracker.confirmed_at < max(self._last_request_at.values(), default=-inf):
+            self._delivery_tracker.confirm(self._others(), tick.now, out)
+        if self._background_tasks.count(self._TASK):
             if self._new_task is not None and not self._unavailable():
                 self._begin(self._new_task, out)
             return
         self._new_task = None
         proposal = None if self._agreed.parts else self._proposal(tick.wall_ms)
-        self._waits_for, self._asked = self._asked, 0
+        self._blocking_members, self._awaited = self._awaited, 0
         if proposal is None and not self._agreed.parts:
-            self._waits_for = 0
+            self._blocking_members = 0
             if work := self._idle_work(tick.now):
-                self._background.begin(self._TASK, self._context.me, work, out, urgent=False)
-        elif away := self._unavailable():
-            self._waits_for, self._agreed = away, _Agreed()
+                self._background_tasks.start(self._TASK, self._context.me, work, out, urgent=False)
+        elif unavailable := self._unavailable():
+            self._blocking_members, self._agreed = unavailable, _Agreed()
         elif proposal is not None:
             self._agreed, self._second_round_at = _Agreed(), inf
             self._begin(partial(self._first_round, proposal, self._agreed, self._replica.rollbacks), out)
         elif self._second_round_at == inf:
             # The pause ends at a run of the periodic job. The tolerance keeps timer jitter from adding another run.
             self._second_round_at = tick.now + 0.99 * self._pause_seconds
-            self._asked_at[self._context.me] = tick.now
+            self._last_request_at[self._context.me] = tick.now
         elif tick.now >= self._second_round_at and self._has_delivered(self._context.me):
             agreed, self._agreed = self._agreed, _Agreed()
             self._begin(partial(self._second_round, agreed, self._epoch), out)
 
-    def proceed(self, out: Effects) -> None:
+    def apply_decisions(self, out: Effects) -> None:
         """Apply the decisions of the second round on all members."""
-        while self.decided:
-            agreed = self.decided.pop()
-            frame = self._head(frames.PURGE, self._new_batch(), self._FLAGS) + frames.fingerprints_payload(agreed)
+        while self.decisions:
+            agreed = self.decisions.pop()
+            frame = self._pack_head(frames.PURGE, self._new_batch_id(), self._FLAGS) + frames.fingerprints_payload(
+                agreed
+            )
             for peer in self._others():
                 out.send_peer(peer, frame)
             with suppress(ReadOnly):
                 self._apply(agreed, out)
 
-    def serve(self, peer: NodeIndex, head: Head, frame: bytes, tick: Tick, out: Effects) -> None:
+    def handle_request(self, peer: NodeIndex, head: Head, frame: bytes, tick: Tick, out: Effects) -> None:
         """Respond to COLLECT with the keys that this node agrees to, or carry out a PURGE.
 
         A COLLECT without keys asks whether all frames that this node sent before the peer's last query have been
@@ -192,24 +229,24 @@ class TwoRounds(ABC):
         Raises:
             PeerProtocolError: The frame violates the protocol.
         """
-        fingerprints = frames.read_fingerprints(frame)
+        fingerprints = frames.decode_fingerprints(frame)
         if head.kind == frames.PURGE:
             if head.epoch == self._context.topology.epoch:
                 # If the topology epochs differ, a member may have joined that was not asked, so the PURGE is ignored.
                 with suppress(ReadOnly):
                     self._apply(fingerprints, out)
             return
-        records, damage = self._replica.read(list(fingerprints), out)
+        records, unreadable_reason = self._replica.read(list(fingerprints), out)
         if fingerprints:
-            self._asked_at[peer] = tick.now
-        is_same = head.epoch == self._context.topology.epoch
+            self._last_request_at[peer] = tick.now
+        is_same_epoch = head.epoch == self._context.topology.epoch
         if (
-            damage
+            unreadable_reason
             or self._ownership.pending_takeovers
-            or not is_same
+            or not is_same_epoch
             or not (fingerprints or self._has_delivered(peer))
         ):
-            out.send_peer(peer, self._head(frames.ANSWER, head.batch, frames.CANNOT_READ))
+            out.send_peer(peer, self._pack_head(frames.ANSWER, head.batch, frames.CANNOT_READ))
             return
         agreed = bytes(
             record is None or self._matches(key, record, expected, tick.wall_ms)
@@ -217,19 +254,19 @@ class TwoRounds(ABC):
         )
         # Wait for the fsync before responding. Until a record or a purge is durable, a power failure could bring back
         # the old value.
-        answer = self._head(frames.ANSWER, head.batch) + (agreed if fingerprints else self._report())
-        self._replica.when_synced(partial(send_if_durable, peer, answer), tick.now, out)
+        response = self._pack_head(frames.ANSWER, head.batch) + (agreed if fingerprints else self._report())
+        self._replica.when_synced(partial(send_if_durable, peer, response), tick.now, out)
 
     def _has_delivered(self, requester: NodeIndex) -> bool:
-        return self._deliveries.proven_at >= self._asked_at.get(requester, inf)
+        return self._delivery_tracker.confirmed_at >= self._last_request_at.get(requester, inf)
 
-    def _owners(self, head: bytes) -> Sequence[NodeIndex]:
-        return self._context.topology.owners[partition_of_key(head)]
+    def _owners(self, key: bytes) -> Sequence[NodeIndex]:
+        return self._context.topology.owners[partition_of_key(key)]
 
-    def _unavailable(self) -> int:
+    def _unavailable(self) -> NodeMask:
         """Return the mask of the members that cannot be asked, including this node if it is rebuilding."""
-        away = sum(1 << peer for peer in self._others()) & ~self._context.links.reachable()
-        return away | self._replica.is_rebuilding << self._context.me
+        unavailable = sum(1 << peer for peer in self._others()) & ~self._context.links.reachable()
+        return unavailable | self._replica.is_rebuilding << self._context.me
 
     def _others(self) -> list[NodeIndex]:
         return [node for node in self._context.topology.state.current_members() if node != self._context.me]
@@ -237,8 +274,8 @@ class TwoRounds(ABC):
     def _begin(self, new_task: Callable[[], Work], out: Effects) -> None:
         """Start the tasks that a round lacks."""
         self._new_task, urgent_tasks = new_task, self._urgent_tasks()
-        for _ in range(max(1, urgent_tasks) - self._background.count(self._TASK)):
-            self._background.begin(self._TASK, self._context.me, new_task(), out, urgent=urgent_tasks > 0)
+        for _ in range(max(1, urgent_tasks) - self._background_tasks.count(self._TASK)):
+            self._background_tasks.start(self._TASK, self._context.me, new_task(), out, urgent=urgent_tasks > 0)
 
     def _skips_pauses(self) -> bool:
         """Return whether a task continues as soon as the members have responded, because the work has fallen behind.
@@ -252,8 +289,8 @@ class TwoRounds(ABC):
         for part in proposal:
             if rollbacks != self._replica.rollbacks or self._replica.unsynced_keys.lsn_for(list(part)) is not None:
                 yield from until_durable(self._replica, rollbacks)
-            if part and (accepted := (yield from self._ask(part))):
-                agreed.parts.append(self._head(frames.COLLECT, 0) + frames.fingerprints_payload(accepted))
+            if part and (accepted := (yield from self._collect_votes(part))):
+                agreed.parts.append(self._pack_head(frames.COLLECT, 0) + frames.fingerprints_payload(accepted))
                 agreed.size_bytes += len(agreed.parts[-1])
             # A new topology replaces ``self._agreed``, which discards the result of this round.
             if agreed.size_bytes >= _MAX_AGREED_BYTES or agreed is not self._agreed:
@@ -262,38 +299,38 @@ class TwoRounds(ABC):
                 yield None
         return b""
 
-    def _second_round(self, found: _Agreed, epoch: int) -> Work:
-        reports = found.reports
+    def _second_round(self, first_round: _Agreed, epoch: int) -> Work:
+        reports = first_round.reports
         reports.setdefault(self._context.me, self._report())
         for peer in self._others():
             # A member would refuse to confirm again after another task has sent it the keys of this round.
             if peer not in reports:
                 reports[peer] = yield self._request({}, peer)
-        while found.parts and epoch == self._context.topology.epoch:
-            part = frames.read_fingerprints(found.parts.popleft())
-            agreed = yield from self._ask(self._confirmed(part, reports))
+        while first_round.parts and epoch == self._context.topology.epoch:
+            part = frames.decode_fingerprints(first_round.parts.popleft())
+            agreed = yield from self._collect_votes(self._confirmed(part, reports))
             if agreed and epoch == self._context.topology.epoch:
-                self.decided.append(agreed)
+                self.decisions.append(agreed)
             if not self._skips_pauses():
                 yield None
         return b""
 
-    def _ask(self, fingerprints: Fingerprints) -> Generator[PeerRequest | None, bytes, Fingerprints]:
+    def _collect_votes(self, fingerprints: Fingerprints) -> Generator[PeerRequest | None, bytes, Fingerprints]:
         """Return the entries of ``fingerprints`` that every other member agrees to."""
         for peer in self._others():
             if fingerprints:
-                answer = yield self._request(fingerprints, peer)
+                response = yield self._request(fingerprints, peer)
                 fingerprints = {
                     key: expected
-                    for (key, expected), agrees in zip(fingerprints.items(), answer, strict=False)
+                    for (key, expected), agrees in zip(fingerprints.items(), response, strict=False)
                     if agrees
                 }
-        self._asked = 0
+        self._awaited = 0
         return fingerprints
 
     def _request(self, fingerprints: Fingerprints, peer: NodeIndex) -> PeerRequest:
-        self._asked = 1 << peer
+        self._awaited = 1 << peer
         return PeerRequest(frames.COLLECT, 0, frames.fingerprints_payload(fingerprints), peer, flags=self._FLAGS)
 
-    def _head(self, kind: int, batch: int, flags: int = 0) -> bytes:
+    def _pack_head(self, kind: int, batch: int, flags: int = 0) -> bytes:
         return pack_head(kind, space=0, batch=batch, epoch=self._context.topology.epoch, flags=flags)

@@ -30,10 +30,10 @@ from kvbus.core.metrics import Metrics
 from kvbus.core.quorum import ReplicaSet, mask_of
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
-from kvbus.core.types import BatchId, NodeIndex
+from kvbus.core.types import BatchId, NodeIndex, NodeMask
 from kvbus.errors import PeerProtocolError, ReadOnly
 from kvbus.wire.peer_frames import pack_head
-from kvbus_modes.ap.alarm import SWEEP_SECONDS, Alarm, round_up_to
+from kvbus_modes.ap.deadline_timer import TIMER_RESOLUTION_SECONDS, DeadlineTimer, round_up_to
 from kvbus_modes.ap.frames import READ, REPAIR, UNREADABLE
 from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.versions.incoming import all_valid
@@ -46,7 +46,7 @@ _DEADLINE_SHARE = 0.5
 _MAX_QUEUED = 1024
 _KEYS_AT_ONCE = 64
 
-Repaired = Callable[[Mapping[bytes, None] | None, float, Effects], None]
+RepairCallback = Callable[[Mapping[bytes, None] | None, float, Effects], None]
 """The callback that is called once when a repair finishes.
 
 Its first argument is None if a replica did not respond. Otherwise that argument holds the keys that are also corrupt on
@@ -60,29 +60,39 @@ class Repair:
     The keys in ``overwritten`` are being overwritten, so they are repaired even if another replica is also corrupt.
     """
 
-    __slots__ = ("awaited", "found", "id", "keys", "lost", "on_done", "others", "overwritten", "until")
+    __slots__ = (
+        "awaited",
+        "corrupt_elsewhere",
+        "deadline",
+        "id",
+        "keys",
+        "on_done",
+        "others",
+        "overwritten",
+        "responses",
+    )
 
     def __init__(
         self,
         keys: list[bytes],
         others: ReplicaSet,
-        until: float,
+        deadline: float,
         *,
         overwritten: Container[bytes],
-        on_done: Repaired | None,
+        on_done: RepairCallback | None,
     ) -> None:
         self.keys = keys
         self.others = others
-        self.until = until
+        self.deadline = deadline
         self.overwritten = overwritten
         self.on_done = on_done
         self.id = BatchId(0)
-        self.awaited = 0
-        self.found: dict[NodeIndex, list[bytes | None]] = {}
+        self.awaited: NodeMask = 0
+        self.responses: dict[NodeIndex, list[bytes | None]] = {}
         # The keys that are also corrupt on another node. The intact replicas may lack some of their versions.
-        self.lost: dict[bytes, None] = {}
+        self.corrupt_elsewhere: dict[bytes, None] = {}
 
-    def asked(self) -> list[bytes]:
+    def round_keys(self) -> list[bytes]:
         """Return the keys of this round."""
         return self.keys[:_KEYS_AT_ONCE]
 
@@ -95,16 +105,16 @@ class Repair:
             ValueError: The siblings cannot be merged into one record.
         """
         merged: dict[bytes, bytes] = {}
-        columns = self.found.values()
+        columns = self.responses.values()
         for key, records in zip(self.keys, zip(*columns, strict=False), strict=False):
             if UNREADABLE in records:
-                self.lost[key] = None
-            if any(records) and (key in self.overwritten or key not in self.lost):
+                self.corrupt_elsewhere[key] = None
+            if any(records) and (key in self.overwritten or key not in self.corrupt_elsewhere):
                 merged[key] = reduce(merge, filter(None, records))
         return list(merged), list(merged.values()), min(map(len, columns))
 
 
-class Repairs:
+class CorruptionRepairer:
     """All repairs of this node's corrupt records."""
 
     def __init__(
@@ -113,23 +123,23 @@ class Repairs:
         replica: Replica,
         lease: EpochLease,
         links: Links,
-        alarm: Alarm,
+        deadline_timer: DeadlineTimer,
         metrics: Metrics,
         topology: Topology,
-        new_batch: Callable[[], BatchId],
+        new_batch_id: Callable[[], BatchId],
     ) -> None:
         self._replica = replica
-        self._lease = lease
+        self._epoch_lease = lease
         self._links = links
-        self._alarm = alarm
+        self._deadline_timer = deadline_timer
         self._metrics = metrics
         self._topology = topology
-        self._new_batch = new_batch
+        self._new_batch_id = new_batch_id
         self._me = links.me
-        self.open: dict[BatchId, Repair] = {}
+        self.in_flight: dict[BatchId, Repair] = {}
         # The keys queued for background repair. The value is true if the key is being overwritten.
-        self._wanted: dict[bytes, bool] = {}
-        self._background: Repair | None = None
+        self._queued: dict[bytes, bool] = {}
+        self._background_repair: Repair | None = None
 
     def after_read(self, keys: Sequence[bytes], records: Sequence[bytes | None]) -> None:
         """Queue a background repair for each of ``keys`` that a read's ``records`` mark as corrupt."""
@@ -145,7 +155,7 @@ class Repairs:
         for key, record in zip(keys, records, strict=True):
             self._enqueue(key, not saw_nothing and not removes_nothing(record))
 
-    def before_write(self, located: Located, on_done: Repaired, now: float, out: Effects) -> None:
+    def before_write(self, located: Located, on_done: RepairCallback, now: float, out: Effects) -> None:
         """Repair the keys of puts or deletes, and then call ``on_done``.
 
         The repair takes at most half of the operations' timeout. If there is no other replica, ``on_done`` is called
@@ -154,36 +164,36 @@ class Repairs:
         others = located.replicas.without(self._me)
         if others.mask:
             keys, columns = list(dict.fromkeys(located.engine_keys)), located.columns
-            until = now + min(columns.options.deadline_ms * (_DEADLINE_SHARE / 1000), REPAIR_SECONDS)
+            deadline = now + min(columns.options.deadline_ms * (_DEADLINE_SHARE / 1000), REPAIR_SECONDS)
             operations = zip(located.engine_keys, columns.values, columns.contexts, strict=True)
             overwritten = {key for key, value, context in operations if value is not None or context}
-            self._ask(Repair(keys, others, until, overwritten=overwritten, on_done=on_done), now, out)
+            self._query_replicas(Repair(keys, others, deadline, overwritten=overwritten, on_done=on_done), now, out)
         else:
             on_done(dict.fromkeys(located.engine_keys), now, out)
 
-    def proceed(self, now: float, out: Effects) -> None:
+    def start_queued(self, now: float, out: Effects) -> None:
         """Start the next background repair, unless one is running."""
-        while self._wanted and self._background is None:
-            first, is_overwritten = next(iter(self._wanted.items()))
+        while self._queued and self._background_repair is None:
+            first, is_overwritten = next(iter(self._queued.items()))
             replicas = self._replicas_of(first)
             similar = [
                 key
-                for key, flag in self._wanted.items()
+                for key, flag in self._queued.items()
                 if flag is is_overwritten and self._replicas_of(key) is replicas
             ]
             keys = similar[:_KEYS_AT_ONCE]
             for key in keys:
-                del self._wanted[key]
+                del self._queued[key]
             others = replicas.without(self._me)
             if replicas.mask >> self._me & 1 and others.mask:
-                self._background = Repair(
+                self._background_repair = Repair(
                     keys, others, now + REPAIR_SECONDS, overwritten=keys if is_overwritten else (), on_done=None
                 )
-                if not self._ask(self._background, now, out):
+                if not self._query_replicas(self._background_repair, now, out):
                     # The remaining keys wait for the next tick.
                     return
 
-    def answered(
+    def on_response(
         self, node: NodeIndex, batch_id: BatchId, records: list[bytes | None], now: float, out: Effects
     ) -> None:
         """Handle another replica's response.
@@ -191,22 +201,22 @@ class Repairs:
         Raises:
             PeerProtocolError: The response does not match the request. The repair fails.
         """
-        repair = self.open[batch_id]
+        repair = self.in_flight[batch_id]
         if not repair.awaited >> node & 1:
             return
         self._links.settled(node)
         repair.awaited &= ~(1 << node)
-        if not 0 < len(records) <= len(repair.asked()) or not all_valid(filter(None, records)):
+        if not 0 < len(records) <= len(repair.round_keys()) or not all_valid(filter(None, records)):
             self._finish(repair, False, now, out)
             raise PeerProtocolError("a READ_ANSWER must hold valid records, at least one and no more than requested")
-        repair.found[node] = records
+        repair.responses[node] = records
         if not repair.awaited:
             self._store(repair, now, out)
 
-    def links_lost(self, nodes: Sequence[NodeIndex], now: float, out: Effects) -> None:
+    def on_links_lost(self, nodes: Sequence[NodeIndex], now: float, out: Effects) -> None:
         """Fail the repairs that are waiting for one of ``nodes``."""
         lost = mask_of(nodes)
-        failed = [repair for repair in self.open.values() if repair.awaited & lost]
+        failed = [repair for repair in self.in_flight.values() if repair.awaited & lost]
         for repair in failed:
             # Stop waiting for the lost nodes before finishing any repair. A lost link has already reset its count of
             # outstanding requests. Cancelling the old requests as well would wrongly subtract from the count of newer
@@ -215,34 +225,34 @@ class Repairs:
         for repair in failed:
             self._finish(repair, False, now, out)
 
-    def sweep(self, now: float, out: Effects) -> None:
+    def check_deadlines(self, now: float, out: Effects) -> None:
         """Fail the repairs that have timed out or are waiting for an unresponsive node."""
         responsive = self._links.responsive(now)
-        for repair in list(self.open.values()):
-            if now >= repair.until or repair.awaited & ~responsive:
+        for repair in list(self.in_flight.values()):
+            if now >= repair.deadline or repair.awaited & ~responsive:
                 self._finish(repair, False, now, out)
             else:
-                self._alarm.wake_by(round_up_to(repair.until, SWEEP_SECONDS))
+                self._deadline_timer.wake_by(round_up_to(repair.deadline, TIMER_RESOLUTION_SECONDS))
 
     def _enqueue(self, key: bytes, is_overwritten: bool) -> None:
         # A key that does not fit in the queue is repaired only when it is accessed again.
-        if len(self._wanted) < _MAX_QUEUED or key in self._wanted:
-            self._wanted[key] = is_overwritten or self._wanted.get(key, False)
+        if len(self._queued) < _MAX_QUEUED or key in self._queued:
+            self._queued[key] = is_overwritten or self._queued.get(key, False)
 
     def _replicas_of(self, key: bytes) -> ReplicaSet:
         topology = self._topology
         return topology.groups[topology.group_of[partition_of_key(key)]]
 
-    def _ask(self, repair: Repair, now: float, out: Effects) -> bool:
+    def _query_replicas(self, repair: Repair, now: float, out: Effects) -> bool:
         """Request the next keys from all other replicas. If one is unresponsive, fail the repair and return False."""
         if repair.others.mask & ~self._links.responsive(now):
             self._finish(repair, False, now, out)
             return False
-        repair.id, repair.found, repair.awaited = self._new_batch(), {}, repair.others.mask
-        self.open[repair.id] = repair
-        self._alarm.wake_by(round_up_to(repair.until, SWEEP_SECONDS))
+        repair.id, repair.responses, repair.awaited = self._new_batch_id(), {}, repair.others.mask
+        self.in_flight[repair.id] = repair
+        self._deadline_timer.wake_by(round_up_to(repair.deadline, TIMER_RESOLUTION_SECONDS))
         head = pack_head(READ, space=0, batch=repair.id, epoch=self._topology.epoch, flags=REPAIR)
-        frame = head + pack_column(repair.asked())
+        frame = head + pack_column(repair.round_keys())
         for node in repair.others.nodes:
             out.send_peer(node, frame)
             self._links.sent(node, now)
@@ -256,26 +266,26 @@ class Repairs:
         except (ReadOnly, ValueError):
             self._finish(repair, False, now, out)
             return
-        if any(map(self._lease.continues, records)):
+        if any(map(self._epoch_lease.continues, records)):
             # The corrupt record may have been the only copy of versions that this node issued. End the lease, which
             # makes later writes use a new version epoch, so that the identifiers of those versions are not issued
             # again.
-            self._lease.end()
+            self._epoch_lease.end()
         self._metrics.repaired_records_total += len(keys)
-        del self.open[repair.id]
+        del self.in_flight[repair.id]
         repair.keys = repair.keys[count:]
         if repair.keys:
-            self._ask(repair, now, out)
+            self._query_replicas(repair, now, out)
         else:
             self._finish(repair, True, now, out)
 
-    def _finish(self, repair: Repair, is_whole: bool, now: float, out: Effects) -> None:
-        self.open.pop(repair.id, None)
+    def _finish(self, repair: Repair, succeeded: bool, now: float, out: Effects) -> None:
+        self.in_flight.pop(repair.id, None)
         for node in repair.others.nodes:
             if repair.awaited >> node & 1:
                 self._links.cancel_request(node)
         repair.awaited = 0
-        if repair is self._background:
-            self._background = None
+        if repair is self._background_repair:
+            self._background_repair = None
         if repair.on_done is not None:
-            repair.on_done(repair.lost if is_whole else None, now, out)
+            repair.on_done(repair.corrupt_elsewhere if succeeded else None, now, out)

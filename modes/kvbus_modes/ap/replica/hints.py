@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from zlib import crc32
 
 from kvbus.core.quorum import ReplicaSet
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 
 MAX_KEYS = 1 << 16
 """The limit on hints per owner."""
@@ -22,7 +22,7 @@ class Hints:
     def __init__(self) -> None:
         self._missed: dict[NodeIndex, dict[bytes, None]] = {}
 
-    def add(self, owners: int, keys: Iterable[bytes]) -> None:
+    def add(self, owners: NodeMask, keys: Iterable[bytes]) -> None:
         """Add hints for ``keys`` for each node in the mask ``owners``."""
         for owner in map(NodeIndex, range(owners.bit_length())):
             if owners >> owner & 1:
@@ -30,7 +30,7 @@ class Hints:
                 if len(missed) < MAX_KEYS:
                     missed.update(dict.fromkeys(keys))
 
-    def add_per_dc(self, missed: int, replicas: ReplicaSet, dc: str, keys: Sequence[bytes]) -> None:
+    def add_per_dc(self, missed: NodeMask, replicas: ReplicaSet, dc: str, keys: Sequence[bytes]) -> None:
         """Add hints for ``keys`` for the nodes in the mask ``missed``. ``dc`` is the local data centre.
 
         A remote data centre gets hints only if all its owners missed the write. Each key is then hinted for just one of
@@ -43,7 +43,7 @@ class Hints:
                 for number, owner in enumerate(owners):
                     self.add(1 << owner, [key for key in keys if crc32(key) % len(owners) == number])
 
-    def take(self, owner: NodeIndex) -> list[bytes]:
+    def pop(self, owner: NodeIndex) -> list[bytes]:
         """Remove and return the keys that ``owner`` missed."""
         return list(self._missed.pop(owner, ()))
 

@@ -34,59 +34,66 @@ class Ownership:
         self._topology = topology
         self._owned = self._partitions()
         # Ownership changes from before the node started are unknown, so no older epoch is accepted.
-        self._oldest = topology.epoch
-        self._since: dict[int, Epoch] = {}
-        self._taken: dict[int, Epoch] = {}
+        self._oldest_epoch = topology.epoch
+        self._changed_in_epoch: dict[int, Epoch] = {}
+        self._finished_takeovers: dict[int, Epoch] = {}
         self.pending_takeovers: dict[int, NodeIndex | None] = {}
-        self._note_moves()
+        self._update_takeovers()
 
     @property
     def epoch(self) -> Epoch:
         """The epoch of the newest topology."""
         return self._topology.epoch
 
-    def renew(self) -> None:
+    def apply_topology(self) -> None:
         """Apply a newer topology."""
         owned = self._partitions()
-        self._since.update(dict.fromkeys(owned ^ self._owned, self._topology.epoch))
+        self._changed_in_epoch.update(dict.fromkeys(owned ^ self._owned, self._topology.epoch))
         self._owned = owned
-        self._note_moves()
+        self._update_takeovers()
+
+    def check_invariants(self) -> None:
+        """Assert that this node takes over only partitions that it owns, and each of them once."""
+        assert self.pending_takeovers.keys() <= self._owned, "a partition is taken over by a node that is no owner"
+        assert self.pending_takeovers.keys().isdisjoint(self._finished_takeovers), "a finished takeover is pending"
 
     def finish_takeover(self, partition: int) -> None:
         """Start counting as a replica of a partition, now that all data from its previous owner has arrived."""
         del self.pending_takeovers[partition]
-        self._taken[partition] = self._topology.state.moves[partition].epoch
+        self._finished_takeovers[partition] = self._topology.state.moves[partition].epoch
 
-    def refused(self, keys: Sequence[bytes], epoch: int) -> list[int]:
+    def fenced_keys(self, keys: Sequence[bytes], epoch: int) -> list[int]:
         """Return the indices of the engine keys for which this node is not a replica in topology ``epoch``."""
         if epoch == self._topology.epoch and not self.pending_takeovers:
             return []
-        return [index for index, key in enumerate(keys) if self._refuses(partition_of_key(key), epoch)]
+        return [index for index, key in enumerate(keys) if self._is_fenced(partition_of_key(key), epoch)]
 
-    def refuses_any(self, partitions: Iterable[int], epoch: int) -> bool:
+    def is_any_fenced(self, partitions: Iterable[int], epoch: int) -> bool:
         """Return whether ``partitions`` includes one for which this node is not a replica in topology ``epoch``."""
         if epoch == self._topology.epoch and not self.pending_takeovers:
             return False
-        return any(self._refuses(partition, epoch) for partition in partitions)
+        return any(self._is_fenced(partition, epoch) for partition in partitions)
 
-    def _refuses(self, partition: int, epoch: int) -> bool:
-        if not max(self._oldest, self._topology.state.least) <= epoch <= self._topology.epoch:
+    def _is_fenced(self, partition: int, epoch: int) -> bool:
+        if not max(self._oldest_epoch, self._topology.state.least) <= epoch <= self._topology.epoch:
             return True
-        return partition in self.pending_takeovers or epoch < self._since.get(partition, 0)
+        return partition in self.pending_takeovers or epoch < self._changed_in_epoch.get(partition, 0)
 
     def _partitions(self) -> set[int]:
         return {partition for partition, owners in enumerate(self._topology.owners) if self._me in owners}
 
-    def _note_moves(self) -> None:
+    def _update_takeovers(self) -> None:
         """Recompute the pending takeovers from the topology."""
         moves = self._topology.state.moves
-        self._taken = {
-            each: epoch for each, epoch in self._taken.items() if each in moves and moves[each].epoch == epoch
+        self._finished_takeovers = {
+            each: epoch
+            for each, epoch in self._finished_takeovers.items()
+            if each in moves and moves[each].epoch == epoch
         }
         self.pending_takeovers = {
             partition: move.source
             for partition, move in moves.items()
-            if move.target == self._me and partition not in self._taken
+            if move.target == self._me and partition not in self._finished_takeovers
         }
 
 

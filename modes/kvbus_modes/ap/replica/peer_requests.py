@@ -12,11 +12,11 @@ from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly
 from kvbus.wire.cbor import dumps
 from kvbus.wire.peer_frames import HEAD_BYTES, Head, pack_head
 from kvbus_modes.ap import frames
-from kvbus_modes.ap.replica.corrupt_records import Repairs
+from kvbus_modes.ap.replica.corrupt_records import CorruptionRepairer
 from kvbus_modes.ap.replica.ownership import Ownership, mark_unreadable
-from kvbus_modes.ap.replica.ranges import UNREADABLE_RANGE, collect, partitions_of
+from kvbus_modes.ap.replica.ranges import UNREADABLE_SCAN, collect, partitions_of
 from kvbus_modes.ap.replica.relays import Relays
-from kvbus_modes.ap.replica.store import Kept, Replica
+from kvbus_modes.ap.replica.store import ExtraSiblings, Replica
 from kvbus_modes.ap.versions.expiry import deletes_among
 from kvbus_modes.ap.versions.record import without_values
 
@@ -25,130 +25,138 @@ class PeerRequestHandler:
     """Handles peer requests. A response is sent only when the data that it reflects is durable."""
 
     def __init__(
-        self, *, replica: Replica, repairs: Repairs, relays: Relays, metrics: Metrics, ownership: Ownership
+        self,
+        *,
+        replica: Replica,
+        corruption_repairer: CorruptionRepairer,
+        relays: Relays,
+        metrics: Metrics,
+        ownership: Ownership,
     ) -> None:
         self._relays = relays
         self._replica = replica
-        self._repairs = repairs
+        self._corruption_repairer = corruption_repairer
         self._metrics = metrics
         self._ownership = ownership
 
-    def write(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
+    def handle_write(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
         """Merge a WRITE's records. Keys with a corrupt local record are rejected and repaired in the background.
 
         Raises:
             PeerProtocolError: The frame violates the protocol. Nothing was stored, unless a local record is corrupt.
         """
-        keys, records = frames.read_write(frame, frames.WRITE_HEAD_BYTES)
+        keys, records = frames.decode_keys_and_records(frame, frames.WRITE_HEAD_BYTES)
         payload, digest = frame[frames.WRITE_HEAD_BYTES :], frame[HEAD_BYTES : frames.WRITE_HEAD_BYTES]
         lsn: Lsn | None
-        damaged: list[int] = []
-        kept: Kept = {}
+        failed: list[int] = []
+        extra_siblings: ExtraSiblings = {}
         try:
             try:
-                lsn, kept = self._replica.merge_in(keys, records, payload, digest, out)
+                lsn, extra_siblings = self._replica.merge_in(keys, records, payload, digest, out)
             except CorruptionError as error:
                 self._replica.report_corruption(error, out)
-                lsn, kept, damaged = self._replica.merge_in_intact(keys, records, out)
-                refused = [keys[index] for index in damaged], [records[index] for index in damaged]
-                self._repairs.after_write(*refused, bool(head.flags & frames.SAW_NOTHING))
+                lsn, extra_siblings, failed = self._replica.merge_in_intact(keys, records, out)
+                rejected = [keys[index] for index in failed], [records[index] for index in failed]
+                self._corruption_repairer.after_write(*rejected, bool(head.flags & frames.SAW_NOTHING))
         except ReadOnly:
-            self._acknowledge(peer, head.batch, len(keys), damaged, {}, 0, False, 0.0, out)
+            self._acknowledge(peer, head.batch, len(keys), failed, {}, 0, False, 0.0, out)
         except ValueError as error:
             raise PeerProtocolError(str(error)) from error
         else:
-            if head.flags & frames.COUNTS and (not_owned := self._ownership.refused(keys, head.epoch)):
-                damaged = sorted({*damaged, *not_owned})
+            if head.flags & frames.COUNTS and (not_owned := self._ownership.fenced_keys(keys, head.epoch)):
+                failed = sorted({*failed, *not_owned})
             if self._replica.is_rebuilding and head.flags & frames.WITH_VALUES:
                 # A typed removal relies on its quorum to report the earlier writes, which this node may have lost.
-                damaged = list(range(len(keys)))
+                failed = list(range(len(keys)))
             elif self._replica.is_rebuilding and head.flags & frames.REPLACES:
                 # So does a delete without a context. A put that misses a version only leaves a sibling.
-                damaged = sorted({*damaged, *deletes_among(records)})
-            reported = kept if head.flags & frames.REPLACES else {}
+                failed = sorted({*failed, *deletes_among(records)})
+            reported = extra_siblings if head.flags & frames.REPLACES else {}
             if reported and not head.flags & frames.WITH_VALUES:
                 reported = {key: without_values(record) for key, record in reported.items()}
-            flags = 0 if damaged else self._relays.pass_on(peer, head, frame, keys, kept, out)
-            acknowledge = partial(self._acknowledge, peer, head.batch, len(keys), damaged, reported, flags)
+            flags = 0 if failed else self._relays.relay(peer, head, frame, keys, extra_siblings, out)
+            acknowledge = partial(self._acknowledge, peer, head.batch, len(keys), failed, reported, flags)
             if lsn is None:
                 acknowledge(True, 0.0, out)
             else:
                 self._replica.when_durable(lsn, acknowledge)
 
-    def read(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
+    def handle_read(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
         """Respond to a READ, and mark corrupt records as unreadable.
 
         Raises:
             PeerProtocolError: The frame violates the protocol.
         """
-        keys, path = frames.read_keys(frame), b""
+        keys, path = frames.decode_keys(frame), b""
         flags = head.flags & frames.EXPLAIN if keys else 0
         if flags:
             try:
                 path = pack_column([dumps(self._replica.read_path(keys[0]))])
             except CorruptionError:
                 flags = 0
-        records, damage = self._replica.read(keys, out)
-        if damage and not head.flags & frames.REPAIR:
-            self._repairs.after_read(keys, records)
-        if refused := self._ownership.refused(keys, head.epoch):
-            records, flags = mark_unreadable(records, refused), flags | frames.MOVES
+        records, unreadable_reason = self._replica.read(keys, out)
+        if unreadable_reason and not head.flags & frames.REPAIR:
+            self._corruption_repairer.after_read(keys, records)
+        if fenced := self._ownership.fenced_keys(keys, head.epoch):
+            records, flags = mark_unreadable(records, fenced), flags | frames.MOVES
         if self._replica.is_rebuilding:
             flags |= frames.MOVES
-        answer = self._head(frames.READ_ANSWER, head.batch, flags) + pack_column(frames.fitting_prefix(records)) + path
+        response = (
+            self._head(frames.READ_ANSWER, head.batch, flags) + pack_column(frames.fitting_prefix(records)) + path
+        )
         # A READ without keys is a probe. It waits for all writes, so that its response shows that the disk works.
         self._respond(
-            peer, answer, self._replica.unsynced_keys.lsn_for(keys) if keys else self._replica.unsynced(), out
+            peer, response, self._replica.unsynced_keys.lsn_for(keys) if keys else self._replica.unsynced(), out
         )
 
-    def scan(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
+    def handle_scan(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
         """Respond to a SCAN with the records in its range, or report that the range is unreadable.
 
         Raises:
             PeerProtocolError: The frame violates the protocol.
         """
-        start, end, prefix, limit = frames.read_scan(frame)
-        is_moving = self._replica.is_rebuilding or self._ownership.refuses_any(partitions_of(start, end), head.epoch)
+        start, end, prefix, limit = frames.decode_scan(frame)
+        is_moving = self._replica.is_rebuilding or self._ownership.is_any_fenced(partitions_of(start, end), head.epoch)
         reverse = bool(head.flags & frames.REVERSE)
         try:
-            found = UNREADABLE_RANGE if is_moving else collect(self._replica, start, end, prefix, limit, reverse)
+            result = UNREADABLE_SCAN if is_moving else collect(self._replica, start, end, prefix, limit, reverse)
         except CorruptionError as error:
             self._replica.report_corruption(error, out)
-            found = UNREADABLE_RANGE
-        flags = frames.EXHAUSTED if found.exhausted else frames.MOVES if is_moving else 0
-        answer = self._head(frames.SCAN_ANSWER, head.batch, flags) + frames.write_payload(found.keys, found.records)
-        self._respond(peer, answer, self._replica.unsynced_keys.lsn_for_range(start, end, prefix), out)
+            result = UNREADABLE_SCAN
+        flags = frames.EXHAUSTED if result.exhausted else frames.MOVES if is_moving else 0
+        response = self._head(frames.SCAN_ANSWER, head.batch, flags) + frames.write_payload(result.keys, result.records)
+        self._respond(peer, response, self._replica.unsynced_keys.lsn_for_range(start, end, prefix), out)
 
-    def _respond(self, peer: NodeIndex, answer: bytes, unsynced: Lsn | None, out: Effects) -> None:
+    def _respond(self, peer: NodeIndex, response: bytes, unsynced: Lsn | None, out: Effects) -> None:
         if unsynced is None:
-            out.send_peer(peer, answer)
+            out.send_peer(peer, response)
         else:
-            self._replica.when_durable(unsynced, partial(send_if_durable, peer, answer))
+            self._replica.when_durable(unsynced, partial(send_if_durable, peer, response))
 
     def _acknowledge(
         self,
         peer: NodeIndex,
         batch: int,
         count: int,
-        damaged: list[int],
-        kept: Kept,
+        rejected: list[int],
+        extra_siblings: ExtraSiblings,
         flags: int,
         durable: bool,
         now: float,
         out: Effects,
     ) -> None:
-        failed = damaged if durable else list(range(count))
-        answer = frames.ack_payload(failed)
-        flags = (flags if durable else 0) | (frames.KEPT if kept else 0)
-        if kept:
-            answer += frames.write_payload(list(kept), list(kept.values()))
-        out.send_peer(peer, self._head(frames.WRITE_ACK, batch, flags) + answer)
+        failed = rejected if durable else list(range(count))
+        response = frames.ack_payload(failed)
+        flags = (flags if durable else 0) | (frames.KEPT if extra_siblings else 0)
+        if extra_siblings:
+            response += frames.write_payload(list(extra_siblings), list(extra_siblings.values()))
+        out.send_peer(peer, self._head(frames.WRITE_ACK, batch, flags) + response)
 
     def _head(self, kind: int, batch: int, flags: int = 0) -> bytes:
         return pack_head(kind, space=0, batch=batch, epoch=self._ownership.epoch, flags=flags)
 
 
-def send_if_durable(peer: NodeIndex, answer: bytes, durable: bool, now: float, out: Effects) -> None:
+def send_if_durable(peer: NodeIndex, response: bytes, durable: bool, now: float, out: Effects) -> None:
     """Send a response that has waited for the commit log, unless the data that it reflects was rolled back."""
     if durable:
-        out.send_peer(peer, answer)
+        out.send_peer(peer, response)

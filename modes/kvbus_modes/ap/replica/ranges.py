@@ -22,7 +22,7 @@ _CONTEXT_BYTES_A_RECORD = 16
 _SIBLING_WORK = 4
 
 
-class Range(NamedTuple):
+class ScanResult(NamedTuple):
     """A replica's scan response: sorted engine keys, their records and whether the end of the range was reached.
 
     ``work`` is the estimated cost of reading local records. It is 0 in a response from a peer.
@@ -33,7 +33,7 @@ class Range(NamedTuple):
     exhausted: bool
     work: int = 0
 
-    def is_valid_for(self, start: bytes, end: bytes, prefix: bytes, trusted: Iterable[Range] = ()) -> bool:
+    def is_valid_for(self, start: bytes, end: bytes, prefix: bytes, trusted: Iterable[ScanResult] = ()) -> bool:
         """Return whether this is a valid response, with ascending keys in the requested range and valid records.
 
         Replicas are usually equal, so the check is skipped if ``trusted`` has an equal response to the same request.
@@ -50,7 +50,7 @@ class Range(NamedTuple):
         return all(a < b for a, b in pairwise(keys)) and all_valid(self.records)
 
 
-UNREADABLE_RANGE = Range([], [], False)
+UNREADABLE_SCAN = ScanResult([], [], False)
 """The response of a replica that is corrupt, rebuilding or being moved."""
 
 
@@ -59,13 +59,13 @@ def partitions_of(start: bytes, end: bytes) -> range:
     return range(partition_of_key(start), partition_of_key(end) + 1)
 
 
-def collect(replica: Replica, start: bytes, end: bytes, prefix: bytes, limit: int, reverse: bool = False) -> Range:
+def collect(replica: Replica, start: bytes, end: bytes, prefix: bytes, limit: int, reverse: bool = False) -> ScanResult:
     """Read up to ``limit`` local records between two engine keys of a keyspace, within the limits of one response.
 
     With ``reverse``, the records are taken from the end of the range. The result is in ascending order in either case.
     """
     if replica.is_rebuilding:
-        return UNREADABLE_RANGE
+        return UNREADABLE_SCAN
     keys: list[bytes] = []
     records: list[bytes] = []
     size = work = 0
@@ -79,8 +79,8 @@ def collect(replica: Replica, start: bytes, end: bytes, prefix: bytes, limit: in
             size += len(key) + len(record)
             work += work_of(record)
             if len(keys) >= limit or work >= ANSWER_WORK or size >= _ANSWER_BYTES:
-                return Range(keys[::step], records[::step], False, work)
-    return Range(keys[::step], records[::step], True, work)
+                return ScanResult(keys[::step], records[::step], False, work)
+    return ScanResult(keys[::step], records[::step], True, work)
 
 
 def work_of(record: bytes) -> int:

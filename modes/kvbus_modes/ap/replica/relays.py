@@ -15,33 +15,33 @@ from kvbus.core.links import Links
 from kvbus.core.quorum import Requirement, mask_of
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
-from kvbus.core.types import BatchId, NodeIndex
+from kvbus.core.types import BatchId, NodeIndex, NodeMask
 from kvbus.wire.peer_frames import HEAD_BYTES, Head, pack_head
 from kvbus_modes.ap import frames
-from kvbus_modes.ap.coordinator.write_batch import WriteBatch
+from kvbus_modes.ap.batch import Batch
 from kvbus_modes.ap.replica.hints import Hints
 
 
 class Relays:
     """Implements both roles in relaying, the coordinator's and the relay's."""
 
-    def __init__(self, links: Links, topology: Topology, hints: Hints, new_batch: Callable[[], BatchId]) -> None:
+    def __init__(self, links: Links, topology: Topology, hints: Hints, new_batch_id: Callable[[], BatchId]) -> None:
         self._links = links
         self._topology = topology
         self._hints = hints
-        self._new_batch = new_batch
+        self._new_batch_id = new_batch_id
         # The mask of the nodes whose last acknowledgement said that they can relay. Older releases and nodes with a
         # full disk cannot.
-        self._able = 0
+        self._capable: NodeMask = 0
         # For each batch and each of its relays, the mask of the owners behind the relay and the keys of the write.
-        self._open: dict[BatchId, dict[NodeIndex, tuple[int, Sequence[bytes]]]] = {}
+        self._in_flight: dict[BatchId, dict[NodeIndex, tuple[NodeMask, Sequence[bytes]]]] = {}
 
     # ── the coordinator ──
 
-    def choose(self, batch: WriteBatch, direct: int, now: float) -> int:
+    def choose(self, batch: Batch, keys: Sequence[bytes], direct: NodeMask, now: float) -> NodeMask:
         """Choose the relays for ``batch``, stop awaiting the owners behind them and return the mask of the relays.
 
-        ``direct`` is the mask of the owners that must acknowledge the write themselves.
+        ``keys`` are the write's engine keys. ``direct`` holds the owners that must acknowledge the write themselves.
         """
         replicas, links = batch.replicas, self._links
         responsive = batch.awaited & links.responsive(now)
@@ -49,55 +49,57 @@ class Relays:
         if not _is_met_locally(batch.requirement, local_mask, responsive):
             return 0
         relays = 0
-        for site in replicas.dc_masks.values():
-            candidates = [node for node in replicas.nodes if (site & ~local_mask & responsive & self._able) >> node & 1]
+        for dc_mask in replicas.dc_masks.values():
+            candidates = [
+                node for node in replicas.nodes if (dc_mask & ~local_mask & responsive & self._capable) >> node & 1
+            ]
             # A coordinator always uses the same relay, so that its writes to a key stay in order.
             relay = candidates[links.me % len(candidates)] if candidates else None
-            if relay is not None and (behind := site & batch.awaited & ~direct & ~(1 << relay)):
-                self._open.setdefault(batch.id, {})[relay] = behind, batch.versions.located.engine_keys
+            if relay is not None and (behind := dc_mask & batch.awaited & ~direct & ~(1 << relay)):
+                self._in_flight.setdefault(batch.id, {})[relay] = behind, keys
                 batch.awaited &= ~behind
                 relays |= 1 << relay
         return relays
 
-    def acknowledged(self, node: NodeIndex, batch: BatchId, flags: int) -> None:
+    def on_ack(self, node: NodeIndex, batch: BatchId, flags: int) -> None:
         """Update the relay state from the flags of a WRITE_ACK."""
         if not flags & frames.RELAYS:
-            self.lost([node], batch)
+            self.on_relays_lost([node], batch)
             return
-        self._able |= 1 << node
-        if (relays := self._open.get(batch)) is not None:
+        self._capable |= 1 << node
+        if (relays := self._in_flight.get(batch)) is not None:
             relays.pop(node, None)
             if not relays:
-                del self._open[batch]
+                del self._in_flight[batch]
 
-    def lost(self, nodes: Sequence[NodeIndex], only: BatchId | None = None) -> None:
+    def on_relays_lost(self, nodes: Sequence[NodeIndex], only: BatchId | None = None) -> None:
         """Stop using ``nodes`` as relays, and store hints for the writes that they may not have passed on.
 
         Hints are stored for the batch ``only`` if it is given, and otherwise for all batches in flight.
         """
-        if not self._able and not self._open:
+        if not self._capable and not self._in_flight:
             return
-        self._able &= ~mask_of(nodes)
-        for batch in list(self._open) if only is None else self._open.keys() & {only}:
-            relays = self._open[batch]
+        self._capable &= ~mask_of(nodes)
+        for batch in list(self._in_flight) if only is None else self._in_flight.keys() & {only}:
+            relays = self._in_flight[batch]
             for node in relays.keys() & nodes:
                 self._hints.add(*relays.pop(node))
             if not relays:
-                del self._open[batch]
+                del self._in_flight[batch]
 
-    def expired(self, batch: BatchId) -> None:
+    def on_batch_expired(self, batch: BatchId) -> None:
         """Stop waiting for the relays of ``batch``."""
-        self.lost(list(self._open.get(batch, ())), batch)
+        self.on_relays_lost(list(self._in_flight.get(batch, ())), batch)
 
     # ── the relay ──
 
-    def pass_on(
+    def relay(
         self,
         peer: NodeIndex,
         head: Head,
         frame: bytes,
         keys: list[bytes],
-        kept: Mapping[bytes, bytes],
+        extra_siblings: Mapping[bytes, bytes],
         out: Effects,
     ) -> int:
         """If a stored WRITE has the PASS_ON flag, relay it to the other local owners. Return the WRITE_ACK's flag.
@@ -118,21 +120,23 @@ class Relays:
         others = mask_of(local_owners) & ~(1 << links.me)
         self._hints.add(others & ~links.writable(), keys)
         body = frame[HEAD_BYTES:]
-        if kept:
-            _, received = frames.read_write(frame, frames.WRITE_HEAD_BYTES)
-            records = frames.fitting_prefix([kept.get(key, record) for key, record in zip(keys, received, strict=True)])
+        if extra_siblings:
+            _, received = frames.decode_keys_and_records(frame, frames.WRITE_HEAD_BYTES)
+            records = frames.fitting_prefix(
+                [extra_siblings.get(key, record) for key, record in zip(keys, received, strict=True)]
+            )
             self._hints.add(others, keys[len(records) :])
             body = frames.NO_DIGEST + frames.write_payload(keys[: len(records)], list(filter(None, records)))
-        batch, flags = self._new_batch(), head.flags & frames.SAW_NOTHING
-        passed = pack_head(frames.WRITE, space=head.space, batch=batch, epoch=topology.epoch, flags=flags) + body
+        batch, flags = self._new_batch_id(), head.flags & frames.SAW_NOTHING
+        relayed = pack_head(frames.WRITE, space=head.space, batch=batch, epoch=topology.epoch, flags=flags) + body
         for node in local_owners:
             if (others & links.writable()) >> node & 1:
-                out.send_peer(node, passed)
-                links.wrote(node, len(passed), batch)
+                out.send_peer(node, relayed)
+                links.wrote(node, len(relayed), batch)
         return frames.RELAYS
 
 
-def _is_met_locally(requirement: Requirement, local_mask: int, responsive: int) -> bool:
+def _is_met_locally(requirement: Requirement, local_mask: NodeMask, responsive: NodeMask) -> bool:
     """Return whether the nodes that are in both ``local_mask`` and ``responsive`` satisfy the quorum.
 
     The result is always False for a strict quorum that remote nodes count towards. If a local node fails during the

@@ -11,7 +11,7 @@ from kvbus.core.commit_waiters import CommitWaiters
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES, after_partition
 from kvbus.core.metrics import Metrics
 from kvbus.core.tick import Effects
-from kvbus.core.types import Lsn
+from kvbus.core.types import Lsn, NodeMask
 from kvbus.errors import CorruptionError
 from kvbus.ports.engine import Engine
 from kvbus.ports.engine_ranges import iterate
@@ -35,7 +35,7 @@ SLICE_BYTES = 1 << 20
 _LOOKUP_KEYS = 16
 """The most keys that background work looks up at once, because it learns the size of a record only by reading it."""
 
-Kept: TypeAlias = dict[bytes, bytes]
+ExtraSiblings: TypeAlias = dict[bytes, bytes]
 """Records by engine key."""
 
 
@@ -56,21 +56,21 @@ class Replica:
         self._engine = engine
         # The change log for clients that watch keys.
         self._change_log = change_log or ChangeLog()
-        self._lease = lease
+        self._epoch_lease = lease
         self._metrics = metrics
         # The corruption messages that have already been logged, up to a limit.
         self._logged_corruption: dict[str, None] = {}
         self._last_timestamp = 0
         self.changes = ChangeTracker()
         # The mask of the nodes that this replica has not been compared with since their links recovered.
-        self.uncompared = 0
+        self.unreconciled_peers: NodeMask = 0
         # Whether the replica is rebuilding. It then serves no reads, because a missing key may exist elsewhere.
         self.is_rebuilding = is_rebuilding
         self.multi_get = engine.multi_get
         self.scan = engine.scan
         self.iterate = partial(iterate, engine)
         waiters = CommitWaiters(engine)
-        self.take = waiters.take
+        self.run_commit_callbacks = waiters.take
         self.unsynced = waiters.unsynced
         self.when_durable = waiters.when_durable
         self.when_synced = waiters.when_synced
@@ -78,10 +78,10 @@ class Replica:
         # The number of times that a failed log append has rolled back changes.
         self.rollbacks = 0
 
-    def rolled_back(self) -> None:
+    def on_rollback(self) -> None:
         """Discard the state that is derived from records, because a failed log append has rolled some of them back."""
         self.rollbacks += 1
-        self.changes.forget_all()
+        self.changes.discard_all_trees()
         self.unsynced_keys.clear()
 
     def is_durable(self, lsn: Lsn) -> bool:
@@ -112,7 +112,7 @@ class Replica:
             ReadOnly: The disk is full. Nothing was stored.
         """
         out.commit = True
-        self.changes.note(keys, self.present(keys) if previous is None else previous)
+        self.changes.record_writes(keys, self.current_records(keys) if previous is None else previous)
         lsn = self._engine.apply(keys, records, payload, previous)
         self.unsynced_keys.add(lsn, keys)
         if self._change_log.is_on:
@@ -128,12 +128,12 @@ class Replica:
         Raises:
             CorruptionError: Part of the replica is corrupt.
         """
-        head = start[:ENGINE_HEAD_BYTES]
-        cursor = self.changes.cursors.pop(head, None)
-        found = cursor[1] if cursor is not None and cursor[0] == start else self.scan(start, head + AFTER_ALL)
-        pairs, is_full = take_slice(found, count)
+        prefix = start[:ENGINE_HEAD_BYTES]
+        cursor = self.changes.cursors.pop(prefix, None)
+        records = cursor[1] if cursor is not None and cursor[0] == start else self.scan(start, prefix + AFTER_ALL)
+        pairs, is_full = take_slice(records, count)
         if is_full:
-            self.changes.cursors[head] = pairs[-1][0] + b"\0", found
+            self.changes.cursors[prefix] = pairs[-1][0] + b"\0", records
         return pairs, is_full
 
     def read_path(self, key: bytes) -> dict[str, object]:
@@ -163,27 +163,27 @@ class Replica:
         try:
             return self._engine.multi_get(keys), ""
         except CorruptionError as error:
-            damage = self.report_corruption(error, out)
-        records, damaged = self.read_each(keys)
-        for index in damaged:
+            reason = self.report_corruption(error, out)
+        records, corrupt = self.read_each(keys)
+        for index in corrupt:
             records[index] = UNREADABLE
-        return records, damage if damaged else ""
+        return records, reason if corrupt else ""
 
     def read_each(self, keys: Sequence[bytes]) -> tuple[list[bytes | None], list[int]]:
         """Return the records at ``keys``, with None for each corrupt one, and the indices of the corrupt records."""
         records: list[bytes | None] = []
-        damaged: list[int] = []
+        corrupt: list[int] = []
         for index, key in enumerate(keys):
             try:
                 records.append(self._engine.get(key))
             except CorruptionError:
                 records.append(None)
-                damaged.append(index)
+                corrupt.append(index)
                 # Discard the partition's Merkle tree. Updating it would require the old record, which cannot be read.
-                self.changes.forget(key[:ENGINE_HEAD_BYTES])
-        return records, damaged
+                self.changes.discard_tree(key[:ENGINE_HEAD_BYTES])
+        return records, corrupt
 
-    def present(self, keys: list[bytes]) -> list[bytes | None]:
+    def current_records(self, keys: list[bytes]) -> list[bytes | None]:
         """Return the records at ``keys`` that a write would replace, treating corrupt records as absent.
 
         A write to an absent record starts a new version epoch. Replacing a corrupt record therefore never reuses the
@@ -194,20 +194,20 @@ class Replica:
         except CorruptionError:
             return self.read_each(keys)[0]
 
-    def present_slice(self, keys: list[bytes]) -> list[bytes | None]:
-        """Return :meth:`present` for the first of ``keys``, and stop when the records have reached ``SLICE_BYTES``."""
+    def current_slice(self, keys: list[bytes]) -> list[bytes | None]:
+        """Return :meth:`current_records` for the first of ``keys``, until the records reach ``SLICE_BYTES``."""
         records: list[bytes | None] = []
         size = 0
         while len(records) < len(keys) and size < SLICE_BYTES:
             # The first lookups are small, so that little is read in excess if all records are large.
-            found = self.present(keys[len(records) : len(records) + min(len(records) + 1, _LOOKUP_KEYS)])
-            size += sum(map(len, filter(None, found)))
-            records += found
+            chunk = self.current_records(keys[len(records) : len(records) + min(len(records) + 1, _LOOKUP_KEYS)])
+            size += sum(map(len, filter(None, chunk)))
+            records += chunk
         return records
 
     def merge_in(
         self, keys: list[bytes], records: list[bytes], payload: bytes, digest: bytes, out: Effects
-    ) -> tuple[Lsn, Kept]:
+    ) -> tuple[Lsn, ExtraSiblings]:
         """Merge records from another node.
 
         If every record is new or supersedes the local record, ``payload`` is appended to the commit log unchanged.
@@ -220,10 +220,10 @@ class Replica:
             ValueError: A record is not canonical. Nothing was stored.
             CorruptionError: A local record is corrupt. Nothing was stored.
         """
-        present: list[bytes | None] = [None] * len(keys)
+        current: list[bytes | None] = [None] * len(keys)
         if not self._is_range_empty(keys):
-            present = self._engine.multi_get(keys)
-        return self._merge(keys, records, payload, digest, present, out)
+            current = self._engine.multi_get(keys)
+        return self._merge(keys, records, payload, digest, current, out)
 
     def _is_range_empty(self, keys: list[bytes]) -> bool:
         """Return whether a large batch covers an empty key range of one partition, as is typical during a rebuild."""
@@ -233,7 +233,7 @@ class Replica:
 
     def merge_in_intact(
         self, keys: list[bytes], records: list[bytes], out: Effects
-    ) -> tuple[Lsn | None, Kept, list[int]]:
+    ) -> tuple[Lsn | None, ExtraSiblings, list[int]]:
         """Merge like :meth:`merge_in`, but skip the keys whose local record is corrupt.
 
         The third result lists the skipped indices. The LSN is None if all keys were skipped.
@@ -241,13 +241,13 @@ class Replica:
         Raises:
             ReadOnly, ValueError: As for :meth:`merge_in`.
         """
-        present, damaged = self.read_each(keys)
-        intact = sorted(set(range(len(keys))).difference(damaged))
+        current, corrupt = self.read_each(keys)
+        intact = sorted(set(range(len(keys))).difference(corrupt))
         if not intact:
-            return None, {}, damaged
+            return None, {}, corrupt
         keys, records = [keys[index] for index in intact], [records[index] for index in intact]
         payload = write_payload(keys, records)
-        return *self._merge(keys, records, payload, NO_DIGEST, [present[index] for index in intact], out), damaged
+        return *self._merge(keys, records, payload, NO_DIGEST, [current[index] for index in intact], out), corrupt
 
     def _merge(
         self,
@@ -255,23 +255,25 @@ class Replica:
         records: list[bytes],
         payload: bytes,
         digest: bytes,
-        present: list[bytes | None],
+        current: list[bytes | None],
         out: Effects,
-    ) -> tuple[Lsn, Kept]:
-        if len(records) < MANY and all(map(can_replace, records, present)):
-            note_stored(self._lease, records, present)
-            return self.store(keys, records, payload, present, out), {}
-        if not any(present) or digest == write_digest(payload, present):
+    ) -> tuple[Lsn, ExtraSiblings]:
+        if len(records) < MANY and all(map(can_replace, records, current)):
+            note_stored(self._epoch_lease, records, current)
+            return self.store(keys, records, payload, current, out), {}
+        if not any(current) or digest == write_digest(payload, current):
             check_all(records)
-            note_stored(self._lease, records, present)
-            return self.store(keys, records, payload, present, out), {}
-        merged = list(map(accept, records, present))
-        kept: Kept = {}
+            note_stored(self._epoch_lease, records, current)
+            return self.store(keys, records, payload, current, out), {}
+        merged = list(map(accept, records, current))
+        extra_siblings: ExtraSiblings = {}
         if merged != records:
             payload = write_payload(keys, merged)
-            kept = {key: now for key, now, received in zip(keys, merged, records, strict=True) if now != received}
-        note_stored(self._lease, merged, present)
-        return self.store(keys, merged, payload, present, out), kept
+            extra_siblings = {
+                key: new for key, new, received in zip(keys, merged, records, strict=True) if new != received
+            }
+        note_stored(self._epoch_lease, merged, current)
+        return self.store(keys, merged, payload, current, out), extra_siblings
 
     def repair(self, keys: list[bytes], records: list[bytes], out: Effects) -> None:
         """Store the records that were merged from all other replicas for ``keys``, which were corrupt locally.
@@ -281,13 +283,14 @@ class Replica:
             ValueError: The siblings cannot be merged into one record. Nothing was stored.
         """
         if keys:
-            present = self.present(keys)
+            current = self.current_records(keys)
             merged = [
-                record if own is None else merge(record, own) for record, own in zip(records, present, strict=True)
+                record if local is None else merge(record, local)
+                for record, local in zip(records, current, strict=True)
             ]
             self.store(keys, merged, write_payload(keys, merged), None, out)
 
-    def forget(self, keys: list[bytes], records: list[bytes]) -> int:
+    def purge_unchanged(self, keys: list[bytes], records: list[bytes]) -> int:
         """Purge those ``records`` that are still current, without leaving tombstones. Return how many were purged.
 
         The caller must request the commit.
@@ -295,25 +298,25 @@ class Replica:
         Raises:
             ReadOnly: The disk is full. Nothing was removed.
         """
-        found = zip(keys, records, self.present(keys), strict=True)
-        removed = {key: record for key, record, present in found if present == record}
+        candidates = zip(keys, records, self.current_records(keys), strict=True)
+        removed = {key: record for key, record, current in candidates if current == record}
         self.remove(removed)
         return len(removed)
 
-    def remove(self, present: dict[bytes, bytes]) -> None:
+    def remove(self, current: dict[bytes, bytes]) -> None:
         """Purge records that were read in this step, without checking that they are still current.
 
         Raises:
             ReadOnly: The disk is full. Nothing was removed.
         """
-        if present:
+        if current:
             # The engine is called first, because the Merkle trees must still include the records if it fails.
-            keys = list(present)
+            keys = list(current)
             self.unsynced_keys.add(self._engine.purge(keys), keys)
-            self.changes.remove(present)
-            note_removed(self._lease, present.values())
+            self.changes.remove(current)
+            note_removed(self._epoch_lease, current.values())
 
-    def drop(self, head: bytes) -> bool:
+    def drop(self, prefix: bytes) -> bool:
         """Remove a partition without reading it. Return False, and do nothing, while writes await a commit.
 
         Raises:
@@ -321,22 +324,22 @@ class Replica:
         """
         if not may_drop_range(self._engine):
             return False
-        self._engine.drop_range(head, after_partition(head))
-        self.changes.forget_all()
+        self._engine.drop_range(prefix, after_partition(prefix))
+        self.changes.discard_all_trees()
         # The dropped records may have held versions that this node issued. End the lease, which makes later writes use
         # a new version epoch, so that the identifiers of those versions are not issued again.
-        self._lease.end()
+        self._epoch_lease.end()
         return True
 
 
-def take_slice(found: Iterator[tuple[bytes, bytes]], count: int) -> tuple[list[tuple[bytes, bytes]], bool]:
-    """Return the first keys and records of ``found``, and whether they have reached ``count`` or ``SLICE_BYTES``.
+def take_slice(records: Iterator[tuple[bytes, bytes]], count: int) -> tuple[list[tuple[bytes, bytes]], bool]:
+    """Return the first keys and records of ``records``, and whether they have reached ``count`` or ``SLICE_BYTES``.
 
-    If they have not, ``found`` is exhausted.
+    If they have not, ``records`` is exhausted.
     """
     pairs: list[tuple[bytes, bytes]] = []
     size = 0
-    for pair in found:
+    for pair in records:
         pairs.append(pair)
         size += len(pair[1])
         if len(pairs) == count or size >= SLICE_BYTES:

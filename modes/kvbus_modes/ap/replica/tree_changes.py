@@ -1,11 +1,11 @@
 """Tracking of the writes that have not been applied to the Merkle trees yet.
 
-A write only saves the record that it replaces, which is called the *noted* record. Hashing is deferred until the next
-comparison, so a frequently written key is hashed once. When memory runs short, large noted records are replaced by
+A write only saves the record that it replaces. Hashing is deferred until the next
+comparison, so a frequently written key is hashed once. When memory runs short, large replaced records are replaced by
 their fingerprints.
 
 Invariant: a tree is built by a scan, and includes the hash of one record for each key that the scan has passed (the
-keys below ``reached``). The hashed record is the key's noted record if there is one, and otherwise the stored record.
+keys below ``reached``). The hashed record is the key's replaced record if there is one, or else the stored record.
 """
 
 from __future__ import annotations
@@ -18,127 +18,129 @@ from operator import itemgetter
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES
 from kvbus_modes.ap.merkle import Tree, fingerprint
 
-_NOTE_BYTES = 200
-"""The memory overhead of a noted record."""
-_MOST_NOTED_BYTES = 16 << 20
-"""The memory limit for noted records. Above it, trees are discarded and later built again."""
-_MOST_LISTED_KEYS = 4096
+_RECORD_OVERHEAD_BYTES = 200
+"""The memory overhead of a replaced record."""
+_MAX_REPLACED_BYTES = 16 << 20
+"""The memory limit for replaced records. Above it, trees are discarded and later built again."""
+_MAX_LISTED_KEYS = 4096
 """The most changed keys listed for a moving partition. If more are written, its replicas are compared instead."""
-_head_of = itemgetter(slice(ENGINE_HEAD_BYTES))
+_prefix_of = itemgetter(slice(ENGINE_HEAD_BYTES))
 
 
 class TrackedTree:
-    """The Merkle tree of one partition, whose scan started at ``begun_at`` and has advanced to the key ``reached``."""
+    """The Merkle tree of one partition, whose scan started at ``started_at`` and has advanced to ``reached``."""
 
-    __slots__ = ("begun_at", "end", "reached", "tree")
+    __slots__ = ("end", "reached", "started_at", "tree")
 
-    def __init__(self, head: bytes, begun_at: float) -> None:
-        self.begun_at = begun_at
-        self.reached, self.end = head, head + AFTER_ALL
+    def __init__(self, prefix: bytes, started_at: float) -> None:
+        self.started_at = started_at
+        self.reached, self.end = prefix, prefix + AFTER_ALL
         self.tree = Tree()
 
 
 class ChangeTracker:
-    """The changes to the local replica. Partitions are identified by the prefix (``head``) of their engine keys."""
+    """The changes to the local replica. Partitions are identified by the prefix of their engine keys."""
 
     def __init__(self) -> None:
         # The partitions that have been written since they were last checked.
         self.written: set[bytes] = set()
         # The partitions that have a Merkle tree, oldest first.
-        self.followed: dict[bytes, TrackedTree] = {}
+        self.tracked_trees: dict[bytes, TrackedTree] = {}
         self.watched: dict[bytes, set[bytes]] = {}
         # Maps each partition that another node is copying to a unique list ID and the keys written since the list
         # began.
-        self.listed: dict[bytes, tuple[bytes, set[bytes]]] = {}
+        self.change_lists: dict[bytes, tuple[bytes, set[bytes]]] = {}
         # Maps a partition to its suspended scan and the key at which the scan resumes. A write to the partition
         # discards the scan.
         self.cursors: dict[bytes, tuple[bytes, Iterator[tuple[bytes, bytes]]]] = {}
-        self.noted: dict[bytes, bytes | int | None] = {}
-        # An upper bound on the memory that ``noted`` uses, because a key is counted each time that it is written.
-        self._noted_bytes = 0
+        self.replaced: dict[bytes, bytes | int | None] = {}
+        # An upper bound on the memory that ``replaced`` uses, because a key is counted each time that it is written.
+        self._replaced_bytes = 0
 
-    def watch(self, head: bytes) -> set[bytes]:
-        """Return a set that collects the keys written in this partition, until ``head`` is removed from ``watched``."""
-        found = self.watched[head] = set[bytes]()
-        return found
+    def watch(self, prefix: bytes) -> set[bytes]:
+        """Return a set that collects the keys written in this partition, while ``prefix`` is in ``watched``."""
+        keys = self.watched[prefix] = set[bytes]()
+        return keys
 
-    def note(self, keys: Sequence[bytes], present: Sequence[bytes | None]) -> None:
-        """Note the records ``present`` at ``keys``, which are about to be replaced."""
+    def record_writes(self, keys: Sequence[bytes], present: Sequence[bytes | None]) -> None:
+        """Save the records ``present`` at ``keys``, which are about to be replaced."""
         self._change(keys)
         if self.watched:
             for key in keys:
-                self.watched.get(_head_of(key), set()).add(key)
-        if self.listed:
+                self.watched.get(_prefix_of(key), set()).add(key)
+        if self.change_lists:
             self._list(keys)
-        if self.followed:
-            deque(map(self.noted.setdefault, keys, present), 0)
-            self._noted_bytes += sum(map(len, filter(None, present))) + _NOTE_BYTES * len(keys)
-            if self._noted_bytes > _MOST_NOTED_BYTES:
-                self._make_room()
+        if self.tracked_trees:
+            deque(map(self.replaced.setdefault, keys, present), 0)
+            self._replaced_bytes += sum(map(len, filter(None, present))) + _RECORD_OVERHEAD_BYTES * len(keys)
+            if self._replaced_bytes > _MAX_REPLACED_BYTES:
+                self._free_memory()
 
     def _list(self, keys: Sequence[bytes]) -> None:
         for key in keys:
-            if (found := self.listed.get(_head_of(key))) is not None:
-                found[1].add(key)
-                if len(found[1]) > _MOST_LISTED_KEYS:
-                    del self.listed[_head_of(key)]
+            if (change_list := self.change_lists.get(_prefix_of(key))) is not None:
+                change_list[1].add(key)
+                if len(change_list[1]) > _MAX_LISTED_KEYS:
+                    del self.change_lists[_prefix_of(key)]
 
     def remove(self, records: Mapping[bytes, bytes]) -> None:
         """Remove purged ``records`` from the Merkle trees immediately, because no later scan would find their keys."""
         self._change(records)
         for key, record in records.items():
-            counted = self.noted.pop(key, record)
+            counted = self.replaced.pop(key, record)
             if self._is_counted(key):
-                self.followed[_head_of(key)].tree.replace(key, counted, None)
+                self.tracked_trees[_prefix_of(key)].tree.replace(key, counted, None)
 
     def _change(self, keys: Iterable[bytes]) -> None:
-        heads = set(map(_head_of, keys))
-        self.written |= heads
+        prefixes = set(map(_prefix_of, keys))
+        self.written |= prefixes
         if self.cursors:
-            self.cursors = {head: cursor for head, cursor in self.cursors.items() if head not in heads}
+            self.cursors = {prefix: cursor for prefix, cursor in self.cursors.items() if prefix not in prefixes}
 
-    def drop(self, keys: Iterable[bytes]) -> None:
-        """Discard the noted records of keys that a tree's scan has just reached. The scan hashes the stored records."""
-        if self.noted:
-            deque(map(self.noted.pop, keys, repeat(None)), 0)
+    def discard_replaced(self, keys: Iterable[bytes]) -> None:
+        """Discard the replaced records of keys that a tree's scan has reached. The scan hashes the stored records."""
+        if self.replaced:
+            deque(map(self.replaced.pop, keys, repeat(None)), 0)
 
-    def take(self, keys: Sequence[bytes]) -> dict[bytes, bytes | int | None]:
-        """Remove the noted records of ``keys``, and return those that a tree includes."""
-        taken = {key: self.noted.pop(key) for key in keys}
-        if not self.noted:
-            self._noted_bytes = 0
-        return {key: record for key, record in taken.items() if self._is_counted(key)}
+    def pop_replaced(self, keys: Sequence[bytes]) -> dict[bytes, bytes | int | None]:
+        """Remove the replaced records of ``keys``, and return those that a tree includes."""
+        popped = {key: self.replaced.pop(key) for key in keys}
+        if not self.replaced:
+            self._replaced_bytes = 0
+        return {key: record for key, record in popped.items() if self._is_counted(key)}
 
-    def forget(self, head: bytes) -> None:
+    def discard_tree(self, prefix: bytes) -> None:
         """Discard a partition's tree. It is built again when it is next needed."""
-        self.followed.pop(head, None)
+        self.tracked_trees.pop(prefix, None)
 
-    def forget_all(self) -> None:
+    def discard_all_trees(self) -> None:
         """Discard all trees."""
-        self.followed.clear()
-        self.noted.clear()
+        self.tracked_trees.clear()
+        self.replaced.clear()
         self.cursors.clear()
-        self._noted_bytes = 0
+        self._replaced_bytes = 0
 
     def _is_counted(self, key: bytes) -> bool:
-        partition = self.followed.get(_head_of(key))
+        partition = self.tracked_trees.get(_prefix_of(key))
         return partition is not None and key < partition.reached
 
-    def _make_room(self) -> None:
+    def _free_memory(self) -> None:
         """Free memory in up to three stages, until enough is free.
 
-        First discard the noted records that no tree needs and hash the large ones. Then discard the complete trees, and
-        finally the unfinished trees.
+        First discard the replaced records that no tree needs and hash the large ones. Then discard the complete trees,
+        and finally the unfinished trees.
         """
-        being_read = {head: each for head, each in self.followed.items() if each.reached < each.end}
-        for kept in (self.followed, being_read, {}):
-            self.followed = kept
-            self.noted = {
-                key: fingerprint(key, record) if isinstance(record, bytes) and len(record) > _NOTE_BYTES else record
-                for key, record in self.noted.items()
+        unfinished = {prefix: each for prefix, each in self.tracked_trees.items() if each.reached < each.end}
+        for retained in (self.tracked_trees, unfinished, {}):
+            self.tracked_trees = retained
+            self.replaced = {
+                key: fingerprint(key, record)
+                if isinstance(record, bytes) and len(record) > _RECORD_OVERHEAD_BYTES
+                else record
+                for key, record in self.replaced.items()
                 if self._is_counted(key)
             }
-            records = [record for record in self.noted.values() if isinstance(record, bytes)]
-            self._noted_bytes = sum(map(len, records)) + _NOTE_BYTES * len(self.noted)
-            if self._noted_bytes <= _MOST_NOTED_BYTES // 2:
+            records = [record for record in self.replaced.values() if isinstance(record, bytes)]
+            self._replaced_bytes = sum(map(len, records)) + _RECORD_OVERHEAD_BYTES * len(self.replaced)
+            if self._replaced_bytes <= _MAX_REPLACED_BYTES // 2:
                 return

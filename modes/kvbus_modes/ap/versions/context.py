@@ -70,7 +70,9 @@ class Context:
         self.events = events
         self.watermarks: Watermarks = {}
         if _ALL_EVENTS in events.values():
-            self.watermarks = dict(sorted(actor for actor, found in events.items() if found == _ALL_EVENTS))
+            self.watermarks = dict(
+                sorted(actor for actor, actor_events in events.items() if actor_events == _ALL_EVENTS)
+            )
 
     @staticmethod
     def from_bytes(data: bytes) -> Context:
@@ -99,8 +101,8 @@ class Context:
         upto, extra = self.events.get(actor, _NO_EVENTS)
         if counter <= upto or (self.watermarks and is_below(actor, self.watermarks)):
             return True
-        place = bisect_left(extra, counter)
-        return place < len(extra) and extra[place] == counter
+        position = bisect_left(extra, counter)
+        return position < len(extra) and extra[position] == counter
 
     def join(self, other: Context) -> Context:
         """Return the union of the two sets."""
@@ -112,7 +114,9 @@ class Context:
 
     def below(self, watermarks: Watermarks) -> Context:
         """Return the entries that ``watermarks`` would replace."""
-        return Context({actor: found for actor, found in self.events.items() if is_below(actor, watermarks)})
+        return Context(
+            {actor: actor_events for actor, actor_events in self.events.items() if is_below(actor, watermarks)}
+        )
 
     def with_watermarks(self, watermarks: Watermarks) -> Context:
         """Return the set with all dots up to ``watermarks`` added."""
@@ -200,25 +204,25 @@ def covers(data: bytes, start: int, end: int, actor: bytes, counter: int) -> boo
     equivalent to ``Context.from_bytes(data[start:end]).contains(dot)`` and about five times as fast.
     """
     first = start + _HEAD_BYTES
-    place = data.find(actor, first, end)
-    while place >= 0:
-        if (place - first) % ENTRY_BYTES:
-            place = data.find(actor, place + 1, end)
+    position = data.find(actor, first, end)
+    while position >= 0:
+        if (position - first) % ENTRY_BYTES:
+            position = data.find(actor, position + 1, end)
             continue
-        (known,) = _counter_at(data, place + ACTOR_BYTES)
+        (known,) = _counter_at(data, position + ACTOR_BYTES)
         if counter == known:
             return True
-        if counter < known and (place - first) // ENTRY_BYTES < _HEAD.unpack_from(data, start)[1]:
+        if counter < known and (position - first) // ENTRY_BYTES < _HEAD.unpack_from(data, start)[1]:
             return True
-        place = data.find(actor, place + ENTRY_BYTES, end)
-    place = data.find(_WATERMARK, first + ACTOR_BYTES, end)
-    while place >= 0:
-        index, offset = divmod(place - first, ENTRY_BYTES)
-        if offset == ACTOR_BYTES and data.startswith(actor[:4], place - ACTOR_BYTES):
+        position = data.find(actor, position + ENTRY_BYTES, end)
+    position = data.find(_WATERMARK, first + ACTOR_BYTES, end)
+    while position >= 0:
+        index, offset = divmod(position - first, ENTRY_BYTES)
+        if offset == ACTOR_BYTES and data.startswith(actor[:4], position - ACTOR_BYTES):
             is_in_vector = index < _HEAD.unpack_from(data, start)[1]
-            if is_in_vector and _actor_at(actor) <= _actor_at(data, place - ACTOR_BYTES):
+            if is_in_vector and _actor_at(actor) <= _actor_at(data, position - ACTOR_BYTES):
                 return True
-        place = data.find(_WATERMARK, place + 1, end)
+        position = data.find(_WATERMARK, position + 1, end)
     return False
 
 

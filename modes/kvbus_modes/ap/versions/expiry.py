@@ -24,7 +24,7 @@ from kvbus_modes.ap.versions.siblings import LOGICAL_BITS
 _timestamp = Struct("<Q").unpack_from
 _FLAGS = slice(DOT_END + 8, DOT_END + 9)
 """The flags of the first sibling. If that sibling is a value without a TTL, the record never expires."""
-_LIVES, _DELETED = bytes((VALUE,)), bytes((TOMBSTONE,))
+_LIVE, _DELETED = bytes((VALUE,)), bytes((TOMBSTONE,))
 _TIMESTAMP_IN_SIBLING = ENTRY_BYTES
 
 
@@ -33,7 +33,7 @@ def dead_since(record: bytes) -> float:
 
     The time may be in the future if a value has a TTL.
     """
-    if record[_FLAGS] == _LIVES:
+    if record[_FLAGS] == _LIVE:
         return inf
     if record.startswith(ONE_SIBLING):
         if record[_FLAGS] == _DELETED:
@@ -60,11 +60,11 @@ def remaining_ttls(record: bytes, wall_ms: int, newest: bool = False) -> list[in
 
     Equal values count as one value, which has the longest of their TTLs.
     """
-    if record.startswith(ONE_SIBLING) and record[_FLAGS] == _LIVES:
+    if record.startswith(ONE_SIBLING) and record[_FLAGS] == _LIVE:
         return [None]
-    found = spans(record)
+    sibling_spans = spans(record)
     ttls: dict[bytes, float] = {}
-    for span in [latest(record, found)] if newest and found else found:
+    for span in [latest(record, sibling_spans)] if newest and sibling_spans else sibling_spans:
         end: float = inf if span.flags == VALUE else 0.0
         if span.flags == EXPIRING:
             end = EXPIRY.unpack_from(record, span.begin + SIBLING_BYTES)[0]
@@ -76,4 +76,4 @@ def remaining_ttls(record: bytes, wall_ms: int, newest: bool = False) -> list[in
 
 def earliest_dead_since(pairs: Iterable[tuple[bytes, bytes]]) -> float:
     """Return the earliest :func:`dead_since` among the (key, record) pairs, or infinity if there is none."""
-    return min([dead_since(record) for _, record in pairs if record[_FLAGS] != _LIVES], default=inf)
+    return min([dead_since(record) for _, record in pairs if record[_FLAGS] != _LIVE], default=inf)

@@ -57,25 +57,25 @@ def all_valid(records: Iterable[bytes | None]) -> bool:
     return True
 
 
-def accept(record: bytes, present: bytes | None) -> bytes:
-    """Merge ``record`` with the local record ``present``.
+def accept(record: bytes, current: bytes | None) -> bytes:
+    """Merge ``record`` with the local record ``current``.
 
     Return ``record`` itself if there is no local record, or if ``record`` supersedes the local record.
 
     Raises:
         ValueError: ``record`` is not canonical.
     """
-    if present is None:
+    if current is None:
         check(record)
         return record
-    if can_replace(record, present) or _follows_all(record, present):
+    if can_replace(record, current) or _follows_all(record, current):
         return record
     check(record)
-    return merge(record, present)
+    return merge(record, current)
 
 
-def _follows_all(record: bytes, present: bytes) -> bool:
-    """Return whether ``record`` is a valid overwrite whose context is exactly the joined context of ``present``.
+def _follows_all(record: bytes, current: bytes) -> bool:
+    """Return whether ``record`` is a valid overwrite whose context is exactly the joined context of ``current``.
 
     This fast path covers contexts with several actors.
     """
@@ -85,7 +85,7 @@ def _follows_all(record: bytes, present: bytes) -> bool:
     if flags > TOMBSTONE or (flags and value_bytes) or len(record) != ONE_BYTES + context_bytes + value_bytes:
         return False
     context = record[ONE_BYTES : ONE_BYTES + context_bytes]
-    if not context or context != joined_vector(present):
+    if not context or context != joined_vector(current):
         return False
     # The incoming record's dot must not be in either record's context. The local context is a subset of the incoming
     # context, so checking the incoming context is enough.

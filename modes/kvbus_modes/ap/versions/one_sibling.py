@@ -71,8 +71,8 @@ def merge_one(one: bytes, others: bytes) -> bytes | None:
     dot, actor = (server, epoch, counter), one[DOT_BEGIN : DOT_BEGIN + ACTOR_BYTES]
     begin = _AFTER_EXPIRY if flags == EXPIRING else ONE_BYTES
     end = begin + size
-    kept: list[bytes] = []
-    place = 0
+    survivors: list[bytes] = []
+    position = 0
     is_obsolete = False
     at = HEAD_BYTES
     for _ in range(count):
@@ -83,10 +83,10 @@ def merge_one(one: bytes, others: bytes) -> bytes | None:
         value = context + context_bytes
         is_obsolete = is_obsolete or (context_bytes > 0 and covers(others, context, value, actor, dot[2]))
         if not size or not covers(one, begin, end, others[at : at + ACTOR_BYTES], counter):
-            kept.append(others[at : value + value_bytes])
+            survivors.append(others[at : value + value_bytes])
             if (server, epoch, counter) < dot:
-                place = len(kept)
+                position = len(survivors)
         at = value + value_bytes
     if not is_obsolete:
-        kept.insert(place, one[HEAD_BYTES:])
-    return assemble(kept)
+        survivors.insert(position, one[HEAD_BYTES:])
+    return assemble(survivors)

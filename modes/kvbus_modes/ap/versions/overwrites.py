@@ -61,12 +61,12 @@ MANY = 16
 
 _FIXED = [
     (begin + at, bytes((byte,)))
-    for begin, what in (
+    for begin, expected in (
         (0, ONE_SIBLING),
         (DOT_END + 8, bytes((VALUE,)) + _ONE_ENTRY_BYTES.to_bytes(4, "little")),
         (ONE_BYTES, VECTOR_OF_ONE),
     )
-    for at, byte in enumerate(what)
+    for at, byte in enumerate(expected)
 ]
 """The (offset, byte) pairs common to all records with one value, no TTL and a context of one vector entry."""
 _VALUE_BYTES_AT = ONE_BYTES - 4
@@ -112,7 +112,7 @@ def overwrite(
     writes that are not simple overwrites. The records returned for those writes are empty.
     """
     server, floor, next_epoch = lease.server, lease.floor, lease.next_epoch
-    own = server.to_bytes(4, "little")
+    server_bytes = server.to_bytes(4, "little")
     expiry = b"" if expiry_ms is None else EXPIRY.pack(expiry_ms)
     live = VALUE if expiry_ms is None else EXPIRING
     records: list[bytes] = []
@@ -139,7 +139,7 @@ def overwrite(
                 else:
                     at = _advanced_entry_at(current, flags, stored, context)
                     before, after = context[:at], context[at + ENTRY_BYTES :]
-                    if at < 0 or after.startswith(own):
+                    if at < 0 or after.startswith(server_bytes):
                         before = b""
                 if before:
                     size = len(context)
@@ -157,14 +157,14 @@ def overwrite(
     return records, tokens, others
 
 
-def can_replace(record: bytes, present: bytes | None) -> bool:
-    """Return True if the incoming ``record`` is canonical and can replace the local ``present`` without a merge.
+def can_replace(record: bytes, current: bytes | None) -> bool:
+    """Return True if the incoming ``record`` is canonical and can replace the local ``current`` without a merge.
 
     This holds for a simple overwrite. If there is no local record, it also holds for a single-sibling record whose
     context is empty or a vector of a few actors. If the result is False, the record may be valid or malformed.
     """
-    if present is None or len(record) < _PEEK_BYTES or len(present) < _PEEK_BYTES:
-        return _can_replace(record, present)
+    if current is None or len(record) < _PEEK_BYTES or len(current) < _PEEK_BYTES:
+        return _can_replace(record, current)
     head, actor, counter, flags, context_bytes, value_bytes, context_head, seen_actor, seen = _peek_bytes(record)
     if (
         head == ONE_SIBLING
@@ -174,7 +174,7 @@ def can_replace(record: bytes, present: bytes | None) -> bool:
         and context_head == VECTOR_OF_ONE
         and actor == seen_actor
     ):
-        head, last_actor, last_counter, flags, stored, _, context_head, _, _ = _peek_bytes(present)
+        head, last_actor, last_counter, flags, stored, _, context_head, _, _ = _peek_bytes(current)
         if (
             actor == last_actor
             and seen == last_counter < counter
@@ -184,10 +184,10 @@ def can_replace(record: bytes, present: bytes | None) -> bool:
             and context_head == VECTOR_OF_ONE
         ):
             return True
-    return _can_replace(record, present)
+    return _can_replace(record, current)
 
 
-def _can_replace(record: bytes, present: bytes | None) -> bool:
+def _can_replace(record: bytes, current: bytes | None) -> bool:
     size = len(record)
     if size < ONE_BYTES:
         return False
@@ -202,16 +202,16 @@ def _can_replace(record: bytes, present: bytes | None) -> bool:
     ):
         return False
     context = record[begin:value_begin]
-    if present is None:
+    if current is None:
         return counter > 0 and (not context_bytes or _is_vector_without(context, actor, counter))
-    if len(present) < ONE_BYTES:
+    if len(current) < ONE_BYTES:
         # The local record has no siblings.
         return False
     # The new dot cannot be in the local context, whose entry for the same actor is below the local dot.
-    head, last_actor, last_counter, flags, stored, _ = _head(present)
+    head, last_actor, last_counter, flags, stored, _ = _head(current)
     if head != ONE_SIBLING or actor != last_actor or counter <= last_counter:
         return False
-    return _advanced_entry_at(present, flags, stored, context) >= 0
+    return _advanced_entry_at(current, flags, stored, context) >= 0
 
 
 def _advanced_entry_at(current: bytes, flags: int, stored: int, context: bytes) -> int:

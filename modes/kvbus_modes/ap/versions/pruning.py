@@ -76,9 +76,9 @@ def find_retired(record: bytes, *, is_typed: bool) -> Retired | None:
     epochs: dict[int, list[int]] = {}
     for server, epoch in sorted(known.events):
         epochs.setdefault(server, []).append(epoch)
-    epochs = {server: found for server, found in epochs.items() if len(found) > _KEPT_ENTRIES}
-    watermarks = {server: found[-2] for server, found in epochs.items()}
-    successors = {server: found[-1] for server, found in epochs.items()}
+    epochs = {server: server_epochs for server, server_epochs in epochs.items() if len(server_epochs) > _KEPT_ENTRIES}
+    watermarks = {server: server_epochs[-2] for server, server_epochs in epochs.items()}
+    successors = {server: server_epochs[-1] for server, server_epochs in epochs.items()}
     retired = known.below(watermarks)
     if not watermarks or not all(
         sibling.context.below(watermarks) == retired and _follows(sibling, successors) for sibling in siblings
@@ -108,12 +108,12 @@ def keys_to_prune(pairs: Iterable[tuple[bytes, bytes]], actors: int) -> list[byt
 
     This is a quick estimate that decodes no record.
     """
-    least = (actors + _KEPT_ENTRIES) * ENTRY_BYTES
+    min_bytes = (actors + _KEPT_ENTRIES) * ENTRY_BYTES
     return [
         key
         for key, record in pairs
-        if len(record) > ONE_BYTES + least
-        and _flags_and_context_bytes(record)[1] > least
+        if len(record) > ONE_BYTES + min_bytes
+        and _flags_and_context_bytes(record)[1] > min_bytes
         and _removable(record) >= actors
     ]
 

@@ -112,9 +112,9 @@ def assemble(siblings: Sequence[bytes]) -> bytes:
     return HEAD.pack(VERSION, len(siblings)) + b"".join(siblings)
 
 
-def latest(record: bytes, found: Sequence[Span]) -> Span:
-    """Return the sibling in ``found`` with the latest timestamp. The higher dot wins a tie."""
-    return max(found, key=lambda span: (SIBLING.unpack_from(record, span.begin)[3], span.dot))
+def latest(record: bytes, sibling_spans: Sequence[Span]) -> Span:
+    """Return the sibling in ``sibling_spans`` with the latest timestamp. The higher dot wins a tie."""
+    return max(sibling_spans, key=lambda span: (SIBLING.unpack_from(record, span.begin)[3], span.dot))
 
 
 def timestamp_and_expiry(data: bytes, begin: int) -> tuple[int, float]:
@@ -182,7 +182,7 @@ def spans(record: bytes) -> list[Span]:
     version, count = HEAD.unpack_from(record)
     if version != VERSION:
         raise ValueError(f"record version {version} is unknown")
-    found: list[Span] = []
+    sibling_spans: list[Span] = []
     last: Dot = ((-1, 0), 0)
     begin = HEAD_BYTES
     for _ in range(count):
@@ -199,11 +199,11 @@ def spans(record: bytes) -> list[Span]:
         end = value_begin + value_bytes
         if end > size:
             raise ValueError(f"the sibling at byte {begin} is cut short")
-        found.append(Span(dot, flags, begin, context_begin, value_begin, end))
+        sibling_spans.append(Span(dot, flags, begin, context_begin, value_begin, end))
         last, begin = dot, end
     if begin != size:
         raise ValueError(f"{size - begin} bytes follow the record's last sibling")
-    return found
+    return sibling_spans
 
 
 def _check(siblings: Sequence[Sibling]) -> None:

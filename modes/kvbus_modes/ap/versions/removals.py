@@ -19,25 +19,25 @@ from kvbus_modes.ap.versions.version_vectors import own_entry_at
 
 def note_removed(lease: EpochLease, records: Iterable[bytes]) -> None:
     """Note in ``lease`` that ``records`` are being purged from the local replica."""
-    if not lease.removed and any(_continues(lease, record) for record in records):
+    if not lease.purge_marker and any(_continues(lease, record) for record in records):
         mark = _mark(lease.next_epoch)
         if _mark(lease.floor) == mark:
-            lease.removed = mark
+            lease.purge_marker = mark
         else:
             # The lease began before the node's last restart. Its older epochs have a different marker (see ``_mark``),
             # so one marker cannot identify them all.
             lease.end()
 
 
-def note_stored(lease: EpochLease, records: Sequence[bytes], present: Sequence[bytes | None]) -> None:
+def note_stored(lease: EpochLease, records: Sequence[bytes], current: Sequence[bytes | None]) -> None:
     """End the lease if one of ``records`` was previously purged from this node.
 
-    ``present`` holds the local records that ``records`` replace.
+    ``current`` holds the local records that ``records`` replace.
     """
-    mark = lease.removed
+    mark = lease.purge_marker
     if mark and any(
-        mark in record and _continues(lease, record) and (own is None or not _continues(lease, own))
-        for record, own in zip(records, present, strict=True)
+        mark in record and _continues(lease, record) and (local is None or not _continues(lease, local))
+        for record, local in zip(records, current, strict=True)
     ):
         lease.end()
 

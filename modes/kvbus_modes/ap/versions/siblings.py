@@ -93,7 +93,7 @@ class EpochLease:
     epoch. ``next_epoch`` … ``last_epoch`` is a block of unused epochs that the node has durably reserved.
     """
 
-    __slots__ = ("first_epoch", "floor", "last_epoch", "next_epoch", "removed", "server")
+    __slots__ = ("first_epoch", "floor", "last_epoch", "next_epoch", "purge_marker", "server")
 
     def __init__(self, server: int, next_epoch: int, last_epoch: int) -> None:
         self.server = server
@@ -102,7 +102,7 @@ class EpochLease:
         # Epochs from floor up to next_epoch (exclusive) were issued in this lease.
         self.floor = next_epoch
         # Non-empty once records with epochs of this lease have been purged. See ``removals``.
-        self.removed = b""
+        self.purge_marker = b""
 
     def mint(self) -> int:
         """Issue the next epoch.
@@ -124,7 +124,17 @@ class EpochLease:
         This is required after an unclean start, a failed log append, or a quarantine or repair of the store, and when
         the node gains or drops a partition.
         """
-        self.floor, self.removed = self.next_epoch, b""
+        self.floor, self.purge_marker = self.next_epoch, b""
+
+    def check_invariants(self) -> None:
+        """Assert that the lease covers only epochs that have been issued, and has stayed within its block."""
+        assert self.floor <= self.next_epoch, "the lease begins at an epoch that has not been issued"
+        assert self.first_epoch <= self.next_epoch <= self.last_epoch + 1, "an epoch is outside the reserved block"
+
+    def has_issued(self, record: bytes) -> bool:
+        """Return whether the dot of a single-sibling record belongs to this server and to an epoch of this lease."""
+        server, epoch, _ = ENTRY.unpack_from(record, DOT_BEGIN)
+        return bool(server == self.server and self.floor <= epoch < self.next_epoch)
 
     def continues(self, record: bytes) -> bool:
         """Return whether a put that replaces ``record`` may continue an epoch of this lease.
@@ -202,14 +212,14 @@ def coordinate(
             return encode_one(entry, b"", timestamp, expiry_ms, value), VECTOR_OF_ONE + entry
     elif context != b"" and (all_seen := joined_vector(current)) and (context is None or context == all_seen):
         # The write replaces all versions, so this server's entry is incremented, or its first entry is added.
-        own = lease.server.to_bytes(4, "little")
-        at = own_entry_at(all_seen, own, lease.floor, lease.next_epoch)
+        server_bytes = lease.server.to_bytes(4, "little")
+        at = own_entry_at(all_seen, server_bytes, lease.floor, lease.next_epoch)
         counter = counter_at(all_seen, at)
         if 0 < counter < MAX_COUNTER:
             next_entry = all_seen[at : at + ACTOR_BYTES] + (counter + 1).to_bytes(8, "little")
             record = encode_one(next_entry, all_seen, timestamp, expiry_ms, value)
             return record, all_seen[:at] + next_entry + all_seen[at + ENTRY_BYTES :]
-        if at < 0 and newest_epoch(all_seen, own) < lease.next_epoch:
+        if at < 0 and newest_epoch(all_seen, server_bytes) < lease.next_epoch:
             entry = ENTRY.pack(lease.server, lease.mint(), 1)
             token = with_next(all_seen, entry)
             assert token is not None, "a new epoch has no dot yet"
@@ -254,8 +264,8 @@ def read_column(
                 contexts.append(VECTOR_OF_ONE + record[DOT_BEGIN:DOT_END])
                 continue
         if not record.startswith(ONE_SIBLING):
-            found, context = _read_any(record, wall_ms, newest)
-            values.append(found)
+            live_values, context = _read_any(record, wall_ms, newest)
+            values.append(live_values)
             contexts.append(context)
             continue
         actor, counter, flags, size = peek(record)
@@ -291,10 +301,10 @@ def joined_vector(record: bytes) -> bytes | None:
 
 
 def _read_any(record: bytes, wall_ms: int, newest: bool = False) -> tuple[list[bytes], bytes]:
-    found = spans(record)
-    if newest and found:
-        found = [latest(record, found)]
-    values = [record[span.value_begin : span.end] for span in found if not _is_dead(record, span, wall_ms)]
+    sibling_spans = spans(record)
+    if newest and sibling_spans:
+        sibling_spans = [latest(record, sibling_spans)]
+    values = [record[span.value_begin : span.end] for span in sibling_spans if not _is_dead(record, span, wall_ms)]
     return list(dict.fromkeys(values)), _joined(record).to_bytes()
 
 
@@ -414,6 +424,6 @@ def _merge_any(a: bytes, b: bytes) -> bytes:
 
 def _joined(record: bytes, siblings: Sequence[Span] | None = None) -> Context:
     """Join the contexts and dots of ``siblings``, which are all of the record's by default."""
-    found = spans(record) if siblings is None else siblings
-    contexts = {record[span.context_begin : span.value_begin]: None for span in found}
-    return join_all(map(Context.from_bytes, contexts), (span.dot for span in found))
+    sibling_spans = spans(record) if siblings is None else siblings
+    contexts = {record[span.context_begin : span.value_begin]: None for span in sibling_spans}
+    return join_all(map(Context.from_bytes, contexts), (span.dot for span in sibling_spans))

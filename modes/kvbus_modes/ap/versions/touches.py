@@ -24,9 +24,9 @@ def touch(record: bytes, expiry_ms: int, wall_ms: int, newest: bool = False) -> 
     If two copies of a sibling are merged, the higher timestamp wins, and a tie goes to the later expiry. A touch that
     shortens the expiry therefore adds 1 to the timestamp. Otherwise the old copy would win.
     """
-    found = spans(record)
-    visible = [latest(record, found)] if newest and found else found
-    siblings = {span.dot: record[span.begin : span.end] for span in found}
+    sibling_spans = spans(record)
+    visible = [latest(record, sibling_spans)] if newest and sibling_spans else sibling_spans
+    siblings = {span.dot: record[span.begin : span.end] for span in sibling_spans}
     for span in visible:
         timestamp, old_expiry_ms = timestamp_and_expiry(record, span.begin)
         if span.flags != TOMBSTONE and old_expiry_ms > wall_ms:

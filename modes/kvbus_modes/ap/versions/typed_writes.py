@@ -23,15 +23,15 @@ from kvbus_modes.ap.versions.typed import FIELD, MEMBER, VALUE, Entry, Share, St
 class WriteContext(NamedTuple):
     """The properties that the writes of one batch share.
 
-    ``expiry_ms`` is None if they set no TTL. ``doubt_ms`` is how far the node's time, ``wall_ms``, may be ahead of the
-    true time. It is 0 while the time is confirmed.
+    ``expiry_ms`` is None if they set no TTL. ``clock_uncertainty_ms`` is how far the node's time, ``wall_ms``, may be
+    ahead of the true time. It is 0 while the time is confirmed.
     """
 
     lease: EpochLease
     timestamp: int
     wall_ms: int
     expiry_ms: int | None = None
-    doubt_ms: int = 0
+    clock_uncertainty_ms: int = 0
 
 
 def apply_writes(
@@ -45,17 +45,18 @@ def apply_writes(
     if not (record and _must_keep_expired(record, writes, context)):
         return _apply(record, writes, context)
     # The new version does not replace the state that looks expired. The two merge if that state turns out to be live.
-    own = [sibling for sibling in decode_record(record) if _is_from_this_start(sibling, context.lease)]
-    written, results = _apply(encode_record(own) if own else None, writes, context)
+    local_siblings = [sibling for sibling in decode_record(record) if _is_from_this_start(sibling, context.lease)]
+    written, results = _apply(encode_record(local_siblings) if local_siblings else None, writes, context)
     return written and merge(written, record), results
 
 
 def _must_keep_expired(record: bytes, writes: Sequence[Write], context: WriteContext) -> bool:
     """Return whether ``writes`` would discard a state that only an unconfirmed time shows as expired."""
-    if not context.doubt_ms or any(isinstance(each, TypedValue) for each in writes):
+    if not context.clock_uncertainty_ms or any(isinstance(each, TypedValue) for each in writes):
         return False
     return any(
-        0 <= context.wall_ms - sibling.expiry_ms < context.doubt_ms and not _is_from_this_start(sibling, context.lease)
+        0 <= context.wall_ms - sibling.expiry_ms < context.clock_uncertainty_ms
+        and not _is_from_this_start(sibling, context.lease)
         for sibling in decode_record(record)
         if sibling.expiry_ms is not None
     )
@@ -121,7 +122,7 @@ def needs_record(each: Write) -> bool:
 
 
 def repeat_removals(
-    present: bytes,
+    current: bytes,
     reported: bytes,
     first: bytes,
     writes: Sequence[Write],
@@ -140,7 +141,7 @@ def repeat_removals(
     If another write has removed the replacement in the meantime, only the entries that preceded it are removed.
 
     Args:
-        present: The coordinator's current record.
+        current: The coordinator's current record.
         reported: The merged records of the replicas, with their values.
         first: The record that :func:`apply_writes` returned.
         writes: The successful writes in that record.
@@ -153,44 +154,52 @@ def repeat_removals(
     Raises:
         ValueError: A record is malformed.
     """
-    sibling, *kept = decode_record(first)
-    record = merge(present, reported)
-    if kept or _must_keep_expired(record, writes, context):
+    sibling, *other_siblings = decode_record(first)
+    record = merge(current, reported)
+    if other_siblings or _must_keep_expired(record, writes, context):
         # A repeat replaces all siblings, including those that only look expired.
         return None, list(results)
     dot, written = sibling.dot, decode(sibling)
-    state, theirs = fold(record, context.wall_ms), fold(reported, context.wall_ms)
-    own = {name: entry for (name, each), entry in written.entries.items() if each == dot}
-    surviving = {name: entry for name, entry in own.items() if (name, dot) in state.entries}
-    missed = [key for key in theirs.entries if key[1] != dot and key in state.entries]
+    state, reported_state = fold(record, context.wall_ms), fold(reported, context.wall_ms)
+    written_entries = {name: entry for (name, each), entry in written.entries.items() if each == dot}
+    surviving = {name: entry for name, entry in written_entries.items() if (name, dot) in state.entries}
+    missed = [key for key in reported_state.entries if key[1] != dot and key in state.entries]
     results = [_corrected(*pair, missed, state) for pair in zip(writes, results, strict=True)]
     if any(isinstance(each, TypedValue) for each in writes):
-        if own and not surviving:
+        if written_entries and not surviving:
             # A newer write has replaced the put. Increments have no timestamps, so they may be newer too.
-            missed, has_missed_increments = _predecessors(reported, dot, own, missed), False
+            missed, has_missed_increments = _predecessors(reported, dot, written_entries, missed), False
         else:
-            has_missed_increments = _raise_floors(state, theirs, dot)
+            has_missed_increments = _raise_floors(state, reported_state, dot)
         if not (has_missed_increments or missed):
             return None, results
         rivals = dict.fromkeys(surviving, max(state.entries[key].timestamp for key in missed)) if missed else {}
         # The TTL of the removed state must not apply to the state that remains.
-        local = written if surviving else fold(present, context.wall_ms)
+        local = written if surviving else fold(current, context.wall_ms)
         if local.exists:
             state.expiry_ms = local.expiry_ms
     else:
         names = {name: None for each in writes if isinstance(each, Edit) for name in _edited(each)}
         # An added member replaces nothing, because all entries of a member are equal.
         replacing = {name: None for name in surviving if name[:1] == FIELD}
-        replaced = {name: entry for name, entry in own.items() if name[:1] == FIELD and name not in surviving}
+        replaced = {
+            name: entry for name, entry in written_entries.items() if name[:1] == FIELD and name not in surviving
+        }
         older = [key for key in _predecessors(reported, dot, replaced, missed) if key[0] in replaced]
-        missed = [key for key in missed if key[0] in names and (key[0] in replacing or key[0] not in own)] + older
+        missed = [
+            key for key in missed if key[0] in names and (key[0] in replacing or key[0] not in written_entries)
+        ] + older
         rivals = dict(sorted((key[0], state.entries[key].timestamp) for key in missed if key[0] in replacing))
         is_touched = state.exists and any(isinstance(each, Touch) for each in writes)
         if not (missed or is_touched):
             return None, results
         if context.expiry_ms is not None:
             state.expiry_ms = context.expiry_ms
-    new = {name: Entry(rival + 1, own[name].value) for name, rival in rivals.items() if rival >= own[name].timestamp}
+    new = {
+        name: Entry(rival + 1, written_entries[name].value)
+        for name, rival in rivals.items()
+        if rival >= written_entries[name].timestamp
+    }
     for key in (*missed, *[(name, dot) for name in new]):
         del state.entries[key]
     return write(record, state, new, None, context.lease, context.timestamp, context.wall_ms), results
@@ -215,16 +224,16 @@ def _predecessors(
     return [key for key in missed if key in older and 0 < older[key].timestamp < timestamp]
 
 
-def _raise_floors(state: State, theirs: State, dot: Dot) -> bool:
-    """Delete the increments in ``theirs`` from ``state``, and return whether there were any.
+def _raise_floors(state: State, reported_state: State, dot: Dot) -> bool:
+    """Delete the increments in ``reported_state`` from ``state``, and return whether there were any.
 
     The coordinator knew all increments of its own actor, so those that remain are newer than the delete. The
     increments below a watermark are deleted as a whole, because one of the states may have merged their shares.
     """
     raised: dict[Actor, Share] = {}
     for actor, (latest, floor) in state.shares.items():
-        is_retired = is_below(actor, state.watermarks) or is_below(actor, theirs.watermarks)
-        seen = latest if is_retired else theirs.shares.get(actor, Share()).latest
+        is_retired = is_below(actor, state.watermarks) or is_below(actor, reported_state.watermarks)
+        seen = latest if is_retired else reported_state.shares.get(actor, Share()).latest
         if actor != dot[0] and seen > floor:
             raised[actor] = Share(latest, seen)
     state.shares |= raised

@@ -71,10 +71,10 @@ def own_entry_at(context: bytes, server: bytes, floor: int, next_epoch: int) -> 
 
     ``server`` is the four-byte short id. Entries ascend by server and epoch, so the server's last entry is its newest.
     """
-    found = -1
+    offset = -1
     for at in range(_HEAD_BYTES, len(context), ENTRY_BYTES):
         if context.startswith(server, at):
-            found = at
-    if found >= 0 and not floor <= _epoch(context, found)[0] < next_epoch:
+            offset = at
+    if offset >= 0 and not floor <= _epoch(context, offset)[0] < next_epoch:
         return -1
-    return found
+    return offset

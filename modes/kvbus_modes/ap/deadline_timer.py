@@ -1,14 +1,14 @@
 """The timer for the deadlines and hedged reads of batches in flight.
 
-When the timer fires, the mode checks every batch in flight, which is called a *sweep*. Wake-up times are rounded up to
-a common interval, so that many batches share one sweep.
+When the timer fires, the mode checks every batch in flight. Wake-up times are rounded up to a common interval, so that
+many batches share one check.
 """
 
 from __future__ import annotations
 
 from math import ceil, inf
 
-SWEEP_SECONDS = 0.005
+TIMER_RESOLUTION_SECONDS = 0.005
 """The interval to which most wake-up times are rounded up."""
 
 
@@ -17,18 +17,18 @@ def round_up_to(instant: float, step: float) -> float:
     return ceil(instant / step) * step
 
 
-class Alarm:
+class DeadlineTimer:
     """The earliest wake-up time that any batch has requested, in monotonic seconds, or infinity if there is none.
 
-    The alarm never fires late. It may fire early, because a batch does not cancel its request when it completes.
+    The timer never fires late. It may fire early, because a batch does not cancel its request when it completes.
     """
 
-    __slots__ = ("at",)
+    __slots__ = ("due_at",)
 
     def __init__(self) -> None:
-        self.at = inf
+        self.due_at = inf
 
     def wake_by(self, instant: float) -> None:
-        """Request a sweep no later than ``instant``."""
-        if instant < self.at:
-            self.at = instant
+        """Make the timer fire no later than ``instant``."""
+        if instant < self.due_at:
+            self.due_at = instant
