@@ -47,8 +47,8 @@ ChangeFunction = Callable[[Document], Document]
 class ChangeRequests:
     """Parses and validates requests to change members or keyspaces.
 
-    ``cluster``, ``leader_dc`` and ``configured`` come from this node's configuration file. A joining node must have the
-    same settings.
+    ``cluster``, ``leader_dc`` and ``file_keyspaces`` come from this node's configuration file. A joining node must have
+    the same settings.
 
     Args:
         keyspaces: The keyspaces that this node currently serves.
@@ -65,13 +65,13 @@ class ChangeRequests:
         feature_gate: FeatureGate,
         cluster: str,
         leader_dc: str,
-        configured: Mapping[str, Keyspace],
+        file_keyspaces: Mapping[str, Keyspace],
         installed: Mapping[str, Capabilities],
         frame_conflict: Callable[[str], str | None],
     ) -> None:
         self._installed_modes, self._frame_conflict = installed, frame_conflict
         self._cluster, self._leader_dc = cluster, leader_dc
-        self._configured_keyspaces = dict(configured)
+        self._configured_keyspaces = dict(file_keyspaces)
         self._keyspaces = keyspaces
         self._links = links
         self._feature_gate = feature_gate
@@ -242,8 +242,8 @@ class ChangeRequests:
         keyspace = Keyspace(
             name=name,
             mode=mode,
-            r=_replicas(fields, "r", base.r),
-            w=_replicas(fields, "w", base.w),
+            r=_parse_quorum_size(fields, "r", base.r),
+            w=_parse_quorum_size(fields, "w", base.w),
             availability=_one_of(_AVAILABILITIES, fields, "availability", base.availability),
             conflicts=_one_of(_CONFLICTS, fields, "conflicts", base.conflicts),
             generation=base.generation,
@@ -281,7 +281,7 @@ class ChangeRequests:
             # Every release that can drop keyspaces supports ``rev_base``, so reusing a name needs only a majority.
             is_implied = feature == "rev_base" and "rev_base" not in fields and DROP_KEYSPACE in document.features
             if feature not in document.features and not is_implied:
-                self._feature_gate.require(feature, document)
+                self._feature_gate.require_connected(feature, document)
         return after
 
     def _inherited_rev_base(self, name: str, fields: Mapping[str, object], document: Document) -> int:
@@ -358,7 +358,7 @@ def _gated_value(values: SettingValues, fields: Mapping[str, object], name: str,
     return value
 
 
-def _replicas(fields: Mapping[str, object], name: str, default: int | str) -> int | str:
+def _parse_quorum_size(fields: Mapping[str, object], name: str, default: int | str) -> int | str:
     value = fields.get(name, default)
     if isinstance(value, str) and value in LEVELS:
         return value

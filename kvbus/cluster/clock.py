@@ -78,7 +78,7 @@ class ClusterClock:
         self._has_agreed_time = self._has_older_members = self._has_logged_wrong_clock = False
         # If the clocks of a majority have been sampled and disagree, the offset of the latest time that all of them
         # have passed.
-        self._passed_offset_ms: float | None = None
+        self._lower_bound_offset_ms: float | None = None
 
     @property
     def time_ms(self) -> int:
@@ -96,15 +96,15 @@ class ClusterClock:
     @property
     def awaits_samples(self) -> bool:
         """Whether the time is unconfirmed, and too few members have responded to tell if it can be confirmed."""
-        return not self.is_confirmed and self._passed_offset_ms is None and bool(self._peer_features())
+        return not self.is_confirmed and self._lower_bound_offset_ms is None and bool(self._peer_features())
 
     def confirmed_ms(self, time_ms: int) -> int:
         """Return the latest time that has certainly passed when this node's time is ``time_ms``, or 0 if none has."""
         if self._has_agreed_time or self._has_older_members:
             return time_ms
-        if self._passed_offset_ms is None:
+        if self._lower_bound_offset_ms is None:
             return 0
-        return max(0, time_ms - max(0, round(self._time_offset_ms - self._passed_offset_ms)))
+        return max(0, time_ms - max(0, round(self._time_offset_ms - self._lower_bound_offset_ms)))
 
     def read(self, now: float, wall_ms: int) -> int:
         """Return the cluster time for these readings of the node's monotonic clock and wall clock."""
@@ -187,7 +187,7 @@ class ClusterClock:
                 self._step_to(min(confirmed_offsets))
                 self._has_agreed_time = True
             elif groups:
-                self._passed_offset_ms = groups[-1][0]
+                self._lower_bound_offset_ms = groups[-1][0]
 
     def _step_to(self, offset_ms: float) -> None:
         """Adopt the time with this offset from the monotonic clock. Follow the wall clock if it agrees with it."""

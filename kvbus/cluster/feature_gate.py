@@ -54,7 +54,7 @@ class FeatureGate:
         connected, down = self._peers(self._topology.state)
         return not self._lacking(feature, connected + down)
 
-    def require(self, feature: str, document: Document) -> None:
+    def require_connected(self, feature: str, document: Document) -> None:
         """Check that every member of ``document`` is connected and supports ``feature``.
 
         Raises:

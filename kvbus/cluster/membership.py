@@ -84,7 +84,8 @@ class Membership:
     Args:
         context: The node's short id, topology, links and metrics.
         paxos: This node's proposer and acceptor for topology documents.
-        has_joined: The node received its first document from a member and did not derive it from its configuration.
+        is_started_by_join: The node received its first document from a member and did not derive it from its
+            configuration.
     """
 
     def __init__(
@@ -95,9 +96,9 @@ class Membership:
         rng: Random,
         modes: Mapping[str, Mode],
         change_requests: ChangeRequests,
-        has_joined: bool = False,
+        is_started_by_join: bool = False,
     ) -> None:
-        self._has_joined = has_joined
+        self._is_started_by_join = is_started_by_join
         self._me = context.me
         self._topology = context.topology
         self._links = context.links
@@ -392,7 +393,7 @@ class Membership:
     def _poll(self, now: float, out: Effects) -> None:
         """Propose the changes that this node is ready for, and resend the document to peers that may lack it."""
         document = self._paxos.state.document
-        if document.epoch == 1 and not self._has_joined:
+        if document.epoch == 1 and not self._is_started_by_join:
             # There is nothing to propose before the first change. The exception is a node that joined under the first
             # document: that document is not stored, so the node must register its voter id itself.
             return

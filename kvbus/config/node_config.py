@@ -73,7 +73,7 @@ class NodeConfig:
     """
     client_domain: str = ""
     """The DNS domain that this node appends to the members' host names when it reports them to clients."""
-    configured: Mapping[str, Keyspace] = field(default_factory=dict[str, Keyspace])
+    file_keyspaces: Mapping[str, Keyspace] = field(default_factory=dict[str, Keyspace])
     """The keyspaces as the file defines them, before the cluster's later additions and changes were applied."""
     founders: tuple[Member, ...] = ()
     """The cluster's initial members, if they differ from ``members``."""
@@ -95,7 +95,7 @@ class NodeConfig:
             self,
             members=tuple(document.entries[node].member for node in document.current_members()),
             founders=document.founders,
-            configured=self.keyspaces,
+            file_keyspaces=self.keyspaces,
             keyspaces=document.keyspaces_with(self.keyspaces),
             partitions=len(document.owners),
             raft_groups=document.raft_groups,
@@ -104,13 +104,13 @@ class NodeConfig:
             founding_replicas=document.founding_replicas,
         )
 
-    def agreement(self) -> str:
+    def settings_fingerprint(self) -> str:
         """Return the digest (SHA-256, hex) of the settings that all members must share.
 
         These are the initial members and replicas, the partitions, the Raft groups, copysets, and the keyspaces'
         names, modes, placements and ``typed`` settings.
         """
-        founders, keyspaces = self.founders or self.members, self.configured or self.keyspaces
+        founders, keyspaces = self.founders or self.members, self.file_keyspaces or self.keyspaces
         replicas = self.founding_replicas or self.replicas
         shared = {
             "members": sorted(

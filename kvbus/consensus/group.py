@@ -172,7 +172,7 @@ class Group:
         if leader_state is None:
             if now >= self._election_at:
                 self._start_pre_vote(now, output)
-        elif self.log.learner_id > leader_state.learner_id:
+        elif self.log.learner_generation > leader_state.learner_generation:
             # The leader has lost state during its term.
             self._become_follower(now, None, output)
         elif leader_state.quorum_contact_at(now) < now - self._timing.election_seconds:
@@ -200,7 +200,7 @@ class Group:
         """Record that the node's commit log is durable up to ``lsn``."""
         self.log.persisted(lsn)
         if self.role is Role.CANDIDATE and self.log.hard_state_lsn <= lsn:
-            self._count_vote(self.me, self.log.learner_id > 0, now, output)
+            self._count_vote(self.me, self.log.learner_generation > 0, now, output)
         self._advance_commit_and_reads(output)
         self._report_applicable(output)
 
@@ -328,12 +328,12 @@ class Group:
             return
         if isinstance(message, VoteResponse) and message.is_pre_vote and message.is_granted:
             if self.role is Role.PRE_CANDIDATE and message.term == self.log.term + 1:
-                self._count_vote(peer, message.learner_id > 0, now, output)
+                self._count_vote(peer, message.learner_generation > 0, now, output)
             return
         if message.term < self.log.term:
             if isinstance(message, _LEADER_MESSAGES):
                 # The newer term in the response makes the stale leader step down.
-                rejection = AppendResponse(self.log.term, 0, False, learner_id=self.log.learner_id)
+                rejection = AppendResponse(self.log.term, 0, False, learner_generation=self.log.learner_generation)
                 self._send(output, peer, rejection, self.log.hard_state_lsn)
             return
         if message.term > self.log.term:
@@ -343,7 +343,7 @@ class Group:
             self._step_follower(peer, message, now, output)
         elif isinstance(message, VoteResponse):
             if message.is_granted and self.role is Role.CANDIDATE:
-                self._count_vote(peer, message.learner_id > 0, now, output)
+                self._count_vote(peer, message.learner_generation > 0, now, output)
         elif isinstance(message, TimeoutNow):
             if self.log.is_complete:
                 self._campaign(now, output, is_leader_transfer=True)
@@ -367,26 +367,28 @@ class Group:
         log, previous_index = self.log, message.previous_index
         if not log.match_term(previous_index, message.previous_term):
             hint = log.find_conflict_by_term(previous_index, message.previous_term, self.commit_index)
-            rejection = AppendResponse(log.term, previous_index, False, hint, log.term_at(hint), log.learner_id)
+            rejection = AppendResponse(log.term, previous_index, False, hint, log.term_at(hint), log.learner_generation)
             self._send(output, leader, rejection, log.hard_state_lsn)
             return
         log.append_from_leader(previous_index, message.terms, message.entries, self.commit_index)
         match_index = previous_index + len(message.terms)
-        response = AppendResponse(log.term, match_index, True, 0, 0, log.learner_id)
+        response = AppendResponse(log.term, match_index, True, 0, 0, log.learner_generation)
         self._send(output, leader, response, max(log.hard_state_lsn, log.append_lsn))
         self._commit_to(min(message.commit, match_index), output)
 
     def _handle_heartbeat(self, leader: NodeIndex, message: Heartbeat, output: Output) -> None:
         log = self.log
-        if log.learner_id and log.learner_id == message.promoted_learner_id:
+        if log.learner_generation and log.learner_generation == message.promoted_learner_id:
             if not log.vote:
                 # This replica may have voted for another candidate in this term and lost the record of that vote.
                 log.save_hard_state(message.term, leader + 1)
             log.promote()
-        self._send(output, leader, HeartbeatResponse(message.term, message.round, log.learner_id), log.hard_state_lsn)
+        self._send(
+            output, leader, HeartbeatResponse(message.term, message.round, log.learner_generation), log.hard_state_lsn
+        )
         # A learner ignores the heartbeat's commit index. The leader derives that index from what the replica once
         # acknowledged, but the learner may have lost those entries or been restored with different ones.
-        if not log.learner_id:
+        if not log.learner_generation:
             self._commit_to(message.commit, output)
         log.maybe_trim(message.trim_index)
 
@@ -405,7 +407,7 @@ class Group:
         now: float,
         output: Output,
     ) -> None:
-        if not leader_state.record_response(peer, message.learner_id, now):
+        if not leader_state.record_response(peer, message.learner_generation, now):
             return
         follower = leader_state.progress[peer]
         if isinstance(message, AppendResponse):
@@ -436,7 +438,10 @@ class Group:
                 self._reset_election_timer(now)
         term = message.term if is_granted else log.term
         self._send(
-            output, peer, VoteResponse(term, is_granted, message.is_pre_vote, log.learner_id), log.hard_state_lsn
+            output,
+            peer,
+            VoteResponse(term, is_granted, message.is_pre_vote, log.learner_generation),
+            log.hard_state_lsn,
         )
 
     # ── elections ──
@@ -454,7 +459,7 @@ class Group:
         request = RequestVote(log.term + 1, log.last_index, log.term_at(log.last_index), is_pre_vote=True)
         for peer in self._peers:
             self._send(output, peer, request, log.hard_state_lsn)
-        self._count_vote(self.me, log.learner_id > 0, now, output)
+        self._count_vote(self.me, log.learner_generation > 0, now, output)
 
     def _campaign(self, now: float, output: Output, *, is_leader_transfer: bool = False) -> None:
         log = self.log
@@ -542,7 +547,7 @@ class Group:
             self._commit_to(leader_state.quorum_commit_index(), output)
         if self._catch_up is not None and self.has_committed_in_term:
             self._catch_up = None
-        if 0 < self.log.learner_id == leader_state.learner_id and self.has_committed_in_term:
+        if 0 < self.log.learner_generation == leader_state.learner_generation and self.has_committed_in_term:
             with suppress(ReadOnly):
                 self.log.promote()
         if (

@@ -55,8 +55,8 @@ class Progress:
         unacked_index: The index of the first entry that the follower was sent and has not accepted.
         resend_at: The time at which the entry ``unacked_index`` may be sent again.
         backoff_seconds: The backoff before that retransmission. It doubles with each attempt.
-        learner_id: The id under which the follower is a learner, or 0 for a voter.
-        last_learner_id: The latest learner id that the follower has reported.
+        learner_generation: The id under which the follower is a learner, or 0 for a voter.
+        last_learner_id: The latest learner generation that the follower has reported.
         promotion_index: The index of an entry that was appended after the follower reported ``last_learner_id``. The
             learner becomes a voter when it has this entry and the entry is committed.
     """
@@ -65,7 +65,7 @@ class Progress:
         "backoff_seconds",
         "is_probing",
         "last_learner_id",
-        "learner_id",
+        "learner_generation",
         "match_index",
         "next_index",
         "promotion_index",
@@ -75,10 +75,10 @@ class Progress:
         "unacked_index",
     )
 
-    def __init__(self, next_index: int, now: float, learner_id: int = 0) -> None:
+    def __init__(self, next_index: int, now: float, learner_generation: int = 0) -> None:
         self.match_index = self.round = self.promotion_index = self.unacked_index = 0
         self.next_index = next_index
-        self.learner_id = self.last_learner_id = learner_id
+        self.learner_generation = self.last_learner_id = learner_generation
         self.is_probing = True
         self.responded_at = now
         self.resend_at = self.backoff_seconds = 0.0
@@ -115,10 +115,10 @@ class LeaderState:
         self._log = log
         self.term = log.term
         self.noop_index = log.last_index + 1
-        # The leader's own learner id if it was a learner when the term began, and otherwise 0. Committing the no-op
-        # entry promotes only that learner. If the leader loses state later in the term, the no-op entry predates the
-        # loss and must not promote the leader.
-        self.learner_id = log.learner_id
+        # The leader's own learner generation if it was a learner when the term began, and otherwise 0. Committing the
+        # no-op entry promotes only that learner. If the leader loses state later in the term, the no-op entry predates
+        # the loss and must not promote the leader.
+        self.learner_generation = log.learner_generation
         self.progress = {peer: Progress(self.noop_index, now) for peer in peers}
         self.round = 0
         self.heartbeat_at = self.elected_at = now
@@ -178,7 +178,7 @@ class LeaderState:
             heartbeat_state = (
                 commit,
                 trim_index,
-                [(follower.match_index, follower.learner_id) for follower in self.progress.values()],
+                [(follower.match_index, follower.learner_generation) for follower in self.progress.values()],
             )
             is_idle = heartbeat_state == self._last_heartbeat and all(
                 follower.match_index == self._log.last_index for follower in self.progress.values()
@@ -212,10 +212,10 @@ class LeaderState:
 
     def quorum_commit_index(self) -> int:
         """Return the highest index that is durable on a quorum, or 0 if that entry is from an earlier term."""
-        matches, learners = [self._log.durable_index], [self._log.learner_id > 0]
+        matches, learners = [self._log.durable_index], [self._log.learner_generation > 0]
         for follower in self.progress.values():
             matches.append(follower.match_index)
-            learners.append(follower.learner_id > 0)
+            learners.append(follower.learner_generation > 0)
         index = quorum_value(matches, learners)
         return index if index >= self.noop_index else 0
 
@@ -228,18 +228,18 @@ class LeaderState:
             [now, *[follower.responded_at for follower in self.progress.values()]], self._learner_flags()
         )
 
-    def record_response(self, peer: NodeIndex, learner_id: int, now: float) -> bool:
+    def record_response(self, peer: NodeIndex, learner_generation: int, now: float) -> bool:
         """Record a response from ``peer``, and return False if the response is stale.
 
         For example, a response is stale if the peer sent it and has since restarted as a learner.
         """
         follower = self.progress[peer]
-        if learner_id != follower.learner_id:
-            if learner_id > follower.last_learner_id:
-                self.progress[peer] = follower = Progress(self._log.last_index + 1, now, learner_id)
-            elif learner_id or not follower.is_promoted(follower.match_index):
+        if learner_generation != follower.learner_generation:
+            if learner_generation > follower.last_learner_id:
+                self.progress[peer] = follower = Progress(self._log.last_index + 1, now, learner_generation)
+            elif learner_generation or not follower.is_promoted(follower.match_index):
                 return False
-            follower.learner_id = learner_id
+            follower.learner_generation = learner_generation
         follower.responded_at = now
         return True
 
@@ -247,11 +247,15 @@ class LeaderState:
         """Return whether ``peer`` is a voter that is missing only entries that are in flight."""
         follower = self.progress[peer]
         lag = self._log.last_index - follower.match_index
-        return not follower.learner_id and (not lag or (lag <= _MAX_APPEND_ENTRIES and not follower.is_probing))
+        return not follower.learner_generation and (not lag or (lag <= _MAX_APPEND_ENTRIES and not follower.is_probing))
 
     def new_learners(self) -> list[Progress]:
         """Return the learners for which no promotion entry has been appended yet."""
-        return [follower for follower in self.progress.values() if follower.learner_id and not follower.promotion_index]
+        return [
+            follower
+            for follower in self.progress.values()
+            if follower.learner_generation and not follower.promotion_index
+        ]
 
     def handle_append_response(self, peer: NodeIndex, response: AppendResponse) -> None:
         """Update a follower's progress from its AppendEntries response in this term."""
@@ -357,4 +361,7 @@ class LeaderState:
         return AppendEntries(self.term, first - 1, previous_term, terms, tuple(entries), commit)
 
     def _learner_flags(self) -> list[bool]:
-        return [self._log.learner_id > 0, *[follower.learner_id > 0 for follower in self.progress.values()]]
+        return [
+            self._log.learner_generation > 0,
+            *[follower.learner_generation > 0 for follower in self.progress.values()],
+        ]

@@ -55,9 +55,9 @@ class GroupLog:
 
     def __init__(self, storage: RaftLog, group_id: int, incarnation: int, move_epoch: int = 0) -> None:
         self._storage = storage
-        self._group_id, self._last_learner_id, self._move_epoch = group_id, incarnation, move_epoch
+        self._group_id, self._last_learner_generation, self._move_epoch = group_id, incarnation, move_epoch
         self._unsynced: deque[tuple[Lsn, int]] = deque()
-        self.learner_id = 0
+        self.learner_generation = 0
         # The bytes appended since entries were last applied. The caller that applies them resets this counter.
         self.unapplied_bytes = 0
         # Maps each node that is copying this replica to its *pin*: the index after which entries must be kept for that
@@ -120,13 +120,13 @@ class GroupLog:
 
     def _mark_as_voter(self) -> Lsn:
         after_lsn = self._storage.save_hard_state(_VOTER_MARK_FLAG | self._group_id, HardState(1, self._move_epoch))
-        self.learner_id = 0
+        self.learner_generation = 0
         return after_lsn
 
     def _become_learner(self) -> None:
-        if not self.learner_id:
-            self._last_learner_id += 1
-            self.learner_id = self._last_learner_id
+        if not self.learner_generation:
+            self._last_learner_generation += 1
+            self.learner_generation = self._last_learner_generation
 
     def demote(self) -> None:
         """Demote this replica to a learner, because it may have lost votes and entries.
@@ -156,9 +156,9 @@ class GroupLog:
             ReadOnly: The disk is full. The replica is now a learner, and nothing else was changed.
         """
         if self.last_index:
-            # The replica's earlier acknowledgements are now invalid, so it needs a new learner id even if it was
-            # already a learner.
-            self.learner_id = 0
+            # The replica's earlier acknowledgements are now invalid, so it needs a new learner generation even if it
+            # was already a learner.
+            self.learner_generation = 0
         self.demote()
         self._storage.forget(self._group_id)
         after_lsn = self._storage.save_hard_state(self._group_id, HardState(self.term, self.vote))
@@ -175,7 +175,7 @@ class GroupLog:
         Raises:
             ReadOnly: The disk is full. The replica is now a learner, and nothing else was changed.
         """
-        is_voter = not self.learner_id
+        is_voter = not self.learner_generation
         # The following steps write several log records, and a power failure may preserve only some of them. To be safe
         # in that case, the replica is a learner until the last record is durable.
         self.clear()

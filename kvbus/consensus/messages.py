@@ -1,7 +1,7 @@
 """The messages between the replicas of a Raft group. Every message carries a term.
 
-The ``learner_id`` of a response is 0 if the sender is a voter. Otherwise it is a number that increases each time that
-the sender loses its state. See :mod:`.quorum`.
+The ``learner_generation`` of a response is 0 if the sender is a voter. Otherwise it is a number that increases each
+time that the sender loses its state. See :mod:`.quorum`.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class VoteResponse(NamedTuple):
     term: int
     is_granted: bool
     is_pre_vote: bool
-    learner_id: int = 0
+    learner_generation: int = 0
 
 
 class AppendEntries(NamedTuple):
@@ -62,7 +62,7 @@ class AppendResponse(NamedTuple):
     is_accepted: bool
     hint_index: int = 0
     hint_term: int = 0
-    learner_id: int = 0
+    learner_generation: int = 0
 
 
 class Heartbeat(NamedTuple):
@@ -87,7 +87,7 @@ class HeartbeatResponse(NamedTuple):
 
     term: int
     round: int
-    learner_id: int = 0
+    learner_generation: int = 0
 
 
 class TimeoutNow(NamedTuple):

@@ -149,7 +149,7 @@ class Links:
         self._backpressured &= ~(1 << peer)
         self._up = self._up | 1 << peer if is_up else self._up & ~(1 << peer)
 
-    def record_fencing(self, reason: str) -> None:
+    def record_rejection(self, reason: str) -> None:
         """Record that a peer has rejected this node in a handshake.
 
         If no peer has accepted this node since it started, the node stops serving clients, because their writes would
@@ -315,4 +315,4 @@ class Links:
 
     # Plug-ins may use these earlier names.
     forgiven, took, look_ahead = cancel_request, record_write_ack, poll
-    heard, fenced, left = record_frame, record_fencing, record_removal
+    heard, fenced, left = record_frame, record_rejection, record_removal

@@ -16,11 +16,11 @@ from kvbus.cluster.membership import Membership
 from kvbus.cluster.paxos import Paxos, PaxosState
 from kvbus.cluster.readiness import Readiness
 from kvbus.config.loader import NodeConfig
-from kvbus.core.held_operations import HeldOperations
 from kvbus.core.keyspace import AFTER_ALL, Keyspace
 from kvbus.core.links import Links
 from kvbus.core.metrics import Metrics
 from kvbus.core.pacing import Pacer
+from kvbus.core.per_key_wait_queue import PerKeyWaitQueue
 from kvbus.core.topology import Topology
 from kvbus.core.topology.features import FEATURES, mode_features
 from kvbus.core.types import NodeIndex
@@ -69,8 +69,10 @@ class Assembly:
         The lease lets the next start continue this start's AP version numbers. See :mod:`kvbus.node.identity`.
         """
         lease_starts = [mode.hand_over() for mode in self.node.modes.values()]
-        lease_start = next((lease_start for lease_start in lease_starts if lease_start is not None), None)
-        return replace(identity, lease_start=lease_start, lease_lsn=self.node.engine.applied_lsn)
+        epoch_range_start = next(
+            (epoch_range_start for epoch_range_start in lease_starts if epoch_range_start is not None), None
+        )
+        return replace(identity, epoch_range_start=epoch_range_start, shutdown_lsn=self.node.engine.applied_lsn)
 
 
 def layout(config: NodeConfig) -> str:
@@ -102,13 +104,13 @@ def has_keys(engine: Engine, keyspace: Keyspace, partitions: int) -> bool:
 
 def _saved_lease_start(identity: NodeIdentity, engine: Engine) -> int | None:
     """Return the epoch lease saved by a clean shutdown, unless the engine has lost data since then."""
-    if identity.lease_start is None or engine.recovered_lsn == identity.lease_lsn:
-        return identity.lease_start
+    if identity.epoch_range_start is None or engine.recovered_lsn == identity.shutdown_lsn:
+        return identity.epoch_range_start
     logger.error(
         "the data end at LSN %d, and the clean stop left LSN %d: what is missing is lost here, until its keys are "
         "written again; other replicas may still have it. No version number is given again",
         engine.recovered_lsn,
-        identity.lease_lsn,
+        identity.shutdown_lsn,
     )
     return None
 
@@ -128,11 +130,11 @@ def _context(
     if not identity.joined and has_peers:
         # Reject clients until a peer accepts this node. The directory may have been emptied, which only the other
         # members can detect.
-        links.record_fencing("its data directory is new")
+        links.record_rejection("its data directory is new")
     elif identity.copy_of and has_peers and any(list(row) == [me] for row in topology.owners):
         # The node would serve such a partition alone, although it may have moved or gained replicas since the copy was
         # made.
-        links.record_fencing(
+        links.record_rejection(
             "its data directory is a copy that may be outdated; start another member, even with an empty data directory"
         )
     return ModeContext(
@@ -186,7 +188,7 @@ def _hello(config: NodeConfig, topology: Topology, identity: NodeIdentity, modes
         node_id=identity.node_id,
         incarnation=identity.incarnation,
         epoch=topology.epoch,
-        agreement=config.agreement(),
+        agreement=config.settings_fingerprint(),
         copy_of=identity.copy_of,
         rebuilt_in=identity.rebuilt_in,
         former_ids=identity.former_ids,
@@ -195,7 +197,7 @@ def _hello(config: NodeConfig, topology: Topology, identity: NodeIdentity, modes
 
 
 def _gossip(config: NodeConfig, me: NodeIndex, identity: NodeIdentity) -> Gossip:
-    codec = DigestCodec(config.cluster, config.agreement())
+    codec = DigestCodec(config.cluster, config.settings_fingerprint())
     return Gossip(
         me=me,
         incarnation=identity.incarnation,
@@ -222,14 +224,14 @@ def _watches(context: ModeContext, registry: ModeRegistry) -> WatchHandler:
 def _change_requests(
     config: NodeConfig, context: ModeContext, feature_gate: FeatureGate, registry: ModeRegistry
 ) -> ChangeRequests:
-    configured = config.configured or config.keyspaces
+    file_keyspaces = config.file_keyspaces or config.keyspaces
     return ChangeRequests(
         context.keyspaces,
         context.links,
         feature_gate=feature_gate,
         cluster=config.cluster,
         leader_dc=config.leader_dc,
-        configured=configured,
+        file_keyspaces=file_keyspaces,
         installed=registry.capabilities,
         frame_conflict=registry.frame_conflict,
     )
@@ -297,7 +299,7 @@ def assemble(
     )  # fmt: skip
     feature_gate = FeatureGate(topology, links, handshake.features)
     clock = _clock(context, handshake, registry)
-    held_operations = HeldOperations(config.limits.pending_ops)
+    wait_queue = PerKeyWaitQueue(config.limits.pending_ops)
     rng = Random(f"topology {config.name} {identity.node_id} {identity.incarnation}")
     membership = Membership(
         context,
@@ -305,7 +307,7 @@ def assemble(
         rng=rng,
         modes=registry.modes,
         change_requests=_change_requests(config, context, feature_gate, registry),
-        has_joined=bool(config.join),
+        is_started_by_join=bool(config.join),
     )
     node = Node(
         info=NodeInfo(
@@ -332,14 +334,14 @@ def assemble(
             feature_gate=feature_gate,
             clock=clock,
         ),
-        held_operations=held_operations,
+        wait_queue=wait_queue,
         watches=_watches(context, registry),
         watch_relay=_watch_relay(context, feature_gate, registry),
         serves_digests=config.faults_enabled,
     )
     return Assembly(
         node=node,
-        request_parser=RequestParser(registry.served_keyspaces, config.limits, held_operations),
+        request_parser=RequestParser(registry.served_keyspaces, config.limits, wait_queue),
         handshake=handshake,
         jobs=(
             Job(name=FLUSH_JOB, every_seconds=_FLUSH_SECONDS, run=engine.flush_due),

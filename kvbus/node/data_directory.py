@@ -89,7 +89,7 @@ class DataDirectory:
         if values != self.identity.file_settings:
             self.identity = replace(self.identity, file_settings=values)
             try:
-                self._identity_file.save(replace(self.identity, lease_start=None))
+                self._identity_file.save(replace(self.identity, epoch_range_start=None))
             except OSError as error:
                 self._log("settings_not_recorded", {"reason": str(error)})
         return warnings
@@ -124,7 +124,7 @@ class DataDirectory:
         modes = {name: mode for name, mode in self.identity.modes.items() if name not in added} | modes
         updated = replace(self.identity, has_topology=document.epoch > 1, modes=modes)
         if updated != self.identity:
-            self._identity_file.save(replace(updated, lease_start=None))
+            self._identity_file.save(replace(updated, epoch_range_start=None))
             self.identity = updated
 
     def remember_peers(self, handshake: Handshake) -> None:
@@ -134,7 +134,7 @@ class DataDirectory:
         """
         self.identity = self.identity.with_handshake_state(handshake)
         try:
-            self._reserved_space.write(lambda: self._identity_file.save(replace(self.identity, lease_start=None)))
+            self._reserved_space.write(lambda: self._identity_file.save(replace(self.identity, epoch_range_start=None)))
         except OSError as error:
             self._log("peers_not_remembered", {"reason": str(error)})
         finally:

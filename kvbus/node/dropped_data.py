@@ -11,7 +11,7 @@ from kvbus.core.topology import Topology
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.engine import Engine
 from kvbus.ports.engine_ranges import iterate
-from kvbus.ports.range_removal import RangeRemoval, has_slow_range_deletions, may_drop_range
+from kvbus.ports.range_removal import RangeRemoval, has_slow_range_deletions, prepare_range_drop
 
 _CHECK_SECONDS = 10.0
 _RETRY_SECONDS = 0.02
@@ -40,8 +40,8 @@ class DroppedKeyspaceCleaner:
             self.check_at = tick.now
         if engine.read_only:
             return
-        # Check first whether any records are left, because ``may_drop_range`` can switch the node to slower, blocking
-        # commits.
+        # Check first whether any records are left, because ``prepare_range_drop`` can switch the node to slower,
+        # blocking commits.
         remaining = [each for each in self._topology.state.dropped if self._may_have_keys(*key_range(each.space))]
         if remaining and has_slow_range_deletions(engine):
             with suppress(ReadOnly):
@@ -51,7 +51,7 @@ class DroppedKeyspaceCleaner:
             self.check_at = tick.now + _RETRY_SECONDS
             out.wake(self.check_at)
             return
-        if remaining and not may_drop_range(engine):
+        if remaining and not prepare_range_drop(engine):
             out.wake(tick.now + _RETRY_SECONDS)
             return
         self.check_at = tick.now + _CHECK_SECONDS

@@ -61,10 +61,10 @@ class NodeIdentity:
         layout: Describes the settings that determine key placement and the members' short ids (their indexes). Under a
             different layout, this node's data would not be found, and another node could reuse its version numbers.
         stamp: The disk's stamp (see :mod:`kvbus.ports.disk`) when the file was last saved.
-        lease_start: The first version epoch of the epoch lease. It is set only between a clean shutdown and the next
-            start.
-        lease_lsn: The engine's log sequence number at that shutdown. The lease is valid only if the engine's log still
-            ends at that number, because a node with truncated data would reuse version numbers.
+        epoch_range_start: The first version epoch of the epoch lease. It is set only between a clean shutdown and the
+            next start.
+        shutdown_lsn: The engine's log sequence number at that shutdown. The lease is valid only if the engine's log
+            still ends at that number, because a node with truncated data would reuse version numbers.
         joined: Whether another member has accepted the node with this directory.
         is_rebuilding: Whether the directory replaces another one and has not been rebuilt yet.
         copy_of: For a copied directory, the last incarnation whose data it has. It is reset when a peer accepts the
@@ -80,8 +80,8 @@ class NodeIdentity:
     node_id: str
     incarnation: int
     stamp: str = ""
-    lease_start: int | None = None
-    lease_lsn: int = 0
+    epoch_range_start: int | None = None
+    shutdown_lsn: int = 0
     known_peers: Mapping[str, KnownPeer] = field(default_factory=dict[str, KnownPeer])
     joined: bool = False
     is_rebuilding: bool = False
@@ -177,7 +177,7 @@ class IdentityFile:
         if identity.min_incarnation:
             # The lease would span the incarnations in between, which belong to another directory.
             incarnation = max(started.incarnation, identity.min_incarnation)
-            started = replace(started, incarnation=incarnation, min_incarnation=0, lease_start=None)
+            started = replace(started, incarnation=incarnation, min_incarnation=0, epoch_range_start=None)
         elapsed = (wall_ms - _YEAR_2025_MS) // _INTERVAL_MS
         if not identity.joined and started.incarnation < elapsed < 1 << _INCARNATION_BITS:
             # Catch up with the clock. Peers may have rejected the previous incarnation because it was not above that of
@@ -191,7 +191,7 @@ class IdentityFile:
             started = replace(
                 started,
                 incarnation=max(started.incarnation, lowest),
-                lease_start=None,
+                epoch_range_start=None,
                 copy_of=identity.copy_of or identity.incarnation,
                 rebuilt_in=0,
             )
@@ -204,9 +204,9 @@ class IdentityFile:
             wait(seconds)
         # Save once before changing the stamp, so that a full disk fails here. If only the save after the change failed,
         # the file would keep the old stamp, and the directory would look like a copy.
-        self.save(replace(started, lease_start=None))
+        self.save(replace(started, epoch_range_start=None))
         started = replace(started, stamp=self._disk.restamp())
-        self.save(replace(started, lease_start=None))
+        self.save(replace(started, epoch_range_start=None))
         return started
 
     def record_modes(
@@ -228,7 +228,7 @@ class IdentityFile:
         recorded = {name: mode for name, mode in {**identity.modes, **modes}.items() if mode != "ap"}
         if recorded != identity.modes:
             identity = replace(identity, modes=recorded)
-            self.save(replace(identity, lease_start=None))
+            self.save(replace(identity, epoch_range_start=None))
         return identity
 
     def record_placements(
@@ -251,7 +251,7 @@ class IdentityFile:
         }
         if recorded != identity.placements:
             identity = replace(identity, placements=recorded)
-            self.save(replace(identity, lease_start=None))
+            self.save(replace(identity, epoch_range_start=None))
         return identity
 
     def record_typed(
@@ -274,7 +274,7 @@ class IdentityFile:
         )
         if recorded != identity.typed:
             identity = replace(identity, typed=recorded)
-            self.save(replace(identity, lease_start=None))
+            self.save(replace(identity, epoch_range_start=None))
         return identity
 
     def _new_identity(self, cluster: str, name: str, layout: str, wall_ms: int) -> NodeIdentity:
@@ -308,8 +308,8 @@ class IdentityFile:
             "node_id": identity.node_id,
             "stamp": identity.stamp,
             "incarnation": identity.incarnation,
-            "hold_floor": identity.lease_start,
-            "hold_lsn": identity.lease_lsn,
+            "hold_floor": identity.epoch_range_start,
+            "hold_lsn": identity.shutdown_lsn,
             "known": {name: [known.node_id, known.incarnation] for name, known in identity.known_peers.items()},
             **({"peer_features": features} if features else {}),
             "joined": identity.joined,
@@ -335,7 +335,7 @@ class IdentityFile:
                 raise ValueError("the check fails")
             known = cast("dict[str, tuple[str, int]]", fields["known"])
             features = cast("dict[str, list[str]]", fields.get("peer_features", {}))
-            lease_start = fields["hold_floor"]
+            epoch_range_start = fields["hold_floor"]
             return NodeIdentity(
                 cluster=str(fields["cluster"]),
                 name=str(fields["name"]),
@@ -343,8 +343,8 @@ class IdentityFile:
                 node_id=str(fields["node_id"]),
                 stamp=str(fields.get("stamp", "")),
                 incarnation=_unsigned(fields["incarnation"], _INCARNATION_BITS),
-                lease_start=None if lease_start is None else _unsigned(lease_start, 64),
-                lease_lsn=_unsigned(fields.get("hold_lsn", 0), 64),
+                epoch_range_start=None if epoch_range_start is None else _unsigned(epoch_range_start, 64),
+                shutdown_lsn=_unsigned(fields.get("hold_lsn", 0), 64),
                 known_peers={
                     name: KnownPeer(str(node_id), _unsigned(number, 64), tuple(map(str, features.get(name, ()))))
                     for name, (node_id, number) in known.items()

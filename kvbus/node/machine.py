@@ -28,8 +28,8 @@ from kvbus.cluster.membership import TOPOLOGY_FRAME_KINDS, Membership
 from kvbus.cluster.readiness import Readiness
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.capabilities import BUILT_IN, Capabilities
-from kvbus.core.held_operations import HeldOperations
 from kvbus.core.keyspace import DroppedKeyspace, Keyspace
+from kvbus.core.per_key_wait_queue import PerKeyWaitQueue
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology.changes import pending_moves
 from kvbus.core.types import Lsn, NodeIndex, NodeMask
@@ -80,7 +80,7 @@ class Node:
 
     Args:
         context: The topology, keyspaces, links, engine, limits and metrics, which the node shares with its modes.
-        held_operations: The operations that wait for an earlier operation on the same key.
+        wait_queue: The operations that wait for an earlier operation on the same key.
         watch_relay: The relay of watch requests between this node and other members.
         serves_digests: Whether clients may use ``admin.digests``, which reads all local replicas.
 
@@ -95,7 +95,7 @@ class Node:
         context: ModeContext,
         mode_table: ModeTable,
         protocols: ClusterProtocols,
-        held_operations: HeldOperations | None = None,
+        wait_queue: PerKeyWaitQueue | None = None,
         watches: WatchHandler | None = None,
         watch_relay: WatchRelay | None = None,
         serves_digests: bool = False,
@@ -116,7 +116,7 @@ class Node:
         self._membership = protocols.membership
         self._feature_gate = protocols.feature_gate
         self._readiness = protocols.readiness or Readiness(self.topology, self.links)
-        self._held_operations = held_operations
+        self._wait_queue = wait_queue
         self._watches = watches
         self._watch_relay = watch_relay
         self._backups = BackupHandler(context, self.modes, self.capabilities)
@@ -183,14 +183,14 @@ class Node:
             self._step_gossip(tick, out)
         if self.stopping:
             tick = tick.replace(is_stopping=True)
-        if (held_operations := self._held_operations) is not None:
-            held_operations.expire(now, out)
+        if (wait_queue := self._wait_queue) is not None:
+            wait_queue.expire(now, out)
         if tick.node_requests:
             tick = self._admin_requests.handle(tick, out)
         tick = self._admission.admit(tick, out)
         self._step_modes(tick, out)
-        if out.replies and held_operations is not None:
-            self._start_held_operations(held_operations, tick, out)
+        if out.replies and wait_queue is not None:
+            self._start_waiting_operations(wait_queue, tick, out)
         if self._watches is not None:
             self._watches.step(tick, self.stopping or links.rejected_reason != "", out)
         if self._watch_relay is not None and self._watch_relay.is_active:
@@ -213,7 +213,7 @@ class Node:
         if tick.has_left:
             self.links.record_removal()
         for reason in tick.fencing_reasons:
-            self.links.record_fencing(reason)
+            self.links.record_rejection(reason)
         if tick.links or tick.inbound_peers or tick.is_rebuilding:
             self._readiness.record_handshakes(tick)
             self._update_unsupported()
@@ -322,12 +322,12 @@ class Node:
                 parts[mode_name].frames.append((peer, frame))
         return parts
 
-    def _start_held_operations(self, held_operations: HeldOperations, tick: Tick, out: Effects) -> None:
+    def _start_waiting_operations(self, wait_queue: PerKeyWaitQueue, tick: Tick, out: Effects) -> None:
         """Start the operations that waited for this step's replies. Repeat while their replies unblock others."""
         count = 0
         while len(out.replies) > count:
             answered, count = out.replies[count:], len(out.replies)
-            requests = held_operations.release(answered, tick.now)
+            requests = wait_queue.release(answered, tick.now)
             if requests and self.topology.dropped_spaces:
                 requests = self._admission.reject_dropped(requests, out)
             if requests:

@@ -10,7 +10,7 @@ from kvbus.ports.engine import Engine
 from kvbus.ports.engine_ranges import read_slice
 
 
-def may_drop_range(engine: Engine) -> bool:
+def prepare_range_drop(engine: Engine) -> bool:
     """Return whether a step may call ``engine.drop_range`` now. If not, the caller must try again in a later step.
 
     ``drop_range`` commits all queued batches. If that commit failed, the rest of the step would not notice the
@@ -86,7 +86,7 @@ class RangeRemoval:
         Raises:
             ReadOnly: The disk is full.
         """
-        if has_slow_range_deletions(self._engine) or not may_drop_range(self._engine):
+        if has_slow_range_deletions(self._engine) or not prepare_range_drop(self._engine):
             return False
         while self._left:
             # Include the keys that were already purged, so that later scans need not skip their tombstones.

@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import cast
 
-from kvbus.core.held_operations import HeldOperations
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.operations import KIND_OF, OPERATIONS, READS, TYPED_HINT, WATCH, in_scope
+from kvbus.core.per_key_wait_queue import PerKeyWaitQueue
 from kvbus.core.request import (
     DEADLINE_SHARE,
     DEFAULT_OPTIONS,
@@ -55,16 +55,16 @@ class RequestParser:
     """Collects the client requests of one tick.
 
     ``refused`` holds the calls that were rejected before they reached the node. ``operations`` counts the accepted
-    reads and writes. ``held`` queues an operation while the same client has an earlier operation in flight on the same
-    key. If ``held`` is None, no operation waits.
+    reads and writes. ``wait_queue`` queues an operation while the same client has an earlier operation in flight on the
+    same key. If ``wait_queue`` is None, no operation waits.
     """
 
     def __init__(
-        self, keyspaces: dict[str, ServedKeyspace], limits: Limits, held: HeldOperations | None = None
+        self, keyspaces: dict[str, ServedKeyspace], limits: Limits, wait_queue: PerKeyWaitQueue | None = None
     ) -> None:
         self._keyspaces = keyspaces
         self._limits = limits
-        self._held = held
+        self._wait_queue = wait_queue
         self._columns: dict[tuple[str, str, Options], RequestColumns] = {}
         # The columns of the previous request. They are cached because the next request usually joins the same columns.
         self._last: RequestColumns | None = None
@@ -315,7 +315,7 @@ class RequestParser:
 
     def _column_for(self, call: Call, name: str, options: Options, keys: list[bytes]) -> RequestColumns:
         """Return the columns to add ``call`` to. The call gets separate columns if some of its operations must wait."""
-        if self._held is None or self._held.try_start(call, name, keys):
+        if self._wait_queue is None or self._wait_queue.try_start(call, name, keys):
             last = self._last
             if last is None or last.options is not options or last.kind != call.kind or last.keyspace != name:
                 last = self._last = self._column(call.kind, name, options)
@@ -326,7 +326,7 @@ class RequestParser:
     def _split_held(self, columns: RequestColumns) -> None:
         """Queue the operations that must wait, and add the others to this tick's columns."""
         self._partly_held = None
-        started = cast("HeldOperations", self._held).hold(columns)
+        started = cast("PerKeyWaitQueue", self._wait_queue).hold(columns)
         if started.keys:
             self._column(columns.kind, columns.keyspace, columns.options).extend(started)
 

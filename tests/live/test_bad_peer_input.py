@@ -64,7 +64,7 @@ def _hello(cluster: LocalCluster, name: str) -> Hello:
         node_id=identity["node_id"],
         incarnation=identity["incarnation"],
         epoch=1,
-        agreement=config.agreement(),
+        agreement=config.settings_fingerprint(),
         features=tuple(FEATURES),
     )
 

@@ -13,7 +13,7 @@ from kvbus.core.types import Lsn, NodeIndex
 from kvbus_modes.cp.raft import entries, snapshots
 from kvbus_modes.cp.requests.dispatch import Dispatcher
 from kvbus_modes.cp.requests.forward_server import ForwardServer
-from kvbus_modes.cp.requests.local_reads import LocalReads
+from kvbus_modes.cp.requests.read_index_reads import ReadIndexReads
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
 _AT_ONCE = Lsn(0)
@@ -46,18 +46,18 @@ def reads_unconfirmed() -> None:
 
 def follower_reads_behind() -> None:
     """A follower serves gets from its applied state and ignores the leader's commit index."""
-    original = LocalReads._read_index
-    replace_method(LocalReads, "_read_index", lambda *given: min(original(*given), 1))
+    original = ReadIndexReads._read_index
+    replace_method(ReadIndexReads, "_read_index", lambda *given: min(original(*given), 1))
 
 
 def any_term_confirms() -> None:
     """A replica in a different term confirms a get."""
-    original = LocalReads._read_index
+    original = ReadIndexReads._read_index
 
-    def read_index(self: LocalReads, number: int, term: int, commit: int) -> int:
+    def read_index(self: ReadIndexReads, number: int, term: int, commit: int) -> int:
         return original(self, number, self._replicas.groups[number].log.term, commit)
 
-    replace_method(LocalReads, "_read_index", read_index)
+    replace_method(ReadIndexReads, "_read_index", read_index)
 
 
 def any_answer_confirms() -> None:
@@ -137,7 +137,7 @@ def forwarded_twice() -> None:
     original = ForwardServer.serve
 
     def serve_forward(self: ForwardServer, *given: Any) -> None:
-        self._forward_filter._windows.clear()
+        self._forward_deduplicator._windows.clear()
         original(self, *given)
 
     replace_method(ForwardServer, "serve", serve_forward)

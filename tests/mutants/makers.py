@@ -93,7 +93,7 @@ def epoch_reused() -> None:
     def start(self: IdentityFile, *given: Any) -> NodeIdentity:
         identity = original(self, *given)
         again = replace(identity, incarnation=identity.incarnation - 1)
-        self.save(replace(again, lease_start=None))
+        self.save(replace(again, epoch_range_start=None))
         return again
 
     replace_method(identity.IdentityFile, "start", start)

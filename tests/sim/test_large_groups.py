@@ -72,6 +72,7 @@ def meter(monkeypatch):
     monkeypatch.setattr(snapshots, "_PART_BYTES", 4000)
     monkeypatch.setattr(snapshots, "_MAX_PURGED_KEYS", 200)
     monkeypatch.setattr(dropped_data, "_PURGED_KEYS", 200)
+    monkeypatch.setattr(expiry, "_MAX_READS", 2)
     monkeypatch.setattr(engine_reads, "MAX_EXPIRED_KEYS", 200)
     monkeypatch.setattr(source, "_MAX_TOMBSTONES", 1000)
     monkeypatch.setattr(sorted_keys, "_PAGE_KEYS", 64)
@@ -102,7 +103,7 @@ def stored(world, name):
 
 def forbid_range_deletions(monkeypatch):
     """Act like a node that always has queued writes."""
-    monkeypatch.setattr(range_removal, "may_drop_range", lambda engine: False)
+    monkeypatch.setattr(range_removal, "prepare_range_drop", lambda engine: False)
 
 
 @ENGINES

@@ -82,7 +82,7 @@ def test_a_source_that_may_have_lost_votes_passes_on_its_writes_but_not_its_vote
         world.processes[source].disk.stamped = "restored from a backup"
         world.start(source)
     wait_for(world, lambda: replicas_of(world, target).groups)
-    assert replicas_of(world, target).groups[0].log.learner_id
+    assert replicas_of(world, target).groups[0].log.learner_generation
     finish(world)
     assert_readable(world, VALUES | NEWER)
 
@@ -101,4 +101,4 @@ def test_a_target_that_lost_its_votes_does_not_take_over_the_vote_of_its_source_
     world.kill(target)
     world.start(target)
     world.timeline.run(5)
-    assert replicas_of(world, target).groups[0].log.learner_id
+    assert replicas_of(world, target).groups[0].log.learner_generation

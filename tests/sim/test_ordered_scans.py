@@ -148,7 +148,7 @@ def test_the_configured_placement_is_agreed_and_cannot_change_under_data():
     process = world.processes["n1"]
     before = process.config
     process.config = replace(before, keyspaces={**before.keyspaces, "default": Keyspace(name="default")})
-    assert process.config.agreement() != before.agreement()
+    assert process.config.settings_fingerprint() != before.settings_fingerprint()
     with pytest.raises(ConfigError, match="restore placement = 'tags'"):
         world.start("n1")
 

@@ -85,6 +85,8 @@ class World:
         config = replace(self._config, name=f"n{i + 1}")
         identity = NodeIdentity(cluster="sim", name=config.name, layout="", node_id="", incarnation=self.starts[i])
         built = assemble(config, self.topology, identity, engine, Metrics(), find_mode=lambda name: self.plugin)
+        # These nodes exchange no hellos. A node whose peers announce no features trusts its own clock.
+        built.handshake.features.update({each.name: () for each in config.members if each.name != config.name})
         self.nodes[i], self._request_parsers[i] = built.node, built.request_parser
         del self.down[i]
         for j in self.nodes:

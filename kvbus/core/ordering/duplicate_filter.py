@@ -23,7 +23,7 @@ class _Window:
         self.heap: list[int] = []
 
 
-class ForwardFilter:
+class ForwardDeduplicator:
     """Accepts each batch id of a peer at most once, in bounded memory.
 
     A peer's batch ids ascend. The lower ``counter_bits`` of an id are a counter. The upper bits are the peer's

@@ -129,7 +129,7 @@ class CpExporter:
             group_id: log
             for group_id, log in logs.items()
             if log.first_index - 1 <= log.applied_index
-            and (log.last_index or log.applied_index or not log.learner_id)
+            and (log.last_index or log.applied_index or not log.learner_generation)
             and not self._replicas.snapshots.is_removing(group_id)
         }
 

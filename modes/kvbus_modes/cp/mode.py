@@ -12,7 +12,7 @@ A request flows one way. No part calls back to its left, and ``Calls`` builds th
     other ────────────────────────┘           │
     forwarded by a peer ─▶ ForwardServer ─────┘
 
-``LocalReads`` serves most reads itself with ReadIndex, and passes on only those that need the leader.
+``ReadIndexReads`` serves most reads itself with ReadIndex, and passes on only those that need the leader.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ from kvbus_modes.cp.replicas import Replicas
 from kvbus_modes.cp.requests.calls import MODE, Calls
 from kvbus_modes.cp.requests.dispatch import Dispatcher
 from kvbus_modes.cp.requests.forward_server import ForwardServer
-from kvbus_modes.cp.requests.local_reads import LocalReads
 from kvbus_modes.cp.requests.put_batching import PutBatcher
+from kvbus_modes.cp.requests.read_index_reads import ReadIndexReads
 from kvbus_modes.cp.requests.router import Router
 from kvbus_modes.cp.requests.scans import OrderedScans, Scans
 
@@ -68,8 +68,8 @@ class CpMode(Mode):
         replicas = self._replicas = Replicas(context, list(self._keyspaces.values()))
         dispatcher = self._dispatcher = Dispatcher(context.links, topology, replicas, batch_ids)
         router = self._router = Router(context, self._locators, replicas, dispatcher, calls)
-        self._local_reads = LocalReads(context, replicas, dispatcher, router, calls, batch_ids)
-        self._scans = Scans(topology.raft_group_of, self._local_reads, router, calls)
+        self._read_index_reads = ReadIndexReads(context, replicas, dispatcher, router, calls, batch_ids)
+        self._scans = Scans(topology.raft_group_of, self._read_index_reads, router, calls)
         self._ordered_scans = OrderedScans(topology.raft_group_of, router, calls)
         self._put_batcher = PutBatcher()
         self._forward_server = ForwardServer(context, replicas, dispatcher)
@@ -101,7 +101,7 @@ class CpMode(Mode):
         if tick.links:
             self._handle_link_changes(tick, out)
         if tick.links or tick.topology_changed or tick.append_failed:
-            self._local_reads.sweep(now, out, expire_all=True)
+            self._read_index_reads.sweep(now, out, expire_all=True)
         for peer, frame in tick.frames:
             try:
                 self._handle_frame(peer, frame, now, out)
@@ -118,7 +118,7 @@ class CpMode(Mode):
             self._transfer_all_leaderships(now)
         if now >= self._sweep_at:
             self._sweep_at = now + _SWEEP_SECONDS
-            self._local_reads.sweep(now, out)
+            self._read_index_reads.sweep(now, out)
             self._dispatcher.sweep(now, out)
         self._flush(now, out)
         if self._put_batcher.due_at < inf and self._route_batched_puts(now, out):
@@ -160,10 +160,10 @@ class CpMode(Mode):
                 peers = [
                     peer
                     for peer, follower in leader_state.progress.items()
-                    if follower.match_index >= group.commit_index and not follower.learner_id
+                    if follower.match_index >= group.commit_index and not follower.learner_generation
                 ]
                 caught_up = mask_of([context.me, *peers])
-            if not log.learner_id:
+            if not log.learner_generation:
                 has_data = int(is_intact and log.is_complete)
                 states[group_id] = ReplicaState(
                     has_data, log.term, log.term_at(log.last_index), log.last_index, caught_up
@@ -238,13 +238,13 @@ class CpMode(Mode):
     def _handle_link_changes(self, tick: Tick, out: Effects) -> None:
         if lost_peers := [peer for peer, is_up in tick.links if not is_up]:
             # The peers may reconnect with a different version of kvbus.
-            self._local_reads.read_index_peers &= ~mask_of(lost_peers)
+            self._read_index_reads.read_index_peers &= ~mask_of(lost_peers)
             self._dispatcher.links_lost(lost_peers, tick.now, out)
         self._forward_server.send_unsent(tick.now, out)
 
     def _flush(self, now: float, out: Effects) -> None:
-        if self._local_reads.confirmed:
-            self._local_reads.finish(now, out)
+        if self._read_index_reads.confirmed:
+            self._read_index_reads.finish(now, out)
         self._dispatcher.flush(now, out)
 
     def _handle_frame(self, peer: NodeIndex, frame: bytes, now: float, out: Effects) -> None:
@@ -254,12 +254,12 @@ class CpMode(Mode):
         if header.kind in _CLIENT_FRAME_KINDS:
             self._pacer.record_frame(frame)
         if header.kind in _RAFT_FRAME_KINDS:
-            self._local_reads.read_index_peers |= (header.flags & frames.SUPPORTS_READ_INDEX) << peer
+            self._read_index_reads.read_index_peers |= (header.flags & frames.SUPPORTS_READ_INDEX) << peer
             self._replicas.handle_frame(peer, header, frame, now)
         elif header.kind == frames.READ_INDEX:
-            self._local_reads.serve(peer, header.batch, frame[HEAD_BYTES:], out)
+            self._read_index_reads.serve(peer, header.batch, frame[HEAD_BYTES:], out)
         elif header.kind == frames.READ_INDEX_ANSWER:
-            self._local_reads.handle_response(peer, header, frame[HEAD_BYTES:], now, out)
+            self._read_index_reads.handle_response(peer, header, frame[HEAD_BYTES:], now, out)
         elif header.kind in (frames.FORWARD, frames.INCREMENT, frames.SET_EXPIRY, frames.TRANSACTION):
             self._forward_server.serve(peer, header, frames.read_forward(frame[HEAD_BYTES:]), now, out)
         elif header.kind == frames.FORWARD_ANSWER:
@@ -292,7 +292,7 @@ class CpMode(Mode):
         self._calls.pending += operation_count
         options = columns.options
         if columns.kind == "get" and not (options.stale or options.receipt or options.with_ttl):
-            self._local_reads.begin(columns, self._locators[columns.keyspace].engine_keys(columns.keys), now, out)
+            self._read_index_reads.begin(columns, self._locators[columns.keyspace].engine_keys(columns.keys), now, out)
         elif columns.kind == "put":
             self._put_batcher.add(columns, now)
         else:

@@ -43,7 +43,7 @@ from kvbus_modes.cp.rebalancing.rebalancer import CpRebalancer
 
 TIMING = Timing()
 _LEARNER_COUNTER_BITS = 16
-"""The number of low bits in a learner's learner id that are used as a counter.
+"""The number of low bits in a learner's learner generation that are used as a counter.
 
 The counter records how often the replica has lost its state since the node started.
 """
@@ -188,7 +188,7 @@ class Replicas:
             self._polled_at = tick.now
             durable, due_at = self.engine.durable_lsn, inf
             for group_id, group in self.groups.items():
-                if group.log.learner_id and self._awaits_topology(group):
+                if group.log.learner_generation and self._awaits_topology(group):
                     continue
                 due_at = min(due_at, group.tick(tick.now, self.output))
                 if group.log.is_unsynced(durable):
@@ -406,7 +406,7 @@ class Replicas:
     def is_voter(self, group_id: int) -> bool:
         """Return whether this node has a replica of the group that has lost neither votes nor data."""
         group = self.groups.get(group_id)
-        return group is not None and group.log.is_complete and not group.log.learner_id
+        return group is not None and group.log.is_complete and not group.log.learner_generation
 
     def learner_count(self) -> int:
         """Return the number of groups in which this node has lost votes or data."""

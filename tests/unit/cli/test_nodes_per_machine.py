@@ -33,7 +33,7 @@ def configs(folder, machine="*"):
 def test_every_partition_has_one_replica_on_each_machine(tmp_path):
     assert "systemctl enable --now kvbus@1 kvbus@2 kvbus@3 kvbus@4\n" in init(tmp_path, THREE, *FOUR_EACH).output
     found = configs(tmp_path)
-    assert len({each.agreement() for each in found}) == 1
+    assert len({each.settings_fingerprint() for each in found}) == 1
     assert len({address for each in found for address in (each.listen.client, each.listen.http)}) == 24
     assert [each.listen.peer for each in found] == [member.peer for member in found[0].members]
     assert config_warnings(found[0]) == []

@@ -303,7 +303,7 @@ def test_agreement_ignores_per_node_settings(tmp_path: Path) -> None:
         THREE.replace('name = "n2"\ndata', 'name = "n1"\ndata').replace('dc = "dc2"\n', "", 1).replace("741", "742"),
     )
     assert one.name != other.name
-    assert one.agreement() == other.agreement()
+    assert one.settings_fingerprint() == other.settings_fingerprint()
 
 
 @pytest.mark.parametrize(
@@ -311,7 +311,10 @@ def test_agreement_ignores_per_node_settings(tmp_path: Path) -> None:
     [("128", "64"), ("dc1 = 2", "dc1 = 3"), ("Ledger", "ledger"), ("tcp://a:2", "tcp://a:9"), ('"r7"', '"r8"')],
 )
 def test_cluster_wide_difference_changes_the_agreement(tmp_path: Path, before: str, after: str) -> None:
-    assert load(tmp_path, THREE).agreement() != load(tmp_path, THREE.replace(before, after)).agreement()
+    assert (
+        load(tmp_path, THREE).settings_fingerprint()
+        != load(tmp_path, THREE.replace(before, after)).settings_fingerprint()
+    )
 
 
 @pytest.mark.parametrize("setting", ["r = 2", "w = 2", 'availability = "always"', 'conflicts = "newest"'])

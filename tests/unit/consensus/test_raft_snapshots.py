@@ -88,7 +88,7 @@ def test_repeated_snapshot_discards_no_entries() -> None:
     follower.commit()
     assert follower.hear(AppendEntries(5, 10, 5, (5,), (b"",), 10)).log_index == 11
     (again,) = follower.take(part(0, b"k")).messages
-    assert again.message == AppendResponse(5, 10, True, learner_id=follower.group.log.learner_id)
+    assert again.message == AppendResponse(5, 10, True, learner_generation=follower.group.log.learner_generation)
     assert follower.group.log.last_index == 11
     assert follower.keys == [b"k"]
 
@@ -107,7 +107,7 @@ def test_voter_receiving_a_snapshot_votes_but_does_not_campaign_or_append() -> N
     follower.commit()
     for each in (follower, Follower(follower.disk.crash(Random(2)))):
         log = each.group.log
-        assert (log.learner_id, log.is_complete, log.last_index) == (0, False, 10)
+        assert (log.learner_generation, log.is_complete, log.last_index) == (0, False, 10)
         refusal = each.hear(AppendEntries(5, 10, 5, (5,), (b"",), 10))
         assert (refusal.is_accepted, refusal.hint_index) == (False, 0)
         out = Output()
@@ -134,14 +134,14 @@ def test_voter_never_treats_a_partial_snapshot_as_complete_after_a_power_cut(see
     again = Follower(follower.disk.crash(random))
     whole = again.group.log.applied_index
     assert again.keys == ([b"a", b"b", b"c"] if whole == 10 else [b"old"] if whole == 3 else [])
-    assert whole in (3, 10) or again.group.log.learner_id or not again.group.log.is_complete
+    assert whole in (3, 10) or again.group.log.learner_generation or not again.group.log.is_complete
 
 
 def test_learner_reports_lost_entries() -> None:
     follower = Follower()
-    first = follower.hear(AppendEntries(5, 0, 0, (5, 5), (b"", b""), 0)).learner_id
+    first = follower.hear(AppendEntries(5, 0, 0, (5, 5), (b"", b""), 0)).learner_generation
     follower.take(part(0, b"k"))
-    assert follower.group.log.learner_id > first
+    assert follower.group.log.learner_generation > first
 
 
 def test_leader_resends_acknowledged_entries_that_a_follower_lost() -> None:
@@ -160,8 +160,8 @@ def test_leader_resends_acknowledged_entries_that_a_follower_lost() -> None:
 
 def test_promoted_learner_votes_for_no_other_leader_in_its_term() -> None:
     follower = Follower()
-    follower.hear(Heartbeat(5, 1, 0, 0, follower.group.log.learner_id))
-    assert (follower.group.log.learner_id, follower.group.log.vote) == (0, LEADER + 1)
+    follower.hear(Heartbeat(5, 1, 0, 0, follower.group.log.learner_generation))
+    assert (follower.group.log.learner_generation, follower.group.log.vote) == (0, LEADER + 1)
 
 
 def test_learner_is_promoted_despite_a_late_response_from_before_its_restart():

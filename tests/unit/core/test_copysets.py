@@ -160,11 +160,11 @@ def test_members_and_data_directories_must_agree_on_the_setting(tmp_path):
     without = load_config(path, {})
     path.write_text(text + "[cluster]\ncopysets = true\n")
     config = load_config(path, {})
-    assert config.agreement() != without.agreement()
+    assert config.settings_fingerprint() != without.settings_fingerprint()
     assert layout(config) != layout(without)
     document = topology_of(config, None).state
     assert document.features == ("copysets",)
-    assert without.with_topology(document).agreement() == config.agreement()
+    assert without.with_topology(document).settings_fingerprint() == config.settings_fingerprint()
 
 
 def test_about_half_of_the_swarm_plans_use_copysets():

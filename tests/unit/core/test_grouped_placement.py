@@ -68,10 +68,10 @@ def test_older_clusters_match_only_a_config_with_one_group_per_partition(tmp_pat
     earlier, shared = config(tmp_path), config(tmp_path, "raft_groups = 8")
     assert layout(earlier) == "members n1(dc1,r1,1), 64 partitions, replicas 3"
     assert layout(shared) == layout(earlier) + ", 8 Raft groups"
-    assert shared.agreement() != earlier.agreement()
+    assert shared.settings_fingerprint() != earlier.settings_fingerprint()
     # One group per partition is the layout of earlier releases, and it is also the maximum.
     for same in (config(tmp_path, "raft_groups = 64"), config(tmp_path, "raft_groups = 128")):
-        assert (layout(same), same.agreement()) == (layout(earlier), earlier.agreement())
+        assert (layout(same), same.settings_fingerprint()) == (layout(earlier), earlier.settings_fingerprint())
 
 
 def test_new_cluster_has_eight_groups_and_an_existing_one_keeps_its_count(tmp_path: Path) -> None:

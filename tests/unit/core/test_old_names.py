@@ -30,7 +30,7 @@ def test_handshake_fields_and_methods_that_were_renamed_work_under_their_old_nam
     tick = Tick(0.0, 0)
     tick.fencing_reasons, tick.offered_document, tick.inbound_peers = ["reason"], b"document", []
     assert (tick.fences, tick.offer, tick.reached_by) == (["reason"], b"document", [])
-    assert (Links.heard, Links.fenced, Links.left) == (Links.record_frame, Links.record_fencing, Links.record_removal)
+    assert (Links.heard, Links.fenced, Links.left) == (Links.record_frame, Links.record_rejection, Links.record_removal)
     assert (ChangeLog.switch, ChangeLog.lose) == (ChangeLog.set_recording, ChangeLog.invalidate)
     assert keyspace.Keyspace.with_copies is keyspace.Keyspace.with_replicas
 

@@ -57,14 +57,14 @@ def test_moved_replica_participates_once_complete_and_keeps_its_vote() -> None:
     assert desk.look() == []
     assert desk.look() == [GROUP]
     log = desk.restarted()
-    assert (log.term, log.vote, log.last_index, log.applied_index, log.learner_id) == (5, 2, 2, 2, 0)
+    assert (log.term, log.vote, log.last_index, log.applied_index, log.learner_generation) == (5, 2, 2, 2, 0)
 
 
 def test_replica_starts_as_a_learner_if_its_source_had_lost_its_votes() -> None:
     desk = Desk()
     desk.take(Entries(0, 0, 0, 0, FINAL | LOST_VOTES, [], []))
     assert desk.look() == [GROUP]
-    assert desk.restarted().learner_id > 0
+    assert desk.restarted().learner_generation > 0
 
 
 def test_advance_copy_does_not_take_over_a_slot_that_went_to_another_node() -> None:
@@ -73,4 +73,4 @@ def test_advance_copy_does_not_take_over_a_slot_that_went_to_another_node() -> N
     desk.look()
     desk.take(Entries(0, 1, 5, 2, FINAL, [5], [b""]))
     assert desk.look() + desk.look() == []
-    assert copy.log.learner_id > 0
+    assert copy.log.learner_generation > 0

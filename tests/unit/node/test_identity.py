@@ -65,10 +65,10 @@ def test_implausible_clock_cannot_create_a_new_directory(wall_ms: int) -> None:
 def test_hold_is_handed_over_only_once() -> None:
     disk = MemoryDisk()
     identity = identity_on(disk).start("demo", "n1", "three", NOW_MS)
-    identity_on(disk).save(replace(identity, lease_start=7, known_peers={"n2": KnownPeer("x", 3)}))
+    identity_on(disk).save(replace(identity, epoch_range_start=7, known_peers={"n2": KnownPeer("x", 3)}))
     resumed = identity_on(disk).start("demo", "n1", "three", NOW_MS)
-    assert (resumed.lease_start, resumed.known_peers) == (7, {"n2": KnownPeer("x", 3)})
-    assert identity_on(disk).start("demo", "n1", "three", NOW_MS).lease_start is None
+    assert (resumed.epoch_range_start, resumed.known_peers) == (7, {"n2": KnownPeer("x", 3)})
+    assert identity_on(disk).start("demo", "n1", "three", NOW_MS).epoch_range_start is None
 
 
 @pytest.mark.parametrize(
@@ -113,7 +113,9 @@ def test_first_start_can_be_repeated_after_a_crash_at_any_step() -> None:
 def test_bit_flip_in_the_identity_file_is_detected_or_harmless() -> None:
     disk = MemoryDisk()
     identity = identity_on(disk).start("demo", "n1", "three", NOW_MS)
-    identity_on(disk).save(replace(identity, lease_start=7, lease_lsn=9, known_peers={"n2": KnownPeer("x", 3)}))
+    identity_on(disk).save(
+        replace(identity, epoch_range_start=7, shutdown_lsn=9, known_peers={"n2": KnownPeer("x", 3)})
+    )
     data = disk.read("node.json")
     expected = identity_on(disk).start("demo", "n1", "three", NOW_MS)
     refused = 0
@@ -158,13 +160,13 @@ def test_identity_file_with_impossible_values_is_rejected(name: str, value: str)
 def test_restored_copy_gets_a_higher_incarnation_and_no_hold(starts_since: int, minutes_since: int) -> None:
     disk = MemoryDisk()
     identity = identity_on(disk).start("demo", "n1", "three", NOW_MS)
-    identity_on(disk).save(replace(identity, lease_start=7))
+    identity_on(disk).save(replace(identity, epoch_range_start=7))
     copy = disk.kill()
     used = [identity_on(disk).start("demo", "n1", "three", NOW_MS).incarnation for _ in range(starts_since)]
     copy.stamped = "another directory"
     restored = identity_on(copy).start("demo", "n1", "three", NOW_MS + minutes_since * 4 * UNIT_MS)
     assert restored.incarnation > max(used)
-    assert (restored.node_id, restored.lease_start) == (identity.node_id, None)
+    assert (restored.node_id, restored.epoch_range_start) == (identity.node_id, None)
     again = identity_on(copy).start("demo", "n1", "three", NOW_MS)
     assert again.incarnation == restored.incarnation + 1
 

@@ -7,7 +7,7 @@ import pytest
 from kvbus.core.tick import Tick
 from kvbus.node.group_commit import GroupCommit
 from kvbus.ports.raft_log import HardState
-from kvbus.ports.range_removal import may_drop_range
+from kvbus.ports.range_removal import prepare_range_drop
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.syncer import VirtualSyncer
 from kvbus_storage import EngineOptions
@@ -128,10 +128,10 @@ def test_commits_block_while_a_range_deletion_waits_for_an_idle_log():
     bench = Bench()
     bench.engine.apply([b"a"], [b"1"])
     assert not bench.commits.must_block
-    assert not may_drop_range(bench.engine)
+    assert not prepare_range_drop(bench.engine)
     assert bench.commits.must_block
     bench.commits.commit()
-    assert may_drop_range(bench.engine)
+    assert prepare_range_drop(bench.engine)
 
 
 @pytest.mark.parametrize("sync", ["interval", "none"])

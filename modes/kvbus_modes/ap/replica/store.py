@@ -15,7 +15,7 @@ from kvbus.core.types import Lsn, NodeMask
 from kvbus.errors import CorruptionError
 from kvbus.ports.engine import Engine
 from kvbus.ports.engine_ranges import iterate
-from kvbus.ports.range_removal import may_drop_range
+from kvbus.ports.range_removal import prepare_range_drop
 from kvbus_modes.ap.batch import REBUILDING
 from kvbus_modes.ap.frames import NO_DIGEST, UNREADABLE, write_digest, write_payload
 from kvbus_modes.ap.replica.tree_changes import ChangeTracker
@@ -322,7 +322,7 @@ class Replica:
         Raises:
             ReadOnly: The disk is full. Nothing was removed.
         """
-        if not may_drop_range(self._engine):
+        if not prepare_range_drop(self._engine):
             return False
         self._engine.drop_range(prefix, after_partition(prefix))
         self.changes.discard_all_trees()

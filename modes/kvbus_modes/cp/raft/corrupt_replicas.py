@@ -27,7 +27,7 @@ from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.engine_ranges import read_slice
 from kvbus.ports.mode import ModeContext
-from kvbus.ports.range_removal import may_drop_range
+from kvbus.ports.range_removal import prepare_range_drop
 from kvbus.wire.peer_frames import Head, pack_head
 from kvbus_modes.cp import frames
 
@@ -168,7 +168,7 @@ class CorruptReplicas:
             return
         responsive = self._links.responsive(now)
         others = [other for other in leader_state.progress if other != peer]
-        if group.log.learner_id or not all(
+        if group.log.learner_generation or not all(
             responsive >> other & 1 and leader_state.is_nearly_caught_up(other) for other in others
         ):
             return
@@ -182,7 +182,7 @@ class CorruptReplicas:
         """Drop the replica's data and make it a learner. Return False if the engine cannot drop the data yet."""
         assert group.role is not Role.LEADER, "a leader transfers its leadership before it discards its data"
         engine, log = self._engine, group.log
-        if engine.read_only or not may_drop_range(engine):
+        if engine.read_only or not prepare_range_drop(engine):
             return False
         out.commit = True
         try:

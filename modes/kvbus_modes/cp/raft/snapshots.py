@@ -33,7 +33,7 @@ from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly
 from kvbus.ports.engine import Engine, Snapshot
 from kvbus.ports.engine_ranges import iterate
-from kvbus.ports.range_removal import RangeRemoval, may_drop_range
+from kvbus.ports.range_removal import RangeRemoval, prepare_range_drop
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.raft.receipts import ReceiptKeys
@@ -330,7 +330,9 @@ class Snapshots:
     def _acknowledge_snapshot(self, group: Group, peer: NodeIndex, position: SnapshotPosition, output: Output) -> None:
         """Report that the log matches the leader's up to the end of the snapshot, so that replication resumes there."""
         group.commit_index = max(group.commit_index, position.last_index)
-        accepted = AppendResponse(position.term, position.last_index, True, learner_id=group.log.learner_id)
+        accepted = AppendResponse(
+            position.term, position.last_index, True, learner_generation=group.log.learner_generation
+        )
         after_lsn = max(group.log.hard_state_lsn, group.log.append_lsn)
         output.messages.append(Outgoing(group.group_id, peer, accepted, after_lsn))
 
@@ -371,7 +373,7 @@ class Snapshots:
             CorruptionError: The data to drop is corrupt.
         """
         log = self._groups[group_id].log
-        if log.applied_index < log.first_index - 1 or (log.learner_id and not log.applied_index):
+        if log.applied_index < log.first_index - 1 or (log.learner_generation and not log.applied_index):
             self.drop(group_id)
 
     def drop(self, group_id: int) -> bool:
@@ -403,7 +405,7 @@ class Snapshots:
         Raises:
             ReadOnly: The disk is full.
         """
-        if not may_drop_range(self._engine):
+        if not prepare_range_drop(self._engine):
             return False
         for start, end in self.key_ranges(group_id):
             self._engine.drop_range(start, end)

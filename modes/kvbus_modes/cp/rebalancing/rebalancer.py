@@ -76,7 +76,7 @@ class CpRebalancer:
                 # owner.
                 is_lost = move is None or move.source is None or (may_have_lost_votes and len(owners) > 1)
                 log = self._open_log(group_id, move_epoch)
-                if is_lost or not move_epoch or not log.learner_id or log.has_taken_over:
+                if is_lost or not move_epoch or not log.learner_generation or log.has_taken_over:
                     self._start_replica(group_id, owners, move_epoch, now)
                 else:
                     self._start_transfer(group_id, move_epoch)
@@ -147,7 +147,7 @@ class CpRebalancer:
         for group_id, move in self._topology.state.moves.items():
             if move.source == self._me and self._topology.raft_group_of[group_id] == group_id:
                 group = self.source.stopped.get(group_id)
-                count += group is None or bool(group.log.learner_id) or not group.log.is_complete
+                count += group is None or bool(group.log.learner_generation) or not group.log.is_complete
         return count
 
     @property
@@ -241,7 +241,7 @@ class CpRebalancer:
         elif group_id not in self.source.pending_removals:
             self.source.known_empty.pop(group_id, None)
             log = self._open_log(group_id, move_epoch)
-            if log.learner_id and not log.applied_index:
+            if log.learner_generation and not log.applied_index:
                 # Drop leftover records. The node may have stopped while it was removing an earlier replica of this
                 # group.
                 with suppress(ReadOnly, CorruptionError):

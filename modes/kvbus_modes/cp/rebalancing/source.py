@@ -168,7 +168,9 @@ class TransferSource:
             previous_index = min(previous_index, log.last_index)
         # Send a snapshot if the entries that the target needs are not in the log. Also send one if this replica is a
         # learner and the target is empty, because an empty target does not expect entries from a learner.
-        if not log.first_index - 1 <= previous_index <= log.last_index or (log.learner_id and not previous_index):
+        if not log.first_index - 1 <= previous_index <= log.last_index or (
+            log.learner_generation and not previous_index
+        ):
             if now < self._corrupt_until.get(group_id, -inf):
                 self._reject(peer, group_id, request, flags, out)
                 return False
@@ -179,7 +181,7 @@ class TransferSource:
         if sum(map(len, entries)) > _MAX_BYTES:
             entries = entries[: max(1, sum(size <= _MAX_BYTES for size in accumulate(map(len, entries))))]
         has_more = previous_index + len(entries) < log.last_index
-        flags |= FINAL * (group_id in self.stopped) | MORE * has_more | LOST_VOTES * bool(log.learner_id)
+        flags |= FINAL * (group_id in self.stopped) | MORE * has_more | LOST_VOTES * bool(log.learner_generation)
         terms = [log.term_at(index) for index in range(previous_index + 1, previous_index + 1 + len(entries))]
         response = Entries(
             previous_index, min(group.commit_index, log.last_index), log.term, log.vote, flags, terms, entries
@@ -198,7 +200,7 @@ class TransferSource:
         because it may be the only replica with the latest writes.
         """
         log = group.log
-        if log.learner_id and log.is_complete:
+        if log.learner_generation and log.is_complete:
             return group.group_id in self.stopped and log.applied_index > 0 and log.last_index >= request.applied_index
         return log.is_complete
 

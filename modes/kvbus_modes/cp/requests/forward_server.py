@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Sequence
 from functools import partial
 
-from kvbus.core.ordering.duplicate_filter import ForwardFilter
+from kvbus.core.ordering.duplicate_filter import ForwardDeduplicator
 from kvbus.core.tick import Effects
 from kvbus.core.types import NodeIndex
 from kvbus.errors import UnknownKeyspace
@@ -25,13 +25,13 @@ class ForwardServer:
 
     def __init__(self, context: ModeContext, replicas: Replicas, dispatcher: Dispatcher) -> None:
         self._context, self._replicas, self._dispatcher = context, replicas, dispatcher
-        self._forward_filter = ForwardFilter(frames.BATCH_COUNTER_BITS)
+        self._forward_deduplicator = ForwardDeduplicator(frames.BATCH_COUNTER_BITS)
         # Responses to peers whose link is down, each with the time at which it expires.
         self._unsent: deque[tuple[float, NodeIndex, bytes]] = deque()
 
     def serve(self, peer: NodeIndex, head: Head, group_request: GroupRequest, now: float, out: Effects) -> None:
         """Start a forwarded request, unless it is a duplicate."""
-        if not self._forward_filter.accept(peer, head.batch):
+        if not self._forward_deduplicator.accept(peer, head.batch):
             return
         if group_request.group not in self._replicas.groups:
             # The replica has moved, and the sender will soon learn the new topology.

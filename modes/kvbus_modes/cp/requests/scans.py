@@ -1,7 +1,7 @@
 """Scans, which read the partitions in ring order, and ordered scans, which read a key range of one partition.
 
 At the start of a scan's page, this node confirms that it may read its own replicas linearizably (see
-:mod:`.local_reads`). The confirmation takes one round trip for all Raft groups. This node then reads those groups
+:mod:`.read_index_reads`). The confirmation takes one round trip for all Raft groups. This node then reads those groups
 itself. A group that has no replica here is read by its leader, with one request for all of the group's partitions. A
 stale scan reads the local replicas without a confirmation.
 """
@@ -22,7 +22,7 @@ from kvbus.errors import BadRequest, ClientError
 from kvbus_modes.cp.frames import MAX_SCAN_PARTITIONS, GroupRequest, NotLeader, OperationResult, Success
 from kvbus_modes.cp.requests.calls import Calls
 from kvbus_modes.cp.requests.engine_reads import BACKWARDS, FORWARDS, PAGE_BYTES, RESUMABLE
-from kvbus_modes.cp.requests.local_reads import LocalReads, ReadIndex
+from kvbus_modes.cp.requests.read_index_reads import ReadIndex, ReadIndexReads
 from kvbus_modes.cp.requests.router import Router
 
 _PAGE_SHARE = 0.5
@@ -62,9 +62,9 @@ class Page:
 class Scans:
     """Executes scans page by page. ``group_of`` holds the Raft group of each partition."""
 
-    def __init__(self, group_of: Sequence[int], local_reads: LocalReads, router: Router, calls: Calls) -> None:
+    def __init__(self, group_of: Sequence[int], read_index_reads: ReadIndexReads, router: Router, calls: Calls) -> None:
         self._partitions, self._group_of = len(group_of), group_of
-        self._local_reads, self._router, self._calls = local_reads, router, calls
+        self._read_index_reads, self._router, self._calls = read_index_reads, router, calls
 
     def start(self, request: ScanRequest, keyspace: Keyspace, now: float, out: Effects) -> None:
         """Start a page after the request's cursor.
@@ -86,7 +86,7 @@ class Scans:
             # Wait only for part of the deadline. If the confirmation fails, the leaders need time to serve the reads.
             wait_ms = int(request.options.deadline_ms * _PAGE_SHARE)
             page.unconfirmed.update(
-                self._local_reads.confirm_scan(groups, wait_ms, partial(self._handle_confirmation, page), now, out)
+                self._read_index_reads.confirm_scan(groups, wait_ms, partial(self._handle_confirmation, page), now, out)
             )
         self._resume(page, ScanPosition(partition, cursor[2:]), now, out)
 
@@ -121,7 +121,7 @@ class Scans:
         if page.request.options.stale:
             return self._router.read_stale(request, now, out)
         index = page.indexes.get(request.group)
-        return None if index is None else self._local_reads.read_confirmed(request, index, now)
+        return None if index is None else self._read_index_reads.read_confirmed(request, index, now)
 
     def _run_length(self, request: ScanRequest, first: int, max_count: int) -> int:
         """Return how many consecutive partitions, starting at ``first``, are in the scan and in the same Raft group."""

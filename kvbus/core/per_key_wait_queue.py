@@ -41,7 +41,7 @@ _RETRY_AFTER_MS = 20
 Order = KeyOrder[RequestColumns]
 
 
-class HeldOperations:
+class PerKeyWaitQueue:
     """Each client's operations in flight, and the operations that wait for them.
 
     At most ``max_waiting`` operations may wait. The request decoder reports new operations, and the node reports the

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvbus.core.held_operations import HeldOperations
+from kvbus.core.per_key_wait_queue import PerKeyWaitQueue
 from kvbus.core.request import Call, ClientOrigin, RequestColumns
 from kvbus.core.tick import Effects, Tick
 from kvbus.plugins import mode_plugin
@@ -19,7 +19,7 @@ class Desk:
     """A request parser whose requests the test answers manually. A request's id is its number."""
 
     def __init__(self, most: int = 100) -> None:
-        self.held = HeldOperations(most)
+        self.held = PerKeyWaitQueue(most)
         self.request_parser = RequestParser(SERVED, Limits(), self.held)
         self.now = 0.0
         self.calls: dict[object, Call] = {}

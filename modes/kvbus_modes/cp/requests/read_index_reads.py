@@ -78,7 +78,7 @@ class _Read:
     wall_ms: int = 0
 
 
-class LocalReads:
+class ReadIndexReads:
     """Serves gets and confirms scans on the local replicas with ReadIndex.
 
     Attributes:
@@ -290,7 +290,7 @@ def _term_and_commit(group: Group | None) -> tuple[int, int]:
     Both are 0 for a learner. Only a leader that has committed an entry in its own term reports a commit index. Every
     other replica reports 0.
     """
-    if group is None or group.log.learner_id:
+    if group is None or group.log.learner_generation:
         return 0, 0
     return (
         group.log.term,
