@@ -131,7 +131,7 @@ class ReadBatch(Batch):
         """Count ``node`` as lost, because it cannot read the records."""
         self.mark_lost(node)
         self.unreadable |= 1 << node
-        self.reason = reason
+        self.unreadable_reason = reason
 
     def retire(self, now: float) -> None:
         """Free everything except the set of nodes that have not responded yet."""
