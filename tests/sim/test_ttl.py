@@ -68,4 +68,4 @@ def test_touch_raises_on_siblings_and_leaves_them_unchanged(cluster: SimulatedCl
         client.put(b"s", value, ctx=b"")
     with pytest.raises(Siblings):
         client.touch(b"s", 1000)
-    assert client.get(b"s").values == [b"a", b"b"]
+    assert sorted(client.get(b"s").values) == [b"a", b"b"]

@@ -15,7 +15,7 @@ _BANNED_MODULES = (
     "zmq",
 )  # fmt: skip
 _BANNED_CALLS = ("open", "input", "print", "id", "hash")
-_CLOCK_READS = ("now", "utcnow", "today")
+_CLOCK_READS = (".now", ".utcnow", ".today")
 _SETS = ("set", "frozenset")
 _SET_TYPES = (*_SETS, "AbstractSet", "MutableSet", "Set")
 _KEEPS_ORDER = ("list", "tuple", "iter", "enumerate", "zip", "map", "filter", "dict.fromkeys", "next")

@@ -110,7 +110,7 @@ def test_outage_stores_one_hint_per_key_for_a_remote_data_centre() -> None:
     replicas = ReplicaSet(tuple(map(NodeIndex, range(6))), near | far, {"east": near, "west": far})
     lost, partly, beside = Hints(), Hints(), Hints()
     lost.add_per_dc(far, replicas, "east", keys)
-    assert sorted(key for node in range(3, 6) for key in lost.take(NodeIndex(node))) == sorted(keys)
+    assert sorted(key for node in range(3, 6) for key in lost.pop(NodeIndex(node))) == sorted(keys)
     # Some remote owners have the write, and they pass it on to the others.
     partly.add_per_dc(0b110000, replicas, "east", keys)
     assert partly.pending() == {}

@@ -105,7 +105,7 @@ class Rebalancer:
     def check_invariants(self) -> None:
         """Assert that a partition counts as copied only while it is moving here and its local replica is intact."""
         assert self.copied <= self._progress.keys(), "a partition counts as copied although it is not moving here"
-        assert not any(self._progress[each].is_locally_corrupt for each in self.copied), "a copy is corrupt"
+        assert not any(self._progress[each].is_locally_corrupt for each in sorted(self.copied)), "a copy is corrupt"
 
     def _start(self, name: str, peer: NodeIndex, work: Work, out: Effects) -> None:
         if self._links.reachable() >> peer & 1 and peer not in self._background_tasks.peers(name):
