@@ -116,7 +116,7 @@ def test_rejected_watch_is_retried_with_backoff(monkeypatch):
         attempts.append(cluster.now())
         raise ReadOnly("the disk is full")
 
-    monkeypatch.setattr("kvbus.node.watch.handler.Watches.handle", reject)
+    monkeypatch.setattr("kvbus.node.watch.handler.WatchHandler.handle", reject)
     cluster.sleep(15)
     assert attempts[2] - attempts[1] < 1
     assert 2 <= attempts[-1] - attempts[-2] < 2.5
