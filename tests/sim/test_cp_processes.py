@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvbus.cluster.clock import CLOCK_KINDS
+from kvbus.cluster.clock import CLOCK_FRAME_KINDS
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.types import NodeIndex
 from kvbus.sim.process import Process
@@ -38,7 +38,7 @@ def test_idle_groups_spread_their_leaders_and_share_steps_and_frames(
     world.timeline.run(10)
     # A round takes 0.3 s. It consists of one timer step, two heartbeats from peers and two responses.
     rounds = 34
-    clock_frames = sum(frame[:1] in CLOCK_KINDS for frame in came)
+    clock_frames = sum(frame[:1] in CLOCK_FRAME_KINDS for frame in came)
     # Each node queries the clocks of its two peers every 5 s.
     assert clock_frames <= 3 * 2 * 2 * 2
     assert len(came) - clock_frames <= 3 * rounds * 4
