@@ -88,9 +88,28 @@ class Catalog:
             return "the newest backup is degraded"
         if newest.taken_at_ms > now_ms + _FUTURE_MS:
             return "the newest backup is dated in the future, so a clock is or was wrong"
+        if lacking := [name for name in keyspaces if name not in newest.keyspaces]:
+            if any(lacking[0] in each.keyspaces for each in older):
+                return f"the newest backup lacks keyspace {lacking[0]}"
+            return ""
         is_own = any(node_id in node_ids for node_id in newest.node_ids)
         if is_own and not _keys(newest, keyspaces) and any(_keys(each, keyspaces) for each in older):
             return "the newest backup was taken from this cluster while it was empty"
+        return ""
+
+    def ambiguity_of_time(self, chosen: Manifest, node_ids: Collection[str]) -> str:
+        """Return why ``chosen``, the last backup before a time, may be from the wrong cluster, or an empty string.
+
+        A predecessor with the same name, whose backups end before those of the chosen cluster begin, raises no doubt.
+        ``node_ids`` holds the directory ids of the target cluster.
+        """
+        if any(node_id in node_ids for node_id in chosen.node_ids):
+            return ""
+        earlier = [each for each in self.manifests if each.taken_at_ms <= chosen.taken_at_ms]
+        first_ms = min((each.taken_at_ms for each in earlier if self._is_same_cluster(each, chosen)), default=0)
+        others = [each for each in earlier if not self._is_same_cluster(each, chosen)]
+        if any(each.cluster != chosen.cluster or each.taken_at_ms > first_ms for each in others):
+            return "the backups before that time are from more than one cluster"
         return ""
 
     def _why_not_replaced(self, old: Manifest, new: Manifest, earlier: Collection[str]) -> str:

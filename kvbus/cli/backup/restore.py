@@ -91,7 +91,7 @@ def restore(
         repository = Repository(location)
         name = choose_backup(repository.names(), at, location)
         with connected(folder, connect, DEFAULT_KEYSPACE, "topology") as connection:
-            manifest, counts = asyncio.run(_restore(connection, repository, name, selection, is_default=at is None))
+            manifest, counts = asyncio.run(_restore(connection, repository, name, selection, at=at))
     name = manifest.name
     if output is Output.JSON:
         summary = {"cluster": manifest.cluster, "taken_at_ms": manifest.taken_at_ms, "keys": manifest.keys}
@@ -112,9 +112,9 @@ def restore(
 
 
 async def _restore(
-    connection: ClusterConnection, repository: Repository, name: str, selection: _Selection, *, is_default: bool
+    connection: ClusterConnection, repository: Repository, name: str, selection: _Selection, *, at: str | None
 ) -> tuple[Manifest, dict[str, Counts]]:
-    """Restore the backup ``name``. If the user did not choose it (``is_default``), check that choice first."""
+    """Restore the backup ``name``. Unless ``at`` is that name, check the choice first."""
     from kvbus.backup.repository import CorruptBackup
     from kvbus.backup.restore import Restore, cluster_clock
     from kvbus.backup.survey import survey_members
@@ -127,10 +127,14 @@ async def _restore(
         clock = cluster_clock(survey, started)
         try:
             manifest = repository.read_manifest(name)
-            if is_default:
+            if at != name:
                 catalog, _ = repository.catalog()
-                if ambiguity := catalog.ambiguity(selection.keyspaces, survey.node_ids, clock()):
-                    resumed = await _interrupted_restore(connection, survey, catalog, selection)
+                if at is None:
+                    ambiguity = catalog.ambiguity(selection.keyspaces, survey.node_ids, clock())
+                else:
+                    ambiguity = catalog.ambiguity_of_time(manifest, survey.node_ids)
+                if ambiguity:
+                    resumed = None if at else await _interrupted_restore(connection, survey, catalog, selection)
                     if resumed is None:
                         print_stderr(_candidates(catalog, survey))
                         raise ConfigError(f"{ambiguity}; nothing was restored; choose a backup with --at NAME")

@@ -127,3 +127,24 @@ def test_restored_keyspace_keeps_overlapping_quorums(r, w, before, after, is_rai
     target = Target("carts", "carts", entry(1, settings={"r": r, "w": w, "conflicts": "newest"}))
     quorums = {"r": "quorum", "w": "quorum"} if is_raised else {"r": r, "w": w}
     assert with_overlapping_quorums(target, before, after).backup.settings == {**quorums, "conflicts": "newest"}
+
+
+def test_newest_backup_that_lacks_the_keyspace_is_not_called_empty():
+    catalog = Catalog([backup(1, default=30, bank=5), backup(2, bank=5)])
+    assert catalog.ambiguity(["default"], "a", NOW_MS) == "the newest backup lacks keyspace default"
+
+
+@pytest.mark.parametrize(
+    ("others", "target", "is_ambiguous"),
+    [
+        ([backup(2, "x", cluster="staging")], "n", True),
+        ([backup(1), backup(2, "x")], "n", True),
+        # The other cluster is the predecessor, or it began after the chosen time.
+        ([backup(1, "x"), backup(2)], "n", False),
+        ([backup(4, "x", cluster="staging")], "n", False),
+        ([backup(2, "x", cluster="staging")], "a", False),
+    ],
+)
+def test_time_is_ambiguous_if_another_cluster_shared_the_location(others, target, is_ambiguous):
+    chosen = backup(3)
+    assert bool(Catalog([chosen, *others]).ambiguity_of_time(chosen, target)) is is_ambiguous
