@@ -133,3 +133,13 @@ def test_dump_keeps_the_mode_of_the_file_that_it_replaces(tmp_path, mode):
         target.write(b"secret")
         assert {path.stat().st_mode & 0o777 for path in tmp_path.iterdir()} == {mode}
     assert (file.stat().st_mode & 0o777, file.read_text()) == (mode, "secret")
+
+
+def test_dump_warns_if_the_node_cannot_confirm_the_time(tmp_path):
+    with local_cluster(tmp_path / "c", nodes=2) as cluster:
+        dump = ("dump", "--cl", "one", "--connect", cluster.node("n1").client)
+        assert "cannot confirm the time" not in run_kvbus(*dump).stderr
+        for name in cluster.names:
+            cluster.kill(name)
+        cluster.start("n1")
+        assert "cannot confirm the time" in run_kvbus(*dump).stderr

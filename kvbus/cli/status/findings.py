@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple, cast
 
 from kvbus.cli.connection import NodeView, keyspace_capabilities, moving_replicas
-from kvbus.cli.status.survey import NodeReport, Survey, lost_links
+from kvbus.cli.status.survey import NodeReport, Survey, lost_links, skewed_clocks
 from kvbus.cluster.clock import TOLERANCE_MS
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.quorum import ReplicaSet, Requirement, mask_of, target_clauses
@@ -82,22 +82,26 @@ def _lost_links(survey: Survey) -> Iterator[Finding]:
 
 def wrong_clocks(survey: Survey) -> Iterator[Finding]:
     """Yield the members whose clocks disagree with the cluster time, and those that cannot confirm their time."""
+    skews = skewed_clocks(survey.reports)
+    is_one_down = not all(report.stats for report in survey.reports.values())
     for name, report in survey.reports.items():
         offset_ms = report.stats.get("clock_offset_ms", 0)
         if not report.stats.get("clock_confirmed", 1):
-            yield Finding(
-                "member",
-                name,
-                f"{name} cannot confirm the time, so it removes no expired data; synchronise the clocks, and start the "
-                "members that are down",
-            )
+            skew = f"its clock is {_distance(skews[name])} the others; " if name in skews else ""
+            fix = "start the members that are down, and synchronise" if is_one_down else "synchronise"
+            message = f"{name} cannot confirm the time, so it removes no expired data; {skew}{fix} the clocks"
+            yield Finding("member", name, message)
         elif abs(offset_ms) > TOLERANCE_MS:
             yield Finding(
                 "member",
                 name,
-                f"the clock of {name} is {abs(offset_ms) / 1000:,.0f} s {'ahead of' if offset_ms > 0 else 'behind'} "
-                "the cluster time, which the node uses instead; synchronise the clock",
+                f"the clock of {name} is {_distance(offset_ms / 1000)} the cluster time, which the node uses instead; "
+                "synchronise the clock",
             )
+
+
+def _distance(seconds: float) -> str:
+    return f"{abs(seconds):,.0f} s {'ahead of' if seconds > 0 else 'behind'}"
 
 
 def _refusals(survey: Survey) -> Iterator[Finding]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from time import monotonic
@@ -65,6 +65,10 @@ def dump(
         started_at, count = monotonic(), 0
         if not all_keyspaces:
             connection.mode()
+        if not cast("Mapping[str, int]", connection.client.stats(deadline_ms=deadline_ms)).get("clock_confirmed", 1):
+            print_stderr(
+                "warning: the node cannot confirm the time, so keys with a TTL may be missing; see kvbus check"
+            )
         keyspaces = sorted(connection.keyspaces) if all_keyspaces else [connection.keyspace]
         has_typed = any(connection.keyspaces[name].get("typed") for name in keyspaces)
         head, lines = output_format(output, all_keyspaces, plain, has_typed)

@@ -165,3 +165,11 @@ def test_collection_backlog_is_a_finding(mode, seconds, count):
     messages = findings_for({"default": AP}, [view(name) for name in NAMES], *accounts)
     expected = f"n2 is 20 minutes behind in removing deleted and expired {mode.upper()} keys"
     assert [message.partition(", ")[0] for message in messages] == [expected] * count
+
+
+def test_members_that_cannot_agree_on_the_time_report_the_difference():
+    stats = {"clock_confirmed": 0}
+    accounts = [account("n1", stats=stats), replace(account("n2", stats=stats), clock_ahead=7200.0), account("n3")]
+    first, second = findings_for({"default": AP}, [view(name) for name in NAMES], *accounts)
+    assert "7,200 s ahead of" in second
+    assert "down" not in first + second
