@@ -302,7 +302,12 @@ def reply_by_order() -> None:
 MUTANTS = [
     Mutant("demand-as-target", "a strict quorum is treated as best-effort", demand_as_target),
     Mutant("columns-cut-askew", "operations of one tick get each other's keys", columns_cut_askew),
-    Mutant("one-batch-early", "a batch that the log rejected counts as durable", one_batch_early),
+    Mutant(
+        "one-batch-early",
+        "a batch that the log rejected counts as durable",
+        one_batch_early,
+        test="tests/unit/core/test_commit_waiters.py::test_batch_after_the_last_durable_one_is_reported_as_failed",
+    ),
     Mutant("answered-before-sync", "replies are sent before the commit", answered_before_sync),
     Mutant("degraded-unsaid", "replies hide that they are degraded", degraded_unsaid),
     Mutant("packed-reply-out-of-order", "a batch's results are in the wrong order", packed_reply_out_of_order),
@@ -315,7 +320,12 @@ MUTANTS = [
         test="tests/sim/test_repairs.py"
         "::test_dot_of_a_write_rejected_by_a_full_disk_is_not_reused_after_a_clean_restart",
     ),
-    Mutant("epoch-continued-after-crash", "epochs from before a restart are reused", epoch_continued_after_crash),
+    Mutant(
+        "epoch-continued-after-crash",
+        "epochs from before a restart are reused",
+        epoch_continued_after_crash,
+        test="tests/sim/test_epoch_after_crash.py::test_write_after_a_crash_does_not_reuse_the_dot_of_a_lost_write",
+    ),
     Mutant("tombstone-is-absent", "a merge ignores tombstones", tombstone_is_absent),
     Mutant("newer-timestamp-wins", "a merge keeps only the newest sibling", newer_timestamp_wins),
     Mutant("cap-drops-siblings", "a put over the sibling limit drops siblings", cap_drops_siblings),
