@@ -164,7 +164,7 @@ MUTANTS = [
     Mutant("cp-forwarded-twice", "a duplicate forwarded write is applied again", forwarded_twice, _PROMISES, "cp"),
     Mutant(
         "raft-snapshot-taken-again", "a duplicate snapshot discards newer entries", snapshot_taken_again,
-        ("logs", "convergence"), "cp",
+        test="tests/unit/consensus/test_raft_snapshots.py::test_repeated_snapshot_discards_no_entries",
     ),
     Mutant(
         "raft-learners-count", "two emptied replicas elect a leader", learners_count,

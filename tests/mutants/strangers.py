@@ -337,7 +337,12 @@ MUTANTS = [
     Mutant("page-begins-too-late", "a scan's next page skips keys", page_begins_too_late),
     Mutant("torn-tail-accepted", "the log's checksums are not checked", torn_tail_accepted),
     Mutant("last-record-not-replayed", "replay skips the last record", last_record_not_replayed),
-    Mutant("failed-append-kept", "the memtable keeps a write that the log rejected", failed_append_kept),
+    Mutant(
+        "failed-append-kept",
+        "the memtable keeps a write that the log rejected",
+        failed_append_kept,
+        test="tests/unit/storage/test_lsm_with_raft_log.py::test_data_and_groups_are_those_of_an_acknowledged_prefix",
+    ),
     Mutant("unknown-write-resent", "a client repeats a write that may have arrived", unknown_write_resent),
     Mutant(
         "lost-connection-said-definite",
