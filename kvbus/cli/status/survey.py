@@ -10,11 +10,11 @@ from time import time
 from typing import NamedTuple, cast
 
 from kvbus.cli.connection import ClusterConnection, NodeView, Target, connected_to, listens
+from kvbus.cluster.clock import TOLERANCE_MS
 from kvbus.errors import ClientError, Unsupported
 
 _MAX_THREADS = 16
 _SILENT = ("timeout", "unreachable")
-_MAX_SKEW_SECONDS = 2.0
 _BADNESS = {"suspect": 1, "down": 2}
 
 
@@ -138,7 +138,7 @@ def skewed_clocks(reports: Mapping[str, NodeReport]) -> dict[str, float]:
     return {
         name: report.clock_ahead - usual
         for name, report in reports.items()
-        if report.stats and abs(report.clock_ahead - usual) > _MAX_SKEW_SECONDS
+        if report.stats and abs(report.clock_ahead - usual) * 1000 > TOLERANCE_MS
     }
 
 

@@ -68,7 +68,7 @@ class RaftInvariants:
                     self._duplicate_leaders.append(f"group {group_id}, term {term}: both {first} and {name} lead")
                 for peer, follower in group.leader_state.progress.items():
                     replica = groups.get(name_of(peer), {}).get(group_id)
-                    # A replica that has lost log entries tells its leader by increasing its learner generation.
+                    # A replica that has lost log entries notifies its leader by increasing its learner generation.
                     # Until the leader has received that number, it still counts the lost entries, so skip the replica.
                     if replica is None or replica.log.learner_generation > follower.last_learner_id:
                         continue

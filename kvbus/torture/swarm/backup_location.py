@@ -18,7 +18,7 @@ from kvbus.errors import ClientError
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
 
 _CLUSTER_NAME = "sim"
-"""The name of every simulated cluster, so that the name does not tell a replacement from the original."""
+"""The name of every simulated cluster, so that the name does not distinguish a replacement from the original."""
 
 
 class BackupFacts(NamedTuple):

@@ -196,7 +196,7 @@ def test_restarted_controller_finishes_interrupted_changes(
         assert 3 <= len(world.current) <= 5
     assert peak == 5
     assert len(world.current) == 3
-    assert sorted(world.running) == sorted(world.current), "no process of a node that has left goes on"
+    assert sorted(world.running) == sorted(world.current), "a removed node has no running process"
 
 
 @PROVIDERS
