@@ -92,14 +92,16 @@ def starts_at_once(
     return decorate
 
 
-def _mark_as_coroutine_function(function: object) -> None:
-    """Make ``unittest.mock`` and web frameworks treat ``function`` as a coroutine function."""
+def _mark_as_coroutine_function(function: Callable[..., object]) -> None:
+    """Make ``inspect.iscoroutinefunction`` return True. Decorators and mocks choose their wrappers by it."""
     mark = vars(inspect).get("markcoroutinefunction")
     if mark is not None:
         mark(function)
     else:
-        # Python 3.11 has only this private marker.
-        vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+        # In Python 3.11, inspect reads only this flag. The flag does not change what a call does, because a coroutine
+        # is created by the instruction RETURN_GENERATOR, which an ordinary function lacks.
+        code = function.__code__
+        function.__code__ = code.replace(co_flags=code.co_flags | inspect.CO_COROUTINE)
 
 
 def _running_loop() -> asyncio.AbstractEventLoop | None:
