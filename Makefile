@@ -12,7 +12,7 @@ WORKERS ?= $(shell cores=$$(nproc); echo $$((cores < 7 ? cores + 1 : 8)))
 PARALLEL := --numprocesses $(WORKERS) --dist loadfile
 MINUTES ?= 10
 PYTHON ?= python3
-# This code succeeds on a Python that can create environments and is supported (docs/COMPATIBILITY.md, "Platforms").
+# This code succeeds on a Python that can create environments and is supported (docs/reference/compatibility.md, "Platforms").
 is_supported = 'import ensurepip, sys, venv; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 15))'
 export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 # Hundreds of processes import the same modules. Without bytecode files, each process would compile them again.

@@ -18,7 +18,9 @@ _DEPLOYMENT_FILES = (
     "kubernetes",
 )
 _CODE_OR_RELATIVE_LINK = re.compile(r"(?s:```.*?```)|(!?)\[([^\]\n]*)\]\((?!\w+:)([^)#\s]*)[^)\s]*\)")
-_NOTE = "The files that this page names, such as `docs/FAQ.md`, are in the source distribution of kvbus.\n"
+_NOTE = (
+    "The files that this page names, such as `docs/getting-started/faq.md`, are in the source distribution of kvbus.\n"
+)
 
 
 def index_description(readme: str) -> str:

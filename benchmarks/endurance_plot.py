@@ -155,8 +155,8 @@ def main() -> None:
     """Print the summary and write the plot."""
     parser = ArgumentParser(prog="python -m benchmarks.endurance_plot", description="Plot an endurance run.")
     parser.add_argument("result", type=Path, help="the file that python -m benchmarks.endurance wrote")
-    default = Path(__file__).resolve().parents[1] / "docs" / "endurance.svg"
-    parser.add_argument("--output", type=Path, default=default, help="the picture (default: docs/endurance.svg)")
+    default = Path(__file__).resolve().parents[1] / "docs" / "images" / "endurance.svg"
+    parser.add_argument("--output", type=Path, default=default, help="the picture (default: docs/images/endurance.svg)")
     arguments = parser.parse_args()
     try:
         report: Report = json.loads(arguments.result.read_text(encoding="utf-8"))

@@ -138,8 +138,10 @@ def main() -> None:
     """Print the tables and write the plot."""
     parser = ArgumentParser(prog="python -m benchmarks.plot", description="Plot a benchmark result and print tables.")
     parser.add_argument("result", type=Path, help="the file that python -m benchmarks --json wrote")
-    default = Path(__file__).resolve().parents[1] / "docs" / "performance.svg"
-    parser.add_argument("--output", type=Path, default=default, help="the picture (default: docs/performance.svg)")
+    default = Path(__file__).resolve().parents[1] / "docs" / "images" / "performance.svg"
+    parser.add_argument(
+        "--output", type=Path, default=default, help="the picture (default: docs/images/performance.svg)"
+    )
     arguments = parser.parse_args()
     try:
         result = json.loads(arguments.result.read_text(encoding="utf-8"))

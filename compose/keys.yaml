@@ -1,4 +1,4 @@
-# Runs the nodes as a secured cluster (docs/KEYS.md). The first start generates the credentials in a separate volume.
+# Runs the nodes as a secured cluster (docs/operations/security.md). The first start generates the credentials in a separate volume.
 # docker compose -f compose/compose.yaml -f compose/keys.yaml up --detach --wait
 x-locked: &locked
   depends_on:

@@ -1,6 +1,6 @@
-# Three initial nodes and the nodes that join later, each with its own volume. See docs/KUBERNETES.md.
+# Three initial nodes and the nodes that join later, each with its own volume. See docs/operations/kubernetes.md.
 # Apply this file with apply.sh, which keeps the number of pods and stops one pod at a time, and before autoscale.yaml.
-# To secure the cluster, create credentials (docs/KEYS.md):
+# To secure the cluster, create credentials (docs/operations/security.md):
 #   kvbus keygen && kubectl create secret generic kvbus-keys --from-file=keys
 # Without credentials, traffic is not encrypted. Use a NetworkPolicy to restrict who may connect.
 apiVersion: v1

@@ -7,7 +7,7 @@
     ├── CorruptionError                 stored data failed an integrity check (path, offset)
     ├── PeerProtocolError               a peer sent bytes that PEER_PROTOCOL.md does not allow
     ├── WorkerDied                      a node's worker process exited during a job
-    ├── HistoryError                    a recorded history is malformed (docs/HISTORIES.md)
+    ├── HistoryError                    a recorded history is malformed (docs/reference/histories.md)
     ├── LockTimeout, LockLost           a lock was not acquired in time, or was lost (kvbus.client)
     └── ClientError                     an operation failed (code, definite, details)
         ├── BadRequest, TooLarge, UnknownOp, UnknownKeyspace, Unsupported, Unauthorized, WrongType
@@ -66,7 +66,7 @@ class WorkerDied(KvbusError):
 
 
 class HistoryError(KvbusError):
-    """A recorded history is malformed (see docs/HISTORIES.md). The message names the line and the fix."""
+    """A recorded history is malformed (see docs/reference/histories.md). The message names the line and the fix."""
 
 
 class ClientError(KvbusError):

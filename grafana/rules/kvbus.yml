@@ -1,4 +1,4 @@
-# Each alert has a runbook under its name in docs/OPERATING.md, "Alerts". The recording rules at the top are used by
+# Each alert has a runbook under its name in docs/operations/runbooks.md, "Alerts". The recording rules at the top are used by
 # the alerts and can be used in your own queries. Their names have the form level:metric:operation, where the level
 # lists the labels that the rule aggregates by, in addition to job and cluster.
 groups:
@@ -41,7 +41,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "No node {{ with $labels.cluster }}of {{ . }} {{ end }}responds to Prometheus."
-          runbook: docs/OPERATING.md#kvbusnonodeanswers
+          runbook: docs/operations/runbooks.md#kvbusnonodeanswers
 
       - alert: KvbusMemberDown
         expr: job_member:kvbus_member_down:most
@@ -49,7 +49,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.member }} of {{ $labels.cluster }} is down or isolated by a network partition."
-          runbook: docs/OPERATING.md#kvbusmemberdown
+          runbook: docs/operations/runbooks.md#kvbusmemberdown
 
       - alert: KvbusLinkDown
         expr: >-
@@ -59,7 +59,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has no link to {{ $labels.member }}, although both are up."
-          runbook: docs/OPERATING.md#kvbuslinkdown
+          runbook: docs/operations/runbooks.md#kvbuslinkdown
 
       - alert: KvbusQuorumFailures
         expr: >-
@@ -70,7 +70,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $value | humanizePercentage }} of all operations in {{ $labels.cluster }} fail to reach their required quorum."
-          runbook: docs/OPERATING.md#kvbusquorumfailures
+          runbook: docs/operations/runbooks.md#kvbusquorumfailures
 
       # A group is available while any member knows its leader, because that member forwards the others' operations.
       - alert: KvbusNoLeader
@@ -81,7 +81,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} Raft groups of {{ $labels.cluster }} have no leader, so operations on their CP keys are rejected."
-          runbook: docs/OPERATING.md#kvbusnoleader
+          runbook: docs/operations/runbooks.md#kvbusnoleader
 
       - alert: KvbusOverloaded
         expr: rate(kvbus_shed_total[5m]) > 0
@@ -89,7 +89,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} is overloaded and rejects {{ $value | humanize }} operations per second."
-          runbook: docs/OPERATING.md#kvbusoverloaded
+          runbook: docs/operations/runbooks.md#kvbusoverloaded
 
       - alert: KvbusSlowDiskSyncs
         expr: instance:kvbus_wal_fsync_seconds:p99_5m > 0.5
@@ -97,7 +97,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The p99 fsync latency of {{ $labels.instance }} is {{ $value | humanizeDuration }}."
-          runbook: docs/OPERATING.md#kvbusslowdisksyncs
+          runbook: docs/operations/runbooks.md#kvbusslowdisksyncs
 
       - alert: KvbusReadOnly
         expr: kvbus_read_only == 1
@@ -105,7 +105,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} is read-only and rejects writes."
-          runbook: docs/OPERATING.md#kvbusreadonly
+          runbook: docs/operations/runbooks.md#kvbusreadonly
 
       - alert: KvbusClockWrong
         expr: abs(kvbus_clock_offset_seconds) > 2
@@ -113,7 +113,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The clock of {{ $labels.instance }} differs from the cluster time by {{ $value | humanizeDuration }}."
-          runbook: docs/OPERATING.md#kvbusclockwrong
+          runbook: docs/operations/runbooks.md#kvbusclockwrong
 
       - alert: KvbusClockUnconfirmed
         expr: kvbus_clock_confirmed == 0
@@ -121,7 +121,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot confirm the time and removes no expired data."
-          runbook: docs/OPERATING.md#kvbusclockunconfirmed
+          runbook: docs/operations/runbooks.md#kvbusclockunconfirmed
 
       - alert: KvbusDamagedTables
         expr: kvbus_damaged_tables > 0
@@ -129,7 +129,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has {{ $value }} corrupt tables that it cannot read."
-          runbook: docs/OPERATING.md#kvbusdamagedtables
+          runbook: docs/operations/runbooks.md#kvbusdamagedtables
 
       - alert: KvbusMaintenanceFails
         expr: increase(kvbus_maintenance_failures_total[10m]) > 0 or increase(kvbus_job_errors_total[10m]) > 0
@@ -137,7 +137,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Flushes, compactions or other jobs of {{ $labels.instance }} are failing repeatedly."
-          runbook: docs/OPERATING.md#kvbusmaintenancefails
+          runbook: docs/operations/runbooks.md#kvbusmaintenancefails
 
       - alert: KvbusCompactionBehind
         expr: kvbus_level0_depth > 16 or kvbus_frozen_memtables > 3
@@ -145,7 +145,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} is throttling writes because flushes or compactions are falling behind."
-          runbook: docs/OPERATING.md#kvbuscompactionbehind
+          runbook: docs/operations/runbooks.md#kvbuscompactionbehind
 
       - alert: KvbusJobsMissed
         expr: rate(kvbus_jobs_missed_total[5m]) > 0.1
@@ -153,7 +153,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The event loop of {{ $labels.instance }} stalls for seconds at a time."
-          runbook: docs/OPERATING.md#kvbusjobsmissed
+          runbook: docs/operations/runbooks.md#kvbusjobsmissed
 
       # Pending hints are expected while a member is down, and another alert covers that case.
       - alert: KvbusCopiesNotHandedOver
@@ -166,7 +166,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has not handed off its data for other nodes, although all members are up."
-          runbook: docs/OPERATING.md#kvbuscopiesnothandedover
+          runbook: docs/operations/runbooks.md#kvbuscopiesnothandedover
 
       - alert: KvbusCollectionBehind
         expr: kvbus_collection_lag_seconds > 900
@@ -174,7 +174,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} is {{ $value | humanizeDuration }} behind in removing deleted and expired keys ({{ $labels.mode }})."
-          runbook: docs/OPERATING.md#kvbuscollectionbehind
+          runbook: docs/operations/runbooks.md#kvbuscollectionbehind
 
       - alert: KvbusFillingForLong
         expr: kvbus_filling == 1
@@ -182,7 +182,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has been rebuilding its data for more than an hour."
-          runbook: docs/OPERATING.md#kvbusfillingforlong
+          runbook: docs/operations/runbooks.md#kvbusfillingforlong
 
       # Use the minimum, because a node behind a network partition keeps reporting its last known value.
       - alert: KvbusMovingForLong
@@ -193,14 +193,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Rebalancing in {{ $labels.cluster }} has run for more than an hour, and {{ $value }} replicas have yet to move."
-          runbook: docs/OPERATING.md#kvbusmovingforlong
+          runbook: docs/operations/runbooks.md#kvbusmovingforlong
 
       - alert: KvbusStrangerAtPeerPort
         expr: sum by (job, instance) (increase(kvbus_refused_connections_total{port!="client"}[10m])) > 0
         labels: { severity: warning }
         annotations:
           summary: "A process without the cluster's credentials is connecting to the peer or gossip port of {{ $labels.instance }}."
-          runbook: docs/OPERATING.md#kvbusstrangeratpeerport
+          runbook: docs/operations/runbooks.md#kvbusstrangeratpeerport
 
       # A node forgets the time when it restarts, so the rule looks back 30 days. A cluster without backups never alerts.
       - alert: KvbusBackupTooOld
@@ -210,4 +210,4 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The last complete backup of {{ $labels.cluster }} began {{ $value | humanizeDuration }} ago."
-          runbook: docs/OPERATING.md#kvbusbackuptooold
+          runbook: docs/operations/runbooks.md#kvbusbackuptooold

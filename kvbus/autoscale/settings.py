@@ -1,6 +1,6 @@
 """The settings of ``kvbus autoscale``, from options or from a TOML file that uses the same names.
 
-Source: docs/AUTOSCALING.md.
+Source: docs/operations/autoscaling.md.
 """
 
 from __future__ import annotations

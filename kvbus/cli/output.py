@@ -74,7 +74,7 @@ def no_match_message(prefix: bytes, keyspace: str, advice: str) -> str:
 
 
 def exit_code(error: KvbusError) -> int:
-    """Return the process's exit code for a failure. Source: docs/CLI.md, "Exit codes"."""
+    """Return the process's exit code for a failure. Source: docs/reference/cli.md, "Exit codes"."""
     if not isinstance(error, ClientError):
         return EXIT_ERROR
     if _code(error) == "no_quorum":

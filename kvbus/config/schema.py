@@ -4,7 +4,7 @@ A key comes from the TOML file or from the environment variable ``KVBUS_SECTION_
 variable's value uses TOML syntax, except that text needs no quotes. An error names the source of the invalid value.
 
 pydantic-settings is not used, because it ignores unknown sections in the environment, cannot report the source of an
-invalid value, and would add 0.3 s to every start. Source: docs/CONFIGURATION.md.
+invalid value, and would add 0.3 s to every start. Source: docs/reference/configuration.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The gateway's Prometheus metrics. The label ``protocol`` is ``redis`` or ``http``.
 
-Source: docs/GATEWAY.md, "Metrics".
+Source: docs/guides/gateway.md, "Metrics".
 """
 
 from __future__ import annotations

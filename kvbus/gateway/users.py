@@ -1,6 +1,6 @@
 """The gateway's users: which password selects which kvbus credentials, and the client that a user's requests share.
 
-Source: docs/GATEWAY.md, "Security".
+Source: docs/guides/gateway.md, "Security".
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@
 - ``NAME.key`` contains a client's credentials: the cluster's public key ``server``, and the client's own ``public`` and
   ``secret`` keys.
 
-Source: docs/KEYS.md.
+Source: docs/operations/security.md.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Jepsen-style test kit: histories of client operations, and checkers that verify them.
 
 A checker is a pure function that takes a :class:`History` and returns a :class:`Verdict`. The checkers are independent
-of the implementation, so they can check the history of any store. docs/HISTORIES.md describes the format and the
-models.
+of the implementation, so they can check the history of any store. docs/reference/histories.md describes the format
+and the models.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ clock. It has one of three outcomes:
 - ``unknown``: The operation may have been applied, or may be applied at any later time. ``end`` is the time at which
   the client stopped waiting, or None.
 
-Source: docs/HISTORIES.md, which has every field.
+Source: docs/reference/histories.md, which has every field.
 """
 
 from __future__ import annotations

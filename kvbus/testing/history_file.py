@@ -1,6 +1,6 @@
 """The history file format: JSON Lines with a header, followed by one operation per line.
 
-Source: docs/HISTORIES.md, "The file".
+Source: docs/reference/histories.md, "The file".
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@
 
 ``nodes={"east": 3, "west": 3, "north": "witness"}, delay_ms=80`` places the nodes in data centres with a round-trip
 time of 80 ms between them. The keyspace "default" always exists. Command-line options supply the settings that the
-marker omits. Source: docs/TESTING.md.
+marker omits. Source: docs/guides/testing.md.
 """
 
 from __future__ import annotations

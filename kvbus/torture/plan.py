@@ -82,7 +82,7 @@ FAULT_FIELDS: Mapping[str, Mapping[str, type]] = {
     "backup": {},
     "lose_log_tail": {"node": str, "bytes": int},
 }
-"""The fault kinds and their parameters, apart from the time. Source: docs/TORTURE.md, "Plans"."""
+"""The fault kinds and their parameters, apart from the time. Source: docs/internals/simulation.md, "Plans"."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,6 @@
 """The ``dump_info`` field: ``kvbus dump`` describes a dump in its first and last records, and ``kvbus load`` checks it.
 
-Source: docs/BACKUP.md, "Dump and load".
+Source: docs/operations/backup.md, "Dump and load".
 """
 
 from __future__ import annotations

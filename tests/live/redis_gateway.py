@@ -43,7 +43,7 @@ class RedisGateway(NamedTuple):
 
     def example(self, language: str, index: int = 0) -> str:
         """Return an example from the manual's section on Redis, for this gateway."""
-        page = (CHECKOUT / "docs/GATEWAY.md").read_text(encoding="utf-8")
+        page = (CHECKOUT / "docs/guides/gateway.md").read_text(encoding="utf-8")
         blocks = re.findall(rf"```{language}\n(.*?)```", page[page.index("\n## Redis\n") :], re.DOTALL)
         return blocks[index].replace("127.0.0.1:6379", f"127.0.0.1:{self.port}")
 

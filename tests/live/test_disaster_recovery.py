@@ -1,4 +1,4 @@
-"""The commands of docs/DISASTER_RECOVERY.md run as written, and print the output that the page shows.
+"""The commands of docs/operations/disaster-recovery.md run as written, and print the output that the page shows.
 
 The restore of the lost cluster is interrupted once, and ``kvbus backup --keep 1`` runs at that point. With a schedule,
 that backup also runs after every step.
@@ -20,7 +20,7 @@ from tests.live.local_cluster import run_kvbus
 from tests.live.ports import free_base_port
 from tests.live.test_backup import wait_for
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "DISASTER_RECOVERY.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/operations/disaster-recovery.md"
 KEYS = {b"key%d" % number: b"v" for number in range(10_000)}
 
 

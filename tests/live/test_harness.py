@@ -183,7 +183,7 @@ def test_documented_examples_pass_in_real_and_simulated_mode(pytester: pytest.Py
     examples = [
         example
         for example in re.findall(
-            r"```python\n(.*?)```", (CHECKOUT / "docs/TESTING.md").read_text(encoding="utf-8"), re.DOTALL
+            r"```python\n(.*?)```", (CHECKOUT / "docs/guides/testing.md").read_text(encoding="utf-8"), re.DOTALL
         )
         if "def test_" in example
     ]

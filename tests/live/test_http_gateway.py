@@ -38,7 +38,7 @@ conflicts = "newest"
 [keyspaces.shop]
 typed = true
 """
-PAGE = (CHECKOUT / "docs" / "GATEWAY.md").read_text(encoding="utf-8")
+PAGE = (CHECKOUT / "docs/guides/gateway.md").read_text(encoding="utf-8")
 
 
 @pytest.fixture(scope="module")

@@ -26,7 +26,7 @@ KEYSPACES = {
 def addresses() -> Iterator[list[str]]:
     with TemporaryCluster(keyspaces=KEYSPACES) as running:
         with running.cluster_client(keyspace="bank") as client:
-            client.put("account", "100")  # GETTING_STARTED writes this key with the command line.
+            client.put("account", "100")  # The tutorial writes this key with the command line.
         yield [node.client.removeprefix("tcp://") for node in running.nodes.values()]
 
 
@@ -34,11 +34,11 @@ def addresses() -> Iterator[list[str]]:
     "page",
     [
         "README.md",
-        "docs/GETTING_STARTED.md",
-        "docs/PYTHON.md",
-        "docs/RECIPES.md",
-        "docs/TRANSACTIONS.md",
-        "docs/TYPES.md",
+        "docs/getting-started/tutorial.md",
+        "docs/guides/python-client.md",
+        "docs/guides/recipes.md",
+        "docs/guides/transactions.md",
+        "docs/guides/counters-sets-maps.md",
     ],
 )
 def test_the_examples_run(addresses: list[str], page: str) -> None:
@@ -52,7 +52,7 @@ def test_the_examples_run(addresses: list[str], page: str) -> None:
 
 
 def test_queue_recipe_runs_each_job_once_even_after_a_worker_dies(addresses: list[str]) -> None:
-    text = (CHECKOUT / "docs/RECIPES.md").read_text(encoding="utf-8")
+    text = (CHECKOUT / "docs/guides/recipes.md").read_text(encoding="utf-8")
     opening, queue = (
         re.findall(r"```python\n(.*?)```", part, re.DOTALL)[0] for part in text.split("## A queue of jobs")
     )

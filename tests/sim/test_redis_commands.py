@@ -498,7 +498,7 @@ def test_metrics_have_no_label_from_a_client(gateway, redis):
 
 
 def test_manual_lists_every_command():
-    page = (CHECKOUT / "docs/GATEWAY.md").read_text(encoding="utf-8")
+    page = (CHECKOUT / "docs/guides/gateway.md").read_text(encoding="utf-8")
     table = page.partition("### Commands")[2].partition("\n### ")[0]
     listed = set(re.findall(r"`([A-Z]+)", table))
     assert {name.decode() for name in (*COMMANDS, *SESSION_COMMANDS)} - listed == set()

@@ -201,5 +201,5 @@ def test_two_emptied_replacements_are_rebuilt_from_the_survivor():
 def test_backup_without_a_quorum_points_to_the_salvage(keyspace):
     world = cluster()
     destroy(world, "n2", "n3")
-    with pytest.raises(NoQuorum, match=r"kvbus backup --cl one .*DISASTER_RECOVERY"):
+    with pytest.raises(NoQuorum, match=r"kvbus backup --cl one .*disaster-recovery"):
         back_up(world, keyspaces=[keyspace])

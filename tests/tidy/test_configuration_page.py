@@ -1,4 +1,4 @@
-"""docs/CONFIGURATION.md lists every setting with its default."""
+"""docs/reference/configuration.md lists every setting with its default."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def names(table: object) -> object:
 
 
 def test_the_page_has_every_setting_with_its_default(tmp_path: Path) -> None:
-    page = (CHECKOUT / "docs/CONFIGURATION.md").read_text(encoding="utf-8")
+    page = (CHECKOUT / "docs/reference/configuration.md").read_text(encoding="utf-8")
     (shown,) = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
     (tmp_path / "shown.toml").write_text(shown, encoding="utf-8")
     (tmp_path / "least.toml").write_text('[node]\nname = "n1"\ndata_dir = "/var/lib/kvbus"\n', encoding="utf-8")

@@ -1,4 +1,4 @@
-"""The examples in docs/HISTORIES.md run and print the output shown, and its table lists every field."""
+"""The examples in docs/reference/histories.md run and print the output shown, and its table lists every field."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from kvbus.testing import Operation
 from tests.tidy.tree import CHECKOUT
 
-_PAGE = (CHECKOUT / "docs/HISTORIES.md").read_text(encoding="utf-8")
+_PAGE = (CHECKOUT / "docs/reference/histories.md").read_text(encoding="utf-8")
 _FILES = dict(re.findall(r"```json (\S+)\n(.*?)```", _PAGE, re.DOTALL))
 _RUNS: list[tuple[str, str, str]] = re.findall(
     r"```console exits with (\d)\n\$ kvbus ([^\n]+)\n(.*?)```", _PAGE, re.DOTALL

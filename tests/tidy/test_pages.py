@@ -14,7 +14,7 @@ _LINK = re.compile(r"\]\((?!\w+:)([^)#\s]*)(?:#([^)\s]+))?\)")
 _PATH = re.compile(r"`((?:kvbus|modes|storage|tests|benchmarks|docs|grafana|compose)/[\w./-]+)`")
 _MODULE = re.compile(r"`(\w+\.py)`")
 _MODULES = {path.name: path for path in files() if path.suffix == ".py"}
-_SECTION = re.compile(r'\b([A-Z_]+\.md)(?:, "([^"\n]+)")?')
+_SECTION = re.compile(r'\b(docs/[\w/-]+\.md|[A-Z_]+\.md)(?:, "([^"\n]+)")?')
 
 
 def anchors(page: Path) -> list[str]:
@@ -40,7 +40,11 @@ def test_links_and_paths_in_pages_exist(page: Path) -> None:
 
 
 def test_pages_and_sections_cited_in_source_exist() -> None:
-    pages = {page.name: page.read_text(encoding="utf-8") for page in _PAGES}
+    paths = {page.relative_to(CHECKOUT).as_posix(): page for page in _PAGES}
+    pages = {
+        path if path.startswith("docs/") else page.name: page.read_text(encoding="utf-8")
+        for path, page in paths.items()
+    }
     missing = [
         source.breach(source.text.count("\n", 0, found.start()) + 1, found[0])
         for source in sources(*SHIPPED)

@@ -97,7 +97,9 @@ def backup(
     if manifest.degraded:
         report_degraded(manifest.keyspaces)
         if any(each.is_restoring for each in manifest.keyspaces.values()):
-            print_stderr("run the same kvbus restore again to finish it; BACKUP.md explains how to abandon it")
+            print_stderr(
+                "run the same kvbus restore again to finish it; docs/operations/backup.md explains how to abandon it"
+            )
         raise typer.Exit(EXIT_ERROR)
 
 

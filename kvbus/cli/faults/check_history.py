@@ -1,4 +1,4 @@
-"""``kvbus check-history``: run the checkers on a recorded history. Source: docs/HISTORIES.md, "The command"."""
+"""``kvbus check-history``: check a recorded history. Source: docs/reference/histories.md, "The command"."""
 
 from __future__ import annotations
 

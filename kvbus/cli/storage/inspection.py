@@ -1,4 +1,4 @@
-"""``kvbus inspect``: show the contents of storage files. Source: docs/STORAGE.md, "Inspecting files"."""
+"""``kvbus inspect``: show the contents of storage files. Source: docs/operations/storage.md, "Inspecting files"."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """``kvbus verify``: check a stopped node's data for corruption.
 
-Source: docs/STORAGE.md, "Verifying a data directory".
+Source: docs/operations/storage.md, "Verifying a data directory".
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The checks that decide who may send a request: the bearer token, and the rules against foreign web pages.
 
-Source: docs/GATEWAY.md, "Security".
+Source: docs/guides/gateway.md, "Security".
 """
 
 from __future__ import annotations

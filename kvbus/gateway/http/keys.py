@@ -1,6 +1,6 @@
 """The operations on one key. An entity tag carries a revision (CP) or a causal context (AP).
 
-Source: docs/GATEWAY.md, "HTTP".
+Source: docs/guides/gateway.md, "HTTP".
 """
 
 from __future__ import annotations

@@ -72,6 +72,6 @@ def test_prometheus_accepts_every_panel_query(tmp_path: Path) -> None:
 @pytest.mark.parametrize("alert", ALERTS)
 def test_each_alert_has_a_test_and_a_runbook(alert: str) -> None:
     assert f'alertname="{alert}"' in (FOLDER / "rules_test.yml").read_text(encoding="utf-8")
-    assert f"runbook: docs/OPERATING.md#{alert.lower()}\n" in RULES.read_text(encoding="utf-8")
-    operating = (CHECKOUT / "docs" / "OPERATING.md").read_text(encoding="utf-8")
+    assert f"runbook: docs/operations/runbooks.md#{alert.lower()}\n" in RULES.read_text(encoding="utf-8")
+    operating = (CHECKOUT / "docs/operations/runbooks.md").read_text(encoding="utf-8")
     assert re.search(rf"^### {alert}$", operating, re.MULTILINE)

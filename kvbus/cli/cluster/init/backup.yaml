@@ -1,4 +1,4 @@
-# A nightly backup of the cluster in kvbus.yaml. See docs/KUBERNETES.md.
+# A nightly backup of the cluster in kvbus.yaml. See docs/operations/kubernetes.md.
 # To give the backups a cloud role, bind the role to this service account.
 apiVersion: v1
 kind: ServiceAccount

@@ -45,9 +45,9 @@ _TEMPLATE_CHANGES = {
     "StateDirectory=kvbus": "StateDirectory=kvbus/%i",
 }
 """The replacements that turn the systemd unit into a template unit, whose instance name is the node's number."""
-_HEADING = "# {}; docs/CONFIGURATION.md has all settings.\n"
+_HEADING = "# {}; docs/reference/configuration.md has all settings.\n"
 _MAX_REPLICAS = 3
-# Eight Raft groups suit up to five nodes (CONFIGURATION.md, "Raft groups").
+# Eight Raft groups suit up to five nodes (docs/reference/configuration.md, "Raft groups").
 _RAFT_GROUPS, _NODES_PER_GROUP_SET = 8, 5
 # More partitions spread the data more evenly over many nodes, but they make scans and repairs slower.
 _MANY_NODES, _PARTITIONS_FOR_MANY = 20, 256

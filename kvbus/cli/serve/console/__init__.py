@@ -1,1 +1,1 @@
-"""The web console (docs/CONSOLE.md). The folder ``static`` has its pages, which need no build step."""
+"""The web console (docs/operations/web-console.md). The folder ``static`` has its pages, which need no build step."""

@@ -1,4 +1,7 @@
-"""The table of the commands on keys, and the error for every other command. Source: docs/GATEWAY.md, "Commands"."""
+"""The table of the commands on keys, and the error for every other command.
+
+Source: docs/guides/gateway.md, "Commands".
+"""
 
 from __future__ import annotations
 
@@ -116,5 +119,9 @@ _MISSING = {name.encode(): feature for feature, names in _MISSING_FEATURES.items
 def unsupported(name: bytes) -> RedisError:
     """Return the error for a command that the gateway does not serve."""
     feature = _MISSING.get(name.upper())
-    reason = f"the kvbus gateway has no {feature}" if feature else "docs/GATEWAY.md lists the kvbus gateway's commands"
+    reason = (
+        f"the kvbus gateway has no {feature}"
+        if feature
+        else "docs/guides/gateway.md lists the kvbus gateway's commands"
+    )
     return RedisError(f"unknown command '{shown(name)}': {reason}")
