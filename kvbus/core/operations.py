@@ -94,7 +94,7 @@ OPERATIONS: Mapping[str, OperationSpec] = {
         "key",
         "write",
         ("expect", "put", "delete", "get", "once"),
-        ("ttl_ms",),
+        ("ttl_ms", "keep_ttl"),
         write_fields=("put", "delete"),
         is_write=True,
         reply="transaction",

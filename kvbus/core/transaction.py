@@ -14,10 +14,14 @@ MAX_BYTES = 1 << 20
 
 
 class Write(NamedTuple):
-    """A put, or a delete if ``value`` is None. A ``ttl_ms`` of 0 means that the value never expires."""
+    """A put, or a delete if ``value`` is None. A ``ttl_ms`` of 0 means that the value never expires.
+
+    With ``keep_ttl``, a key that exists keeps its expiry time, and ``ttl_ms`` applies only if the put creates the key.
+    """
 
     value: bytes | None
     ttl_ms: int = 0
+    keep_ttl: bool = False
 
 
 class Transaction(NamedTuple):

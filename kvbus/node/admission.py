@@ -152,8 +152,7 @@ class Admission:
     def _reject_unsupported(self, tick: Tick, out: Effects) -> Tick:
         admitted: list[RequestColumns] = []
         for columns in tick.requests:
-            used = (name for name in self.unsupported if name == columns.kind or getattr(columns.options, name, None))
-            if name := next(used, None):
+            if name := next((name for name in self.unsupported if _uses(columns, name)), None):
                 _reject(columns, Unsupported(self.unsupported[name]), out)
             else:
                 admitted.append(columns)
@@ -168,6 +167,11 @@ class Admission:
             except BadRequest as error:
                 out.fail(scan.call, error)
         return admitted
+
+
+def _uses(columns: RequestColumns, gated: str) -> bool:
+    """Return whether operations use ``gated``, which is a kind, an option, or ``"KIND with OPTION"``."""
+    return gated == columns.kind or bool(getattr(columns.options, gated.removeprefix(f"{columns.kind} with "), None))
 
 
 def _reject(columns: RequestColumns, error: ClientError, out: Effects) -> None:

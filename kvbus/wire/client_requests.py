@@ -225,7 +225,7 @@ class RequestParser:
     ) -> None:
         keyspace = self._keyspace(fields, TXN)
         options = options_of(fields, TXN, keyspace)
-        transaction = read_transaction(fields, options.ttl_ms, self._limits, typed=keyspace.typed)
+        transaction = read_transaction(fields, options, self._limits, typed=keyspace.typed)
         call = TransactionCall(origin, request_id, keyspace.token_name, transaction, _view(origin, keyspace, fields))
         columns = self._column_for(call, cast("str", fields.get("ks", DEFAULT_KEYSPACE)), options, transaction.keys)
         self._add_one(columns, call, transaction.keys[0])

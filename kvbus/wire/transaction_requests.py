@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import cast
 
+from kvbus.core.request import Options
 from kvbus.core.transaction import MAX_BYTES, MAX_KEYS, Transaction, Write
 from kvbus.errors import BadRequest, TooLarge
 from kvbus.ports.mode import Limits
@@ -14,16 +15,17 @@ from kvbus.wire.request_options import MAX_TTL_MS
 _SPLIT_ADVICE = "split it into smaller transactions"
 
 
-def read_transaction(fields: Mapping[str, object], ttl_ms: int | None, limits: Limits, *, typed: bool) -> Transaction:
-    """Parse a transaction. ``ttl_ms`` applies to the puts that have no TTL of their own.
+def read_transaction(fields: Mapping[str, object], options: Options, limits: Limits, *, typed: bool) -> Transaction:
+    """Parse a transaction. ``ttl_ms`` and ``keep_ttl`` in ``options`` apply to the puts that have no TTL of their own.
 
     Raises:
         ClientError: The transaction is malformed or too large.
     """
     conditions = [_condition(item, limits) for item in _array(fields, "expect")]
-    writes = [_put(item, ttl_ms, limits, typed) for item in _array(fields, "put")]
-    if ttl_ms is not None and not writes:
-        raise BadRequest("ttl_ms applies only to puts, and this transaction has none; add a put or omit ttl_ms")
+    writes = [_put(item, options, limits, typed) for item in _array(fields, "put")]
+    if not writes and (options.ttl_ms or options.keep_ttl):
+        name = "ttl_ms" if options.ttl_ms else "keep_ttl"
+        raise BadRequest(f"{name} applies only to puts, and this transaction has none; add a put or omit {name}")
     writes += [(request_fields.key(item, limits), Write(None)) for item in _array(fields, "delete")]
     reads = [request_fields.key(item, limits) for item in _array(fields, "get")]
     expected, written = dict(conditions), dict(writes)
@@ -68,11 +70,12 @@ def _condition(item: object, limits: Limits) -> tuple[bytes, int]:
     return request_fields.key(pair[0], limits), revision
 
 
-def _put(item: object, ttl_ms: int | None, limits: Limits, typed: bool) -> tuple[bytes, Write]:
+def _put(item: object, options: Options, limits: Limits, typed: bool) -> tuple[bytes, Write]:
     parts = cast("list[object]", item) if type(item) is list else []
     if len(parts) not in (2, 3):
         raise BadRequest("an item of put must be [key, value] or [key, value, ttl_ms]")
+    ttl_ms, keep_ttl = options.ttl_ms, options.keep_ttl
     if len(parts) == 3:
-        ttl_ms = request_fields.uint({"ttl_ms": parts[2]}, "ttl_ms", 1, MAX_TTL_MS)
+        ttl_ms, keep_ttl = request_fields.uint({"ttl_ms": parts[2]}, "ttl_ms", 1, MAX_TTL_MS), False
     read_value = request_fields.typed_value if typed else request_fields.value
-    return request_fields.key(parts[0], limits), Write(read_value(parts[1], limits), ttl_ms or 0)
+    return request_fields.key(parts[0], limits), Write(read_value(parts[1], limits), ttl_ms or 0, keep_ttl)

@@ -10,7 +10,7 @@ import pytest
 
 from kvbus.core.transaction import MAX_BYTES
 from kvbus.core.typed.values import TypedValue, encode_value
-from kvbus.errors import NoQuorum, RequestTimeout, Unauthorized
+from kvbus.errors import BadRequest, NoQuorum, RequestTimeout, Unauthorized, Unsupported
 from kvbus.gateway.redis import retries, scheduler, store
 from kvbus.gateway.redis.commands.table import COMMANDS
 from kvbus.gateway.redis.session import MAX_QUEUED_BYTES
@@ -351,8 +351,27 @@ def test_resent_set_does_not_overwrite_a_later_write(gateway, redis, cluster):
     assert redis.pipeline("SET k first", "GET k") == [OK, b"later"]
 
 
-def test_conflict_after_a_lost_reply_is_unknown(gateway, redis):
+def test_write_that_keeps_a_ttl_is_applied_once_after_a_lost_reply(gateway, redis):
     redis("SET k a EX 100")
+    gateway.client.after["txn"] = raising(RequestTimeout("lost"))
+    assert redis.pipeline("APPEND k b", "GET k", "TTL k") == [2, b"ab", 100]
+    assert gateway.client.calls.count("txn") == 3
+
+
+def test_slow_transaction_does_not_extend_the_ttls_that_it_keeps(gateway, redis, cluster):
+    redis.pipeline("SET a 1 EX 100", "SET b 1 EX 50")
+    gateway.client.before["txn"] = lambda: cluster.world.timeline.run(3)
+    assert redis.pipeline("MULTI", "INCR a", "INCR b", "SET c 1 EX 9", "SET d 1", "EXEC")[-1] == [2, 2, OK, OK]
+    assert redis.pipeline("TTL a", "TTL b", "TTL c", "TTL d") == [97, 47, 9, -1]
+
+
+@pytest.mark.parametrize(
+    "refusal", [BadRequest("txn has no field 'keep_ttl'"), Unsupported("txn with keep_ttl is not supported by n3")]
+)
+def test_ttls_are_kept_on_older_nodes_and_a_lost_reply_is_unknown(gateway, redis, refusal):
+    redis.pipeline("SET k a EX 100", "SET n 1 EX 50")
+    gateway.client.before["txn"] = raising(refusal)
+    assert redis.pipeline("MULTI", "STRLEN k", "INCR n", "EXEC", "TTL n")[-2:] == [[1, 2], 50]
     gateway.client.after["cas"] = raising(RequestTimeout("lost"))
     assert redis.pipeline("APPEND k b", "GET k") == [Fails("^UNKNOWN"), b"ab"]
 

@@ -251,6 +251,35 @@ def test_a_member_without_the_feature_blocks_transactions(monkeypatch):
         world.client("n1").txn(put={"k": "v"})
 
 
+@pytest.mark.parametrize("node", ["n1", "n2", "n3"])
+def test_keep_ttl_keeps_the_expiry_time_of_each_existing_key(world, node):
+    client = world.client(node)
+    keys = short, long, lasting, expired, new, own, cleared = [f"{{keep{node}}}{number}" for number in range(7)]
+    ttls_ms = {short: 50_000, long: 70_000, lasting: None, expired: 1000, own: 50_000, cleared: 50_000}
+    client.txn(put={key: ("old", ttl_ms) for key, ttl_ms in ttls_ms.items()})
+    world.timeline.run(10)
+    puts = dict.fromkeys((short, long, lasting, expired, new), "new") | {own: ("new", 9000), cleared: ("new", None)}
+    client.txn(put=puts, keep_ttl=True, ttl_ms=5000)
+    replies = client.get_many(keys, with_ttl=True)
+    assert {each.value for each in replies} == {b"new"}
+    assert [each.ttl_ms and round(each.ttl_ms / 1000) for each in replies] == [40, 60, None, 5, 5, 9, None]
+    with pytest.raises(BadRequest, match="add a put or omit keep_ttl"):
+        client.txn(delete=[short], keep_ttl=True)
+
+
+def test_keep_ttl_waits_for_an_older_member_even_while_it_is_down(monkeypatch):
+    world = cluster({"default": Keyspace(name="default", mode="cp")})
+    run_old_version(monkeypatch, "n3", features=("txn", "exact_expiry"))
+    restart(world, "n3")
+    world.lose_power("n3")
+    world.timeline.run(5)
+    client = world.client("n1")
+    with pytest.raises(Unsupported, match="txn with keep_ttl is not supported by n3"):
+        client.txn(put={"k": "v"}, keep_ttl=True)
+    client.cas("k", "w", rev=client.txn(put={"k": "v"}).rev, keep_ttl=True)
+    assert client.get("k").value == b"w"
+
+
 def test_only_the_last_increment_of_an_entry_has_a_revision(world, client):
     replies = pipelined(world, "n1", *[{"op": "incr", "key": b"shared"}] * 5)
     revisions = [each["rev"] for each in replies if "rev" in each]

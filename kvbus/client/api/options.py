@@ -142,9 +142,12 @@ class TxnOptions(TransactOptions, total=False):
 
     Attributes:
         ttl_ms: The TTL in milliseconds of the puts that do not state their own. It requires at least one put.
+        keep_ttl: Whether the puts that do not state their own TTL keep the expiry time of their keys. ``ttl_ms`` then
+            applies only to new keys. It requires at least one put.
     """
 
     ttl_ms: int | None
+    keep_ttl: bool
 
 
 class NodeOptions(TypedDict, total=False):
@@ -241,7 +244,7 @@ DELETE_OPTIONS = WRITE_OPTIONS - {"ttl_ms"}
 CAS_OPTIONS = frozenset(CasOptions.__annotations__)
 INCREMENT_OPTIONS = frozenset(IncrementOptions.__annotations__)
 TRANSACT_OPTIONS = frozenset(TransactOptions.__annotations__)
-TXN_OPTIONS = TRANSACT_OPTIONS | {"ttl_ms"}
+TXN_OPTIONS = TRANSACT_OPTIONS | {"ttl_ms", "keep_ttl"}
 TOUCH_OPTIONS = WRITE_OPTIONS | {"rev"}
 GET_OPTIONS = frozenset(ReadOptions.__annotations__) | {"with_ttl", "any_type"}
 READ_OPTIONS = frozenset(ReadOptions.__annotations__)

@@ -24,7 +24,8 @@ class Feature:
 
     Attributes:
         operations: Kinds of client operations, as in ``RequestColumns.kind``.
-        options: Fields of ``Options`` that are unset by default.
+        options: Fields of ``Options`` that are unset by default. ``"KIND with FIELD"`` gates a field only for one kind
+            of operation.
         settings: Fields of ``Keyspace`` with their allowed values, which are names, flags or a range of integers. The
             first value is the default, which describes the behaviour of versions without the feature.
         is_stored: Whether the operations store data that a version without the feature would misread. If True, a
@@ -57,6 +58,7 @@ FEATURES: dict[str, Feature] = {
     "rev_base": Feature(settings={"rev_base": range(1 << 62)}),
     "txn": Feature(operations=_gated_kinds("txn"), is_stored=True),
     "exact_expiry": Feature(options=("expires_at_ms", "keep_ttl")),
+    "txn_keep_ttl": Feature(options=("txn with keep_ttl",), is_stored=True),
     WATCH_RELAY: Feature(),
     "placement": Feature(settings={"placement": PLACEMENTS}),
     "typed": Feature(operations=_gated_kinds("typed"), settings={"typed": (False, True)}),

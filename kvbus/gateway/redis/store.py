@@ -6,7 +6,8 @@ unknown outcome, so that clients do not notice a failover and no write is applie
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from math import inf
 from os import urandom
 from time import monotonic
 from typing import NamedTuple
@@ -15,7 +16,7 @@ from kvbus.client.api.scan import ScanPage
 from kvbus.client.failures import Siblings
 from kvbus.client.replies import GetReply, PutReply
 from kvbus.core.typed.values import TypedValue
-from kvbus.errors import ClientError
+from kvbus.errors import BadRequest, ClientError, Unsupported
 from kvbus.gateway.redis.retries import retry, retry_each
 from kvbus.gateway.redis.view import Edit, Entry, Increment, KeyspaceInfo, Put, Touch, Update, Value
 from kvbus.gateway.users import User
@@ -23,6 +24,8 @@ from kvbus.gateway.users import User
 _ID_BYTES = 16
 _REPLY_SECONDS = 0.1
 """The part of a command's time that is reserved for noticing a timeout and sending the reply."""
+_FEATURE_RETRY_SECONDS = 10.0
+"""After older nodes have rejected ``keep_ttl`` in a transaction, the store does without it for this long."""
 
 
 class Stored(NamedTuple):
@@ -44,6 +47,7 @@ class Store:
         self._user = user
         self._client = user.client
         self._name = keyspace
+        self._keep_ttl_refused_until = -inf
 
     def deadline(self) -> float:
         """Return the deadline of a command that starts now."""
@@ -149,29 +153,51 @@ class Store:
 
     async def commit(self, entries: Mapping[bytes, Entry], deadline: float) -> None:
         """Write the changed entries to a CP keyspace, or raise ``Conflict`` if an observed key has changed."""
+        # The expiry time of every existing key is kept, because a touch can add one without changing the revision.
+        kept = {key for key, entry in entries.items() if entry.is_written and entry.keeps_ttl and entry.rev}
+        if kept and monotonic() >= self._keep_ttl_refused_until:
+            try:
+                await self._transact(entries, kept, deadline)
+            except (BadRequest, Unsupported) as error:
+                if "keep_ttl" not in error.message:
+                    raise
+                self._keep_ttl_refused_until = monotonic() + _FEATURE_RETRY_SECONDS
+            else:
+                return
+        key, entry = next(iter(entries.items()), (b"", Entry()))
+        if len(entries) == len(kept) == 1 and entry.ttl_ms is not None:
+            # On older nodes, only cas keeps the expiry time. It needs no id, because the revision can match only once.
+            value = _for_client(entry.value)
+            await retry(
+                lambda timeout_ms: self._client.cas(
+                    key, value, rev=entry.rev, keep_ttl=True, keyspace=self._name, deadline_ms=timeout_ms
+                ),
+                deadline,
+                is_repeatable=True,
+            )
+        else:
+            await self._transact(entries, (), deadline)
+
+    async def _transact(self, entries: Mapping[bytes, Entry], kept: Collection[bytes], deadline: float) -> None:
+        """Commit in one transaction. The keys in ``kept`` keep their expiry times, and the others get their TTLs."""
         expect = {key: entry.rev for key, entry in entries.items() if entry.is_observed}
         written = {key: entry for key, entry in entries.items() if entry.is_written}
-        if len(entries) == len(written) == 1:
-            ((key, entry),) = written.items()
-            if entry.keeps_ttl and entry.ttl_ms is not None:
-                # Only cas keeps the expiry time exactly. It needs no id, because the revision can match only once.
-                value = _for_client(entry.value)
-                await retry(
-                    lambda timeout_ms: self._client.cas(
-                        key, value, rev=entry.rev, keep_ttl=True, keyspace=self._name, deadline_ms=timeout_ms
-                    ),
-                    deadline,
-                    is_repeatable=True,
-                )
-                return
         put = {
-            key: (_for_client(entry.value), entry.ttl_ms) for key, entry in written.items() if entry.value is not None
+            key: _for_client(entry.value) if key in kept else (_for_client(entry.value), entry.ttl_ms)
+            for key, entry in written.items()
+            if entry.value is not None
         }
         delete = [key for key in written if key not in put]
         idempotency_key = urandom(_ID_BYTES) if written else None
         await retry(
             lambda timeout_ms: self._client.txn(
-                expect=expect, put=put, delete=delete, id=idempotency_key, keyspace=self._name, deadline_ms=timeout_ms
+                expect=expect,
+                put=put,
+                delete=delete,
+                id=idempotency_key,
+                keep_ttl=bool(kept),
+                keyspace=self._name,
+                deadline_ms=timeout_ms,
             ),
             deadline,
             is_repeatable=True,

@@ -35,7 +35,7 @@ OPERATIONS: Mapping[str, frozenset[str]] = {
     "cas": frozenset({"rev", "ttl_ms", "keep_ttl", "receipt"}),
     "touch": frozenset({"rev", "ttl_ms", "receipt"}),
     "incr": frozenset({"by", "once", "ttl_ms", "receipt"}),
-    TXN: frozenset({"expect", "put", "delete", "get", "once", "ttl_ms"}),
+    TXN: frozenset({"expect", "put", "delete", "get", "once", "ttl_ms", "keep_ttl"}),
     "scan": frozenset({"stale"}),
     "watch": frozenset(),
 }

@@ -20,13 +20,13 @@ from kvbus.core.placement.tags import tag_of
 from kvbus.core.transaction import MAX_BYTES, Transaction, TransactionCall
 from kvbus.errors import BadRequest, ClientError, Conflict, TooLarge
 from kvbus_modes.cp.frames import GroupRequest, OperationResult, Success
-from kvbus_modes.cp.raft.entries import REVISION_BYTES, Change, read_record
+from kvbus_modes.cp.raft.entries import REVISION_BYTES, Change, expiry_of, read_record
 from kvbus_modes.cp.raft.receipts import ReceiptKeys
 from kvbus_modes.cp.requests.counters import PendingRecords, read_receipt
 
 _ACTION = Struct("<BQ")
 """The start of a key's row: the flags and the TTL. The value of a put follows."""
-_GET, _PUT, _DELETE = 1, 2, 4
+_GET, _PUT, _DELETE, _KEEP_TTL = 1, 2, 4, 8
 _COMMITTED, _REPLAYED, _CONFLICT = b"committed", b"replayed", b"conflict"
 _DISPLAYED_KEY_BYTES = 64
 
@@ -62,7 +62,7 @@ def request_rows(
         elif write.value is None:
             actions.append(_ACTION.pack(flags | _DELETE, 0))
         else:
-            actions.append(_ACTION.pack(flags | _PUT, write.ttl_ms) + write.value)
+            actions.append(_ACTION.pack(flags | _PUT | _KEEP_TTL * write.keep_ttl, write.ttl_ms) + write.value)
         expected.append(None if revision is None else revision.to_bytes(REVISION_BYTES, "little"))
     scoped_id = None
     if transaction.once is not None:
@@ -105,10 +105,11 @@ def evaluate(
         rows = rows or [(revision, []) for revision, _ in current]
         return _change(writes, time_ms), [*rows, (first_revision, [_REPLAYED])]
     revision = 0
-    for key, action in zip(keys, actions, strict=True):
+    for key, action, record, (exists, _) in zip(keys, actions, records, current, strict=False):
         flags, ttl_ms = _ACTION.unpack_from(action)
         if flags & (_PUT | _DELETE):
-            writes[key] = action[_ACTION.size :] if flags & _PUT else None, ttl_ms and time_ms + ttl_ms
+            expiry = expiry_of(record) if flags & _KEEP_TTL and record and exists else ttl_ms and time_ms + ttl_ms
+            writes[key] = action[_ACTION.size :] if flags & _PUT else None, expiry
             revision = index
     receipt = receipts[0] if receipts and revision else None
     return _change(writes, time_ms, receipt), [*rows, (revision, [_COMMITTED])]
