@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from math import inf
 from time import monotonic, time
 
 from kvbus.core.tick import Effects, Tick, next_period
@@ -59,7 +60,8 @@ class Driver:
         self._fatal = fatal
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_at = 0.0
+        # The time at which ``_timer`` fires, or infinity if there is no timer.
+        self._timer_at = inf
         self._poll_timer: asyncio.TimerHandle | None = None
         self._stopped = False
         # True while a turn is scheduled. That turn will process all input that arrives in the meantime.
@@ -112,6 +114,13 @@ class Driver:
             self._step(tick)
         except Exception as error:
             self._fatal(error)
+            return
+        self._finish_turn()
+
+    def _finish_turn(self) -> None:
+        """Process the input that the last step has left, if no descriptor will signal it."""
+        if self._transport.has_pending_input or self._throttle_seconds:
+            self._turn()
 
     def _turn(self) -> None:
         """Process ticks until no input is left.
@@ -120,19 +129,19 @@ class Driver:
         """
         if self._stopped or self._turn_scheduled:
             return
-        now = monotonic()
+        transport, now = self._transport, monotonic()
         turn_deadline = now + _TURN_SECONDS
         try:
             while now < turn_deadline:
                 tick = Tick(now, int(time() * 1000))
-                self._transport.receive(tick)
+                transport.receive(tick)
                 if tick:
                     self._step(tick, turn_deadline)
-                elif not self._transport.has_pending_input:
-                    return
-                now = monotonic()
                 if self._throttle_seconds:
                     break
+                if not transport.has_pending_input:
+                    return
+                now = monotonic()
         except Exception as error:
             self._fatal(error)
             return
@@ -189,22 +198,23 @@ class Driver:
         except Exception as error:
             self._fatal(error)
             return
-        self._turn()
+        self._finish_turn()
 
     def _perform(self, out: Effects) -> None:
         transport = self._transport
         if not self._had_work and (out.replies or out.commit or out.topology_changed or out.fault_requests):
             self._note_work()
-        for name, every in out.new_jobs.items():
-            self.on_new_job(name, every)
+        if out.new_jobs:
+            for name, every in out.new_jobs.items():
+                self.on_new_job(name, every)
         if out.topology_changed:
             transport.sync_links(self._loop.remove_reader)
             for descriptor in transport.control_descriptors():
                 self._loop.add_reader(descriptor, self._poll_links)
         for peer, frames in out.peer_frames.items():
             transport.send_peer(peer, frames)
-        for call in out.replies:
-            transport.reply(call)
+        if out.replies:
+            transport.send_replies(out.replies)
         for request in out.fault_requests:
             transport.handle_fault_request(request)
         for topic, frame in out.published:
@@ -213,11 +223,11 @@ class Driver:
             transport.rebuild_finished()
         for event, fields in out.traces:
             self._trace(event, fields)
-        if out.wake_at is not None:
-            self._set_timer(out.wake_at)
+        if (wake_at := out.wake_at) is not None and wake_at < self._timer_at:
+            self._set_timer(wake_at)
 
     def _set_timer(self, at: float) -> None:
-        if self._timer is None or at < self._timer_at:
+        if at < self._timer_at:
             if self._timer is not None:
                 self._timer.cancel()
             self._timer_at = at
@@ -225,7 +235,7 @@ class Driver:
             self._timer = self._loop.call_later(seconds + _TIMER_SECONDS if seconds > 0 else 0.0, self._on_timer)
 
     def _on_timer(self) -> None:
-        self._timer = None
+        self._timer, self._timer_at = None, inf
         if self._stopped:
             return
         try:
@@ -235,7 +245,7 @@ class Driver:
         except Exception as error:
             self._fatal(error)
             return
-        self._turn()
+        self._finish_turn()
 
     def _poll_links(self) -> None:
         """Process connection and handshake events, and run a tick immediately if a link has changed."""

@@ -73,7 +73,7 @@ class Port:
         """Answer the calls in order, and return the id of the first reply that the socket receives."""
         for call in calls:
             call.fields = {}
-            self.transport.reply(call)
+            self.transport.send_replies([call])
         assert socket.poll(10_000)
         return loads(socket.recv())["id"]
 
@@ -122,7 +122,7 @@ def test_a_new_connection_gets_no_reply_before_its_first_request(port):
     second = port.connect(b"worker")
     port.run(0.1)
     earlier.fields = {}
-    port.transport.reply(earlier)
+    port.transport.send_replies([earlier])
     assert port.first_reply(second, port.ask(second, 2)) == 2
 
 

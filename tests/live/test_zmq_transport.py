@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from random import Random
+from select import select
 from time import monotonic, sleep
 from typing import cast
 
@@ -256,3 +257,28 @@ def test_node_opens_sockets_for_200_members_or_reports_the_file_limit() -> None:
     ]
     assert ended[0].returncode == 0, ended[0].stderr
     assert "may not open enough files for links to 199 members; allow more (ulimit -n" in ended[1].stderr
+
+
+def test_a_request_whose_notification_a_reply_has_consumed_is_reported_as_pending() -> None:
+    topology = loopback_topology(("n1",))
+    transport = open_transport(topology, 0, Metrics())
+    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+    dealer = context.socket(zmq.DEALER)
+    dealer.connect(topology.members[0].client)
+    client_descriptor = transport.data_descriptors()[0]
+    tick, give_up = Tick(0.0, 0), monotonic() + ARRIVAL_SECONDS
+    try:
+        dealer.send(dumps({"id": 1, "op": "ping"}))
+        while not tick.node_requests or transport.has_pending_input:
+            assert monotonic() < give_up
+            transport.receive(tick)
+        dealer.send(dumps({"id": 2, "op": "ping"}))
+        assert select([client_descriptor], [], [], ARRIVAL_SECONDS)[0]
+        first = tick.node_requests[0].call
+        first.fields = {}
+        transport.send_replies([first])
+        assert not select([client_descriptor], [], [], 0)[0]
+        assert transport.has_pending_input
+    finally:
+        context.destroy(0)
+        transport.close()

@@ -63,8 +63,13 @@ class SyncThread:
         if not self._is_worth_waiting:
             return False
         self._is_worth_waiting, self._is_awaited = False, True
-        with suppress(Empty):
+        try:
             self._completions.put(self._completions.get(timeout=_FAST_SECONDS))
+        except Empty:
+            pass
+        else:
+            self._is_awaited = False
+            return True
         # No completion can be missed, because the thread reads this flag after it has added to ``_completions``. Either
         # the thread sees False and writes to the pipe, or ``has_ended`` is already true below.
         self._is_awaited = False

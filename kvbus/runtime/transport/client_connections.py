@@ -22,7 +22,7 @@ import zmq
 from kvbus.core.request import ClientOrigin
 from kvbus.core.tick import Tick
 from kvbus.runtime.transport.authentication import HANDSHAKE_FAILED, Authenticator, handshake_serial
-from kvbus.runtime.transport.sockets import monitor_events, open_monitor
+from kvbus.runtime.transport.sockets import has_message, monitor_events, open_monitor
 
 _ACCEPTED, _DISCONNECTED = int(zmq.EVENT_ACCEPTED), int(zmq.EVENT_DISCONNECTED)
 
@@ -34,6 +34,7 @@ class ClientConnections:
     """The connections of the client socket. The socket must not be bound yet when this object is created.
 
     Attributes:
+        monitor: The socket that becomes readable when a client connects or disconnects.
         routes: Maps the name of each open connection to its ZeroMQ routing id.
         origin: A function that identifies the connection of a message, given the routing id and the first frame.
     """
@@ -45,7 +46,7 @@ class ClientConnections:
         self.origin = self._plain_origin if authenticator is None else self._secured_origin
         self._socket = socket
         self._authenticator = authenticator
-        self._monitor = open_monitor(context, socket, "client", _ACCEPTED | _DISCONNECTED | HANDSHAKE_FAILED)
+        self.monitor = open_monitor(context, socket, "client", _ACCEPTED | _DISCONNECTED | HANDSHAKE_FAILED)
         self._names = count()
         self._origins: dict[_Sender, ClientOrigin] = {}
         self._senders_by_descriptor: dict[int, list[_Sender]] = {}
@@ -56,10 +57,6 @@ class ClientConnections:
         self._unreported: list[bytes] = []
         self._serial = 0
         self._serial_at_close: dict[int, int] = {}
-
-    def descriptor(self) -> int:
-        """Return the descriptor that becomes readable when a client connects or disconnects (edge-triggered)."""
-        return int(self._monitor.getsockopt(zmq.FD))
 
     def poll(self, *, is_drained: bool) -> bool:
         """Process disconnects. Call this after receiving requests and before sending replies.
@@ -75,7 +72,8 @@ class ClientConnections:
             for sender in self._closed_senders:
                 del self._origins[sender]
             self._closed_senders.clear()
-        self._read_monitor()
+        if has_message(self.monitor):
+            self._read_monitor()
         return bool(self._closed_senders)
 
     def report_disconnects(self, tick: Tick) -> None:
@@ -106,7 +104,7 @@ class ClientConnections:
         Closing only the monitor's reading end is not enough, because libzmq's I/O thread would block on the next event.
         """
         self._socket.disable_monitor()
-        self._monitor.close(0)
+        self.monitor.close(0)
 
     def _plain_origin(self, routing_id: bytes, frame: zmq.Frame) -> ClientOrigin:
         return self._origins.get(routing_id) or self._register(routing_id, routing_id, frame)
@@ -139,7 +137,7 @@ class ClientConnections:
         return descriptor in self._closed_descriptors
 
     def _read_monitor(self) -> None:
-        for event, value in monitor_events(self._monitor):
+        for event, value in monitor_events(self.monitor):
             if event == _ACCEPTED:
                 self._closed_descriptors.discard(value)
             elif event == _DISCONNECTED:

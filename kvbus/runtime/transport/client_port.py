@@ -19,7 +19,7 @@ from kvbus.errors import Overloaded
 from kvbus.runtime.transport.back_pressure import PAUSE_SECONDS, BackPressure
 from kvbus.runtime.transport.client_connections import ClientConnections
 from kvbus.runtime.transport.request_queue import QueuedRequest, RequestQueue
-from kvbus.runtime.transport.sockets import plain_send
+from kvbus.runtime.transport.sockets import has_message, plain_send
 from kvbus.runtime.transport.unread_replies import TRACKED_BYTES, UNREAD_BYTES, UnreadReplies
 from kvbus.wire.client_replies import Refusal, encode_reply
 from kvbus.wire.client_requests import RETRY_AFTER_MS, RequestParser
@@ -45,7 +45,6 @@ _OP_WITHIN_BYTES = 64
 # These are plain integers, because combining pyzmq's flag enums costs more than sending a frame.
 _NOBLOCK = int(zmq.NOBLOCK)
 _NOBLOCK_SNDMORE = int(zmq.NOBLOCK | zmq.SNDMORE)
-_READABLE = int(zmq.POLLIN)
 
 
 def _overloaded(reason: str) -> Overloaded:
@@ -90,26 +89,25 @@ class ClientPort:
         self._queueing_now = self._queueing_ended_at = 0.0
         self.dropped_replies_total = 0
 
-    def receive(self) -> bool:
-        """Pass a bounded number of pending requests to the parser, and return whether more may be pending."""
-        has_queued = len(self._queue) > 0
-        drained = self._queue_pending() if has_queued else self._receive_pending()
+    def receive(self, is_readable: bool) -> bool:
+        """Pass a bounded number of pending requests to the parser, and return whether more may be pending.
+
+        ``is_readable`` is the result of a poll of the socket that the caller has just made.
+        """
+        queue = self._queue
+        if has_queued := queue.count > 0:
+            drained = self._queue_pending()
+        else:
+            drained = not is_readable or self._receive_pending()
         has_closed = self._connections.poll(is_drained=drained)
         has_sent = has_queued and self._dispatch_queued()
-        return len(self._queue) > 0 or has_sent or has_closed or not drained
+        return queue.count > 0 or has_sent or has_closed or not drained
 
     def _receive_pending(self) -> bool:
         """Pass one tick's requests to the parser and queue the rest. Return whether the socket is drained."""
-        socket = self._socket
-        if not int(socket.getsockopt(zmq.EVENTS)) & _READABLE:
-            return True
-        request_parser = self._request_parser
-        receive, get_option, add = (
-            socket.recv,
-            socket.getsockopt,
-            self._add if self._unread_replies.slow_readers else request_parser.add,
-        )
-        origin_of = self._connections.origin
+        socket, request_parser = self._socket, self._request_parser
+        receive, origin_of = socket.recv, self._connections.origin
+        add = self._add if self._unread_replies.slow_readers else request_parser.add
         size = 0
         try:
             for number in range(_MESSAGES_PER_TICK):
@@ -126,7 +124,7 @@ class ClientPort:
                     break
                 # Check whether a second message is pending. Usually there is none, and catching ``zmq.Again`` would
                 # cost three times as much as this check.
-                if number == 0 and not int(get_option(zmq.EVENTS)) & _READABLE:
+                if number == 0 and not has_message(socket):
                     return True
         except zmq.Again:
             return True
@@ -135,7 +133,7 @@ class ClientPort:
     def _queue_pending(self) -> bool:
         """Move requests from ZeroMQ to the queue for a bounded time. Return whether the socket is drained."""
         socket, enqueue, receive, origin_of = self._socket, self._enqueue, self._socket.recv, self._connections.origin
-        if not int(socket.getsockopt(zmq.EVENTS)) & _READABLE:
+        if not has_message(socket):
             return True
         self._queueing_now = started_at = monotonic()
         # Allow three times as long as the node has worked since it last queued requests. With a fixed budget, a flood
@@ -163,7 +161,7 @@ class ClientPort:
 
     def _queue_next_and_throttle(self) -> None:
         """Queue one more request, and throttle its client if that client sends faster than the node can serve it."""
-        socket, queue, count = self._socket, self._queue, len(self._queue)
+        socket, queue, count = self._socket, self._queue, self._queue.count
         routing_id = socket.recv(_NOBLOCK)
         frame = socket.recv(_NOBLOCK, copy=False)
         origin = self._connections.origin(routing_id, frame)
@@ -174,7 +172,7 @@ class ClientPort:
             self._enqueue(origin, frame.bytes)
         # Throttle the client if its request was not queued, or if its oldest queued request has waited longer than a
         # pause lasts. In the second case, the pause does not delay the client any further.
-        too_many = len(queue) == count or queue.oldest(client) < self._queueing_now - PAUSE_SECONDS
+        too_many = queue.count == count or queue.oldest(client) < self._queueing_now - PAUSE_SECONDS
         # Throttle only open connections, because the descriptor of a closed connection may belong to another client by
         # now.
         if too_many and client in self._routes and self._unread_replies.is_connected(client):
@@ -195,7 +193,7 @@ class ClientPort:
         queue, request_parser, now = self._queue, self._request_parser, monotonic()
         size = 0
         has_sent = False
-        for _ in range(min(len(queue), _MESSAGES_PER_TICK)):
+        for _ in range(min(queue.count, _MESSAGES_PER_TICK)):
             if request_parser.operations >= _OPERATIONS_PER_TICK or size >= _BYTES_PER_TICK:
                 break
             request = queue.pop()
@@ -273,8 +271,8 @@ class ClientPort:
             return False
         if origin.delimited:
             self._send(b"", _NOBLOCK_SNDMORE)
-        if self._unread_replies.slow_readers.get(origin.routing_id):
-            self._unread_replies.slow_readers[origin.routing_id] = 0.0
+        if (slow_readers := self._unread_replies.slow_readers) and slow_readers.get(origin.routing_id):
+            slow_readers[origin.routing_id] = 0.0
         return True
 
     def _drop_reply(self, origin: ClientOrigin, *, is_gone: bool) -> None:

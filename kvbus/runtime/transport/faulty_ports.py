@@ -68,7 +68,7 @@ class FaultyPeerPort(PeerPort):
         faults.outgoing.deliver = self._send_parts
         faults.incoming.deliver = self._receive_delayed
 
-    def receive(self, tick: Tick) -> bool:
+    def receive(self, tick: Tick, is_readable: bool) -> bool:
         """Move link changes and pending frames into ``tick``, the input of the node's next step.
 
         Delayed frames that are due come first.
@@ -77,7 +77,7 @@ class FaultyPeerPort(PeerPort):
             self._faults.release(tick.now)
             tick.frames += self._delayed
             self._delayed = []
-        return PeerPort.receive(self, tick)
+        return PeerPort.receive(self, tick, is_readable)
 
     def send(self, peer: NodeIndex, frames: Sequence[bytes]) -> bool:
         """Send the frames that the rules let through. Return False only if the link is down or its queue is full."""

@@ -112,6 +112,8 @@ class PeerPort:
         self.is_rebuilding = False
         # True if a peer has reported that this node is no longer a member. The next tick resets the flag.
         self.has_left = False
+        # True if one of the fields above may hold an event that the node has not received yet.
+        self._has_events = False
         self.dropped_messages_total = 0
         self.refusals_total = 0
         self.sockets: dict[NodeIndex, PeerSocket] = {}
@@ -129,25 +131,25 @@ class PeerPort:
         for routing_id in [known_id for known_id, member in self._senders.items() if member == peer]:
             del self._senders[routing_id]
 
-    def receive(self, tick: Tick) -> bool:
-        """Move link changes and a bounded number of frames into ``tick``. Return whether more may be pending."""
-        if self._changes:
-            tick.links, self._changes = self._changes, []
-            tick.peer_epochs, self._peer_epochs = self._peer_epochs, []
+    def receive(self, tick: Tick, is_readable: bool) -> bool:
+        """Move link changes and a bounded number of frames into ``tick``. Return whether more may be pending.
+
+        ``is_readable`` is the result of a poll of the ROUTER that the caller has just made.
+        """
+        has_more = is_readable and self._drain(tick.frames)
+        if self._has_events:
+            self._report_events(tick)
+        return has_more
+
+    def _report_events(self, tick: Tick) -> None:
+        self._has_events = False
+        tick.links, self._changes = self._changes, []
+        tick.peer_epochs, self._peer_epochs = self._peer_epochs, []
+        tick.inbound_peers, self._reached_by = self._reached_by, []
+        tick.fencing_reasons, self._fences = self._fences, []
+        tick.offered_document, self._offer = self._offer, b""
         tick.is_rebuilding, self.is_rebuilding = self.is_rebuilding, False
         tick.has_left, self.has_left = self.has_left, False
-        if self._fences:
-            tick.fencing_reasons, self._fences = self._fences, []
-        has_more = False
-        if has_message(self._router):
-            has_more = self._drain(tick.frames)
-            tick.offered_document, self._offer = self._offer, b""
-        if self._reached_by:
-            tick.inbound_peers, self._reached_by = self._reached_by, []
-        if self._changes:
-            tick.links += self._changes
-            self._changes = []
-        return has_more
 
     def _drain(self, frames: list[tuple[NodeIndex, bytes]]) -> bool:
         receive, senders = self._router.recv, self._senders
@@ -188,10 +190,9 @@ class PeerPort:
             if not frames:
                 return False
         try:
-            last = len(frames) - 1
-            for i in range(last):
-                link.send(frames[i], _NOBLOCK_SNDMORE)
-            link.send(frames[last], _NOBLOCK)
+            for frame in frames[:-1]:
+                link.send(frame, _NOBLOCK_SNDMORE)
+            link.send(frames[-1], _NOBLOCK)
         except zmq.ZMQError:
             self.dropped_messages_total += 1
             self._mark_down(peer, "its queue is full or the connection is gone")
@@ -207,6 +208,7 @@ class PeerPort:
 
     def poll(self, now: float) -> bool:
         """Process connection events and handshakes. Return whether a link has changed."""
+        self._has_events = True
         if now - self._refilled_at >= 1.0:
             self._refilled_at, self._log_budget = now, _MAX_REFUSAL_LOGS_PER_SECOND
         for peer, link in self.sockets.items():
@@ -330,7 +332,7 @@ class PeerPort:
     def _mark_down(self, peer: NodeIndex, reason: str) -> None:
         link = self.sockets[peer]
         if link.up:
-            link.up = False
+            link.up, self._has_events = False, True
             self._changes.append((peer, False))
             self._log("link_down", {"peer": self._names[peer], "reason": reason})
 
@@ -340,6 +342,7 @@ class PeerPort:
         This also handles any other message on a connection whose hello has not been accepted. Such a message is
         refused, unless it is a topology document that this node has asked for.
         """
+        self._has_events = True
         if first[:1] == _DOCUMENT_BYTE and routing_id in self._document_requests:
             self._document_requests.remove(routing_id)
             self._offer = first[1:]

@@ -30,23 +30,23 @@ class RequestQueue:
     """The requests that have been received but not yet started.
 
     Each client with a non-empty queue appears exactly once in the round-robin order.
+
+    Attributes:
+        count: The number of queued requests.
     """
 
     def __init__(self) -> None:
         self._queues: dict[bytes, deque[QueuedRequest]] = {}
         self._turns: deque[bytes] = deque()
-        self._count = 0
+        self.count = 0
         self._bytes = 0
-
-    def __len__(self) -> int:
-        return self._count
 
     def push(self, request: QueuedRequest) -> bool:
         """Queue a request. Return False if there is no room for it."""
         client, size = request.origin.routing_id, len(request.body)
         queue = self._queues.get(client)
-        if self._count >= MAX_REQUESTS or self._bytes + size > MAX_BYTES:
-            if self._count >= 2 * MAX_REQUESTS or self._bytes + size > 2 * MAX_BYTES:
+        if self.count >= MAX_REQUESTS or self._bytes + size > MAX_BYTES:
+            if self.count >= 2 * MAX_REQUESTS or self._bytes + size > 2 * MAX_BYTES:
                 return False
             waiting = queue or ()
             if len(waiting) >= RESERVED_REQUESTS or sum(len(each.body) for each in waiting) + size > RESERVED_BYTES:
@@ -55,7 +55,7 @@ class RequestQueue:
             queue = self._queues[client] = deque()
             self._turns.append(client)
         queue.append(request)
-        self._count += 1
+        self.count += 1
         self._bytes += size
         return True
 
@@ -72,6 +72,6 @@ class RequestQueue:
             self._turns.append(client)
         else:
             del self._queues[client]
-        self._count -= 1
+        self.count -= 1
         self._bytes -= len(request.body)
         return request

@@ -13,19 +13,22 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from struct import Struct
 
 import zmq
+from zmq import zmq_poll
 
 from kvbus.errors import ConfigError
 
 Log = Callable[[str, dict[str, object]], None]
 _ZERO_COPY_RECV = 10
 """The value of ZMQ_ZERO_COPY_RECV, for which pyzmq has no constant."""
-_READABLE = int(zmq.POLLIN)
+READABLE = int(zmq.POLLIN)
 _EVENT = Struct("=HI")
 
 
@@ -56,7 +59,28 @@ def open_context() -> zmq.Context[zmq.Socket[bytes]]:
     context.set(zmq.MAX_SOCKETS, context.get(zmq.SOCKET_LIMIT))
     with suppress(zmq.ZMQError):
         context.set(_ZERO_COPY_RECV, 0)
+    _start_threads_without_preemption(context)
     return context
+
+
+def _start_threads_without_preemption(context: zmq.Context[zmq.Socket[bytes]]) -> None:
+    """Start libzmq's threads with the policy SCHED_BATCH, so that they do not preempt a thread when they wake up.
+
+    Each send wakes the I/O thread. If no CPU is idle, that thread would interrupt the node after every message. With
+    this policy, it sends all messages of a step together. Its share of the CPU is unchanged (sched(7)).
+
+    The threads start with the context's first socket and inherit the caller's policy. ZMQ_THREAD_SCHED_POLICY is not
+    used, because libzmq aborts the process if a sandbox refuses the policy.
+    """
+    if sys.platform != "linux":
+        return
+    with suppress(OSError):
+        if os.sched_getscheduler(0) == os.SCHED_OTHER:
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+            try:
+                context.socket(zmq.PAIR).close()
+            finally:
+                os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
 
 
 def open_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int, settings: SocketSettings) -> zmq.Socket[bytes]:
@@ -84,8 +108,11 @@ def open_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int, settings: So
 
 
 def has_message(socket: zmq.Socket[bytes]) -> bool:
-    """Return whether a message is pending. This is several times cheaper than catching ``zmq.Again``."""
-    return bool(int(socket.getsockopt(zmq.EVENTS)) & _READABLE)
+    """Return whether a message is pending.
+
+    This is cheaper than catching ``zmq.Again``, and cheaper than ``getsockopt``, which looks its option up in an enum.
+    """
+    return bool(zmq_poll([(socket, READABLE)], 0))
 
 
 def open_monitor(

@@ -11,6 +11,7 @@ from random import Random
 from time import monotonic
 
 import zmq
+from zmq import zmq_poll
 
 from kvbus.core.metrics import Metrics
 from kvbus.core.request import Call, ClientOrigin, NodeRequest
@@ -26,7 +27,7 @@ from kvbus.runtime.transport.faults import LinkFaults
 from kvbus.runtime.transport.faulty_ports import FaultyGossipPort, FaultyPeerPort
 from kvbus.runtime.transport.gossip_port import GossipPort, Subscription
 from kvbus.runtime.transport.peer_port import PeerPort, PeerSocket
-from kvbus.runtime.transport.sockets import Log, SocketSettings, bind, open_context, open_socket
+from kvbus.runtime.transport.sockets import READABLE, Log, SocketSettings, bind, has_message, open_context, open_socket
 from kvbus.system.dns import Resolve, Resolver, resolve
 from kvbus.wire.client_requests import RequestParser
 from kvbus.wire.handshake import Handshake
@@ -100,8 +101,8 @@ class ZmqTransport:
     lost without notice.
 
     Attributes:
-        has_pending_input: True if the last :meth:`receive` may have left input unread. The caller must then receive
-            again, because no descriptor will signal that input.
+        has_pending_input: True if there may be input that no descriptor will signal, so the caller must
+            :meth:`receive` again. A receive can leave such input unread, and a send can consume its notification.
     """
 
     def __init__(
@@ -135,6 +136,12 @@ class ZmqTransport:
         except BaseException:
             self._context.destroy(0)
             raise
+        # The entries of a poll. The monitor follows the client socket, because it must be read after that socket.
+        self._clients, self._monitor = (self._client_socket, READABLE), (self._connections.monitor, READABLE)
+        self._peers = (self._peer_socket, READABLE)
+        self._client_inputs, self._inputs = [self._clients, self._monitor], [self._clients, self._monitor, self._peers]
+        # True if the client port may have work although neither of its sockets is readable.
+        self._has_client_backlog = False
         self._me, self._topology = me, topology
         self._unauthorized_total = 0
         # The peer and gossip addresses of the members to which this node connects.
@@ -169,6 +176,7 @@ class ZmqTransport:
         Raises:
             ConfigError: The process's limit on open files is too low for the required sockets.
         """
+        self.has_pending_input = True
         self._handshake.topology_changed()
         self._names[:] = [member.name for member in self._topology.members]
         if self._faults is not None:
@@ -203,14 +211,21 @@ class ZmqTransport:
 
     def receive(self, tick: Tick) -> None:
         """Move a bounded amount of pending input into ``tick``, the input of the node's next step."""
-        # Read from clients first and from peers second. If a peer sent a write before a client did, both writes are
-        # then in the same tick, and the node stores the peer's write first.
-        more_requests = self._client_port.receive()
-        self.has_pending_input = self._peer_port.receive(tick) or more_requests
+        ready = zmq_poll(self._inputs, 0)
+        has_peer_input = self._peers in ready
+        if len(ready) > has_peer_input or self._has_client_backlog:
+            # Read from clients first and from peers second. If a peer sent a write before a client did, both writes
+            # are then in the same tick, and the node stores the peer's write first.
+            self._receive_requests(tick, self._clients in ready)
+            has_peer_input = has_peer_input or has_message(self._peer_socket)
+        self.has_pending_input = self._peer_port.receive(tick, has_peer_input) or self._has_client_backlog
+
+    def _receive_requests(self, tick: Tick, is_readable: bool) -> None:
+        self._has_client_backlog = self._client_port.receive(is_readable)
         for call in self._request_parser.drain_into(tick):
             # Ask for another receive. This reply is sent after the socket's last poll, and a send can consume the
             # edge-triggered notification of new input.
-            self.has_pending_input = True
+            self._has_client_backlog = True
             if isinstance(call.error, Overloaded):
                 self._metrics.shed_total += 1
             elif isinstance(call.error, Unauthorized):
@@ -229,13 +244,26 @@ class ZmqTransport:
                 name = call.origin.grant.name if call.origin.grant is not None else "?"
                 self._log("admin", {"client": name, "op": call.op})
 
-    def reply(self, call: Call) -> None:
-        """Send a reply to a client."""
-        self._client_port.reply(call)
+    def send_replies(self, calls: Sequence[Call]) -> None:
+        """Send the replies to clients."""
+        reply = self._client_port.reply
+        for call in calls:
+            reply(call)
+        # A send can consume the edge-triggered notification of new requests.
+        if ready := zmq_poll(self._client_inputs, 0):
+            self.has_pending_input = True
+            if self._monitor in ready:
+                # The poll may have freed the routing id of a closed connection, which no later reply may use.
+                self._connections.poll(is_drained=False)
+                self._has_client_backlog = True
 
     def send_peer(self, peer: NodeIndex, frames: Sequence[bytes]) -> bool:
         """Send one multipart message. Return False if the link is down or its queue is full."""
-        return self._peer_port.send(peer, frames)
+        if self._peer_port.send(peer, frames):
+            return True
+        # The failure may have taken the link down, which the node must learn.
+        self.has_pending_input = True
+        return False
 
     def publish(self, topic: bytes, frame: bytes) -> None:
         """Publish ``frame`` under ``topic``."""
@@ -253,7 +281,7 @@ class ZmqTransport:
         else:
             if call.op != "admin.faults":
                 self._log("faults_changed", {"op": call.op, "rules": len(self._faults.rules())})
-        self.reply(call)
+        self.send_replies([call])
 
     def set_wake_callback(self, wake_at: Callable[[float], None]) -> None:
         """Register the callback that requests a :meth:`receive` when frames delayed by fault injection are due.
@@ -267,6 +295,8 @@ class ZmqTransport:
         """Process connection events and handshakes. Return whether a link has changed."""
         if self._authenticator is not None:
             self._authenticator.poll(now, self._connections.next_serial)
+            # A handshake reads the monitor, and may find closed connections there.
+            self._has_client_backlog = True
         self._gossip_port.poll(now)
         return self._peer_port.poll(now)
 
@@ -289,8 +319,7 @@ class ZmqTransport:
 
     def data_descriptors(self) -> list[int]:
         """Return the edge-triggered descriptors that become readable when messages arrive or clients disconnect."""
-        sockets = (self._client_socket, self._peer_socket)
-        return [*(int(socket.getsockopt(zmq.FD)) for socket in sockets), self._connections.descriptor()]
+        return [int(socket.getsockopt(zmq.FD)) for socket, _ in self._inputs]
 
     def control_descriptors(self) -> list[int]:
         """Return the descriptors of handshakes and connection monitors. Gossip messages never wake the event loop."""

@@ -15,6 +15,7 @@ from kvbus.core.request import Call, ClientOrigin
 from kvbus.core.tick import Tick
 from kvbus.ports.mode import Limits
 from kvbus.runtime.transport.client_port import ClientPort
+from kvbus.runtime.transport.sockets import has_message
 from kvbus.wire.cbor import decode_map, dumps
 from kvbus.wire.client_requests import RequestParser, ServedKeyspace
 from kvbus_modes.ap.coordinator.dispatch import OPERATIONS
@@ -46,7 +47,10 @@ class Router:
         return frame if copy else SimpleNamespace(bytes=frame, more=bool(self.waiting))
 
     def getsockopt(self, option: int) -> int:
-        return int(zmq.POLLIN if option == zmq.EVENTS else 1) if self.waiting else 0
+        return int(bool(self.waiting))
+
+    def has_message(self) -> bool:
+        return bool(self.waiting)
 
     def send(self, frame: bytes, flags: int, *, copy: bool = True, track: bool = False) -> Tracker | None:
         if self.refusal is not None:
@@ -60,6 +64,14 @@ class Router:
     def read_all(self) -> None:
         for tracker in self.trackers:
             tracker.done = True
+
+
+@pytest.fixture(autouse=True)
+def poll_fake_sockets(monkeypatch):
+    monkeypatch.setattr(
+        "kvbus.runtime.transport.client_port.has_message",
+        lambda socket: socket.has_message() if isinstance(socket, Router) else has_message(socket),
+    )
 
 
 class Connections:
@@ -100,7 +112,7 @@ class Room:
         """Deliver a request and return "begun", the error code or "dropped"."""
         self.router.waiting = [client, dumps({"id": 7, "op": op, "key": b"k", **fields})]
         before, tick = len(self.router.sent), Tick(0.0, 0)
-        self.port.receive()
+        self.port.receive(True)
         for call in self.request_parser.drain_into(tick):
             self.port.reply(call)
         if tick.requests:
@@ -213,7 +225,7 @@ def outcomes_of_a_burst(count: int, body: dict[str, object], *, delimited: bool 
         more = True
         while more:
             tick = Tick(0.0, 0)
-            more = port.receive()
+            more = port.receive(has_message(router))
             for call in request_parser.drain_into(tick):
                 port.reply(call)
             taken += len(tick.node_requests)
@@ -236,12 +248,12 @@ def test_flood_after_an_idle_period_does_not_starve_the_node(monkeypatch: pytest
             assert next(received) < 30_000, "it is still taking requests in"
             return b"client" if copy else cast("bytes", zmq.Frame(b"body"))
 
-        def getsockopt(self, option: int) -> int:
-            return int(zmq.POLLIN) if option == zmq.EVENTS else 0
+        def has_message(self) -> bool:
+            return True
 
     monkeypatch.setattr("kvbus.runtime.transport.client_port.monotonic", lambda: next(now))
     port = ClientPort(Flood(), RequestParser({}, Limits()), 4 * MIB, Metrics(), Connections())
-    assert port.receive()
+    assert port.receive(True)
 
 
 @pytest.mark.parametrize("delimited", [False, True])

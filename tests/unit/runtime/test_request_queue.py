@@ -21,7 +21,7 @@ def filled(*clients: bytes) -> RequestQueue:
 
 def taken(queue: RequestQueue) -> list[tuple[bytes, bytes]]:
     found: list[tuple[bytes, bytes]] = []
-    while len(queue):
+    while queue.count:
         origin, body, _ = queue.pop()
         found.append((origin.routing_id, body))
     return found
@@ -47,7 +47,7 @@ def test_full_queue_rejects_only_the_clients_that_filled_it(monkeypatch: pytest.
     assert [queue.push(request(b"polite")) for _ in range(RESERVED_REQUESTS + 1)] == [True] * RESERVED_REQUESTS + [
         False
     ]
-    assert len(queue) == 50 + RESERVED_REQUESTS
+    assert queue.count == 50 + RESERVED_REQUESTS
 
 
 def test_queue_at_its_byte_limit_leaves_other_clients_an_allowance(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,8 +3,6 @@
 from dataclasses import replace
 from unittest.mock import Mock
 
-import zmq
-
 from kvbus.core.tick import Tick
 from kvbus.core.topology.changes import add_member
 from kvbus.runtime.transport.peer_port import PeerPort, PeerSocket
@@ -17,9 +15,6 @@ class Socket:
 
     def __init__(self):
         self.inbox, self.far = [], self
-
-    def getsockopt(self, option):
-        return zmq.POLLIN if self.inbox else 0
 
     def recv(self, flags, copy=True):
         frame = self.inbox.pop(0)
@@ -48,13 +43,14 @@ def open_port(name, known, router):
 
 def offer_at(port):
     tick = Tick(0.0, 0)
-    port.receive(tick)
+    port.receive(tick, bool(port._router.inbox))
     assert not tick.frames
     return tick.offered_document
 
 
 def test_a_document_is_taken_only_from_a_connection_that_was_asked_for_it(monkeypatch):
     monkeypatch.setattr("kvbus.runtime.transport.peer_port.plain_send", lambda socket: socket.send)
+    monkeypatch.setattr("kvbus.runtime.transport.peer_port.has_message", lambda socket: bool(socket.inbox))
     router, dealer = Socket(), Socket()
     router.far, dealer.far = dealer, router
     newer = topology("n1", "n2")
