@@ -2,9 +2,10 @@
 
 SHELL := /bin/sh
 BIN := .venv/bin
-# These files mark an environment with the runtime dependencies, and one that also has the development tools.
+# These files mark an environment with the runtime dependencies, the development tools and the tools of the site.
 RUNTIME := .venv/.runs
 TOOLS := .venv/.installed
+DOCS_TOOLS := .venv/.docs
 PIP := $(BIN)/python -m pip --disable-pip-version-check -qq
 PYTEST := PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m pytest -q
 # Tests with real processes spend much of their time waiting, so there are more workers than cores.
@@ -19,7 +20,7 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 unexport PYTHONDONTWRITEBYTECODE
 MAKEFLAGS += --no-print-directory
 
-.PHONY: help demo test test-data test-nightly test-all test-long lint soak mutants bench bench-storage lock clean
+.PHONY: help demo test test-data test-nightly test-all test-long lint docs soak mutants bench bench-storage lock clean
 
 help:
 	@echo "make demo           run three local nodes through a node failure and a network partition"
@@ -29,6 +30,7 @@ help:
 	@echo "make test-all       run test-data and test-nightly"
 	@echo "make test-long      run the tests that are too long for CI"
 	@echo "make lint           check formatting, lint rules, types and import layers"
+	@echo "make docs           build the documentation site in build/site"
 	@echo "make soak           simulate clusters under faults with fresh seeds for MINUTES=10"
 	@echo "make mutants        inject bugs and show which test catches each one"
 	@echo "make bench          run the cluster benchmarks"
@@ -69,6 +71,12 @@ lint: $(TOOLS)
 	@echo "types: mypy, pyright"; $(BIN)/mypy --no-error-summary & mypy=$$!; $(BIN)/pyright --level error && wait $$mypy
 	@echo "layers"; $(BIN)/lint-imports --no-logo > .venv/layers.txt || { cat .venv/layers.txt; exit 1; }
 
+docs: $(DOCS_TOOLS)
+	@rm -rf build/docs
+	@$(BIN)/python docs/site/collect_pages.py build/docs
+	@$(BIN)/zensical build --clean --strict
+	@echo "To read the site, run: python3 -m http.server --bind 127.0.0.1 --directory build/site"
+
 # The command prints how to reproduce and shrink each failing seed.
 soak: $(RUNTIME)
 	@first=$$($(BIN)/python -c 'import secrets; print(1_000_000 + secrets.randbelow(900_000_000))'); \
@@ -94,7 +102,7 @@ bench-storage: $(TOOLS)
 lock: $(TOOLS)
 	@$(PIP) install uv
 	@$(BIN)/uv pip compile --quiet --upgrade --universal --generate-hashes --no-header --no-emit-index-url \
-	  --extra gateway --extra kubernetes --extra rocks --extra s3 --extra speed --group dev --group kubernetes --output-file requirements.lock pyproject.toml
+	  --extra gateway --extra kubernetes --extra rocks --extra s3 --extra speed --group dev --group docs --group kubernetes --output-file requirements.lock pyproject.toml
 	@! grep -n -e '://' -e '$(CURDIR)' requirements.lock || { echo "requirements.lock names an address"; exit 1; }
 	@$(MAKE) $(TOOLS)
 	@$(BIN)/pyright --level error --pythonversion 3.14
@@ -105,12 +113,16 @@ lock: $(TOOLS)
 	done
 
 clean:
-	@rm -rf build dist tests/interop/node/node_modules .bench .demo .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
+	@rm -rf build dist tests/interop/node/node_modules .bench .cache .demo .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	@find . -path ./.venv -prune -o -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(TOOLS): $(RUNTIME)
 	@$(BIN)/python .ci/packages.py all
 	@touch $(TOOLS)
+
+$(DOCS_TOOLS): $(RUNTIME)
+	@$(BIN)/python .ci/packages.py docs
+	@touch $(DOCS_TOOLS)
 
 # An environment whose Python is missing or unsupported is rebuilt. Any other environment is updated.
 $(RUNTIME): requirements.lock pyproject.toml

@@ -2,6 +2,7 @@
 
 ``packages.py run`` installs only the runtime dependencies. ``packages.py all`` also installs the development tools.
 ``packages.py kubernetes`` adds the large packages that only the Kubernetes tests need.
+``packages.py docs`` adds the tools that build the documentation site.
 """
 
 from __future__ import annotations
@@ -17,12 +18,19 @@ _STEPS = ("Collecting ", "Processing ", "Requirement already satisfied", "Ignori
 
 
 def locked(text: str) -> dict[str, str]:
-    """Return each package's entry in a lock file, by name. An entry has the version, hashes and "via" comment."""
-    return {re.split("[=; ]", block)[0]: block for block in re.split(r"^(?=\w)", text, flags=re.MULTILINE)[1:]}
+    """Return each package's entry in a lock file, by name. An entry has the version, hashes and "via" comment.
+
+    A package whose version depends on the Python version has several entries, which are joined.
+    """
+    entries: dict[str, str] = {}
+    for block in re.split(r"^(?=\w)", text, flags=re.MULTILINE)[1:]:
+        name = re.split("[=; ]", block)[0]
+        entries[name] = entries.get(name, "") + block
+    return entries
 
 
 def needed(lock: dict[str, str], pyproject: str, selection: str = "run") -> list[str]:
-    """Return the names of the packages for ``run``, ``all`` or ``kubernetes``, including transitive dependencies."""
+    """Return the names of the packages for one selection, such as ``run``, including transitive dependencies."""
     project = tomllib.loads(pyproject)
     extras, groups = project["project"]["optional-dependencies"], project["dependency-groups"]
     runtime = [*project["build-system"]["requires"], *project["project"]["dependencies"], *extras["speed"], "editables"]
@@ -31,6 +39,7 @@ def needed(lock: dict[str, str], pyproject: str, selection: str = "run") -> list
     requirements = {
         "run": runtime,
         "all": [*runtime, *extras["gateway"], *rocks, *extras["s3"], *groups["dev"]],
+        "docs": groups["docs"],
         "kubernetes": groups["kubernetes"],
     }[selection]
     found = {re.split(r"[^\w.-]", each)[0] for each in requirements}

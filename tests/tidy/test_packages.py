@@ -15,11 +15,18 @@ def test_runtime_dependencies_exclude_development_tools() -> None:
     assert not {"mypy", "pyright", "pytest", "rocksdict", "ruff"} & set(names)
 
 
-def test_kubernetes_packages_are_locked_but_installed_separately() -> None:
+def test_kubernetes_and_docs_packages_are_locked_but_installed_separately() -> None:
     script = runpy.run_path(str(CHECKOUT / ".ci" / "packages.py"))
     lock = script["locked"]((CHECKOUT / "requirements.lock").read_text(encoding="utf-8"))
     assert "kubernetes" in lock
     pyproject = (CHECKOUT / "pyproject.toml").read_text(encoding="utf-8")
-    tools, kubernetes = (set(script["needed"](lock, pyproject, selection)) for selection in ("all", "kubernetes"))
+    tools, kubernetes, docs = (set(script["needed"](lock, pyproject, each)) for each in ("all", "kubernetes", "docs"))
     assert {"kubernetes", "kubernetes-validate"} <= kubernetes - tools
-    assert tools | kubernetes == set(lock)
+    assert {"zensical", "mkdocstrings-python"} <= docs - tools
+    assert tools | kubernetes | docs == set(lock)
+
+
+def test_package_with_a_version_for_each_python_keeps_both_entries() -> None:
+    script = runpy.run_path(str(CHECKOUT / ".ci" / "packages.py"))
+    entries = "a==1 ; python_full_version < '3.12'\n    # via b\na==2 ; python_full_version >= '3.12'\n    # via b\n"
+    assert script["locked"](entries) == {"a": entries}
