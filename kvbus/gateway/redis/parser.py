@@ -3,7 +3,8 @@
 hiredis decodes the arrays. It was written for replies, so it accepts any nesting, and it allocates memory for as many
 items as a header announces. The parser therefore feeds it piece by piece, and ends each piece before the next byte that
 could start such a header. If hiredis has consumed all earlier bytes, that byte does start a header, which the parser
-checks first. Otherwise the byte is part of a string.
+checks first. Otherwise the byte is part of a string, and the parser skips the rest of that string by its length, so
+that the cost does not depend on the content.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ _LONGEST_HEADER = 23
 _POSSIBLE_HEADER = re.compile(rb"[*%~>|$](?:(?<=\$)[0-9]{5}|(?<!\$)(?![^-+0-9]))")
 _COMMON_HEADERS = frozenset(b"*%d\r\n" % count for count in range(1, 10))
 _STRING_HEADER = re.compile(rb"\$([0-9]{1,19})")
+_WHOLE_STRING_HEADER = re.compile(rb"\$(0|[1-9][0-9]{0,18})\r\n")
 _HTTP = re.compile(rb"\S+ [/*]\S* HTTP/[0-9]|post\s|host:", re.IGNORECASE)
 _CONTROL_CHARACTER = re.compile(rb"[\x00-\x08\x0e-\x1f]")
 _WORD = re.compile(rb"""\s*+(?!\Z)([^\s"']*+)(?:"((?:[^"\\]|\\.)*+)"|'((?:\\'|[^'])*+)')?(?!\S)""", re.DOTALL)
@@ -48,6 +50,8 @@ class RequestParser:
         self._position = 0
         # The number of bytes of the current request that hiredis has received.
         self._fed = 0
+        # While a request is incomplete, the position of its first argument that has not been skipped.
+        self._next_argument = 0
         self.request_bytes = 0
         """The size of the request that ``next_request`` returned last."""
 
@@ -57,8 +61,11 @@ class RequestParser:
         return len(self._buffer) - self._position
 
     def feed(self, data: bytes) -> None:
-        self._buffer = self._buffer[self._position :] + data
-        self._position = 0
+        # An argument's header may be incomplete, so its start is kept.
+        dropped = max(0, self._position - _LONGEST_HEADER) if self._fed else self._position
+        self._buffer = self._buffer[dropped:] + data
+        self._position -= dropped
+        self._next_argument -= dropped
 
     def next_request(self, max_bytes: int = MAX_REQUEST_BYTES) -> list[bytes] | None:
         """Return the arguments of the next request, or None if it is incomplete. An empty request has no arguments.
@@ -68,7 +75,9 @@ class RequestParser:
         """
         buffer, reader = self._buffer, self._reader
         while (start := self._position) < (end := len(buffer)):
+            search_from = start + 1
             if self._fed:
+                search_from = max(search_from, self._next_argument)
                 if not reader.has_data():
                     _check_argument_header(buffer, start, max_bytes)
             elif buffer[start : start + 4] not in _COMMON_HEADERS:
@@ -79,7 +88,7 @@ class RequestParser:
                 if int(header[1]) <= 0:
                     self._position = header.end()
                     return []
-            if following := _POSSIBLE_HEADER.search(buffer, start + 1):
+            if following := _POSSIBLE_HEADER.search(buffer, search_from):
                 end = following.start()
             reader.feed(buffer[start:end])
             self._position = end
@@ -97,7 +106,17 @@ class RequestParser:
                     self._take_back_surplus(request, start)
                 self.request_bytes, self._fed = size, 0
                 return request
+            if self._fed == end - start:
+                self._next_argument = buffer.index(b"\n", start) + 1
+            self._skip_arguments()
         return None
+
+    def _skip_arguments(self) -> None:
+        """Move ``_next_argument`` past the strings whose headers hiredis has begun to read."""
+        while 0 <= self._next_argument < self._position and (
+            header := _WHOLE_STRING_HEADER.match(self._buffer, self._next_argument)
+        ):
+            self._next_argument = header.end() + int(header[1]) + 2
 
     def _array_header(self) -> re.Match[bytes] | None:
         """Check the header of the next request, and return None if it is incomplete."""

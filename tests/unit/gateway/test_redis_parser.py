@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tracemalloc
 
+import hiredis
 import pytest
 
 from kvbus.gateway.redis.parser import MAX_ARGUMENTS, MAX_INLINE_BYTES, MAX_REQUEST_BYTES, ProtocolError, RequestParser
@@ -27,6 +28,26 @@ def test_arrays_and_inline_commands_can_be_mixed_and_split_anywhere(piece_bytes)
     assert parse(data, piece_bytes) == [[b"PING"], [b"ECHO", value], [], [b"get", b"a"], [], [b""]]
 
 
+@pytest.mark.parametrize("piece_bytes", [1000, 1 << 30])
+@pytest.mark.parametrize("text", [b"%22", b">1", b"*1\r\n", b"$99999\r\n"])
+def test_text_that_resembles_headers_causes_no_extra_work(monkeypatch, text, piece_bytes):
+    pieces = []
+
+    class CountingReader(hiredis.Reader):
+        def feed(self, data):
+            pieces.append(data)
+            super().feed(data)
+
+    monkeypatch.setattr(hiredis, "Reader", CountingReader)
+    # The first value shifts the headers, so that the input is split at every position in one of them.
+    for padding in range(960, 990):
+        request = [b"MSET", b"x" * padding, text * 1000, text * 1000]
+        data = hiredis.pack_command(tuple(request)) * 2
+        pieces.clear()
+        assert parse(data, piece_bytes) == [request] * 2
+        assert len(pieces) <= 12 + 2 * (len(data) // piece_bytes)
+
+
 def test_inline_commands_follow_the_quoting_of_redis_cli():
     line = rb"""  set "a b\x41\n\"" 'it\'s \n' "" pre"fix" """
     assert parse(line + b"\r\n") == [[b"set", b'a bA\n"', rb"it's \n", b"", b"prefix"]]
@@ -41,6 +62,7 @@ def test_inline_commands_follow_the_quoting_of_redis_cli():
         (b"*2\r\n*2000000000\r\n", "nesting"),
         (b"*2\r\n$1\r\na\r\n~2000000000\r\n", "nesting"),
         (b"*2\r\n$1\r\naXY%2000000000\r\n", "nesting"),
+        (b"*3\r\n$4\r\n%1%1\r\n*2000000000\r\n", "nesting"),
         (b"*1\r\n" * 100, "nesting"),
         (b"*x\r\n", "multibulk length"),
         (b"*" + b"1" * 30, "multibulk length"),
