@@ -166,6 +166,16 @@ def test_concurrent_adds_to_one_set_are_all_applied(gateway, cluster, keyspace, 
     assert clients[0]("SCARD s") == 101
 
 
+@pytest.mark.parametrize("keyspace", ["one", "typed", "typed-ap"])
+def test_increment_by_the_lowest_integer_works(gateway, keyspace):
+    lowest = -(1 << 63)
+    check(
+        gateway.connect(keyspace),
+        f"INCRBY a {lowest}", lowest, "GET a", b"%d" % lowest, "DECR a", Fails("overflow"),
+        "INCRBY b 5", 5, f"INCRBY b {lowest}", lowest + 5, "GET b", b"%d" % (lowest + 5),
+    )  # fmt: skip
+
+
 def test_increment_in_an_ap_keyspace_is_not_sent_twice(gateway):
     gateway.client.after["incr"] = raising(RequestTimeout("lost"))
     assert gateway.connect("typed-ap").pipeline("INCR n", "GET n") == [Fails("^UNKNOWN"), b"1"]

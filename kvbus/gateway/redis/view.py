@@ -11,6 +11,8 @@ from kvbus.gateway.redis.replies import RedisError, wrong_type
 
 MAX_KEY_BYTES = 1024
 MAX_TTL_MS = 1 << 46
+_MAX_STEP = (1 << 63) - 1
+"""The largest amount by which a node changes a counter in either direction. Redis also accepts -2**63."""
 # Only this kind of keyspace serves every command, so the advice never leads to a second refusal.
 _ADVICE = "create one with: kvbus keyspace add NAME --mode cp --placement one --typed"
 Value: TypeAlias = bytes | frozenset[bytes] | Mapping[bytes, bytes] | None
@@ -170,8 +172,10 @@ class View:
         """Record that adding ``by`` to a counter gives ``total``."""
         self.rewrite(key, b"%d" % total)
         updates = self.entries[key].updates
-        if updates and isinstance(last := updates[-1], Increment) and abs(last.by + by) < 1 << 63:
+        if updates and isinstance(last := updates[-1], Increment) and abs(last.by + by) <= _MAX_STEP:
             updates[-1] = Increment(last.by + by)
+        elif by < -_MAX_STEP:
+            updates += Increment(-_MAX_STEP), Increment(by + _MAX_STEP)
         else:
             updates.append(Increment(by))
 
