@@ -8,12 +8,13 @@ from typing import cast
 
 import structlog
 
-from kvbus.gateway.redis.job import Pending
+from kvbus.gateway.redis.job import SET, Job, Pending
 from kvbus.gateway.redis.parser import MAX_REQUEST_BYTES, ProtocolError, RequestParser
 from kvbus.gateway.redis.replies import RedisError, Reply, encode
 from kvbus.gateway.redis.service import Service
 from kvbus.gateway.redis.session import Session
 from kvbus.gateway.redis.session_commands import SESSION_COMMANDS
+from kvbus.gateway.redis.store import MIN_READ_KEYS
 
 MAX_IN_FLIGHT = 512
 MAX_IN_FLIGHT_BYTES = 4 << 20
@@ -37,15 +38,17 @@ class RedisConnection(asyncio.Protocol):
     _transport: asyncio.Transport
 
     def __init__(self, service: Service, connections: set[RedisConnection]) -> None:
+        self._service = service
         self._metrics = service.gateway.metrics
         self._is_tls = service.gateway.tls is not None
         self._connections = connections
-        self._max_clients = service.max_clients
         self._loop = asyncio.get_running_loop()
         self._session = Session(service, SESSION_COMMANDS)
         self._parser = RequestParser()
         self._replies: deque[Reply | Pending] = deque()
         self._in_flight_bytes = 0
+        # The size of a reply is unknown until its keys have been read, so the number of these keys is limited.
+        self._read_keys = 0
         # An exclusive request that waits for the earlier replies.
         self._held: list[bytes] | None = None
         self._awaits_exclusive = False
@@ -60,7 +63,8 @@ class RedisConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        if len(self._connections) >= self._max_clients:
+        if len(self._connections) >= self._service.max_clients:
+            self._service.rejected_connections += 1
             self._is_finishing = self._has_ended = True
             self._metrics.errors.labels(_PROTOCOL, _TOO_MANY_CLIENTS.code).inc()
             self._transport.write(encode(_TOO_MANY_CLIENTS, is_resp3=False))
@@ -68,6 +72,7 @@ class RedisConnection(asyncio.Protocol):
             return
         self._transport.set_write_buffer_limits(MAX_UNREAD_BYTES)
         self._connections.add(self)
+        self._service.accepted_connections += 1
         self._metrics.connections.labels(_PROTOCOL).inc()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -139,7 +144,12 @@ class RedisConnection(asyncio.Protocol):
     def _has_room(self) -> bool:
         if self._replies and (self._held is not None or self._awaits_exclusive):
             return False
-        return self._can_write and len(self._replies) < MAX_IN_FLIGHT and self._in_flight_bytes < MAX_IN_FLIGHT_BYTES
+        return self._can_write and len(self._replies) < MAX_IN_FLIGHT and not self._is_over_budget()
+
+    def _is_over_budget(self) -> bool:
+        return self._in_flight_bytes >= MAX_IN_FLIGHT_BYTES or (
+            self._read_keys >= MIN_READ_KEYS and self._read_keys >= self._session.database.scheduler.store.max_read_keys
+        )
 
     def _start_requests(self) -> bool:
         """Start the requests for which there is room, and return whether the parser needs more input."""
@@ -168,7 +178,10 @@ class RedisConnection(asyncio.Protocol):
                 if isinstance(reply, Pending):
                     reply.request_bytes += parser.request_bytes
                     self._in_flight_bytes += reply.request_bytes
-                if is_exclusive or session.has_quit or self._in_flight_bytes >= MAX_IN_FLIGHT_BYTES:
+                    if isinstance(reply, Job) and reply.kind != SET:
+                        reply.read_keys = len(reply.keys)
+                        self._read_keys += reply.read_keys
+                if is_exclusive or session.has_quit or self._is_over_budget():
                     self._awaits_exclusive, self._is_finishing = is_exclusive, session.has_quit
                     break
         except ProtocolError as error:
@@ -190,6 +203,7 @@ class RedisConnection(asyncio.Protocol):
                         reply.on_done = self._schedule
                         break
                     self._in_flight_bytes -= reply.request_bytes
+                    self._read_keys -= reply.read_keys
                     reply = reply.reply
                 replies.popleft()
                 if type(reply) is RedisError:

@@ -11,14 +11,17 @@ from typing import cast
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.transaction import MAX_KEYS
 from kvbus.errors import ClientError, Conflict, TooLarge
+from kvbus.gateway.redis.commands.keys import delete, exists, ttl, type_
+from kvbus.gateway.redis.commands.strings import mset, msetnx, set_, setex
 from kvbus.gateway.redis.job import INCREMENT, Call, Job, Transaction
 from kvbus.gateway.redis.replies import NULL_ARRAY, RedisError, Reply
 from kvbus.gateway.redis.retries import SHORTEST_ATTEMPT_SECONDS, error_reply
-from kvbus.gateway.redis.store import Store, Stored
+from kvbus.gateway.redis.store import MIN_READ_KEYS, Store, Stored
 from kvbus.gateway.redis.view import Entry, Increment, KeyspaceInfo, KeyspaceRefusal, Put, View
 from kvbus.gateway.users import SETTINGS_ERRORS
 
 _LONGEST_BACKOFF_SECONDS = 0.1
+_IGNORE_VALUES = frozenset({delete, exists, ttl, type_, mset, msetnx, setex})
 
 
 class _OutdatedSettings(Exception):
@@ -83,11 +86,12 @@ def _has_keyspace_refusal(replies: Sequence[Reply], jobs: Sequence[Job]) -> bool
 
 async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence[Job]) -> list[Reply]:
     keys, deadline = jobs[0].keys, jobs[0].deadline
+    needed = _needed_values(jobs) if len(keys) > MIN_READ_KEYS else None
     conflicts = 0
     while True:
         started_at = monotonic()
         try:
-            stored = await store.read(keyspace, keys, deadline)
+            stored = await store.read(keyspace, keys, deadline, needed)
         except SETTINGS_ERRORS:
             await _confirm_settings(store, keyspace)
             raise
@@ -117,6 +121,18 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
         # A read must not fail, for example with NOPERM, only because it shared a commit with a write.
         view = _view(keyspace, stored)
         return [failure if _needs_commit(job) else run(job.work, view) for job in jobs]
+
+
+def _needed_values(jobs: Sequence[Job]) -> set[bytes]:
+    """Return the keys whose stored contents a command may return or write back."""
+    return {
+        key
+        for job in jobs
+        for call in job.calls
+        if call.command.run not in _IGNORE_VALUES
+        and (call.command.run is not set_ or b"GET" in map(bytes.upper, call.arguments[3:]))
+        for key in call.arguments[call.command.keys]
+    }
 
 
 async def _execute_in_halves(store: Store, keyspace: KeyspaceInfo, jobs: Sequence[Job]) -> list[Reply]:

@@ -36,6 +36,7 @@ class Pending:
     reply: Reply = field(default=None, init=False)
     on_done: Callable[[], None] | None = field(default=None, init=False)
     request_bytes: int = field(default=0, init=False)
+    read_keys: int = field(default=0, init=False)
 
     def finish(self, reply: Reply) -> None:
         self.reply, self.is_done = reply, True
@@ -63,6 +64,9 @@ class Job(Pending):
     blockers: int = 0
 
     @property
+    def calls(self) -> Sequence[Call]:
+        return [self.work] if isinstance(self.work, Call) else self.work.calls
+
+    @property
     def writes(self) -> bool:
-        calls = [self.work] if isinstance(self.work, Call) else self.work.calls
-        return any(call.command.writes for call in calls)
+        return any(call.command.writes for call in self.calls)

@@ -33,6 +33,7 @@ class Service:
         self.tasks = Tasks()
         self.started = monotonic()
         self.client_ids = count(1)
+        self.accepted_connections = self.rejected_connections = 0
         self._databases: dict[tuple[User, str], Database] = {}
 
     def database(self, user: User, number: int) -> Database:

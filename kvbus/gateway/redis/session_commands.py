@@ -2,26 +2,23 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Mapping
-from time import monotonic, time_ns
+from time import time_ns
 
-from kvbus import __version__
 from kvbus.core.transaction import MAX_KEYS
 from kvbus.errors import ClientError, Unauthorized
 from kvbus.gateway.redis.commands.arguments import integer, scan_options
 from kvbus.gateway.redis.execution import refusal, run
+from kvbus.gateway.redis.info import REDIS_VERSION, info_reply
 from kvbus.gateway.redis.job import Pending
 from kvbus.gateway.redis.patterns import compile_pattern
-from kvbus.gateway.redis.replies import OK, Encoded, RedisError, Reply, arity_error, shown, status, syntax_error
+from kvbus.gateway.redis.replies import OK, RedisError, Reply, arity_error, shown, status, syntax_error
 from kvbus.gateway.redis.retries import error_reply
 from kvbus.gateway.redis.session import Session, SessionCommand, checked_keys
 from kvbus.gateway.redis.view import View
 from kvbus.gateway.users import User
 
-REDIS_VERSION = "7.0.0"
-"""The version whose command syntax the gateway follows. Frameworks choose their commands by it."""
 _PONG = status(b"PONG")
 _CLIENT_NAME = re.compile(rb"[!-~]{0,1024}")
 # redis-benchmark asks for the first two of these settings.
@@ -150,29 +147,7 @@ def _unknown_subcommand(arguments: list[bytes], supported: str) -> RedisError:
 
 
 def _info(session: Session, arguments: list[bytes]) -> Reply:
-    sections: dict[str, dict[str, object]] = {
-        "Server": {
-            "redis_version": REDIS_VERSION,
-            "redis_mode": "standalone",
-            "server_name": "kvbus",
-            "kvbus_version": __version__,
-            "process_id": os.getpid(),
-            "uptime_in_seconds": int(monotonic() - session.service.started),
-        },
-        "Memory": {"maxmemory": 0, "maxmemory_policy": "noeviction"},
-        "Persistence": {"loading": 0},
-        "Replication": {"role": "master"},
-        "Cluster": {"cluster_enabled": 0},
-    }
-    wanted = set(map(bytes.lower, arguments[1:]))
-    wants_all = not wanted or not wanted.isdisjoint({b"all", b"default", b"everything"})
-    text = "\r\n".join(
-        f"# {title}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in fields.items())
-        for title, fields in sections.items()
-        if wants_all or title.lower().encode() in wanted
-    ).encode()
-    # In RESP3, the text is a verbatim string, which redis-cli prints without quotes.
-    return Encoded(b"$%d\r\n%b\r\n" % (len(text), text), b"=%d\r\ntxt:%b\r\n" % (len(text) + 4, text))
+    return info_reply(session.service, arguments[1:])
 
 
 def _select(session: Session, arguments: list[bytes]) -> Reply:

@@ -16,11 +16,15 @@ from kvbus.client.api.scan import ScanPage
 from kvbus.client.failures import Siblings
 from kvbus.client.replies import GetReply, PutReply
 from kvbus.core.typed.values import TypedValue
-from kvbus.errors import BadRequest, ClientError, Unsupported
+from kvbus.errors import BadRequest, ClientError, TooLarge, Unsupported
+from kvbus.gateway.redis.replies import MAX_REPLY_BYTES
 from kvbus.gateway.redis.retries import retry, retry_each
 from kvbus.gateway.redis.view import Edit, Entry, Increment, KeyspaceInfo, Put, Touch, Update, Value
 from kvbus.gateway.users import User
 
+MIN_READ_KEYS = 64
+"""The number of keys that may be read at once under any value limit, so that pipelines of small values stay fast."""
+_READ_BYTES = 16 << 20
 _ID_BYTES = 16
 _REPLY_SECONDS = 0.1
 """The part of a command's time that is reserved for noticing a timeout and sending the reply."""
@@ -44,6 +48,8 @@ class Store:
 
     def __init__(self, user: User, keyspace: str, deadline_ms: int) -> None:
         self.timeout_seconds = deadline_ms / 1000 - _REPLY_SECONDS
+        self.max_read_keys = MIN_READ_KEYS
+        """The number of keys that one connection may read at once. It follows the keyspace's value limit."""
         self._user = user
         self._client = user.client
         self._name = keyspace
@@ -55,13 +61,15 @@ class Store:
 
     async def describe(self) -> KeyspaceInfo:
         settings, limits = await self._user.keyspace(self._name), (await self._user.describe()).limits
-        return KeyspaceInfo(
+        keyspace = KeyspaceInfo(
             self._name,
             is_cp=settings["mode"] == "cp",
             is_typed=settings.get("typed") is True,
             placement=str(settings.get("placement", "keys")),
             value_bytes=limits["value_bytes"],
         )
+        self.max_read_keys = max(MIN_READ_KEYS, _READ_BYTES // keyspace.value_bytes)
+        return keyspace
 
     async def changed(self, known: KeyspaceInfo) -> KeyspaceInfo | None:
         """Ask a node for the keyspace's settings, and return them if they differ from ``known``."""
@@ -92,18 +100,36 @@ class Store:
 
         return await retry_each(send, keys, deadline, is_repeatable=True)
 
-    async def read(self, keyspace: KeyspaceInfo, keys: Sequence[bytes], deadline: float) -> dict[bytes, Stored]:
-        replies = await self.get(keys, deadline, with_ttl=True, any_type=keyspace.is_typed)
+    async def read(
+        self, keyspace: KeyspaceInfo, keys: Sequence[bytes], deadline: float, needed: Collection[bytes] | None = None
+    ) -> dict[bytes, Stored]:
+        """Read keys in slices of bounded size.
+
+        ``needed`` has the keys whose contents the caller uses, and None means all keys. Every other key that exists
+        gets a small value of the right type.
+
+        Raises:
+            TooLarge: The needed values exceed the size of a reply.
+        """
         by_key: dict[bytes, Stored] = {}
-        for key, reply in zip(keys, replies, strict=True):
-            if isinstance(reply, ClientError):
-                raise reply
-            by_key[key] = _stored(reply)
+        size, step = 0, self.max_read_keys
+        for first in range(0, len(keys), step):
+            part = keys[first : first + step]
+            replies = await self.get(part, deadline, with_ttl=True, any_type=keyspace.is_typed)
+            for key, reply in zip(part, replies, strict=True):
+                if isinstance(reply, ClientError):
+                    raise reply
+                stored = _stored(reply)
+                by_key[key] = stored if needed is None or key in needed else _without_content(stored)
+            if len(keys) > step and (size := size + sum(_size(by_key[key].value) for key in part)) > MAX_REPLY_BYTES:
+                raise TooLarge(f"the values exceed {MAX_REPLY_BYTES} bytes, and nothing was written; read fewer keys")
         return by_key
 
     async def read_with_current_settings(self, keys: Sequence[bytes], deadline: float) -> dict[bytes, Stored]:
+        """Return the types, TTLs and revisions of keys, but not their contents."""
+
         async def read() -> dict[bytes, Stored]:
-            return await self.read(await self.describe(), keys, deadline)
+            return await self.read(await self.describe(), keys, deadline, needed=())
 
         return await self._user.with_current_settings(read)
 
@@ -252,6 +278,19 @@ def _stored(reply: GetReply) -> Stored:
         typed, ttl_ms = reply.typed_value, reply.ttl_ms
         value = typed.value if typed.value is not None else typed.fields or typed.members or None
     return Stored(value, None if ttl_ms is None else max(1, ttl_ms), reply.rev or 0)
+
+
+def _without_content(stored: Stored) -> Stored:
+    if stored.value is None:
+        return stored
+    value = b"" if isinstance(stored.value, bytes) else frozenset({b""})
+    return stored._replace(value={b"": b""} if isinstance(stored.value, Mapping) else value)
+
+
+def _size(value: Value) -> int:
+    if value is None or isinstance(value, bytes):
+        return len(value or b"")
+    return sum(map(len, value)) + (sum(map(len, value.values())) if isinstance(value, Mapping) else 0)
 
 
 def _for_client(value: Value) -> bytes | TypedValue:

@@ -1,0 +1,93 @@
+"""The reply to ``INFO``. Its figures describe this gateway process, not the nodes."""
+
+from __future__ import annotations
+
+import os
+import resource
+import struct
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from time import monotonic, time_ns
+
+from prometheus_client import Counter, Gauge
+
+from kvbus import __version__
+from kvbus.gateway.redis.replies import Encoded
+from kvbus.gateway.redis.service import Service
+
+REDIS_VERSION = "7.0.0"
+"""The version whose command syntax the gateway follows. Frameworks choose their commands by it."""
+
+
+def info_reply(service: Service, section_names: Sequence[bytes]) -> Encoded:
+    """Return the named sections, or all sections if none is named."""
+    wanted = set(map(bytes.lower, section_names))
+    wants_all = not wanted or not wanted.isdisjoint({b"all", b"default", b"everything"})
+    text = "\r\n".join(
+        f"# {title}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in fields.items())
+        for title, fields in _sections(service).items()
+        if wants_all or title.lower().encode() in wanted
+    ).encode()
+    # In RESP3, the text is a verbatim string, which redis-cli prints without quotes.
+    return Encoded(b"$%d\r\n%b\r\n" % (len(text), text), b"=%d\r\ntxt:%b\r\n" % (len(text) + 4, text))
+
+
+def _sections(service: Service) -> dict[str, dict[str, object]]:
+    metrics, usage = service.gateway.metrics, resource.getrusage(resource.RUSAGE_SELF)
+    uptime_seconds, memory_bytes = int(monotonic() - service.started), _resident_bytes(usage)
+    system = os.uname()
+    return {
+        "Server": {
+            "redis_version": REDIS_VERSION,
+            "redis_mode": "standalone",
+            "server_name": "kvbus",
+            "kvbus_version": __version__,
+            "os": f"{system.sysname} {system.release} {system.machine}",
+            "arch_bits": 8 * struct.calcsize("P"),
+            "process_id": os.getpid(),
+            "server_time_usec": time_ns() // 1000,
+            "uptime_in_seconds": uptime_seconds,
+            "uptime_in_days": uptime_seconds // 86_400,
+        },
+        "Clients": {
+            "connected_clients": _redis_total(metrics.connections),
+            "maxclients": service.max_clients,
+            "blocked_clients": 0,
+        },
+        "Memory": {
+            "used_memory": memory_bytes,
+            "used_memory_human": f"{memory_bytes / (1 << 20):.2f}M",
+            "used_memory_rss": memory_bytes,
+            "maxmemory": 0,
+            "maxmemory_policy": "noeviction",
+        },
+        "Persistence": {"loading": 0},
+        "Stats": {
+            "total_connections_received": service.accepted_connections,
+            "total_commands_processed": _redis_total(metrics.requests),
+            "rejected_connections": service.rejected_connections,
+            "evicted_keys": 0,
+            "total_error_replies": _redis_total(metrics.errors),
+        },
+        "Replication": {"role": "master", "connected_slaves": 0},
+        "CPU": {"used_cpu_sys": f"{usage.ru_stime:.6f}", "used_cpu_user": f"{usage.ru_utime:.6f}"},
+        "Cluster": {"cluster_enabled": 0},
+    }
+
+
+def _redis_total(metric: Counter | Gauge) -> int:
+    return sum(
+        int(sample.value)
+        for family in metric.collect()
+        for sample in family.samples
+        if sample.labels["protocol"] == "redis" and not sample.name.endswith("_created")
+    )
+
+
+def _resident_bytes(usage: resource.struct_rusage) -> int:
+    """Return the resident memory of the process, or its peak on a system without ``/proc``."""
+    try:
+        return int(Path("/proc/self/statm").read_bytes().split()[1]) * resource.getpagesize()
+    except OSError:
+        return usage.ru_maxrss * (1 if sys.platform == "darwin" else 1024)
