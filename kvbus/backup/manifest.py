@@ -28,6 +28,7 @@ class KeyspaceBackup:
 
     Attributes:
         typed: Whether the keyspace is typed, in which case its pages hold encoded values.
+        value_bytes: The keyspace's value limit, or 0 if it has none.
         settings: The consistency settings that the keyspace's mode accepts.
         max_rev: The highest revision of a stored value, or the keyspace's ``rev_base`` if that is higher.
         is_degraded: Whether acknowledged writes may be missing.
@@ -38,6 +39,7 @@ class KeyspaceBackup:
     mode: str
     placement: str = "keys"
     typed: bool = False
+    value_bytes: int = 0
     settings: Mapping[str, object]
     max_rev: int
     is_degraded: bool
@@ -136,6 +138,7 @@ def _keyspace(fields: Mapping[str, Any]) -> KeyspaceBackup:
         mode=fields["mode"],
         placement=fields.get("placement", "keys"),
         typed=fields.get("typed", False),
+        value_bytes=fields.get("value_bytes", 0),
         settings=fields["settings"],
         max_rev=fields["max_rev"],
         is_degraded=fields["is_degraded"],

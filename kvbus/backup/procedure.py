@@ -458,6 +458,7 @@ class Backup:
             mode=keyspace["mode"],
             placement=keyspace.get("placement", "keys"),
             typed=keyspace.get("typed", False),
+            value_bytes=keyspace.get("value_bytes", 0),
             settings=keyspace["settings"],
             max_rev=max(keyspace["rev_base"], *(part.max_rev for part in parts)),
             is_degraded=is_restoring or any(part.is_stale for part in parts),

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from time import monotonic
 
@@ -22,9 +22,11 @@ from kvbus.backup.repository import Repository
 from kvbus.backup.survey import Survey
 from kvbus.backup.targets import Target, check_targets, prepare_targets, quorums_overlap, with_overlapping_quorums
 from kvbus.client import AsyncClient
+from kvbus.core.keyspace import MAX_VALUE_BYTES
 from kvbus.core.typed.values import decode_value
 from kvbus.core.typed.writes import max_put_bytes
 from kvbus.errors import BadRequest, ClientError, ConfigError, NoQuorum, TooLarge
+from kvbus.ports.mode import Limits
 from kvbus.system.byte_text import readable
 
 _PAGES_IN_FLIGHT = 3
@@ -61,7 +63,7 @@ class Restore:
     track_progress: Callable[[str, str], AbstractContextManager[Callable[[int, int], None]]]
 
     async def run(self, driver: Driver, survey: Survey, value_bytes: int) -> dict[str, Counts]:
-        """Restore the keyspaces, and return the counts by target keyspace. ``value_bytes`` is the cluster's limit.
+        """Restore the keyspaces, and return the counts by target keyspace. ``value_bytes`` is the nodes' limit.
 
         Raises:
             KvbusError: A check or a write failed.
@@ -69,11 +71,11 @@ class Restore:
         check_targets(self.targets, survey)
         # With --if-absent, applications are usually running, so avoid the large batches that would delay them.
         async with self.open_client(AsyncClient if self.if_absent else BulkClient) as client:
-            self._verify(survey, value_bytes)
+            targets = self._verify(survey, value_bytes)
             markers = await read_markers(client, [each.name for each in self.targets if each.name in survey.keyspaces])
             if not self._marker.is_merge:
                 await self._require_empty(client, markers)
-            targets = [with_overlapping_quorums(each, self.manifest.replicas, survey.replicas) for each in self.targets]
+            targets = [with_overlapping_quorums(each, self.manifest.replicas, survey.replicas) for each in targets]
             for target in targets:
                 self._report_settings(target, survey)
             await driver.run(prepare_targets(targets, survey, self.manifest.taken_at_ms, self.clock()))
@@ -90,9 +92,12 @@ class Restore:
     def _pages(self) -> list[tuple[Target, StoredPage]]:
         return [(target, stored) for target in self.targets for stored in target.backup.objects]
 
-    def _verify(self, survey: Survey, value_bytes: int) -> None:
-        """Read every object, and check that the cluster can store the selected values."""
-        pages = self._pages()
+    def _verify(self, survey: Survey, value_bytes: int) -> list[Target]:
+        """Read every object, and check that the cluster can store the selected values.
+
+        Return the targets, with a higher value limit where a new keyspace needs one.
+        """
+        pages, needed_bytes = self._pages(), {target.name: 0 for target in self.targets}
         with self.track_progress("verifying", "objects") as progress:
             for number, (target, stored) in enumerate(pages):
                 progress(number, len(pages))
@@ -103,12 +108,9 @@ class Restore:
                     for key, value, expiry_ms in zip(page.keys, page.values, page.expiries_ms, strict=True)
                     if key.startswith(self.prefix) and not 0 < expiry_ms <= now_ms
                 ]
-                sizes = [_plain_bytes(target, key, value) for key, value in rows]
-                if (largest := max(sizes, default=0)) > value_bytes:
-                    raise TooLarge(
-                        f"{target.source} has a value of {largest} bytes, and this cluster allows {value_bytes}; raise "
-                        "[limits] value_bytes on all nodes"
-                    )
+                limits = Limits(value_bytes=value_bytes).in_keyspace(_value_bytes(target, survey))
+                sizes = [_oversize_bytes(target, key, value, limits) for key, value in rows]
+                needed_bytes[target.name] = max([needed_bytes[target.name], *sizes])
                 if _is_typed(target, survey) and len(dict(rows)) < len(rows):
                     raise BadRequest(
                         f"{target.source} has siblings, which the typed keyspace {target.name} cannot keep; restore it "
@@ -120,6 +122,32 @@ class Restore:
                         f"{target.source} has siblings, which {target.name} would not keep; run kvbus keyspace set "
                         f"{target.name} --conflicts siblings"
                     )
+        return [self._with_room(target, needed_bytes[target.name], survey, value_bytes) for target in self.targets]
+
+    def _with_room(self, target: Target, needed_bytes: int, survey: Survey, node_bytes: int) -> Target:
+        """Return ``target`` with a value limit of at least ``needed_bytes``, which is 0 if all values fit.
+
+        Raises:
+            TooLarge: The limit is too low, and the restore does not set it.
+        """
+        if not needed_bytes:
+            return target
+        name, backup = target.name, target.backup
+        option = f"--value-bytes {max(needed_bytes, backup.value_bytes)}"
+        if name in survey.keyspaces:
+            fix = f"run kvbus keyspace set {name} {option}"
+        elif backup.value_bytes:
+            # The limit was lowered after the values had been written.
+            self.warn(
+                f"keyspace {name} gets value_bytes = {needed_bytes}, because the backup has a value of that size; to "
+                f"lower the limit afterwards, run: kvbus keyspace set {name} --value-bytes {backup.value_bytes}"
+            )
+            return target._replace(backup=replace(backup, value_bytes=needed_bytes))
+        else:
+            layout = f"--mode {backup.mode} --placement {backup.placement}{' --typed' * backup.typed}"
+            fix = f"raise [limits] value_bytes on all nodes, or run kvbus keyspace add {name} {layout} {option}"
+        allowed = _value_bytes(target, survey) or node_bytes
+        raise TooLarge(f"{target.source} has a value of {needed_bytes} bytes, and this cluster allows {allowed}; {fix}")
 
     @property
     def _marker(self) -> Marker:
@@ -163,8 +191,11 @@ class Restore:
         # Quorums that suited another replication factor are not worth recommending.
         is_portable = wanted == original and (self.manifest.replicas is not None or quorums_overlap(wanted, replicas))
         keys = [key for key in wanted if settings.get(key) != wanted[key] and (is_portable or key not in ("r", "w"))]
-        if keys:
-            command = f"kvbus keyspace set {name} {' '.join(f'--{key} {wanted[key]}' for key in keys)}"
+        options = [f"--{key} {wanted[key]}" for key in keys]
+        if target.backup.value_bytes > _value_bytes(target, survey):
+            options.append(f"--value-bytes {target.backup.value_bytes}")
+        if options:
+            command = f"kvbus keyspace set {name} {' '.join(options)}"
             self.warn(f"keyspace {name} keeps its settings; to use those of the backup, run: {command}")
 
     async def _write(
@@ -217,21 +248,29 @@ def _is_typed(target: Target, survey: Survey) -> bool:
     return target.backup.typed or bool(survey.keyspaces.get(target.name, {}).get("typed"))
 
 
-def _plain_bytes(target: Target, key: bytes, value: bytes) -> int:
-    """Return the size of a row's plain value.
+def _value_bytes(target: Target, survey: Survey) -> int:
+    """Return the setting ``value_bytes`` that the target keyspace has, or will be created with."""
+    existing = survey.keyspaces.get(target.name)
+    return target.backup.value_bytes if existing is None else int(existing.get("value_bytes", 0))
+
+
+def _oversize_bytes(target: Target, key: bytes, value: bytes, limits: Limits) -> int:
+    """Return the value limit that a row needs, or 0 if it fits within ``limits``.
 
     Raises:
-        TooLarge: The row's members and fields do not fit in a put.
+        TooLarge: The row's members and fields do not fit in a put under any limit.
     """
     if not target.backup.typed:
-        return len(value)
+        return len(value) if len(value) > limits.value_bytes else 0
     size = len(decode_value(value).value or b"")
-    if len(value) - size > (limit := max_put_bytes(target.backup.mode)):
+    if len(value) - size > (limit := max_put_bytes(target.backup.mode, MAX_VALUE_BYTES)):
         raise TooLarge(
             f"the key {readable(key)} of {target.source} has a set or a map of more than {limit} bytes, "
             "which a put cannot store; restore the other keys with --prefix"
         )
-    return size
+    if len(value) - size > max_put_bytes(target.backup.mode, limits.collection_bytes):
+        return min(len(value), MAX_VALUE_BYTES)
+    return size if size > limits.value_bytes else 0
 
 
 def cluster_clock(survey: Survey, started: float) -> Callable[[], int]:

@@ -110,6 +110,8 @@ def prepare_targets(targets: Sequence[Target], survey: Survey, taken_at_ms: int,
         if existing is None and backup.typed:
             fields["typed"] = True
             fields.pop("conflicts", None)
+        if existing is None and backup.value_bytes:
+            fields["value_bytes"] = backup.value_bytes
         bases[name] = 0
         if _uses_rev_base(backup.mode, survey):
             highest = max(backup.max_rev, 0 if existing is None else existing["rev_base"])

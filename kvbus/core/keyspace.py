@@ -16,6 +16,8 @@ from kvbus.errors import UnknownKeyspace
 
 DEFAULT_KEYSPACE = "default"
 """The keyspace that exists without any configuration. A request without ``ks`` uses it."""
+MAX_VALUE_BYTES = 1 << 20
+"""The highest value limit that a keyspace or a node can have."""
 ENGINE_HEAD_BYTES = 6
 AFTER_ALL = b"\xff" * 1025
 """A bound that sorts after every suffix of a user key, because user keys have at most 1024 bytes."""
@@ -56,6 +58,13 @@ def keyspace_dropped(name: str) -> UnknownKeyspace:
     return UnknownKeyspace(f"keyspace {name} was dropped; retry only if a keyspace of that name has been added again")
 
 
+def raise_limit_advice(size: int, keyspace: str = "NAME") -> str:
+    """Return the end of a ``too_large`` message: how to allow ``size`` bytes, or nothing if no limit is that high."""
+    if size > MAX_VALUE_BYTES:
+        return ""
+    return f", or raise the limit with: kvbus keyspace set {keyspace} --value-bytes {MAX_VALUE_BYTES}"
+
+
 class DroppedKeyspace(NamedTuple):
     """A keyspace that was dropped. Its name may be in use again, with a higher generation."""
 
@@ -83,6 +92,8 @@ class Keyspace:
         placement: The part of a key that selects its partition: the whole key (``"keys"``), its ``{tag}``
             (``"tags"``) or nothing (``"one"``). It never changes. See :mod:`kvbus.core.placement.tags`.
         typed: Whether keys can hold counters, sets and maps. It never changes. See :mod:`kvbus.core.typed`.
+        value_bytes: The maximum size of a value, a set or a map. If it is 0, each node applies its own limits. See
+            :meth:`kvbus.ports.mode.Limits.in_keyspace`.
         generation: The number of earlier keyspaces of this name that were dropped.
         rev_base: The number that is added to the revisions that clients see. A restore raises it.
     """
@@ -96,6 +107,7 @@ class Keyspace:
     conflicts: str = "siblings"
     placement: str = "keys"
     typed: bool = False
+    value_bytes: int = 0
     generation: int = 0
     rev_base: int = 0
     space: int = field(init=False)

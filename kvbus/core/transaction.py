@@ -10,7 +10,7 @@ from kvbus.core.request import Call, ClientOrigin, PeerOrigin, View
 TXN = "txn"
 MAX_KEYS = 1024
 MAX_BYTES = 1 << 20
-"""The limit for the keys and values in a request, and separately for the values that it reads."""
+"""The default limit for the keys and values in a request, and separately for the values that it reads."""
 
 
 class Write(NamedTuple):

@@ -12,7 +12,7 @@ and they take effect in the order of that batch.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import NamedTuple, Protocol, runtime_checkable
 
@@ -23,6 +23,8 @@ from kvbus.core.metrics import Metrics
 from kvbus.core.pacing import Pacer
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
+from kvbus.core.transaction import MAX_BYTES
+from kvbus.core.typed.writes import MAX_COLLECTION_BYTES
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.ports.engine import Engine
 from kvbus.ports.export import Exporter
@@ -38,6 +40,8 @@ class Limits:
     Attributes:
         key_bytes: The maximum size of a key.
         value_bytes: The maximum size of a value.
+        collection_bytes: The size to which an edit may grow a set or a map.
+        transaction_bytes: The maximum size of a transaction's keys and values, and of the values that it reads.
         batch_keys: The maximum number of operations in a batch.
         request_bytes: The maximum size of a request body.
         reply_bytes: The maximum size of a reply body.
@@ -48,12 +52,24 @@ class Limits:
 
     key_bytes: int = 1024
     value_bytes: int = 10_240
+    collection_bytes: int = MAX_COLLECTION_BYTES
+    transaction_bytes: int = MAX_BYTES
     batch_keys: int = 1024
     request_bytes: int = 16 << 20
     reply_bytes: int = 4 << 20
     scan_keys: int = 1000
     pending_ops: int = 65_536
     siblings: int = 100
+
+    def in_keyspace(self, value_bytes: int) -> Limits:
+        """Return the limits in a keyspace with this setting ``value_bytes``, which is 0 if it is not set.
+
+        A transaction has room for two of the largest values, so that one of them always fits with its key.
+        """
+        if not value_bytes:
+            return self
+        transaction_bytes = max(self.transaction_bytes, 2 * value_bytes)
+        return replace(self, value_bytes=value_bytes, collection_bytes=value_bytes, transaction_bytes=transaction_bytes)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -37,7 +37,8 @@ def with_dump_info(pages: Iterable[list[Record]], keyspaces: Keyspaces) -> Itera
 
 
 def _settings(reported: Mapping[str, object]) -> Settings:
-    names = ("mode", "placement", "typed", "n", "rev_base", *default_capabilities(str(reported["mode"])).settings)
+    names = ("mode", "placement", "typed", "value_bytes", "n", "rev_base")
+    names += default_capabilities(str(reported["mode"])).settings
     return cast("Settings", {name: reported[name] for name in names if name in reported})
 
 
@@ -85,8 +86,8 @@ class Dumps:
         usual = Keyspace(name=DEFAULT_KEYSPACE).with_replicas(replicas if isinstance(replicas, int) else 3)
         changed = [name for name in CONSISTENCY_SETTINGS if settings.get(name) not in (None, getattr(usual, name))]
         options = [
-            f"--{name} {shell_word(str(settings[name]))}"
-            for name in ("mode", "placement", *changed)
+            f"--{name.replace('_', '-')} {shell_word(str(settings[name]))}"
+            for name in ("mode", "placement", "value_bytes", *changed)
             if name in settings
         ]
         if "typed" in settings:
@@ -104,6 +105,12 @@ class Dumps:
                 )
             if name in cluster and "typed" in source and not cluster[name].get("typed"):
                 yield f"the keys come from a typed keyspace, but {name} is not typed, so it cannot hold sets and maps"
+            limit = source.get("value_bytes")
+            if name in cluster and isinstance(limit, int) and limit > cast("int", cluster[name].get("value_bytes", 0)):
+                yield (
+                    f"the keys come from a keyspace that allows values of {limit} bytes; to allow the same in {name}, "
+                    f"run: kvbus keyspace set {shell_word(name)} --value-bytes {limit}"
+                )
             if name not in cluster:
                 yield f"the dump also has the keyspace {name}, which this cluster lacks; {self.advice(name)}"
             elif mode != cluster[name]["mode"]:

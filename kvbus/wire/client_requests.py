@@ -195,7 +195,7 @@ class RequestParser:
             columns.values.append(INCREMENT + by if keyspace.typed else by)
             columns.contexts.append(once)
         elif op == "update":
-            edit = request_fields.edit(fields)
+            edit = request_fields.edit(fields, self._limits)
             columns = self._column_for(call, name, options, [key])
             columns.values.append(edit)
             columns.contexts.append(None)

@@ -11,9 +11,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import cast
 
+from kvbus.core.keyspace import raise_limit_advice
 from kvbus.core.operations import TYPED_HINT
 from kvbus.core.typed.values import PLAIN, encode_value
-from kvbus.core.typed.writes import MAX_ENCODED_BYTES
+from kvbus.core.typed.writes import max_encoded_bytes
 from kvbus.errors import BadRequest, TooLarge
 from kvbus.ports.mode import Limits
 from kvbus.wire.typed_fields import from_collection, read_edit
@@ -115,26 +116,33 @@ def value(raw: object, limits: Limits) -> bytes:
         advice = f"; to store a set or a map, {TYPED_HINT}" if type(raw) is dict else ""
         raise BadRequest(f"value must be bytes{advice}")
     if len(raw) > limits.value_bytes:
-        raise TooLarge(f"a value may have {limits.value_bytes} bytes ([limits] value_bytes), this one has {len(raw)}")
+        raise TooLarge(
+            f"a value may have {limits.value_bytes} bytes (value_bytes), this one has {len(raw)}; store less"
+            f"{raise_limit_advice(len(raw))}"
+        )
     return raw
 
 
-def typed_value(raw: object, limits: Limits, max_bytes: int = MAX_ENCODED_BYTES) -> bytes:
+def typed_value(raw: object, limits: Limits, max_bytes: int | None = None) -> bytes:
     """Return the encoded value of one put in a typed keyspace, which is a plain value or a collection."""
     if type(raw) is not dict:
         return PLAIN + value(raw, limits)
+    max_bytes = max_bytes or max_encoded_bytes(limits.collection_bytes)
     typed = from_collection(cast("dict[object, object]", raw))
     return _within_limit(encode_value(typed), len(value(typed.value or b"", limits)), max_bytes, "a set or a map")
 
 
-def edit(fields: Mapping[str, object]) -> bytes:
+def edit(fields: Mapping[str, object], limits: Limits) -> bytes:
     """Return the encoded edit of an ``update``."""
-    return _within_limit(read_edit(fields).encode(), 0, MAX_ENCODED_BYTES, "an update")
+    return _within_limit(read_edit(fields).encode(), 0, max_encoded_bytes(limits.collection_bytes), "an update")
 
 
 def _within_limit(encoded: bytes, plain_bytes: int, max_bytes: int, name: str) -> bytes:
     if (size := len(encoded) - plain_bytes) > max_bytes:
-        raise TooLarge(f"{name} may have {max_bytes} bytes, this one has {size}; send fewer members or fields")
+        raise TooLarge(
+            f"{name} may have {max_bytes} bytes, this one has {size}; send fewer members or fields"
+            f"{raise_limit_advice(size)}"
+        )
     return encoded
 
 

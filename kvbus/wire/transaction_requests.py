@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import cast
 
 from kvbus.core.request import Options
-from kvbus.core.transaction import MAX_BYTES, MAX_KEYS, Transaction, Write
+from kvbus.core.transaction import MAX_KEYS, Transaction, Write
 from kvbus.errors import BadRequest, TooLarge
 from kvbus.ports.mode import Limits
 from kvbus.wire import request_fields
@@ -39,9 +39,10 @@ def read_transaction(fields: Mapping[str, object], options: Options, limits: Lim
     if len(keys) > MAX_KEYS:
         raise _too_many_keys(len(keys))
     size = sum(map(len, keys)) + sum(len(write.value or b"") for _, write in writes)
-    if size > MAX_BYTES:
+    if size > limits.transaction_bytes:
         raise TooLarge(
-            f"a transaction may have {MAX_BYTES} bytes of keys and values, this one has {size}; {_SPLIT_ADVICE}"
+            f"a transaction may have {limits.transaction_bytes} bytes of keys and values, this one has {size}; "
+            f"{_SPLIT_ADVICE}"
         )
     return Transaction(keys, expected, written, reads, request_fields.once(fields, "a transaction"))
 

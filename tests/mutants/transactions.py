@@ -12,9 +12,9 @@ def evaluates_applied_records() -> None:
     """The leader evaluates a transaction against the applied records, and ignores the entries that precede it."""
     original = transactions.evaluate
 
-    def evaluate(request, pending_records, receipt_keys, index, time_ms):
+    def evaluate(request, pending_records, receipt_keys, index, *rest):
         return original(
-            request, counters.PendingRecords([], index, pending_records._get_records), receipt_keys, index, time_ms
+            request, counters.PendingRecords([], index, pending_records._get_records), receipt_keys, index, *rest
         )
 
     replace_function(original, evaluate)

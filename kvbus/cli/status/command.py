@@ -175,6 +175,9 @@ def _draw_keyspaces(survey: Survey) -> None:
             print_styled(f"\n{effect} share a partition in {names(placed)} (placement {placement})")
     if typed := [name for name, keyspace in keyspaces.items() if keyspace.get("typed")]:
         print_styled(f"\nkeys can hold counters, sets and maps in {names(typed)} (typed)")
+    for name, keyspace in keyspaces.items():
+        if limit := keyspace.get("value_bytes"):
+            print_styled(f"\nvalues can have {limit:,} bytes in {names([name])} (value_bytes)")
 
 
 def _awaited(report: NodeReport) -> list[str]:

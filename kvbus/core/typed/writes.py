@@ -11,15 +11,19 @@ from struct import Struct
 from typing import NamedTuple, TypeAlias
 
 from kvbus.core.columns import pack_column, pack_full_column, unpack_column, unpack_full_column
+from kvbus.core.keyspace import raise_limit_advice
 from kvbus.core.typed.values import TypedValue, decode_value, wrong_type
 from kvbus.errors import BadRequest, TooLarge
 
 MAX_COLLECTION_BYTES = 10_240
-"""The size beyond which an edit may not grow a set or a map. Every write rewrites the whole key."""
+"""The size beyond which an edit may not grow a set or a map, unless the keyspace sets ``value_bytes``.
+
+Every write rewrites the whole key.
+"""
 MAX_ENCODED_BYTES = 1 << 16
-"""The limit on an edit, and on a whole set or map in a put to a keyspace that does not merge concurrent writes."""
+"""The lowest limit on an edit, and on a whole set or map in a put. See :func:`max_encoded_bytes`."""
 MAX_MERGED_BYTES = 1 << 20
-"""The limit on a whole set or map in a put to an AP keyspace. A restore needs room for sets that have been merged."""
+"""The lowest limit on a whole set or map in a put to an AP keyspace. See :func:`max_put_bytes`."""
 ITEM_OVERHEAD_BYTES = 16
 """The bytes that each member or field counts in addition to its name and its value."""
 
@@ -31,6 +35,8 @@ TOUCH = b"\x05"
 _INTEGER = re.compile(rb"[+-]?[0-9]{1,19}")
 _MIN_NUMBER, _MAX_NUMBER = -(1 << 63), (1 << 63) - 1
 _RESULT = Struct("<qII")
+_HEADER_BYTES = 64
+"""An upper bound for the part of an encoding that ``ITEM_OVERHEAD_BYTES`` does not cover."""
 
 
 class Increment(NamedTuple):
@@ -88,9 +94,17 @@ class Result(NamedTuple):
         return {"touched": bool(self.number)} if kind == "touch" else {}
 
 
-def max_put_bytes(mode: str) -> int:
-    """Return the limit on the encoding of a whole set or map in a put to a keyspace of this mode."""
-    return MAX_MERGED_BYTES if mode == "ap" else MAX_ENCODED_BYTES
+def max_encoded_bytes(collection_bytes: int) -> int:
+    """Return the limit on the encoding of an edit, where a set or a map may grow to ``collection_bytes``."""
+    return max(MAX_ENCODED_BYTES, collection_bytes + _HEADER_BYTES)
+
+
+def max_put_bytes(mode: str, collection_bytes: int = MAX_COLLECTION_BYTES) -> int:
+    """Return the limit on the encoding of a whole set or map in a put to a keyspace of this mode.
+
+    In an AP keyspace, a restore needs room for sets that have exceeded ``collection_bytes`` in a merge.
+    """
+    return max(MAX_MERGED_BYTES, 3 * collection_bytes) if mode == "ap" else max_encoded_bytes(collection_bytes)
 
 
 def decode_write(data: bytes | None) -> Write:
@@ -130,16 +144,17 @@ def incremented(value: bytes | None, by: int) -> int:
 
 
 class Draft:
-    """A key's value while a series of writes is applied to it."""
+    """A key's value while a series of writes is applied to it. An edit may grow it to ``max_bytes``."""
 
-    __slots__ = ("_fields", "_members", "_size", "_value")
+    __slots__ = ("_fields", "_max_bytes", "_members", "_size", "_value")
 
     _value: bytes | None
     _members: dict[bytes, bytes]
     _fields: dict[bytes, bytes]
     _size: int
 
-    def __init__(self, typed: TypedValue) -> None:
+    def __init__(self, typed: TypedValue, max_bytes: int = MAX_COLLECTION_BYTES) -> None:
+        self._max_bytes = max_bytes
         self._replace(typed)
 
     @property
@@ -156,7 +171,7 @@ class Draft:
 
         Raises:
             WrongType: The key exists and lacks the part that the write changes.
-            TooLarge: The edit would grow the key beyond ``MAX_COLLECTION_BYTES``.
+            TooLarge: The edit would grow the key beyond its limit.
             BadRequest: See :func:`incremented`.
         """
         if isinstance(write, Increment):
@@ -183,11 +198,12 @@ class Draft:
         if not items and self.exists:
             raise wrong_type(self.typed_value())
         growth = sum(_size(name, value) - _size(name, items.get(name)) for name, value in edit.items.items())
-        if growth > 0 and self._size + growth > MAX_COLLECTION_BYTES:
+        if growth > 0 and self._size + growth > self._max_bytes:
             kind, item = ("map", "field") if edit.is_map else ("set", "member")
             raise TooLarge(
-                f"a {kind} may have {MAX_COLLECTION_BYTES} bytes, including {ITEM_OVERHEAD_BYTES} for each {item}, "
+                f"a {kind} may have {self._max_bytes} bytes, including {ITEM_OVERHEAD_BYTES} for each {item}, "
                 f"and this one would have {self._size + growth}; remove {item}s, or store each {item} under its own key"
+                f"{raise_limit_advice(self._size + growth)}"
             )
         self._size += growth
         added = removed = 0

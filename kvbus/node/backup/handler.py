@@ -118,6 +118,7 @@ class BackupHandler:
             "mode": keyspace.mode,
             "placement": keyspace.placement,
             **({"typed": True} if keyspace.typed else {}),
+            **({"value_bytes": keyspace.value_bytes} if keyspace.value_bytes else {}),
             "settings": settings,
             "generation": keyspace.generation,
             "rev_base": keyspace.rev_base,

@@ -29,7 +29,7 @@ from kvbus.core.request import RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import ClientError, Overloaded, PeerProtocolError
-from kvbus.ports.mode import DataState, Mode, ModeContext, ReplicaState
+from kvbus.ports.mode import DataState, Limits, Mode, ModeContext, ReplicaState
 from kvbus.wire.peer_frames import HEAD_BYTES, unpack_head
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.export import CpExporter
@@ -63,10 +63,12 @@ class CpMode(Mode):
         self._keyspaces = {name: keyspace for name, keyspace in context.keyspaces.items() if keyspace.mode == MODE}
         # A locator maps the keys of one keyspace to their partitions and their keys in the storage engine.
         self._locators = {name: Locator(topology, keyspace) for name, keyspace in self._keyspaces.items()}
+        # The limits of each keyspace, by the keyspace's number.
+        self._limits = {each.space: context.limits.in_keyspace(each.value_bytes) for each in self._keyspaces.values()}
         batch_ids = count((context.incarnation << frames.BATCH_COUNTER_BITS) + 1)
         calls = self._calls = Calls(context.me, topology, context.metrics, self._keyspaces)
         replicas = self._replicas = Replicas(context, list(self._keyspaces.values()))
-        dispatcher = self._dispatcher = Dispatcher(context.links, topology, replicas, batch_ids)
+        dispatcher = self._dispatcher = Dispatcher(context.links, topology, replicas, batch_ids, self._limits_of)
         router = self._router = Router(context, self._locators, replicas, dispatcher, calls)
         self._read_index_reads = ReadIndexReads(context, replicas, dispatcher, router, calls, batch_ids)
         self._scans = Scans(topology.raft_group_of, self._read_index_reads, router, calls)
@@ -108,6 +110,8 @@ class CpMode(Mode):
             except PeerProtocolError as error:
                 out.trace("peer_protocol_error", peer=peer, reason=str(error))
                 self._context.metrics.peer_protocol_errors_total += 1
+        if self._calls.unread:
+            self._router.route(*self._calls.unread.popleft(), now, out)
         for columns in tick.requests:
             self._start_operations(columns, now, out)
         if self._put_batcher.due_at < inf:
@@ -125,7 +129,7 @@ class CpMode(Mode):
             self._flush(now, out)
         out.wake(min(self._replicas.poll_at, self._replicas.background_at, self._put_batcher.due_at))
         if self._dispatcher.in_flight or self._calls.pending or tick.is_stopping:
-            out.wake(self._sweep_at)
+            out.wake(now if self._calls.unread else self._sweep_at)
 
     def jobs(self) -> Mapping[str, float]:
         """Return a periodic job, which ensures that a node without any other input still receives a tick."""
@@ -176,10 +180,11 @@ class CpMode(Mode):
             self._replicas.snapshots.open(keyspace)
         self._keyspaces[keyspace.name] = keyspace
         self._locators[keyspace.name] = Locator(self._context.topology, keyspace)
+        self._limits[keyspace.space] = self._context.limits.in_keyspace(keyspace.value_bytes)
 
     def drop(self, keyspace: Keyspace) -> None:
         """Stop serving a keyspace. The Raft logs stay, so their indexes keep growing."""
-        del self._keyspaces[keyspace.name], self._locators[keyspace.name]
+        del self._keyspaces[keyspace.name], self._locators[keyspace.name], self._limits[keyspace.space]
         self._replicas.snapshots.exclude(keyspace)
 
     @property
@@ -234,6 +239,10 @@ class CpMode(Mode):
     def check_invariants(self) -> None:
         """Assert the invariants of Raft and of rebalancing. Only the simulator calls this."""
         self._replicas.check_invariants()
+
+    def _limits_of(self, space: int) -> Limits:
+        # A keyspace may be dropped while its writes are queued.
+        return self._limits.get(space, self._context.limits)
 
     def _handle_link_changes(self, tick: Tick, out: Effects) -> None:
         if lost_peers := [peer for peer, is_up in tick.links if not is_up]:

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
+from kvbus.core.keyspace import Keyspace
 from kvbus.core.locator import Located
 from kvbus.core.tick import Effects
-from kvbus.core.typed.writes import Result, Write, decode_write
+from kvbus.core.typed.writes import MAX_COLLECTION_BYTES, Result, Write, decode_write
 from kvbus.errors import BadRequest, ClientError
 from kvbus_modes.ap.coordinator.replies import Replies
 from kvbus_modes.ap.coordinator.sloppy_quorum import no_owner_error
@@ -32,7 +33,13 @@ class TypedVersionFactory:
         self._replies = replies
 
     def make(
-        self, located: Located, current: list[bytes | None], is_fallback: bool, wall_ms: int, out: Effects
+        self,
+        located: Located,
+        keyspace: Keyspace,
+        current: list[bytes | None],
+        is_fallback: bool,
+        wall_ms: int,
+        out: Effects,
     ) -> Versions:
         """Create one version for each key. Operations that fail get an error reply and are left out of the result."""
         columns, keys = located.columns, located.engine_keys
@@ -49,7 +56,7 @@ class TypedVersionFactory:
                 writes[index] = write
                 columns.contexts[index] = None if needs_repeat(write) else b""
         versions = Versions(located, [None] * len(keys), [b""] * len(keys), wall_ms, current)
-        context = self._context(versions)
+        context = self._context(versions, keyspace.value_bytes or MAX_COLLECTION_BYTES)
         for indices in _by_key(keys, writes):
             results: Sequence[Result | ClientError]
             try:
@@ -95,12 +102,17 @@ class TypedVersionFactory:
                     repeated[index] = record
         return repeated
 
-    def _context(self, versions: Versions) -> WriteContext:
+    def _context(self, versions: Versions, collection_bytes: int = MAX_COLLECTION_BYTES) -> WriteContext:
         options, wall_ms = versions.located.columns.options, versions.wall_ms
         expiry_ms = options.expires_at_ms if options.ttl_ms is None else wall_ms + options.ttl_ms
         clock_uncertainty_ms = wall_ms - self._replica.confirmed_ms(wall_ms)
         return WriteContext(
-            self._epoch_lease, self._replica.timestamp(wall_ms), wall_ms, expiry_ms, clock_uncertainty_ms
+            self._epoch_lease,
+            self._replica.timestamp(wall_ms),
+            wall_ms,
+            expiry_ms,
+            clock_uncertainty_ms,
+            collection_bytes,
         )
 
 

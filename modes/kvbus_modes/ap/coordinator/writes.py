@@ -219,7 +219,7 @@ class WriteCoordinator:
     ) -> None:
         is_fallback = bool(located.replicas.fallbacks >> self._me & 1)
         if keyspace.typed:
-            versions = self._typed_version_factory.make(located, current, is_fallback, wall_ms, out)
+            versions = self._typed_version_factory.make(located, keyspace, current, is_fallback, wall_ms, out)
         else:
             if is_fallback and (unknown := unknown_deletes(located, current)):
                 self._replies.fail(located.columns.select(unknown), no_owner_error(), 0.0, out)

@@ -12,7 +12,7 @@ from math import inf
 from typing import NamedTuple
 
 from kvbus.core.typed.values import TypedValue
-from kvbus.core.typed.writes import Draft, Edit, Increment, Result, Touch, Write
+from kvbus.core.typed.writes import MAX_COLLECTION_BYTES, Draft, Edit, Increment, Result, Touch, Write
 from kvbus.errors import ClientError
 from kvbus_modes.ap.versions.context import Actor, Dot, is_below
 from kvbus_modes.ap.versions.record import Sibling, decode_record, encode_record
@@ -32,6 +32,7 @@ class WriteContext(NamedTuple):
     wall_ms: int
     expiry_ms: int | None = None
     clock_uncertainty_ms: int = 0
+    collection_bytes: int = MAX_COLLECTION_BYTES
 
 
 def apply_writes(
@@ -72,7 +73,7 @@ def _apply(
     record: bytes | None, writes: Sequence[Write], context: WriteContext
 ) -> tuple[bytes | None, list[Result | ClientError]]:
     state = fold(record, context.wall_ms)
-    draft = Draft(state.typed_value())
+    draft = Draft(state.typed_value(), context.collection_bytes)
     # The new value of each name that the writes change, or None if they remove it.
     changed: dict[bytes, bytes | None] = {}
     by: int | None = None

@@ -8,7 +8,7 @@ no earlier revision is issued again. Revision 0 means that a key is absent, and 
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import cast
 
@@ -21,7 +21,7 @@ from kvbus.core.topology import Topology
 from kvbus.core.transaction import TXN, TransactionCall
 from kvbus.core.typed.writes import MAX_ENCODED_BYTES, Result
 from kvbus.core.types import NodeIndex
-from kvbus.errors import ClientError, Conflict
+from kvbus.errors import ClientError, Conflict, TooLarge
 from kvbus.ports.mode import Limits
 from kvbus_modes.cp.frames import WITH_TTL, GroupRequest, NotLeader, OperationResult, Success
 from kvbus_modes.cp.raft.entries import IMPOSSIBLE_REVISION, REVISION_BYTES, conflict
@@ -45,8 +45,10 @@ TYPED_OPERATIONS: Mapping[str, frozenset[str]] = {
     "update": frozenset({"add", "remove", "fields", "ttl_ms", "receipt"}),
 }
 _WITH_RESULTS = ("incr", "update", "touch", TXN)
+_UNREAD_KEYS = 32
+"""The number of postponed gets that one step of the node retries, unless they belong to one call."""
 _PART_BYTES = 4 << 20
-"""The maximum total size of the keys and values in one entry, or in the response to one read."""
+"""The maximum total size of the keys and values in one entry."""
 
 
 def split_operations(
@@ -64,7 +66,11 @@ def split_operations(
     if columns.kind in ("incr", "update"):
         yield from _increments(columns, engine_keys, locator, group_of)
         return
-    limit = max(1, _PART_BYTES // (limits.key_bytes + limits.value_bytes + MAX_ENCODED_BYTES * locator.keyspace.typed))
+    value_bytes = limits.value_bytes + MAX_ENCODED_BYTES * locator.keyspace.typed
+    if locator.keyspace.value_bytes > limits.value_bytes:
+        # Dividing by the keyspace's limit would put only three small values into each entry.
+        value_bytes = max([value_bytes, *map(len, filter(None, columns.values))])
+    limit = max(1, _PART_BYTES // (limits.key_bytes + value_bytes))
     space, options = locator.keyspace.space, columns.options
     kind = columns.kind if columns.kind in ("get", "touch") else "put"
     if options.keep_ttl:
@@ -121,7 +127,7 @@ def _increments(
         positions.setdefault(key, []).append(index)
     batches: Iterable[tuple[bytes, list[int]]] = positions.items()
     if columns.kind == "update":
-        limit = _PART_BYTES // MAX_ENCODED_BYTES
+        limit = _PART_BYTES // max(MAX_ENCODED_BYTES, *map(len, filter(None, columns.values)))
         batches = [(key, indices[at : at + limit]) for key, indices in batches for at in range(0, len(indices), limit)]
     for key, indices in batches:
         part, group = columns.select(indices), group_of[partition_of_key(key)]
@@ -150,7 +156,11 @@ def _transactions(
 
 
 class Calls:
-    """Completes client operations. ``pending`` counts all operations in flight, and ``puts_in_flight`` the puts."""
+    """Completes client operations. ``pending`` counts all operations in flight, and ``puts_in_flight`` the puts.
+
+    ``unread`` holds the gets for which a response had no room, with their start times. The mode routes one item in each
+    step, so that large values do not pile up in memory.
+    """
 
     def __init__(self, me: NodeIndex, topology: Topology, metrics: Metrics, keyspaces: Mapping[str, Keyspace]) -> None:
         self._keyspaces = keyspaces
@@ -158,6 +168,7 @@ class Calls:
         self._topology = topology
         self._metrics = metrics
         self.pending = self.puts_in_flight = 0
+        self.unread: deque[tuple[RequestColumns, float]] = deque()
 
     def complete(
         self,
@@ -177,6 +188,9 @@ class Calls:
         if is_plain and {*map(type, results)} == {tuple}:
             self.succeed(columns, cast("Sequence[Success]", results), now - started_at, out)
             return
+        if columns.kind == "get" and isinstance(results[-1], TooLarge):
+            columns = self._postpone_unread(columns, results, started_at)
+            results = results[: len(columns.calls)]
         self.pending -= len(columns.calls)
         receipt = self._receipt(group, results, term) if columns.options.receipt else None
         if base := self._rev_base(columns):
@@ -213,6 +227,24 @@ class Calls:
                 out.reply(call)
         if succeeded:
             self._metrics.requests(columns.kind, MODE, "ok").observe(now - started_at, succeeded)
+
+    def _postpone_unread(
+        self, columns: RequestColumns, results: Sequence[OperationResult], started_at: float
+    ) -> RequestColumns:
+        """Queue the gets for which the response had no room, and return the other operations.
+
+        The call that filled the response keeps its errors, because its own reply would be too large as well.
+        """
+        calls = columns.calls
+        end = max(1, sum(not isinstance(result, TooLarge) for result in results))
+        while end < len(calls) and calls[end] is calls[end - 1]:
+            end += 1
+        begin = end
+        for at in range(end + 1, len(calls) + 1):
+            if at == len(calls) or (at - begin >= _UNREAD_KEYS and calls[at] is not calls[at - 1]):
+                self.unread.append((columns.select(range(begin, at)), started_at))
+                begin = at
+        return columns.select(range(end))
 
     def reject_misplaced(
         self, columns: RequestColumns, keyspace: Keyspace, started_at: float, now: float, out: Effects

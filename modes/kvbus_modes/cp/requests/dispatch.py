@@ -36,7 +36,7 @@ from kvbus_modes.cp.replicas import TIMING, Replicas
 from kvbus_modes.cp.requests.counters import GetRecords, PendingRecords
 from kvbus_modes.cp.requests.engine_reads import read_from_engine
 from kvbus_modes.cp.requests.pending import OnResponse, PendingRequest, Phase
-from kvbus_modes.cp.requests.proposals import Proposal, build_proposals
+from kvbus_modes.cp.requests.proposals import LimitsOf, Proposal, build_proposals
 
 LEADERLESS_SECONDS = 3 * TIMING.election_seconds
 _RETRY_SECONDS = 0.02
@@ -45,7 +45,10 @@ _RETRY_SECONDS = 0.02
 class Dispatcher:
     """Tracks this node's requests to Raft groups until each has a result."""
 
-    def __init__(self, links: Links, topology: Topology, replicas: Replicas, batch_ids: Iterator[int]) -> None:
+    def __init__(
+        self, links: Links, topology: Topology, replicas: Replicas, batch_ids: Iterator[int], limits_of: LimitsOf
+    ) -> None:
+        self._limits_of = limits_of
         self._links = links
         self._me = links.me
         self._topology = topology
@@ -354,7 +357,12 @@ class Dispatcher:
                 if not requests:
                     return
             entries, proposals = build_proposals(
-                requests, group.log, self._replicas.engine, self._replicas.receipt_keys, self._replicas.wall_ms
+                requests,
+                group.log,
+                self._replicas.engine,
+                self._replicas.receipt_keys,
+                self._replicas.wall_ms,
+                self._limits_of,
             )
             first = group.propose(entries, self._output)
         except CorruptionError as error:

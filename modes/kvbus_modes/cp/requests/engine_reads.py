@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from struct import pack
 
 from kvbus.core.keyspace import AFTER_ALL, AFTER_KEYS, ENGINE_HEAD_BYTES, after_partition
-from kvbus.errors import Corrupt, CorruptionError
+from kvbus.errors import Corrupt, CorruptionError, TooLarge
 from kvbus.ports.engine import Engine
 from kvbus.ports.engine_ranges import iterate
 from kvbus_modes.cp.frames import MAX_SCAN_PARTITIONS, WITH_TTL, GroupRequest, OperationResult, Success
@@ -13,6 +14,9 @@ from kvbus_modes.cp.raft.entries import expiry_of, read_record
 
 PAGE_BYTES = 1 << 20
 """A page ends once its size exceeds this limit."""
+GET_BYTES = 8 << 20
+"""A batch of gets stops after the record with which it exceeds this size."""
+_SHORT_SLICE_KEYS, _LONG_SLICE_KEYS = 16, 128
 MAX_EXPIRED_KEYS = 4096
 """A page ends after this many expired records, which take time to read and produce no results."""
 RESUMABLE = b"+"
@@ -33,8 +37,8 @@ def read_from_engine(engine: Engine, request: GroupRequest, wall_ms: int) -> tup
     expired: list[bytes] = []
     try:
         if request.kind == "get":
-            records = engine.multi_get(request.keys)
-            for key, record in zip(request.keys, records, strict=True):
+            records = get_prefix(engine, request.keys)
+            for key, record in zip(request.keys, records, strict=False):
                 if record and 0 < expiry_of(record) <= wall_ms:
                     expired.append(key)
             results = [read_record(record, wall_ms) for record in records]
@@ -42,12 +46,39 @@ def read_from_engine(engine: Engine, request: GroupRequest, wall_ms: int) -> tup
                 for record, (_, values) in zip(records, results, strict=True):
                     if record and values:
                         values.append(_remaining_ttl(record, wall_ms))
-            return [*results], expired
+            return with_unread(results, len(request.keys)), expired
         if (request.expected[0] or b"").startswith((FORWARDS, BACKWARDS)):
             return [_read_range(engine, request, wall_ms, expired)], expired
         return [_scan(engine, request, wall_ms, expired)], expired
     except CorruptionError as error:
         return [Corrupt(f"{error}; {_CORRUPT_ADVICE}")] * len(request.keys), []
+
+
+def get_prefix(engine: Engine, keys: Sequence[bytes]) -> Sequence[bytes | None]:
+    """Return the records of the first keys, up to about ``GET_BYTES``.
+
+    The limits of a keyspace say little about the size of its records, because they may have been lowered.
+    """
+    if len(keys) == 1:
+        return engine.multi_get(keys)
+    records: list[bytes | None] = []
+    size = 0
+    while len(records) < len(keys) and size <= GET_BYTES:
+        count = _LONG_SLICE_KEYS if size * _LONG_SLICE_KEYS < GET_BYTES * len(records) else _SHORT_SLICE_KEYS
+        part = engine.multi_get(keys[len(records) : len(records) + count])
+        records += part
+        size += sum(map(len, filter(None, part)))
+    while size > GET_BYTES and (size := size - len(records[-1] or b"")) > GET_BYTES:
+        records.pop()
+    return records
+
+
+def with_unread(results: Sequence[Success], count: int) -> list[OperationResult]:
+    """Extend the results of :func:`get_prefix` to ``count`` keys, with ``too_large`` for each key that was not read."""
+    if len(results) == count:
+        return [*results]
+    error = TooLarge(f"a replica's response is limited to {GET_BYTES} bytes; read this key by itself")
+    return [*results, *[error] * (count - len(results))]
 
 
 def _scan(engine: Engine, request: GroupRequest, wall_ms: int, expired: list[bytes]) -> tuple[int, list[bytes]]:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from kvbus.consensus.log import GroupLog
 from kvbus.core.transaction import TXN
 from kvbus.ports.engine import Engine
+from kvbus.ports.mode import Limits
 from kvbus_modes.cp.frames import GroupRequest
 from kvbus_modes.cp.raft.entries import Change, expiry_of, read_record
 from kvbus_modes.cp.raft.receipts import ReceiptKeys
@@ -16,6 +17,8 @@ from kvbus_modes.cp.requests.pending import PendingRequest
 from kvbus_modes.cp.requests.transactions import evaluate
 from kvbus_modes.cp.requests.updates import evaluate_updates
 
+LimitsOf = Callable[[int], Limits]
+"""Returns the limits in the keyspace with the given number."""
 _MAX_COMBINED_BYTES = 1 << 20
 """The maximum total size of the keys and values in an entry that combines several requests."""
 
@@ -33,7 +36,12 @@ class Proposal:
 
 
 def build_proposals(
-    requests: Sequence[PendingRequest], log: GroupLog, engine: Engine, receipt_keys: ReceiptKeys, time_ms: int
+    requests: Sequence[PendingRequest],
+    log: GroupLog,
+    engine: Engine,
+    receipt_keys: ReceiptKeys,
+    time_ms: int,
+    limits_of: LimitsOf,
 ) -> tuple[list[bytes], list[Proposal]]:
     """Return the entries to append to ``log`` and a proposal for each.
 
@@ -57,10 +65,14 @@ def build_proposals(
             if request.group_request.kind == "keep_ttl":
                 change = _keep_ttl_change(request.group_request, pending_records, time_ms)
             elif request.group_request.kind == TXN:
-                change, request.results = evaluate(request.group_request, pending_records, receipt_keys, index, time_ms)
+                max_bytes = limits_of(request.group_request.space).transaction_bytes
+                change, request.results = evaluate(
+                    request.group_request, pending_records, receipt_keys, index, time_ms, max_bytes
+                )
             elif request.group_request.kind == "update":
+                max_bytes = limits_of(request.group_request.space).collection_bytes
                 change, request.results = evaluate_updates(
-                    request.group_request, pending_records, receipt_keys, index, time_ms
+                    request.group_request, pending_records, receipt_keys, index, time_ms, max_bytes
                 )
             else:
                 change, numbers = increments(request.group_request, pending_records, receipt_keys, time_ms)

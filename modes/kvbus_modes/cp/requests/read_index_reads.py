@@ -34,7 +34,7 @@ from kvbus_modes.cp.raft.entries import read_record
 from kvbus_modes.cp.replicas import Replicas
 from kvbus_modes.cp.requests.calls import Calls, by_group
 from kvbus_modes.cp.requests.dispatch import Dispatcher
-from kvbus_modes.cp.requests.engine_reads import read_from_engine
+from kvbus_modes.cp.requests.engine_reads import get_prefix, read_from_engine, with_unread
 from kvbus_modes.cp.requests.router import Router
 
 _MAX_REPLICAS = 3
@@ -245,7 +245,7 @@ class ReadIndexReads:
             read.request.on_confirmed(dict(zip(read.groups, indexes, strict=True)), now, out)
             return
         try:
-            records = self._replicas.engine.multi_get(read.keys)
+            records = get_prefix(self._replicas.engine, read.keys)
         except CorruptionError:
             for group_id in read.groups:
                 self._replicas.corrupt_replicas.suspect(group_id)
@@ -256,6 +256,8 @@ class ReadIndexReads:
             # An expired value may be reported as absent only after the leader has removed it, so the leader serves this
             # read.
             self._fall_back_to_leader(read, now, out)
+        elif len(results) < len(read.keys):
+            self._calls.complete(read.request, 0, read.started_at, with_unread(results, len(read.keys)), 0, now, out)
         else:
             self._calls.succeed(read.request, results, now - read.started_at, out)
 

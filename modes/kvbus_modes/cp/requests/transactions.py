@@ -17,7 +17,7 @@ from struct import Struct, pack
 
 from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace, escaped
 from kvbus.core.placement.tags import tag_of
-from kvbus.core.transaction import MAX_BYTES, Transaction, TransactionCall
+from kvbus.core.transaction import Transaction, TransactionCall
 from kvbus.errors import BadRequest, ClientError, Conflict, TooLarge
 from kvbus_modes.cp.frames import GroupRequest, OperationResult, Success
 from kvbus_modes.cp.raft.entries import REVISION_BYTES, Change, expiry_of, read_record
@@ -74,9 +74,17 @@ def request_rows(
 
 
 def evaluate(
-    request: GroupRequest, pending_records: PendingRecords, receipt_keys: ReceiptKeys, index: int, time_ms: int
+    request: GroupRequest,
+    pending_records: PendingRecords,
+    receipt_keys: ReceiptKeys,
+    index: int,
+    time_ms: int,
+    max_bytes: int,
 ) -> tuple[Change, list[OperationResult]]:
-    """Return a transaction's entry, which will have the log index ``index``, and the result of each row."""
+    """Return a transaction's entry, which will have the log index ``index``, and the result of each row.
+
+    The transaction may read ``max_bytes`` of values.
+    """
     keys, scoped_id = request.keys[:-1], request.values[-1]
     actions = [action or b"" for action in request.values[:-1]]
     conditions = request.expected[:-1]
@@ -95,11 +103,11 @@ def evaluate(
         for condition, (revision, _) in zip(conditions, current, strict=True)
     ):
         is_wanted = [bool(action[0] & _GET or each) for action, each in zip(actions, conditions, strict=True)]
-        rows = _with_values(current, is_wanted) or [(revision, []) for revision, _ in current]
+        rows = _with_values(current, is_wanted, max_bytes) or [(revision, []) for revision, _ in current]
         return _change(writes, time_ms), [*rows, (0, [_CONFLICT])]
-    rows = _with_values(current, [bool(action[0] & _GET) for action in actions])
+    rows = _with_values(current, [bool(action[0] & _GET) for action in actions], max_bytes)
     if not rows and not first_revision:
-        error = TooLarge(f"a transaction may read {MAX_BYTES} bytes of values, and nothing was written; get fewer keys")
+        error = TooLarge(f"a transaction may read {max_bytes} bytes of values, and nothing was written; get fewer keys")
         return _change(writes, time_ms), [error] * len(request.keys)
     if first_revision:
         rows = rows or [(revision, []) for revision, _ in current]
@@ -136,10 +144,10 @@ def settle(call: TransactionCall, results: Sequence[OperationResult]) -> str:
     return "ok"
 
 
-def _with_values(current: Sequence[Success], is_wanted: Sequence[bool]) -> list[Success]:
+def _with_values(current: Sequence[Success], is_wanted: Sequence[bool], max_bytes: int) -> list[Success]:
     """Return all revisions and the wanted values, or an empty list if those values are too large for a reply."""
     rows = [(revision, values if wanted else []) for (revision, values), wanted in zip(current, is_wanted, strict=True)]
-    return rows if sum(len(values[0]) for _, values in rows if values) <= MAX_BYTES else []
+    return rows if sum(len(values[0]) for _, values in rows if values) <= max_bytes else []
 
 
 def _change(writes: dict[bytes, tuple[bytes | None, int]], time_ms: int, receipt: bytes | None = None) -> Change:

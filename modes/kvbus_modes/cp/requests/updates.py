@@ -15,11 +15,17 @@ from kvbus_modes.cp.requests.counters import PendingRecords, read_receipt
 
 
 def evaluate_updates(
-    request: GroupRequest, pending_records: PendingRecords, receipt_keys: ReceiptKeys, index: int, time_ms: int
+    request: GroupRequest,
+    pending_records: PendingRecords,
+    receipt_keys: ReceiptKeys,
+    index: int,
+    time_ms: int,
+    max_bytes: int,
 ) -> tuple[Change, list[OperationResult]]:
     """Return one entry for all updates of one key, which will have the log index ``index``, and the result of each.
 
-    Only the last update that changes the key gets the entry's revision, and the others get 0.
+    Only the last update that changes the key gets the entry's revision, and the others get 0. An edit may grow the
+    key to ``max_bytes``.
     """
     key = request.keys[0]
     receipts = [[] if once is None else receipt_keys.candidates(key, once, time_ms) for once in request.expected]
@@ -30,7 +36,7 @@ def evaluate_updates(
     }
     _, values = read_record(record, time_ms)
     try:
-        draft = Draft(decode_value(values[0]) if values else ABSENT)
+        draft = Draft(decode_value(values[0]) if values else ABSENT, max_bytes)
         writes = [decode_write(value) for value in request.values]
     except ValueError as cause:
         return Change((), (), (), time_ms), [Corrupt(f"a typed value is malformed: {cause}")] * len(request.keys)
