@@ -57,23 +57,29 @@ TYPED_HINT = "use a keyspace from kvbus keyspace add NAME --typed"
 COMMON_FIELDS = ("id", "op", "ks", "deadline_ms")
 _READ = ("r", "pr", "cl", "stale", "receipt")
 _WRITE = ("w", "pw", "cl", "session", "seq", "rev", "receipt")
+_KEY_WRITE = (*_WRITE, "with_leader")
 
 OPERATIONS: Mapping[str, OperationSpec] = {
     "get": OperationSpec(
         "key", "read", ("key",), (*_READ, "explain", "with_ttl", "any_type"), reply="values", overlap="always"
     ),
     "put": OperationSpec(
-        "key", "write", ("key", "value"), (*_WRITE, "ctx", "ttl_ms", "expires_at_ms"), is_write=True, reply="version"
+        "key",
+        "write",
+        ("key", "value"),
+        (*_KEY_WRITE, "ctx", "ttl_ms", "expires_at_ms"),
+        is_write=True,
+        reply="version",
     ),
     "delete": OperationSpec(
-        "key", "write", ("key",), (*_WRITE, "ctx"), is_write=True, reply="version", overlap="equal_options"
+        "key", "write", ("key",), (*_KEY_WRITE, "ctx"), is_write=True, reply="version", overlap="equal_options"
     ),
     # Only one of several writes that expect the same revision can succeed, so their order does not matter.
     "cas": OperationSpec(
         "key",
         "write",
         ("key", "value", "rev"),
-        (*_WRITE, "ttl_ms", "keep_ttl"),
+        (*_KEY_WRITE, "ttl_ms", "keep_ttl"),
         is_write=True,
         reply="version",
         overlap="equal_options",
@@ -82,19 +88,19 @@ OPERATIONS: Mapping[str, OperationSpec] = {
         "key",
         "write",
         ("key", "by", "once"),
-        (*_WRITE, "ttl_ms"),
+        (*_KEY_WRITE, "ttl_ms"),
         is_write=True,
         reply="number",
         overlap="always",
         feature="incr",
         unsupported_hint="concurrent increments would conflict; use a CP keyspace or a typed keyspace",
     ),
-    "touch": OperationSpec("key", "write", ("key",), (*_WRITE, "ttl_ms"), is_write=True, feature="touch"),
+    "touch": OperationSpec("key", "write", ("key",), (*_KEY_WRITE, "ttl_ms"), is_write=True, feature="touch"),
     "txn": OperationSpec(
         "key",
         "write",
         ("expect", "put", "delete", "get", "once"),
-        ("ttl_ms", "keep_ttl"),
+        ("ttl_ms", "keep_ttl", "with_leader"),
         write_fields=("put", "delete"),
         is_write=True,
         reply="transaction",
@@ -118,7 +124,7 @@ OPERATIONS: Mapping[str, OperationSpec] = {
         "key",
         "write",
         ("key", "add", "remove", "fields"),
-        (*_WRITE, "ttl_ms"),
+        (*_KEY_WRITE, "ttl_ms"),
         is_write=True,
         reply="counts",
         overlap="equal_action",

@@ -41,6 +41,7 @@ class Options(NamedTuple):
     with_ttl: bool = False
     expires_at_ms: int | None = None
     keep_ttl: bool = False
+    with_leader: bool = False
 
 
 DEFAULT_OPTIONS = Options()

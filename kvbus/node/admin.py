@@ -183,6 +183,7 @@ class AdminRequests:
                 for keyspace in keyspaces
             },
             "modes": {mode: node.capabilities[mode].as_map() for mode in node.modes},
+            "with_leader": True,
             "limits": {
                 "key_bytes": limits.key_bytes,
                 "value_bytes": limits.value_bytes,

@@ -24,7 +24,7 @@ _PLAIN = {op: frozenset(("id", "op", "ks", *OPERATIONS[op].arguments)) - {"once"
 _WITH_CONTEXT = {op: names | _FIELDS[op] & {"ctx", "ctxs"} for op, names in _PLAIN.items()}
 _MODE_INDEPENDENT_FIELDS = frozenset(
     {"id", "op", "ks", "key", "value", "keys", "values", "prefix", "limit", "cursor", "with_values", "with_ttl"}
-    | {"start", "end", "reverse"}
+    | {"start", "end", "reverse", "with_leader"}
 )
 _COMMAND_LINE_OPTIONS = frozenset({"r", "w", "pr", "pw", "cl", "ctx", "rev", "ttl_ms", "stale", "receipt", "explain"})
 
@@ -61,7 +61,7 @@ def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> 
                 raise Unsupported(_unsupported_option(_call_name(op, fields), name, keyspace), details=details)
     if not fields.keys() <= _FIELDS[op]:
         check_names(fields, op)
-    if plain and "with_ttl" not in fields:
+    if plain and "with_ttl" not in fields and "with_leader" not in fields:
         return DEFAULT_OPTIONS
     if fields.get("expires_at_ms") is not None and fields.get("ttl_ms") is not None:
         raise BadRequest("ttl_ms and expires_at_ms both set the expiry; send only one of them")
@@ -80,6 +80,7 @@ def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> 
         with_ttl=request_fields.flag(fields, "with_ttl"),
         expires_at_ms=request_fields.uint(fields, "expires_at_ms", 1, _MAX_EXPIRY_MS),
         keep_ttl=request_fields.flag(fields, "keep_ttl"),
+        with_leader=request_fields.flag(fields, "with_leader"),
     )
 
 

@@ -54,8 +54,8 @@ class Frame:
         self.operations.append(operation)
         self.size_bytes += len(operation.key or b"") + len(operation.value or b"") + len(operation.ctx or b"")
 
-    def encode(self, request_id: int, now: float) -> bytes:
-        """Return the request's body."""
+    def encode(self, request_id: int, now: float, *, with_leader: bool = False) -> bytes:
+        """Return the request's body. ``with_leader`` asks the node to report the leader of the key's Raft group."""
         operations = self.operations
         first = operations[0]
         fields: dict[str, object] = {"id": request_id}
@@ -79,6 +79,8 @@ class Frame:
         deadline_ms = min(timeout_ms, left_ms)
         if deadline_ms != DEFAULT_DEADLINE_MS:
             fields["deadline_ms"] = deadline_ms
+        if with_leader:
+            fields["with_leader"] = True
         return dumps(fields)
 
     def numbers(self, total: int) -> list[int]:

@@ -32,8 +32,12 @@ class RoutingTable:
             partition.
         dcs: The data centre of each address.
         placements: The placement of each keyspace whose placement is not ``keys``.
+        leaders: The leader of each partition's Raft group as an index into ``nodes``, or None if it is unknown.
 
     Attributes:
+        addresses: The client address of each node, or an empty string.
+        leaders: The addresses of the known leaders, by partition.
+        raft_keyspaces: The keyspaces in ``raft_groups``.
         groups: The client addresses of the replicas in each replica set.
         sizes: The number of partitions of each replica set.
         members: The identities of the nodes, by client address.
@@ -49,8 +53,12 @@ class RoutingTable:
         raft_groups: Mapping[str, int] = NO_GROUPS,
         dcs: Mapping[str, str] = NO_DCS,
         placements: Mapping[str, str] = NO_PLACEMENTS,
+        leaders: Sequence[int | None] = (),
     ) -> None:
         self.epoch = epoch
+        self.addresses = [address for address, _ in nodes]
+        self.leaders = {partition: nodes[node][0] for partition, node in enumerate(leaders) if node is not None}
+        self.raft_keyspaces = frozenset(raft_groups)
         self.dcs = dcs
         self._placements = placements
         self.members = {address: member for address, member in nodes if address}
@@ -84,8 +92,8 @@ class RoutingTable:
         dcs = {address: _dc(node) for (address, _), node in zip(members, cast("list[object]", nodes), strict=True)}
         rows = [_row(row, len(members)) for row in cast("list[object]", owners)]
         try:
-            groups = _raft_groups(reply, len(rows))
-            return cls(epoch if isinstance(epoch, int) else 0, members, rows, groups, dcs, _placements(reply))
+            groups, leaders = _raft_groups(reply, len(rows)), _leaders(reply, len(members))
+            return cls(epoch if isinstance(epoch, int) else 0, members, rows, groups, dcs, _placements(reply), leaders)
         except ValueError as error:
             raise MalformedReply(str(error)) from error
 
@@ -93,10 +101,14 @@ class RoutingTable:
         """Return the number of the key's replica set."""
         if len(self.groups) == 1:
             return 0
+        return self._group_of[self.first_partition(keyspace, key)]
+
+    def first_partition(self, keyspace: str, key: bytes) -> int:
+        """Return the first partition of the key's Raft group, or the key's own partition in an AP keyspace."""
         if keyspace in self._placements:
             key = tag_of(self._placements[keyspace], key)
         partition = partition_of(key_hash(keyspace, key), self._shift)
-        return self._group_of[partition - partition % self._runs.get(keyspace, 1)]
+        return partition - partition % self._runs.get(keyspace, 1)
 
 
 def _raft_groups(reply: Fields, partitions: int) -> dict[str, int]:
@@ -109,6 +121,12 @@ def _raft_groups(reply: Fields, partitions: int) -> dict[str, int]:
             raise MalformedReply(f"raft_groups must be numbers from 1 to {partitions}")
         counts[keyspace] = count
     return counts
+
+
+def _leaders(reply: Fields, nodes: int) -> list[int | None]:
+    leaders = reply.get("leaders")
+    entries = cast("list[object]", leaders) if isinstance(leaders, list) else []
+    return [node if type(node) is int and 0 <= node < nodes else None for node in entries]
 
 
 def _placements(reply: Fields) -> dict[str, str]:

@@ -36,6 +36,7 @@ from kvbus.client.machine.batching import FRAME_KEYS, Frame, pack
 from kvbus.client.machine.coordinators import Coordinators
 from kvbus.client.machine.discovery import TopologyDiscovery
 from kvbus.client.machine.handshake import HELLO_ID, Handshakes
+from kvbus.client.machine.leader_hints import SILENCE_SECONDS, LeaderHints
 from kvbus.client.machine.locality import Locality
 from kvbus.client.machine.node_selection import LinkState, NodeLinks
 from kvbus.client.machine.per_key_order import KeyOrders
@@ -50,7 +51,10 @@ from kvbus.core.transaction import TXN
 from kvbus.errors import (
     ClientError,
     Internal,
+    NoQuorum,
     Overloaded,
+    RequestTimeout,
+    ShuttingDown,
     TooLarge,
 )
 from kvbus.wire.cbor import CborError, decode_map
@@ -82,11 +86,20 @@ class _Request(NamedTuple):
     address: str
     frame: Frame
     deadline: float
+    sent_at: float
+    # The Raft group of a write that is routed to the leader.
+    raft_group: int | None
 
 
 def _is_pinned(operation: Operation) -> bool:
     """Return whether ``operation`` belongs to a watch and must go to one particular node."""
     return type(operation) is WatchRequest and operation.address is not None
+
+
+def _written_key(frame: Frame) -> bytes | None:
+    """Return the key that a write request is routed by, or None for a read or a batch."""
+    first = frame.operations[0]
+    return first.key if first.kind in WRITES and (len(frame.operations) == 1 or first.kind == "incr") else None
 
 
 def _is_about_connection(error: ClientError) -> bool:
@@ -103,7 +116,8 @@ class ClientMachine:
     A client keeps using the same replica of each replica set while it can. If one node coordinates all writes to a key,
     the key's vector clock has one entry, which is cheapest to store and merge. That node can also batch the client's
     requests. If there are several replica sets, the client chooses replicas that belong to many of them, so that a
-    batch needs few frames.
+    batch needs few frames. A CP write that has a frame to itself goes to the leader of its Raft group instead. A batch
+    does not, because its keys share the cost of a forward, and splitting it would cost more.
 
     Args:
         addresses: The seed addresses.
@@ -135,6 +149,7 @@ class ClientMachine:
         self._packing = packing
         self._handshakes = Handshakes(client_name, addresses, expected, frame_keys)
         self._locality = Locality()
+        self._leader_hints = LeaderHints(self.links)
         self._discovery = None if self._direct else TopologyDiscovery()
         self._retry_policy = RetryPolicy(self.links, self._refresh_topology, is_direct=self._direct)
         self._submitted: list[Operation] = []
@@ -218,7 +233,7 @@ class ClientMachine:
         too_large: list[Operation] = []
         table = self._discovery.table if self._discovery is not None else None
         merged = () if self._coordinators is None or len(operations) == 1 else self._merged(self._coordinators, now)
-        batch_keys = self._handshakes.batch_keys
+        batch_keys, hints = self._handshakes.batch_keys, self._leader_hints
         for frame in pack(
             operations, table, packing=self._packing, batch_keys=batch_keys, merged=merged, typed=self._typed
         ):
@@ -236,14 +251,19 @@ class ClientMachine:
                 unsent += frame.operations
                 continue
             self._key_orders.add_queued_puts(frame, batch_keys)
+            raft_group, with_leader = None, False
+            if first.params.keyspace in hints.keyspaces and table is not None and (key := _written_key(frame)):
+                raft_group = table.first_partition(first.params.keyspace, key)
+                address = hints.leader(raft_group, now) or address
+                with_leader = address in self._handshakes.reports_leaders and hints.should_refresh(raft_group, now)
             self._next_id += 1
-            body = frame.encode(self._next_id, now)
+            body = frame.encode(self._next_id, now, with_leader=with_leader)
             if len(body) > REQUEST_BYTES:
                 for operation in frame.operations:
                     operation.settle(TooLarge(f"the request has {len(body)} bytes; the limit is {REQUEST_BYTES}"))
                 too_large += frame.operations
                 continue
-            self._in_flight[self._next_id] = _Request(address, frame, frame.operations[0].deadline)
+            self._in_flight[self._next_id] = _Request(address, frame, first.deadline, now, raft_group)
             self._open_operations += len(frame.operations)
             sends.append(Send(address, self._next_id, body))
         self._waiting = unsent + later
@@ -280,6 +300,8 @@ class ClientMachine:
             self.degraded_writes += sum(not isinstance(outcome, ClientError) for outcome in results)
         if operations[0].kind == "topology" and self._discovery is not None:
             self._discovery.observe(results[0])
+        if request.raft_group is not None:
+            self._update_leader_hints(request.raft_group, address, reply, results[0])
         is_frame_rejected = reply.get("ok") is not True
         retries: list[Operation] = []
         for operation, outcome in zip(operations, results, strict=True):
@@ -337,6 +359,8 @@ class ClientMachine:
             for operation in request.frame.operations:
                 operation.settle(timeout(operation, request.address))
             self._waiting += self._key_orders.ended(request.frame.operations)
+        if self._leader_hints.keyspaces:
+            self._forget_silent_leaders(now)
         self._admit(now)
         if self._waiting:
             self._handshakes.check_due(now)
@@ -424,6 +448,27 @@ class ClientMachine:
             self._refuse(self._handshakes.bind_cluster(address))
         return address
 
+    def _update_leader_hints(self, raft_group: int, address: str, reply: Fields, outcome: Outcome) -> None:
+        """Learn from the reply to a CP write.
+
+        A new leader is ignored while operations are waiting. They may be the rest of a series of increments that is
+        partly in flight, and such a series keeps its order only on one connection.
+        """
+        if isinstance(outcome, NoQuorum | RequestTimeout | ShuttingDown):
+            self._leader_hints.forget(address)
+        elif "leader" in reply and not self._waiting:
+            self._leader_hints.learn(raft_group, reply["leader"])
+
+    def _forget_silent_leaders(self, now: float) -> None:
+        silent: dict[str, None] = {}
+        for request in self._in_flight.values():
+            if request.sent_at > now - SILENCE_SECONDS:
+                break
+            if request.raft_group is not None:
+                silent[request.address] = None
+        for address in silent:
+            self._leader_hints.forget(address)
+
     def _close(self, request_id: int) -> _Request:
         request = self._in_flight.pop(request_id)
         self._open_operations -= len(request.frame.operations)
@@ -467,6 +512,7 @@ class ClientMachine:
 
     def _lost(self, address: str, now: float) -> None:
         self._handshakes.lost(address)
+        self._leader_hints.forget(address)
         lost = [number for number, request in self._in_flight.items() if request.address == address]
         if lost:
             self._refresh_topology()
@@ -494,6 +540,9 @@ class ClientMachine:
             self._locality.set_data_centres(table.dcs)
             self.links.local = self._locality.local
             self._choose_coordinators(table)
+            self._leader_hints.apply_topology(table, self._handshakes.raft_keyspaces)
+            if not self._waiting:
+                self._leader_hints.adopt(table)
             # Keep connections with requests in flight, because a node that has left still replies to them.
             busy_addresses = [request.address for request in self._in_flight.values()]
             for address in self.links.set_members((*table.members, *busy_addresses)):

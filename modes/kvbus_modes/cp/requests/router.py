@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 
 from kvbus.core.keyspace import keyspace_dropped
@@ -12,7 +12,7 @@ from kvbus.core.tick import Effects
 from kvbus.core.transaction import TXN
 from kvbus.errors import Corrupt
 from kvbus.ports.mode import ModeContext
-from kvbus_modes.cp.frames import GroupRequest, OperationResult
+from kvbus_modes.cp.frames import GroupRequest, NotLeader, OperationResult
 from kvbus_modes.cp.replicas import Replicas
 from kvbus_modes.cp.requests.calls import Calls, split_operations
 from kvbus_modes.cp.requests.dispatch import Dispatcher
@@ -48,8 +48,9 @@ class Router:
             return
         if columns.kind == TXN:
             columns = self._calls.reject_misplaced(columns, locator.keyspace, started_at, now, out)
+        complete = self._complete_with_leader if columns.options.with_leader else self._calls.complete
         for part, group_request in split_operations(columns, locator, group_of, self._context.limits):
-            on_response = partial(self._calls.complete, part, group_request.group, started_at)
+            on_response = partial(complete, part, group_request.group, started_at)
             results = self.read_stale(group_request, now, out) if columns.options.stale else None
             if results is None:
                 self._dispatcher.begin(
@@ -57,6 +58,23 @@ class Router:
                 )
             else:
                 on_response(results, 0, now, out)
+
+    def _complete_with_leader(
+        self,
+        columns: RequestColumns,
+        group_id: int,
+        started_at: float,
+        response: Sequence[OperationResult] | NotLeader,
+        term: int,
+        now: float,
+        out: Effects,
+    ) -> None:
+        """Complete writes, and add the group's leader to their replies if this node knows it."""
+        self._calls.complete(columns, group_id, started_at, response, term, now, out)
+        group = self._replicas.groups.get(group_id)
+        if group is not None and group.leader is not None:
+            for call in columns.calls:
+                call.fields = {**(call.fields or {}), "leader": group.leader}
 
     def send_to_leader(self, group_request: GroupRequest, on_response: OnResponse, now: float, out: Effects) -> None:
         """Send one request to the leader of its group, which may be this node."""

@@ -1,0 +1,64 @@
+"""Leader hints: the node that last led each Raft group, so that a CP write needs no forward.
+
+Any node accepts any write, so a stale hint costs only a forward. The first hints come from the topology. After that,
+one write per group and second asks for the current leader. Source: PROTOCOL.md, "Routing to the leader".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+
+from kvbus.client.machine.node_selection import NodeLinks
+from kvbus.client.machine.routing import RoutingTable
+
+SILENCE_SECONDS = 0.5
+"""The hints that name a node are dropped if it takes this long to respond, which is less than an election takes."""
+_REFRESH_SECONDS = 1.0
+
+
+class LeaderHints:
+    """One client's hints. A Raft group is identified by its first partition, and all CP keyspaces share the groups.
+
+    Attributes:
+        keyspaces: The keyspaces whose writes go to the leader.
+    """
+
+    def __init__(self, links: NodeLinks) -> None:
+        self.keyspaces: Container[str] = ()
+        self._links = links
+        self._addresses: list[str] = []
+        self._leaders: dict[int, str] = {}
+        self._refresh_at: dict[int, float] = {}
+
+    def apply_topology(self, table: RoutingTable, raft_keyspaces: Container[str]) -> None:
+        """Update the nodes and keyspaces. ``raft_keyspaces`` applies if the table does not list the CP keyspaces."""
+        self.keyspaces = table.raft_keyspaces or (raft_keyspaces if table.leaders else ())
+        self._addresses = table.addresses
+
+    def adopt(self, table: RoutingTable) -> None:
+        """Record the leaders that ``table`` names."""
+        self._leaders |= table.leaders
+
+    def leader(self, group: int, now: float) -> str | None:
+        """Return the address for a write to ``group``, or None if the leader is unknown, unusable or remote."""
+        address = self._leaders.get(group)
+        links = self._links
+        if address is None or not links.is_usable(address, now) or (links.local and address not in links.local):
+            return None
+        return address
+
+    def should_refresh(self, group: int, now: float) -> bool:
+        """Return whether the write that is being sent to ``group`` should ask for the leader."""
+        if group in self._leaders and now < self._refresh_at.get(group, 0.0):
+            return False
+        self._refresh_at[group] = now + _REFRESH_SECONDS
+        return True
+
+    def learn(self, group: int, node: object) -> None:
+        """Record the field ``leader`` of a reply."""
+        if type(node) is int and 0 <= node < len(self._addresses):
+            self._leaders[group] = self._addresses[node]
+
+    def forget(self, address: str) -> None:
+        """Drop the hints that name a node, because it has failed or may have lost its majority."""
+        self._leaders = {group: leader for group, leader in self._leaders.items() if leader != address}
