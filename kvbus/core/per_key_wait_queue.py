@@ -46,6 +46,9 @@ class PerKeyWaitQueue:
 
     At most ``max_waiting`` operations may wait. The request decoder reports new operations, and the node reports the
     answered ones.
+
+    Attributes:
+        is_active: Whether operations may be waiting. While it is False, :meth:`expire` has nothing to do.
     """
 
     def __init__(self, max_waiting: int) -> None:
@@ -57,6 +60,7 @@ class PerKeyWaitQueue:
         # The keys for which each waiting transaction is still queued.
         self._awaited: dict[RequestColumns, dict[bytes, None]] = {}
         self._check_at = inf
+        self.is_active = False
 
     def try_start(self, call: Call, keyspace: str, keys: Sequence[bytes]) -> bool:
         """If every operation of ``call`` can start now, mark the call as in flight and return True.
@@ -94,6 +98,7 @@ class PerKeyWaitQueue:
         """Queue the operations of one call that must wait, and return those that can start."""
         call = columns.calls[0]
         assert call.order is not None
+        self.is_active = True
         if isinstance(call, TransactionCall):
             call.keys, self._awaited[columns] = call.order.reserve(call.transaction.keys, columns)
             self._new_arrivals.append(columns)
@@ -129,9 +134,16 @@ class PerKeyWaitQueue:
             self._check_at = max(earliest, now + _EXPIRY_CHECK_SECONDS)
         if self._arrived_at:
             out.wake(self._check_at)
+        self.is_active = self._check_at < inf
 
     def release(self, answered: Sequence[Call], now: float) -> list[RequestColumns]:
         """Return the operations that can start now that the calls ``answered`` are complete."""
+        if not self.is_active:
+            for call in answered:
+                if call.order is not None:
+                    call.order.finish(call.keys)
+                    call.order = None
+            return []
         batches: dict[tuple[str, str, Options], RequestColumns] = {}
         unbatched: list[RequestColumns] = []
         for call in answered:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from operator import attrgetter
+from typing import Any, NoReturn
 
 from kvbus.core.request import Call, NodeRequest, RequestColumns, ScanRequest
 from kvbus.core.types import Lsn, NodeIndex
@@ -23,13 +24,31 @@ def _alias(name: str) -> property:
     return property(attrgetter(name), lambda self, value: setattr(self, name, value))
 
 
+class _NoEvents(list[Any]):
+    """The empty list that all sparse ticks share. It cannot be modified, and ``+=`` returns a new list."""
+
+    def _refuse(self, *_: object) -> NoReturn:
+        raise TypeError("this attribute of a SparseTick has not been set; assign a list to it")
+
+    append = extend = insert = __setitem__ = _refuse
+
+    def __iadd__(self, items: Iterable[Any]) -> list[Any]:
+        return list(items)
+
+
+_NO_EVENTS: list[Any] = _NoEvents()
+
+
 class Tick:
     """The input that has arrived since the previous step.
 
     The runtime or the simulator fills in a tick, which is read-only from then on. The node sets ``fell_silent``,
     ``is_stopping``, ``topology_changed``, ``repairs`` and the cluster time on a copy, which it passes to the modes.
 
+    Most ticks have only the time, ``frames``, ``requests`` and ``persisted``. All other attributes are *events*.
+
     Attributes:
+        events: The events that have been set, by name. If it is empty, a step does not need to check any of them.
         now: The monotonic time in seconds.
         wall_ms: The wall-clock time in milliseconds since the Unix epoch.
         links: The link events as ``(peer, is_up)``, in order.
@@ -53,30 +72,22 @@ class Tick:
         has_left: True if this node is no longer a member.
     """
 
-    __slots__ = (
-        "append_failed",
-        "disconnected",
-        "fell_silent",
-        "fencing_reasons",
-        "frames",
-        "gossip",
-        "has_left",
-        "inbound_peers",
-        "is_rebuilding",
-        "is_stopping",
-        "jobs",
-        "links",
-        "node_requests",
-        "now",
-        "offered_document",
-        "peer_epochs",
-        "persisted",
-        "repairs",
-        "requests",
-        "scans",
-        "topology_changed",
-        "wall_ms",
-    )
+    # The events are stored in ``__dict__``, so ``events`` cannot miss one.
+    __slots__ = ("__dict__", "frames", "now", "persisted", "requests", "wall_ms")
+
+    events = property(vars)
+    links: list[tuple[NodeIndex, bool]] = _NO_EVENTS
+    peer_epochs: list[tuple[NodeIndex, int]] = _NO_EVENTS
+    inbound_peers: list[NodeIndex] = _NO_EVENTS
+    fencing_reasons: list[str] = _NO_EVENTS
+    offered_document = b""
+    scans: list[ScanRequest] = _NO_EVENTS
+    node_requests: list[NodeRequest] = _NO_EVENTS
+    jobs: list[str] = _NO_EVENTS
+    gossip: list[bytes] = _NO_EVENTS
+    repairs: list[int] = _NO_EVENTS
+    disconnected: Sequence[bytes] = ()
+    append_failed = fell_silent = is_rebuilding = is_stopping = topology_changed = has_left = False
 
     is_filling, is_renewed = _alias("is_rebuilding"), _alias("topology_changed")
     fences, offer, reached_by = _alias("fencing_reasons"), _alias("offered_document"), _alias("inbound_peers")
@@ -84,49 +95,28 @@ class Tick:
     def __init__(self, now: float, wall_ms: int) -> None:
         self.now = now
         self.wall_ms = wall_ms
-        self.links: list[tuple[NodeIndex, bool]] = []
-        self.peer_epochs: list[tuple[NodeIndex, int]] = []
-        self.inbound_peers: list[NodeIndex] = []
-        self.fencing_reasons: list[str] = []
-        self.offered_document = b""
         self.frames: list[tuple[NodeIndex, bytes]] = []
         self.requests: list[RequestColumns] = []
-        self.scans: list[ScanRequest] = []
-        self.node_requests: list[NodeRequest] = []
-        self.jobs: list[str] = []
-        self.gossip: list[bytes] = []
-        self.repairs: list[int] = []
-        self.disconnected: Sequence[bytes] = ()
         self.persisted: Lsn | None = None
-        self.append_failed = self.fell_silent = self.is_rebuilding = self.is_stopping = self.topology_changed = (
-            self.has_left
-        ) = False
+        self.links, self.peer_epochs, self.inbound_peers, self.fencing_reasons = [], [], [], []
+        self.scans, self.node_requests, self.jobs, self.gossip, self.repairs = [], [], [], [], []
 
     def replace(self, **changes: object) -> Tick:
         """Return a shallow copy in which the given attributes have new values."""
-        copy = Tick.__new__(Tick)
-        copy.now, copy.wall_ms, copy.jobs = self.now, self.wall_ms, self.jobs
-        copy.links, copy.peer_epochs, copy.inbound_peers = self.links, self.peer_epochs, self.inbound_peers
-        copy.fencing_reasons, copy.offered_document, copy.has_left = (
-            self.fencing_reasons,
-            self.offered_document,
-            self.has_left,
-        )
-        copy.frames, copy.gossip, copy.repairs = self.frames, self.gossip, self.repairs
-        copy.requests, copy.scans, copy.node_requests = self.requests, self.scans, self.node_requests
-        copy.disconnected, copy.persisted = self.disconnected, self.persisted
-        copy.append_failed, copy.fell_silent = self.append_failed, self.fell_silent
-        copy.is_rebuilding, copy.is_stopping = self.is_rebuilding, self.is_stopping
-        copy.topology_changed = self.topology_changed
+        copy = SparseTick(self.now, self.wall_ms)
+        copy.frames, copy.requests, copy.persisted = self.frames, self.requests, self.persisted
+        copy.events.update(self.events)
         for name, value in changes.items():
             setattr(copy, name, value)
         return copy
 
     def __bool__(self) -> bool:
+        if self.frames or self.requests or self.persisted is not None:
+            return True
+        if not self.events:
+            return False
         return bool(
-            self.frames
-            or self.requests
-            or self.links
+            self.links
             or self.inbound_peers
             or self.fencing_reasons
             or self.offered_document
@@ -135,8 +125,24 @@ class Tick:
             or self.scans
             or self.jobs
             or self.disconnected
-            or self.persisted is not None
         )
+
+
+class SparseTick(Tick):
+    """A tick that starts without ``events``, which makes it cheap to create and to step.
+
+    Assign an event only if it has occurred, because even an empty one makes the step check them all. A list of events
+    must be assigned, not appended to.
+    """
+
+    __slots__ = ()
+
+    def __init__(self, now: float, wall_ms: int) -> None:
+        self.now = now
+        self.wall_ms = wall_ms
+        self.frames = []
+        self.requests = []
+        self.persisted = None
 
 
 class Effects:

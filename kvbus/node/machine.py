@@ -14,12 +14,16 @@ A step passes its tick through these stages:
 
 No stage modifies a tick. A stage that has something to add or remove returns a copy (``Tick.replace``). Most steps need
 no copy.
+
+Most ticks have only requests, frames for the modes and the result of a commit. Such a tick skips the first three stages
+unless a timer is due, and it skips the last stage unless a watch or a backup is in progress.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from math import inf
 
 from kvbus.cluster.clock import CLOCK_FRAME_KINDS, ClusterClock
 from kvbus.cluster.feature_gate import FeatureGate
@@ -30,9 +34,9 @@ from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.capabilities import BUILT_IN, Capabilities
 from kvbus.core.keyspace import DroppedKeyspace, Keyspace
 from kvbus.core.per_key_wait_queue import PerKeyWaitQueue
-from kvbus.core.tick import Effects, Tick
+from kvbus.core.tick import Effects, SparseTick, Tick
 from kvbus.core.topology.changes import pending_moves
-from kvbus.core.types import Lsn, NodeIndex, NodeMask
+from kvbus.core.types import Lsn, NodeIndex
 from kvbus.node.admin import AdminRequests, NodeInfo, engine_stats
 from kvbus.node.admission import Admission
 from kvbus.node.backup.handler import BackupHandler
@@ -116,7 +120,7 @@ class Node:
         self._membership = protocols.membership
         self._feature_gate = protocols.feature_gate
         self._readiness = protocols.readiness or Readiness(self.topology, self.links)
-        self._wait_queue = wait_queue
+        self._wait_queue = wait_queue or PerKeyWaitQueue(0)
         self._watches = watches
         self._watch_relay = watch_relay
         self._backups = BackupHandler(context, self.modes, self.capabilities)
@@ -143,32 +147,51 @@ class Node:
         # The newest log sequence number (LSN) when the modes finished rebuilding. The rebuild is complete once this LSN
         # is durable.
         self._rebuilt_lsn: Lsn | None = None
+        # The time from which ``_step_control`` has work even if the tick has no events.
+        self._control_at = -inf
+        # Whether ``_step_observers`` has work. Only ``_step_control`` can give it any.
+        self._has_observers = True
         self._update_routes()
         self._update_unsupported()
 
     def step(self, tick: Tick, out: Effects) -> None:
         """Process one tick and add the resulting effects to ``out``. The node does not modify ``tick``."""
-        now, links = tick.now, self.links
+        now = tick.now
         has_cluster_input = False
-        if tick.links or tick.inbound_peers or tick.fencing_reasons or tick.has_left or tick.is_rebuilding:
-            tick = self._record_link_events(tick)
-            has_cluster_input = bool(tick.links)
+        if tick.events:
+            tick, self._control_at = self._record_link_events(tick), -inf
         if tick.frames:
-            previous_sender: NodeIndex | None = None
-            senders: NodeMask = 0
+            previous_sender = None
             for peer, frame in tick.frames:
                 if peer != previous_sender:
                     previous_sender = peer
-                    senders |= 1 << peer
-                    links.record_frame(peer, now)
+                    self.links.record_frame(peer, now)
+                    if not self.topology.member_mask >> peer & 1:
+                        tick = self._without_former_members(tick)
                 if frame[:1] in self._node_frame_kinds:
-                    has_cluster_input = True
-            if senders & ~self.topology.member_mask:
-                tick = self._without_former_members(tick)
-        clock, membership = self.clock, self._membership
-        if clock is not None and (cluster_ms := clock.read(now, tick.wall_ms)) != tick.wall_ms:
-            tick = tick.replace(wall_ms=cluster_ms)
-        if has_cluster_input or tick.jobs or tick.offered_document:
+                    has_cluster_input, self._control_at = True, -inf
+        if (clock := self.clock) is not None:
+            if (cluster_ms := clock.read(now, tick.wall_ms)) != tick.wall_ms:
+                tick = tick.replace(wall_ms=cluster_ms)
+            if now >= clock.poll_at:
+                self._control_at = -inf
+        if now >= self._control_at or now >= self.links.next_silence or self.stopping:
+            tick = self._step_control(tick, has_cluster_input, out)
+        else:
+            if self._wait_queue.is_active:
+                self._wait_queue.expire(now, out)
+            if tick.requests:
+                tick = self._admission.admit(tick, out)
+        self._step_modes(tick, out)
+        if out.replies:
+            self._start_waiting_operations(tick, out)
+        if self._has_observers:
+            self._step_observers(tick, out)
+
+    def _step_control(self, tick: Tick, has_cluster_input: bool, out: Effects) -> Tick:
+        """Step the cluster protocols, the admin requests and the admission control. Return the tick for the modes."""
+        now, links, clock, membership = tick.now, self.links, self.clock, self._membership
+        if has_cluster_input or tick.links or tick.jobs or tick.offered_document:
             tick = self._step_cluster_protocols(tick, out)
         else:
             if clock is not None and now >= clock.poll_at:
@@ -183,26 +206,39 @@ class Node:
             self._step_gossip(tick, out)
         if self.stopping:
             tick = tick.replace(is_stopping=True)
-        if (wait_queue := self._wait_queue) is not None:
-            wait_queue.expire(now, out)
+        self._wait_queue.expire(now, out)
         if tick.node_requests:
             tick = self._admin_requests.handle(tick, out)
         tick = self._admission.admit(tick, out)
-        self._step_modes(tick, out)
-        if out.replies and wait_queue is not None:
-            self._start_waiting_operations(wait_queue, tick, out)
-        if self._watches is not None:
-            self._watches.step(tick, self.stopping or links.rejected_reason != "", out)
-        if self._watch_relay is not None and self._watch_relay.is_active:
-            self._watch_relay.finish_step(tick, out)
+        self._has_observers = True
+        self._control_at = min(
+            -inf if self._admission.is_starting else inf,
+            inf if membership is None else membership.poll_at,
+            self._keyspace_cleaner.check_at if self.topology.dropped_spaces else inf,
+        )
+        return tick
+
+    def _step_observers(self, tick: Tick, out: Effects) -> None:
+        """Step the components that follow the results of the modes: watches, backups and readiness."""
+        watches, relay, readiness = self._watches, self._watch_relay, self._readiness
+        if watches is not None:
+            watches.step(tick, self.stopping or self.links.rejected_reason != "", out)
+        if relay is not None and relay.is_active:
+            relay.finish_step(tick, out)
         if self._backups.pins:
             self._backups.step(tick, out)
-        readiness = self._readiness
         if not (readiness.is_address_confirmed or self._admission.is_starting):
-            readiness.confirm_address(now)
+            readiness.confirm_address(tick.now)
         if readiness.is_rebuilding and self._is_rebuilt_durably(tick):
             out.rebuild_finished = True
             readiness.is_rebuilding, self._rebuilt_lsn = False, None
+        self._has_observers = bool(
+            (watches is not None and watches.is_active)
+            or (relay is not None and relay.is_active)
+            or self._backups.pins
+            or readiness.is_rebuilding
+            or not readiness.is_address_confirmed
+        )
 
     def _record_link_events(self, tick: Tick) -> Tick:
         """Record the links that came up or went down, and the outcomes of their handshakes."""
@@ -282,7 +318,7 @@ class Node:
 
     def _update_routes(self) -> None:
         self._mode_of = {name: keyspace.mode for name, keyspace in self.keyspaces.items()}
-        self._single_mode = next(iter(self.modes.values())) if len(self.modes) == 1 else None
+        self._step_modes = next(iter(self.modes.values())).step if len(self.modes) == 1 else self._step_each_mode
 
     def _update_unsupported(self) -> None:
         if self._feature_gate is not None:
@@ -294,22 +330,24 @@ class Node:
         if GOSSIP_JOB in tick.jobs and not self.links.rejected_reason:
             out.published += self.gossip.run_round(self.topology, self.links.reachable())
 
-    def _step_modes(self, tick: Tick, out: Effects) -> None:
-        if self._single_mode is not None:
-            self._single_mode.step(tick, out)
-            return
-        for name, part in self._split(tick).items():
-            self.modes[name].step(part, out)
+    def _step_each_mode(self, tick: Tick, out: Effects) -> None:
+        if tick.events or tick.requests or tick.frames:
+            for name, part in self._split(tick).items():
+                self.modes[name].step(part, out)
+        else:
+            for mode in self.modes.values():
+                mode.step(tick, out)
 
     def _split(self, tick: Tick) -> dict[str, Tick]:
         """Split the tick into one tick per mode. Every mode receives the events about links and commits."""
         parts: dict[str, Tick] = {}
         for name in self.modes:
-            part = parts[name] = Tick(tick.now, tick.wall_ms)
-            part.links, part.persisted, part.append_failed = tick.links, tick.persisted, tick.append_failed
-            part.fell_silent, part.is_rebuilding, part.jobs = tick.fell_silent, tick.is_rebuilding, tick.jobs
-            part.is_stopping, part.topology_changed = tick.is_stopping, tick.topology_changed
-            part.repairs = tick.repairs
+            part = parts[name] = SparseTick(tick.now, tick.wall_ms)
+            part.persisted = tick.persisted
+            if tick.events:
+                part.links, part.append_failed, part.repairs = tick.links, tick.append_failed, tick.repairs
+                part.fell_silent, part.is_rebuilding, part.jobs = tick.fell_silent, tick.is_rebuilding, tick.jobs
+                part.is_stopping, part.topology_changed, part.scans = tick.is_stopping, tick.topology_changed, []
         for columns in tick.requests:
             parts[self._mode_of[columns.keyspace]].requests.append(columns)
         for scan in tick.scans:
@@ -322,18 +360,20 @@ class Node:
                 parts[mode_name].frames.append((peer, frame))
         return parts
 
-    def _start_waiting_operations(self, wait_queue: PerKeyWaitQueue, tick: Tick, out: Effects) -> None:
+    def _start_waiting_operations(self, tick: Tick, out: Effects) -> None:
         """Start the operations that waited for this step's replies. Repeat while their replies unblock others."""
-        count = 0
-        while len(out.replies) > count:
-            answered, count = out.replies[count:], len(out.replies)
-            requests = wait_queue.release(answered, tick.now)
-            if requests and self.topology.dropped_spaces:
+        answered = out.replies
+        while requests := self._wait_queue.release(answered, tick.now):
+            count = len(out.replies)
+            if self.topology.dropped_spaces:
                 requests = self._admission.reject_dropped(requests, out)
             if requests:
-                released = Tick(tick.now, tick.wall_ms)
-                released.requests, released.is_stopping = requests, tick.is_stopping
+                released = SparseTick(tick.now, tick.wall_ms)
+                released.requests = requests
+                if tick.is_stopping:
+                    released.is_stopping = True
                 self._step_modes(self._admission.admit(released, out), out)
+            answered = out.replies[count:]
 
     def _is_rebuilt_durably(self, tick: Tick) -> bool:
         """Return whether the rebuild is complete, and a power failure can no longer undo any part of it."""

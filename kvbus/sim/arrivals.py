@@ -10,6 +10,11 @@ from kvbus.core.tick import Tick
 from kvbus.core.types import NodeIndex
 from kvbus.wire.client_requests import RequestParser
 
+_EVENTS = (
+    "links", "peer_epochs", "inbound_peers", "fencing_reasons", "offered_document", "jobs", "gossip", "is_rebuilding",
+    "has_left",
+)  # fmt: skip
+
 
 class Arrivals:
     """The input for the node's next tick.
@@ -53,14 +58,10 @@ class Arrivals:
 
     def drain_into(self, tick: Tick) -> list[Call]:
         """Move all buffered input into ``tick``, and return the requests that are rejected immediately."""
-        tick.links, tick.frames, tick.fencing_reasons, tick.offered_document = (
-            self.links,
-            self.frames,
-            self.fencing_reasons,
-            self.offered_document,
-        )
-        tick.jobs, tick.gossip, tick.peer_epochs = self.jobs, self.gossip, self.peer_epochs
-        tick.is_rebuilding, tick.has_left, tick.inbound_peers = self.is_rebuilding, self.has_left, self.inbound_peers
+        tick.frames = self.frames
+        for name in _EVENTS:
+            if event := getattr(self, name):
+                setattr(tick, name, event)
         has_requests, self._has_requests, self.is_rebuilding = self._has_requests, False, False
         self._reset()
         return self._request_parser.drain_into(tick) if has_requests else []

@@ -5,18 +5,18 @@ from copy import copy
 import pytest
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.tick import Tick
 from kvbus.node.machine import Node
 from kvbus.sim.world import World
 from kvbus_modes.ap.mode import ApMode
 from tests.sim.test_members import ask
+from tests.unit.node.test_node import TICK_ATTRIBUTES
 
 AP = {"default": Keyspace(name="default", n=2, r=1, w=2)}
 BOTH = {**AP, "cp": Keyspace(name="cp", mode="cp", n=2)}
 
 
 def contents(tick):
-    return {name: copy(getattr(tick, name)) for name in Tick.__slots__}
+    return {name: copy(getattr(tick, name)) for name in TICK_ATTRIBUTES}
 
 
 @pytest.mark.parametrize("keyspaces", [AP, BOTH], ids=["one mode", "two modes"])

@@ -131,9 +131,14 @@ class WatchHandler:
             self._wake_at = min(self._wake_at, watch.deadline)
         return []
 
+    @property
+    def is_active(self) -> bool:
+        """Whether a client watches or has recently watched. While it is False, :meth:`step` has nothing to do."""
+        return self._idle_at < inf
+
     def step(self, tick: Tick, is_stopping: bool, out: Effects) -> None:
         """Answer the watches that have changes or have timed out, and fail those that this node cannot serve."""
-        if not self._waiting and self._idle_at == inf:
+        if self._idle_at == inf:
             return
         waiting = self._waiting
         for client in tick.disconnected:
