@@ -41,21 +41,24 @@ class GroupCommit:
         """
         if not self.has_result():
             return ""
-        rollback, self._rollback, self._is_report_due = self._rollback, None, False
+        self._is_report_due = False
+        if (rollback := self._rollback) is None:
+            tick.persisted = self._reported_lsn = self._engine.durable_lsn
+            return ""
         # A maintenance job may have reused the LSNs of rolled-back batches. The node must therefore learn of the
         # rollback before it learns of any later durable LSN.
-        tick.persisted = self._reported_lsn = self._engine.durable_lsn if rollback is None else rollback.durable_lsn
-        tick.append_failed = rollback is not None
-        return "" if rollback is None else rollback.reason
+        tick.persisted = self._reported_lsn = rollback.durable_lsn
+        tick.append_failed, self._rollback = True, None
+        return rollback.reason
 
     def has_result(self) -> bool:
         """Return whether there is a result to report, in which case the node needs a step."""
-        if (engine := self._background) is None:
+        if self._background is None:
             return self._is_report_due
         if self._syncer.has_ended:
-            engine.end_sync()
+            self._background.end_sync()
             self._is_report_due = True
-        if (rollback := engine.take_rollback()) is not None:
+        if rollback := self._background.take_rollback():
             self._rollback, self._is_report_due = self._rollback or rollback, True
         return self._is_report_due or self._engine.durable_lsn != self._reported_lsn
 

@@ -69,6 +69,7 @@ class EngineState:
         "_sync_count",
         "_synced_at",
         "applied_lsn",
+        "durable_lsn",
         "last_lsn",
         "read_only",
         "recovered_lsn",
@@ -80,6 +81,11 @@ class EngineState:
     """The LSN of the newest batch that is visible to reads."""
     last_lsn: Lsn
     """The LSN of the newest batch that has been written to the log."""
+    durable_lsn: Lsn
+    """The LSN of the newest batch that is durable according to the durability setting.
+
+    It equals ``synced_lsn`` with ``sync = "batch"``, and ``last_lsn`` otherwise.
+    """
     synced_lsn: Lsn
     """The LSN of the newest batch that survives a power failure, regardless of the durability setting."""
     recovered_lsn: Lsn
@@ -96,7 +102,7 @@ class EngineState:
         self._options = options
         self._clock = clock
         self._on_sync = on_sync
-        self.applied_lsn = self.last_lsn = self.synced_lsn = self.recovered_lsn = recovered_lsn
+        self.applied_lsn = self.last_lsn = self.durable_lsn = self.synced_lsn = self.recovered_lsn = recovered_lsn
         self.running = True
         self.read_only = False
         # The error messages for a full disk and for a write stall. Each is empty unless its condition holds.
@@ -105,11 +111,6 @@ class EngineState:
         self._synced_at = clock()
         self._probe_at = self._last_sync_s = 0.0
         self._sync_count = self._commit_count = self._failed_batches = 0
-
-    @property
-    def durable_lsn(self) -> Lsn:
-        """The LSN of the newest batch that is durable according to the durability setting."""
-        return self.synced_lsn if self._options.sync == "batch" else self.last_lsn
 
     def check_writable(self) -> None:
         """Check that the engine accepts writes.
@@ -208,9 +209,9 @@ class EngineState:
     def record_sync(self, started_at: float) -> None:
         """Record that an fsync has made all written batches durable. ``started_at`` is the fsync's start time."""
         assert self.synced_lsn <= self.last_lsn, "only written batches are synced"
-        self.synced_lsn = self.last_lsn
-        self._synced_at = self._clock()
-        self._last_sync_s = self._synced_at - started_at
+        self.synced_lsn = self.durable_lsn = self.last_lsn
+        self._synced_at = now = self._clock()
+        self._last_sync_s = now - started_at
         self._sync_count += 1
         if self._on_sync is not None:
             self._on_sync(self._last_sync_s)

@@ -72,7 +72,7 @@ class Memtable:
 
     def multi_get(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return a record, TOMBSTONE or None for each of ``keys``, in order."""
-        return list(map(self._records.get, keys))
+        return [*map(self.get, keys)]
 
     def look_up(self, keys: Sequence[bytes], older: Iterable[bytes | None]) -> Iterator[bytes | None]:
         """Yield the entry for each of ``keys``. If ``keys[i]`` has no entry, yield item i of ``older`` instead."""
@@ -113,12 +113,21 @@ class Memtable:
         Raises:
             ValueError: ``keys`` and ``records`` differ in length. Nothing was stored.
         """
-        if len(keys) != len(records):
-            raise ValueError(f"{len(keys)} keys, {len(records)} records")
+        if (count := len(keys)) != len(records):
+            raise ValueError(f"{count} keys, {len(records)} records")
         if self.before_change:
             self._notify_before_change(keys)
-        if len(keys) == 1:
-            return self._put_one(keys, records)
+        if count == 1:
+            # This is the fast path for clients that do not batch their writes.
+            (key,), (record,) = keys, records
+            old = self.get(key)
+            self._records[key] = record
+            if old is None:
+                self._data_bytes += len(key) + len(record)
+            else:
+                self._data_bytes += len(record) - len(old)
+                self._overwrites += 1
+            return Undo(self, keys, (old,))
         if previous is None:
             previous = self.multi_get(keys)
         size_before = len(self._records)
@@ -141,18 +150,6 @@ class Memtable:
     def _notify_before_change(self, keys: Sequence[bytes]) -> None:
         for callback in self.before_change:
             callback(keys)
-
-    def _put_one(self, keys: Sequence[bytes], records: Sequence[bytes]) -> Undo:
-        """Store a single record. This is the fast path for clients that do not batch their writes."""
-        key, record = keys[0], records[0]
-        previous = self._records.get(key)
-        self._records[key] = record
-        if previous is None:
-            self._data_bytes += len(key) + len(record)
-        else:
-            self._data_bytes += len(record) - len(previous)
-            self._overwrites += 1
-        return Undo(self, keys, (previous,))
 
     def delete(self, keys: Sequence[bytes]) -> Undo:
         """Delete ``keys`` without tombstones. Use this only if no older entries need to be shadowed."""
@@ -273,5 +270,5 @@ class Memtable:
 
     def index_new_keys(self) -> None:
         """Add new keys to the scan index. Call this often, so that the next scan has few keys left to index."""
-        if new := len(self._records) - len(self._sorted):
+        if new := len(self._records) - self._sorted.size:
             self._sorted.add(islice(reversed(self._records), new), new)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Literal
 
 from kvbus.errors import ConfigError
@@ -172,7 +173,7 @@ class EngineOptions:
         """Return the age in seconds at which a memtable with this many ``tombstones`` is flushed."""
         return min(self.segment_age_s, _TOMBSTONES_AGE_S) if tombstones >= _MANY_TOMBSTONES else self.segment_age_s
 
-    @property
+    @cached_property
     def memtable_bytes(self) -> int:
         """The memory usage at which a memtable is full."""
         return self.memory_bytes // 8

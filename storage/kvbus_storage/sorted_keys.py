@@ -86,26 +86,26 @@ class _Run:
 class SortedKeys:
     """A set of distinct keys that supports range queries."""
 
-    __slots__ = ("_new", "_runs", "_size", "_unchecked")
+    __slots__ = ("_new", "_runs", "_unchecked", "size")
 
     def __init__(self) -> None:
         # Both dicts group keys by prefix. ``_new`` has the keys that no scan has sorted yet, and ``_runs`` has the
         # rest.
         self._new: defaultdict[bytes, list[bytes]] = defaultdict(list)
         self._runs: dict[bytes, _Run] = {}
-        self._size = 0
+        self.size = 0
         # The number of keys added since the last check for prefixes with too many unsorted keys.
         self._unchecked = 0
 
     def __len__(self) -> int:
-        return self._size
+        return self.size
 
     def add(self, keys: Iterable[bytes], count: int) -> None:
         """Add ``count`` keys, none of which may already be in the set."""
         new = self._new
         for key in keys:
             new[key[:_PREFIX_BYTES]].append(key)
-        self._size += count
+        self.size += count
         self._unchecked += count
         if self._unchecked >= _PAGE_KEYS:
             self._unchecked = 0
@@ -131,7 +131,7 @@ class SortedKeys:
             run, removed = self._run(prefix), list(group)
             assert run is not None, "the keys are in the set"
             run.remove(removed)
-            self._size -= len(removed)
+            self.size -= len(removed)
 
     def _prefixes(self, start: bytes, end: bytes) -> list[bytes]:
         first, last = start[:_PREFIX_BYTES], end[:_PREFIX_BYTES]
@@ -152,7 +152,7 @@ class SortedKeys:
         other._runs = {
             prefix: _Run([page[:] for page in run.pages], run.bounds[:]) for prefix, run in self._runs.items()
         }
-        other._size = self._size
+        other.size = self.size
         return other
 
     def drop(self, limit: int) -> None:

@@ -16,24 +16,22 @@ class SyncQueue:
     the kernel reports a failed fsync to only one call, so a second call could succeed although data was lost.
     """
 
-    __slots__ = ("_queue", "_state", "syncer")
+    __slots__ = ("_queue", "_state", "is_busy", "syncer")
 
     def __init__(self, state: EngineState) -> None:
         self._state = state
         self.syncer: Syncer | None = None
         # The first entry is in flight.
         self._queue: deque[tuple[Callable[[], None], Callable[[], None]]] = deque()
-
-    @property
-    def is_busy(self) -> bool:
-        """Whether an fsync is in flight."""
-        return bool(self._queue)
+        # Whether an fsync is in flight.
+        self.is_busy = False
 
     def submit(self, sync: Callable[[], None], done: Callable[[], None]) -> None:
         """Queue ``sync``. After ``sync`` has succeeded, ``done`` runs in the engine's thread and must not block."""
         assert self.syncer is not None, "the engine has a syncer"
         self._queue.append((sync, done))
-        if len(self._queue) == 1:
+        if not self.is_busy:
+            self.is_busy = True
             self.syncer.begin(sync)
 
     def finish_first(self) -> None:
@@ -44,6 +42,7 @@ class SyncQueue:
         """
         assert self.syncer is not None, "the engine has a syncer"
         _, done = self._queue.popleft()
+        self.is_busy = False
         try:
             self.syncer.wait()
         except OSError as error:
@@ -51,6 +50,7 @@ class SyncQueue:
             self._state.stop(error)
             raise
         if self._queue:
+            self.is_busy = True
             self.syncer.begin(self._queue[0][0])
         done()
 

@@ -22,7 +22,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from errno import EFBIG
-from functools import partial
 
 from kvbus.core.types import Lsn
 from kvbus.errors import ReadOnly
@@ -69,11 +68,10 @@ class CommitLog(EngineState):
         "_first_lsn",
         "_has_spare",
         "_is_closed",
-        "_kinds",
         "_opened_at",
-        "_payloads",
+        "_queue",
+        "_sync_began_at",
         "_synced_end",
-        "_undos",
         "is_rotating",
         "queued_bytes",
         "recycles_segments",
@@ -93,15 +91,13 @@ class CommitLog(EngineState):
     ) -> None:
         super().__init__(options, tail.last_lsn, clock=clock, on_sync=on_sync)
         self._disk = disk
-        # The queue. _kinds[i], _payloads[i] and _undos[i] belong to LSN last_lsn + 1 + i.
-        self._kinds: list[Kind] = []
-        self._payloads: list[bytes] = []
-        self._undos: list[Callable[[], None]] = []
+        # The kind, the payload and the undo callback of each queued batch. _queue[i] belongs to LSN last_lsn + 1 + i.
+        self._queue: list[tuple[Kind, bytes, Callable[[], None]]] = []
         # The open segment's file. Its records end at offset _end, and it is fsynced up to _synced_end.
         self._file: AppendFile | None = None
         self.segment = tail.segment
         self._end = self._synced_end = tail.end
-        self._opened_at = self._synced_at
+        self._opened_at = self._sync_began_at = self._synced_at
         # Maps the number of each live closed segment to its size.
         self._closed_sizes = dict(tail.segment_sizes)
         # Only batches after _first_lsn and bytes beyond _carried_bytes count towards the size and batch limits of the
@@ -124,12 +120,10 @@ class CommitLog(EngineState):
         The caller must call :meth:`check_writable` first, then change its in-memory state, and then call this method.
         ``undo`` reverts the in-memory change, and is called if the disk has no space for the record.
         """
-        self._kinds.append(kind)
-        self._payloads.append(payload)
-        self._undos.append(undo)
+        self._queue.append((kind, payload, undo))
         self.queued_bytes += RECORD_HEAD_BYTES + len(payload)
-        self.applied_lsn = Lsn(self.applied_lsn + 1)
-        return self.applied_lsn
+        self.applied_lsn = lsn = Lsn(self.applied_lsn + 1)
+        return lsn
 
     def commit(self, during_writeback: Callable[[int], object] | None = None) -> Lsn:
         """Write all queued records, fsync if the durability setting requires it, and return the new ``durable_lsn``.
@@ -145,8 +139,8 @@ class CommitLog(EngineState):
             self.raise_not_running()
         self.sync_queue.drain()
         size_bytes, has_raft_records = 0, False
-        if self._payloads:
-            has_raft_records = self._options.sync != "batch" and not RAFT_KINDS.isdisjoint(self._kinds)
+        if self._queue:
+            has_raft_records = self._options.sync != "batch" and any(kind in RAFT_KINDS for kind, _, _ in self._queue)
             size_bytes = self._write_queued()
         else:
             self.probe_free_space(self._has_space)
@@ -169,7 +163,7 @@ class CommitLog(EngineState):
         Raises:
             OSError: A write failed. This is fatal.
         """
-        if not self._payloads:
+        if not self._queue:
             self.probe_free_space(self._has_space)
             return 0
         assert self.synced_lsn == self.last_lsn, "no fsync of the log is in flight"
@@ -182,21 +176,22 @@ class CommitLog(EngineState):
             size_bytes = self._write_queued()
         except ReadOnly:
             return 0
-        self.sync_queue.submit(self._file.sync, partial(self._on_synced, self._clock()))
+        self._sync_began_at = self._clock()
+        self.sync_queue.submit(self._file.sync, self._on_synced)
         return size_bytes
 
-    def _on_synced(self, started_at: float) -> None:
+    def _on_synced(self) -> None:
         self._synced_end = self._end
-        self.record_sync(started_at)
+        self.record_sync(self._sync_began_at)
         if self.is_rotating:
             self._switch_segment()
 
     def _write_queued(self) -> int:
         """Write all queued records and return the number of bytes written."""
-        assert self.applied_lsn - self.last_lsn == len(self._payloads), "the queue has every unwritten batch"
-        before = self.segment_bytes
+        assert self.applied_lsn - self.last_lsn == len(self._queue), "the queue has every unwritten batch"
+        before = 0 if self._file is None else self._end
         try:
-            self.append(self._kinds, self._payloads)
+            self.append(self._queue)
         except OSError as error:
             self.handle_write_error(error)
             self._roll_back(is_too_large=error.errno == EFBIG)
@@ -205,37 +200,38 @@ class CommitLog(EngineState):
             self._opened_at = self._clock()
         assert self.last_lsn == self.applied_lsn, "each batch is written with the LSN that it was given"
         self._commit_count += 1
-        self._clear_queue()
+        self._queue, self.queued_bytes = [], 0
         return self._end - before
 
-    def append(self, kinds: Sequence[Kind], payloads: Sequence[bytes]) -> None:
-        """Append one record per payload in a single write. The records receive the next LSNs.
+    def append(self, batches: Sequence[tuple[Kind, bytes, object]]) -> None:
+        """Append a record with the kind and payload of each batch in a single write. They receive the next LSNs.
 
         Raises:
             OSError: None of the records is part of the log, but the file may contain a partial write.
         """
         file = self._file or self._begin_segment()
         parts: list[bytes] = []
-        offset, segment, synced = self._end, self.segment, self._synced_end
+        offset = self._end
         lsn: int = self.last_lsn
-        for kind, payload in zip(kinds, payloads, strict=True):
+        for kind, payload, _ in batches:
             lsn += 1
-            parts.append(encode_record_head(segment, offset, lsn, synced, kind, payload))
-            parts.append(payload)
+            parts += encode_record_head(self.segment, offset, lsn, self._synced_end, kind, payload), payload
             offset += RECORD_HEAD_BYTES + len(payload)
         file.append(b"".join(parts))
         self._end = offset
         self.last_lsn = Lsn(lsn)
+        if self._options.sync != "batch":
+            self.durable_lsn = self.last_lsn
 
     def _roll_back(self, *, is_too_large: bool) -> None:
         """Roll back the queued batches, and truncate any partial write after the last valid record."""
         self._truncate()
         assert self.synced_lsn == self.last_lsn, "the batches that survive a rollback are durable"
-        assert self.applied_lsn - self.last_lsn == len(self._undos), "every unwritten batch is rolled back"
-        for undo in reversed(self._undos):
+        assert self.applied_lsn - self.last_lsn == len(self._queue), "every unwritten batch is rolled back"
+        for _, _, undo in reversed(self._queue):
             undo()
-        self._failed_batches += len(self._payloads)
-        self._clear_queue()
+        self._failed_batches += len(self._queue)
+        self._queue, self.queued_bytes = [], 0
         self.applied_lsn = self.last_lsn
         self.rollback = self.rollback or Rollback(self.durable_lsn, str(self.read_only_error()))
         if is_too_large and self.has_records:
@@ -248,13 +244,7 @@ class CommitLog(EngineState):
             with self.stopping_on_error():
                 self._file.cut_back(self._end)
             self._synced_end = self._end
-            self.synced_lsn = self.last_lsn
-
-    def _clear_queue(self) -> None:
-        self._kinds.clear()
-        self._payloads.clear()
-        self._undos.clear()
-        self.queued_bytes = 0
+            self.synced_lsn = self.durable_lsn = self.last_lsn
 
     def sync(self) -> None:
         """Fsync all written records, regardless of the durability setting.
@@ -284,10 +274,9 @@ class CommitLog(EngineState):
     @property
     def is_segment_full(self) -> bool:
         """Whether the open segment is full. Records carried over from older segments are not counted."""
-        options = self._options
         return (
-            self.segment_bytes - self._carried_over_bytes >= options.segment_bytes
-            or self.last_lsn - self._first_lsn >= options.segment_batches
+            (0 if self._file is None else self._end) - self._carried_over_bytes >= self._options.segment_bytes
+            or self.last_lsn - self._first_lsn >= self._options.segment_batches
         )
 
     def is_old(self, *, has_closed: bool = False, tombstones: int = 0) -> bool:
@@ -332,7 +321,7 @@ class CommitLog(EngineState):
 
         ``is_rotating`` is true until those fsyncs have finished.
         """
-        assert not self._payloads, "a rotation begins with an empty queue"
+        assert not self._queue, "a rotation begins with an empty queue"
         assert not self.is_rotating, "only one rotation is in progress"
         closed = self.segment, self._end
         self._carried_over_bytes, self._first_lsn, self._opened_at = 0, self.last_lsn, self._clock()
@@ -374,7 +363,7 @@ class CommitLog(EngineState):
         Raises:
             OSError: A write or an fsync failed. This is fatal.
         """
-        assert not self._payloads, "a rotation begins with an empty queue"
+        assert not self._queue, "a rotation begins with an empty queue"
         self._sync_to_end()
         self.release(keeps_fill=True)
         self._carried_over_bytes, self._first_lsn = 0, self.last_lsn
@@ -448,7 +437,7 @@ class CommitLog(EngineState):
         self.sync_queue.drain()
         with self.stopping_on_error():
             self._sync_file()
-        self.synced_lsn = self.last_lsn
+        self.synced_lsn = self.durable_lsn = self.last_lsn
 
     def release(self, *, keeps_fill: bool = False) -> None:
         """Close the open segment without a SEAL record. If ``keeps_fill`` is true, its preallocated zeros are kept."""

@@ -44,7 +44,7 @@ def rewrite_log(
     first = tail.segment + 1
     try:
         for kind, payload in chain(((Kind.RECORD, batch) for batch in _batches(live)), others):
-            log.append([kind], [payload])
+            log.append([(kind, payload, None)])
             if log.segment_bytes >= options.segment_bytes:
                 log.seal(requires_seal=True)
         log.seal(requires_seal=True)

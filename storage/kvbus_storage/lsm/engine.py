@@ -149,9 +149,9 @@ class LsmEngine(LoggedEngine[CommitLog]):
         memtables = self._memtables
         records = memtables.multi_get(keys)
         if None in records:
-            misses = [index for index, record in enumerate(records) if record is None]
-            if len(misses) == len(keys):
+            if records.count(None) == len(keys):
                 return self._get_flushed(keys)
+            misses = [index for index, record in enumerate(records) if record is None]
             older = self._get_flushed([keys[index] for index in misses])
             for index, record in zip(misses, older, strict=True):
                 records[index] = record
@@ -214,6 +214,8 @@ class LsmEngine(LoggedEngine[CommitLog]):
         if log.sync_queue.is_busy:
             return
         self._maintenance.resume_after_sync()
+        if not (log.queued_bytes or is_idle or self._is_freeze_due or log.read_only):
+            return
         size_bytes = log.begin_commit()
         if size_bytes or is_idle:
             self._maintain_memory(size_bytes)
@@ -227,6 +229,8 @@ class LsmEngine(LoggedEngine[CommitLog]):
 
     def take_rollback(self) -> Rollback | None:
         """Return the rollback caused by the first failed append since the previous call, or None."""
+        if self._log.rollback is None:
+            return None
         rollback, self._log.rollback = self._log.rollback, None
         return rollback
 
@@ -238,8 +242,10 @@ class LsmEngine(LoggedEngine[CommitLog]):
     @property
     def needs_blocking_commit(self) -> bool:
         """Whether too much data is queued behind an fsync, or blocking commits were requested."""
-        is_backlogged = self._log.queued_bytes > min(_MAX_QUEUED_BYTES, self._options.memtable_bytes)
-        return (is_backlogged and self.is_syncing) or self._clock() < self._blocks_until
+        log = self._log
+        if log.sync_queue.is_busy and log.queued_bytes > min(_MAX_QUEUED_BYTES, self._options.memtable_bytes):
+            return True
+        return self._clock() < self._blocks_until
 
     def request_blocking_commits(self) -> None:
         """Make commits block for a few seconds."""
@@ -247,8 +253,11 @@ class LsmEngine(LoggedEngine[CommitLog]):
 
     @property
     def _must_freeze(self) -> bool:
-        is_full = self._log.is_segment_full or self._memtables.active.memory_bytes >= self._options.memtable_bytes
-        return is_full or self._is_freeze_due
+        return (
+            self._log.is_segment_full
+            or self._memtables.active.memory_bytes >= self._options.memtable_bytes
+            or self._is_freeze_due
+        )
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield ``(key, record)`` with ``start <= key < end`` in key order, as of the call."""
@@ -433,12 +442,10 @@ class LsmEngine(LoggedEngine[CommitLog]):
             self._resize_caches()
 
     def _store(self, keys: Sequence[bytes], records: Sequence[bytes]) -> Undo:
-        active = self._memtables.active
-        size_before = len(active)
         # Do not pass on the caller's ``previous`` records. They may come from frozen memtables or tables, whereas a
         # rollback must restore the active memtable's own entries.
-        undo = active.put(keys, records)
-        if len(active) > size_before:
+        undo = self._memtables.active.put(keys, records)
+        if None in undo.previous:
             self._row_cache.invalidate(keys)
         return undo
 

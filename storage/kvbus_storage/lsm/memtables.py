@@ -68,6 +68,8 @@ class Memtables:
     @property
     def has_tombstones(self) -> bool:
         """Whether the active memtable or a frozen one may contain a tombstone."""
+        if not self.frozen:
+            return self.active.tombstones > 0
         return self.active.tombstones > 0 or any(each.memtable.tombstones for each in self.frozen)
 
     @property
@@ -88,7 +90,7 @@ class Memtables:
     def multi_get(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the result of :meth:`get` for each of ``keys``."""
         if not self.frozen:
-            return self.active.multi_get(keys)
+            return [*map(self.active.get, keys)]
         older: Iterable[bytes | None] = repeat(None, len(keys))
         for each in reversed(self.frozen):
             older = each.memtable.look_up(keys, older)

@@ -147,6 +147,8 @@ class RocksJournal(EngineState):
         self.changes.clear()
         self._undos.clear()
         self.last_lsn = self.applied_lsn
+        if self._options.sync != "batch":
+            self.durable_lsn = self.last_lsn
         self._commit_count += 1
         if self._unflushed_since is None:
             self._unflushed_since = self._clock()
