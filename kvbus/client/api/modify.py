@@ -190,11 +190,12 @@ class Modification:
     def _schedule_retry(self, rejection: ClientError) -> None:
         """Schedule a new read after an exponential backoff. Calls that have waited longer back off less."""
         self._attempts += 1
+        request_seconds = self._waited - self._attempt_started
         self._waited += self._merge_seconds
-        elapsed = self._waited - self._attempt_started
+        elapsed = request_seconds + self._merge_seconds
         deadline = self._write_params.deadline_ms / 1000
         remaining = deadline - self._waited
-        if remaining <= elapsed:
+        if remaining <= request_seconds:
             # Stop now, because a write that times out would have an unknown outcome.
             raise type(rejection)(
                 f"other writes conflicted with all {self._attempts} attempts, and nothing was written; give it a longer"
@@ -202,7 +203,8 @@ class Modification:
                 details=rejection.details,
             )
         doublings = min(self._attempts - 1, _MAX_DOUBLINGS)
-        max_pause = min(elapsed * _FIRST_PAUSE * (1 << doublings), remaining * _PAUSE_SHARE, remaining - elapsed)
+        spare = max(0.0, remaining - elapsed)
+        max_pause = min(elapsed * _FIRST_PAUSE * (1 << doublings), remaining * _PAUSE_SHARE, spare)
         self.pause = self._random() * max_pause * pow(remaining / deadline, _BACKOFF_DECAY)
         self._waited += self.pause
         self._attempt_started = self._waited

@@ -135,7 +135,7 @@ def test_result_of_a_slow_merge_function_is_still_written() -> None:
 
 
 @pytest.mark.parametrize("merge_seconds", [0.05, 0.3, 0.45, 2.0])
-def test_slow_merge_function_is_not_retried_past_the_deadline(merge_seconds: float) -> None:
+def test_slow_merge_function_is_retried_until_the_deadline(merge_seconds: float) -> None:
     change, now = modify(deadline_ms=1000), 0.0
     for _ in range(1000):
         now += change.pause
@@ -148,7 +148,8 @@ def test_slow_merge_function_is_not_retried_past_the_deadline(merge_seconds: flo
             change.on_outcome(Conflict("stale"), now)
         except Conflict:
             break
-    assert now <= max(1.0, merge_seconds) + 0.003
+    # The last attempt has started before the deadline, and its merge function is not interrupted.
+    assert 0.99 <= now <= 1.002 + merge_seconds
 
 
 def test_nothing_is_written_once_the_deadline_has_passed() -> None:
