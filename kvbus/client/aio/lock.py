@@ -6,12 +6,18 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from math import inf
+from time import monotonic
 from types import TracebackType
 from typing import Self
 
 from kvbus.client.api.lease import Lease, LockSettings, LockState
 from kvbus.client.api.procedures import Caller, Procedure
 from kvbus.client.failures import LockLost
+
+_GRACE_SECONDS = 0.25
+"""How long a cancelled caller still waits for a release, because it may close the client next."""
+_releases: set[asyncio.Future[None]] = set()
+"""The releases in progress. The event loop keeps only weak references to its tasks."""
 
 
 class AsyncLock(LockState):
@@ -32,6 +38,7 @@ class AsyncLock(LockState):
         Raises:
             LockTimeout: The lock was not acquired within ``timeout_ms``.
             Unsupported: The keyspace is not a CP keyspace.
+            WrongType: The key holds a set or a map.
             ClientError: The cluster rejected the request for a reason that a retry cannot fix.
         """
         lease = self._new_lease()
@@ -46,7 +53,9 @@ class AsyncLock(LockState):
         self._renewer = asyncio.create_task(self._renew(lease), name="kvbus-lock")
 
     async def release(self) -> None:
-        """Stop renewing the lock and release it.
+        """Stop renewing the lock and release it. In a forked child, the call leaves the parent's lock alone.
+
+        Cancelling the call does not stop the release.
 
         Raises:
             LockLost: The lock was lost before this call.
@@ -55,6 +64,9 @@ class AsyncLock(LockState):
         renewer, self._renewer, lease = self._renewer, None, self._lease
         if renewer is None:
             raise RuntimeError("the lock is not acquired")
+        if lease.is_inherited:
+            self._is_in_use = False
+            return
         renewer.cancel()
         await self._release(lease)
         lease.raise_if_lost()
@@ -97,7 +109,18 @@ class AsyncLock(LockState):
             lease.lose(f"it could not be renewed ({error})")
 
     async def _release(self, lease: Lease) -> None:
+        """Release the lease in a task of its own, because an anyio cancel scope cancels each await of the caller."""
+        lease.end()
+        task = asyncio.ensure_future(self._perform(lease.release()))
+        _releases.add(task)
+        task.add_done_callback(_releases.discard)
         try:
-            await self._perform(lease.release())
+            await asyncio.shield(task)
+        except asyncio.CancelledError:
+            deadline = monotonic() + _GRACE_SECONDS
+            while not task.done() and (remaining := deadline - monotonic()) > 0:
+                with suppress(asyncio.CancelledError):
+                    await asyncio.wait([task], timeout=remaining)
+            raise
         finally:
             self._is_in_use = False

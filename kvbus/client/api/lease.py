@@ -27,6 +27,7 @@ from kvbus.errors import (
     UnknownKeyspace,
     UnknownOp,
     Unsupported,
+    WrongType,
 )
 
 _MIN_TTL_MS = 100
@@ -39,7 +40,7 @@ _MIN_REQUEST_SECONDS = 1.0
 """The minimum time allowed for one attempt to acquire the lock, so that even a timeout of 0 can succeed."""
 _ID_BYTES = 16
 _ID = re.compile(rb"\A[0-9a-f]{32} ")
-_PERMANENT = (BadRequest, TooLarge, Unauthorized, UnknownKeyspace, UnknownOp, Unsupported)
+_PERMANENT = (BadRequest, TooLarge, Unauthorized, UnknownKeyspace, UnknownOp, Unsupported, WrongType)
 _log = getLogger("kvbus.client")
 
 
@@ -101,9 +102,17 @@ class Lease:
         self._confirmed_at = -inf
         self._renew_at = inf
         self._is_active = False
+        self._process = os.getpid()
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this process is a forked child of the holder, which cannot see the holder's renewals or release."""
+        return os.getpid() != self._process
 
     def seconds_left(self) -> float:
         """Return how long the lease is certain to last without a renewal, or 0 if it is not held."""
+        if self._is_active and self.is_inherited:
+            self.lose("after a fork, only the process that acquired it holds it")
         if not self._is_active or self.loss is not None:
             return 0.0
         remaining = self._confirmed_at + self._ttl_seconds * _VALID_SHARE - self._clock()
@@ -226,6 +235,10 @@ class Lease:
                 return
             except Conflict:
                 rev = 0
+            except WrongType:
+                if self._is_within_ttl() and not may_be_deleted:
+                    self.lose("its key was overwritten with a set or a map")
+                return
             except ClientError as error:
                 may_be_deleted |= not error.definite
                 if isinstance(error, _PERMANENT) or self._clock() + _RETRY_SECONDS >= deadline:
@@ -304,7 +317,7 @@ class LockState:
         """Check that the lock is still held. The call sends no request.
 
         Raises:
-            LockLost: The lock was lost.
+            LockLost: The lock was lost, or this process has inherited it through a fork.
             RuntimeError: The lock is not acquired.
         """
         if not self.is_held:

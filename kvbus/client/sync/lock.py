@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
@@ -23,7 +22,6 @@ class Lock(LockState):
         self._perform = perform
         self._ended = Event()
         self._renewer: Thread | None = None
-        self._process = os.getpid()
 
     def acquire(self) -> None:
         """Wait for the lock and start renewing it. A ``with`` statement calls this method.
@@ -31,10 +29,11 @@ class Lock(LockState):
         Raises:
             LockTimeout: The lock was not acquired within ``timeout_ms``.
             Unsupported: The keyspace is not a CP keyspace.
+            WrongType: The key holds a set or a map.
             ClientError: The cluster rejected the request for a reason that a retry cannot fix.
         """
         lease = self._new_lease()
-        self._ended, self._process = Event(), os.getpid()
+        self._ended = Event()
         try:
             self._perform(lease.acquire())
             renewer = Thread(target=self._renew, args=(lease, self._ended), name="kvbus-lock", daemon=True)
@@ -55,7 +54,7 @@ class Lock(LockState):
         renewer, self._renewer, lease = self._renewer, None, self._lease
         if renewer is None:
             raise RuntimeError("the lock is not acquired")
-        if os.getpid() != self._process:
+        if lease.is_inherited:
             self._is_in_use = False
             return
         lease.end()
