@@ -8,6 +8,7 @@ from functools import cache
 from typing import Any
 
 from asgiref.sync import sync_to_async
+from django.contrib.sessions.backends.cache import SessionStore  # pyright: ignore[reportMissingTypeStubs]
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache  # pyright: ignore[reportMissingTypeStubs]
 
 from kvbus.client import Client
@@ -112,9 +113,14 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
             version: The key version. None selects the cache's default version.
 
         Returns:
-            Whether the value was stored.
+            Whether the value was stored. A value that is too large is not stored, and a warning is logged.
+
+        Raises:
+            TooLarge: The value is a new session and is too large. Django would take False for a collision of session
+                keys, and would try 10,000 other keys.
         """
-        return self._values.add(self._key(key, version), _dump(value), self._ttl_ms(timeout), is_pickle=True)
+        full_key, ttl_ms = self._key(key, version), self._ttl_ms(timeout)
+        return self._values.add(full_key, _dump(value), ttl_ms, is_pickle=True, raise_too_large=_is_session_key(key))
 
     def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Set a value's TTL, counted from now.
@@ -253,6 +259,14 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
         """Convert a Django timeout to a TTL in milliseconds. None means no expiry, and 0 means immediate expiry."""
         seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         return None if seconds is None else to_ttl_ms(float(seconds))
+
+
+def _is_session_key(key: object) -> bool:
+    """Return whether a key belongs to Django's cache sessions, or to a subclass with its own prefix."""
+    stores: list[Any] = [SessionStore]
+    for store in stores:
+        stores += store.__subclasses__()
+    return any(store.cache_key_prefix and str(key).startswith(str(store.cache_key_prefix)) for store in stores)
 
 
 def _dump(value: Any) -> bytes:

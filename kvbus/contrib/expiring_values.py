@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from hashlib import sha256
 from typing import Any, TypeVar
 
@@ -130,26 +131,40 @@ class ExpiringValues:
             self.delete_many(too_large)
         return [key for key in values if key in errors]
 
-    def add(self, key: str, value: bytes, ttl_ms: int | None, *, is_pickle: bool) -> bool:
+    def add(
+        self, key: str, value: bytes, ttl_ms: int | None, *, is_pickle: bool, raise_too_large: bool = False
+    ) -> bool:
         """Store a value only if the key is not cached. In an AP keyspace, two concurrent calls may both succeed.
 
         Args:
             key: The cache key.
             value: The value to store.
             ttl_ms: The TTL in milliseconds, or None for no expiry.
-            is_pickle: Whether the value is a pickle. Unpickling ignores trailing bytes, so a random tag is appended.
-                The tag lets this call recognise its own write after a lost reply.
+            is_pickle: Whether the value is a pickle. Unpickling ignores trailing bytes, so a random tag is appended
+                if it fits. The tag lets this call recognise its own write after a lost reply.
+            raise_too_large: Whether a value that is too large raises an error instead of logging a warning.
 
         Returns:
             Whether the value was stored.
 
         Raises:
             RequestTimeout: The outcome is unknown.
+            TooLarge: The value is too large, and ``raise_too_large`` is true.
         """
         if ttl_ms == 0:
             return self.get(key) is None
         if is_pickle:
-            value += os.urandom(_TAG_BYTES)
+            with suppress(TooLarge):
+                return self._add(key, value + os.urandom(_TAG_BYTES), ttl_ms, is_unique=True)
+        try:
+            return self._add(key, value, ttl_ms, is_unique=False)
+        except TooLarge as error:
+            if raise_too_large:
+                raise
+            _warn_too_large(error)
+            return False
+
+    def _add(self, key: str, value: bytes, ttl_ms: int | None, *, is_unique: bool) -> bool:
         current: list[bytes] = []
         is_sent = False
 
@@ -166,9 +181,6 @@ class ExpiringValues:
                 self._client.modify(self._stored_key(key), first, ttl_ms=ttl_ms)
             except Present:
                 return False
-            except TooLarge as error:
-                _warn_too_large(error)
-                return False
             return True
 
         try:
@@ -179,7 +191,7 @@ class ExpiringValues:
                 return True
             if not may_be_applied or value not in current:
                 return False
-            if is_pickle:
+            if is_unique:
                 return True
             # Raise the timeout, because the stored value may be this call's or an equal value from another caller.
             raise
