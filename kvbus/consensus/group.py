@@ -199,10 +199,10 @@ class Group:
     def persisted(self, lsn: Lsn, now: float, output: Output) -> None:
         """Record that the node's commit log is durable up to ``lsn``."""
         self.log.persisted(lsn)
-        if self.role is Role.CANDIDATE and self.log.hard_state_lsn <= lsn:
+        if self.leader is None and self.role is Role.CANDIDATE and self.log.hard_state_lsn <= lsn:
             self._count_vote(self.me, self.log.learner_generation > 0, now, output)
-        self._advance_commit_and_reads(output)
-        self._report_applicable(output)
+        if self.leader_state is not None:
+            self._advance_commit_and_reads(output)
 
     def append_failed(self, now: float, output: Output) -> None:
         """Reload the log after an append failed because the disk was full."""
@@ -251,7 +251,9 @@ class Group:
     def applicable_index(self) -> int:
         """The highest index that is committed and is in this replica's log, and can therefore be applied."""
         log = self.log
-        return min(self.commit_index, log.last_index) if log.is_complete else 0
+        if not log.is_complete:
+            return 0
+        return self.commit_index if self.commit_index < log.last_index else log.last_index
 
     @property
     def has_committed_in_term(self) -> bool:
@@ -312,7 +314,12 @@ class Group:
     def step(self, peer: NodeIndex, message: Message, now: float, output: Output) -> None:
         """Handle a message from another replica."""
         try:
-            self._step(peer, message, now, output)
+            if type(message) is AppendResponse and self.leader_state is not None and message.term == self.log.term:
+                self._handle_response(self.leader_state, peer, message, now, output)
+            elif type(message) is AppendEntries and message.term == self.log.term:
+                self._step_follower(peer, message, now, output)
+            else:
+                self._step(peer, message, now, output)
         except ReadOnly:
             # The disk is full. Treat the message as lost, with no state change and no response. A message from the
             # leader still counts as contact with the leader.
@@ -320,9 +327,6 @@ class Group:
                 self._record_leader_contact(peer, now, output)
 
     def _step(self, peer: NodeIndex, message: Message, now: float, output: Output) -> None:
-        if type(message) is AppendResponse and self.leader_state is not None and message.term == self.log.term:
-            self._handle_response(self.leader_state, peer, message, now, output)
-            return
         if isinstance(message, RequestVote):
             self._handle_vote_request(peer, message, now, output)
             return
@@ -374,7 +378,7 @@ class Group:
         match_index = previous_index + len(message.terms)
         response = AppendResponse(log.term, match_index, True, 0, 0, log.learner_generation)
         self._send(output, leader, response, max(log.hard_state_lsn, log.append_lsn))
-        self._commit_to(min(message.commit, match_index), output)
+        self._commit_to(message.commit if message.commit < match_index else match_index, output)
 
     def _handle_heartbeat(self, leader: NodeIndex, message: Heartbeat, output: Output) -> None:
         log = self.log
@@ -416,6 +420,9 @@ class Group:
                 self._send_append(peer, output)
             if now < leader_state.transfer_deadline:
                 self._maybe_send_timeout_now(leader_state, output)
+            if follower.match_index <= self.commit_index and not leader_state.has_pending_reads:
+                # The other followers have already committed these entries.
+                return
         else:
             follower.round = max(follower.round, message.round)
             if follower.match_index < self.log.last_index:
@@ -562,13 +569,13 @@ class Group:
     def _commit_to(self, index: int, output: Output) -> None:
         if index > self.commit_index:
             self.commit_index = index
-            self._report_applicable(output)
+            output.groups_to_apply[self.group_id] = None
 
     def _report_applicable(self, output: Output) -> None:
         """Report in ``output`` that this group has entries to apply.
 
-        The report is repeated until the entries are applied. On a full disk, an attempt to apply them can fail or be
-        rolled back.
+        Each tick repeats the report until the entries are applied. On a full disk, an attempt to apply them can
+        fail or be rolled back.
         """
         if self.applicable_index > self.log.applied_index:
             output.groups_to_apply[self.group_id] = None

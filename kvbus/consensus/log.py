@@ -73,6 +73,7 @@ class GroupLog:
         if not self._has_voter_mark or self.applied_index > self.last_index:
             self._become_learner()
         self.is_complete = self.first_index - 1 <= self.applied_index <= self.last_index
+        self._last_term = self.term_at(self.last_index)
         self.durable_index = self.last_index if self.is_complete else 0
         self.size_bytes = _size(self.entries(self.first_index, self.last_index))
         self.hard_state_lsn = self.append_lsn = Lsn(0)
@@ -234,16 +235,20 @@ class GroupLog:
         Raises:
             ReadOnly: The disk is full. Nothing was changed.
         """
-        assert first <= self.last_index + 1, "the log has no gaps"
-        replaced_bytes = _size(self.entries(first, self.last_index)) if first <= self.last_index else 0
-        self.append_lsn = self._storage.append(self._group_id, first, terms, entries)
-        size_bytes = _size(entries)
-        self.size_bytes += size_bytes - replaced_bytes
-        self.unapplied_bytes += size_bytes
-        if first <= self.last_index:
+        if first == self.last_index + 1:
+            self.append_lsn = self._storage.append(self._group_id, first, terms, entries)
+        else:
+            assert first <= self.last_index, "the log has no gaps"
+            replaced_bytes = _size(self.entries(first, self.last_index))
+            self.append_lsn = self._storage.append(self._group_id, first, terms, entries)
+            self.size_bytes -= replaced_bytes
             self.durable_index = min(self.durable_index, first - 1)
             self._unsynced = deque((lsn, min(last, first - 1)) for lsn, last in self._unsynced)
+        size_bytes = _size(entries)
+        self.size_bytes += size_bytes
+        self.unapplied_bytes += size_bytes
         self.last_index = first + len(entries) - 1
+        self._last_term = terms[-1] if terms else self.term_at(self.last_index)
         self._unsynced.append((self.append_lsn, self.last_index))
 
     def persisted(self, lsn: Lsn) -> None:
@@ -254,6 +259,7 @@ class GroupLog:
     def check_invariants(self) -> None:
         """Assert the invariants that need reads of the commit log. Only the simulator calls this."""
         assert self.durable_index <= self.last_index, "only existing entries are durable"
+        assert self._last_term == self.term_at(self.last_index), "the cached term is that of the last entry"
         if self.is_complete:
             assert self.first_index - 1 <= self.applied_index <= self.last_index, "unapplied entries are in the log"
 
@@ -279,8 +285,8 @@ class GroupLog:
 
         An entry that has been trimmed was committed, so it counts as a match.
         """
-        if index > self.last_index or not self.is_complete:
-            return False
+        if index >= self.last_index or not self.is_complete:
+            return index == self.last_index and term == self._last_term and self.is_complete
         return index < self.first_index - 1 or self.term_at(index) == term
 
     def find_conflict_by_term(self, index: int, term: int, commit: int) -> int:

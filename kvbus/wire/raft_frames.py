@@ -60,26 +60,22 @@ def unpack_message(data: bytes) -> Message:
         PeerProtocolError: The data is not a valid Raft message.
     """
     try:
-        if data[0] == _APPEND and len(data) >= _APPEND_ONE.size:
+        if data[0] != _APPEND:
+            kind, layout = _FIXED_SIZE[data[0]]
+            return kind(*layout.unpack(data[1:]))
+        if len(data) >= _APPEND_ONE.size:
             _, term, previous_index, previous_term, commit, count, entry_term, items, size = _APPEND_ONE.unpack_from(
                 data
             )
-            if count == items == 1 and len(data) == _APPEND_ONE.size + size:
-                return AppendEntries(
-                    term, previous_index, previous_term, (entry_term,), (data[_APPEND_ONE.size :],), commit
-                )
-        if data[0] == _APPEND:
-            _, term, previous_index, previous_term, commit, count = _APPEND_HEAD.unpack_from(data)
-            offset = _APPEND_HEAD.size
-            terms = unpack_from(f"<{count}Q", data, offset)
-            entries, end = unpack_full_column(data, offset + 8 * count)
-            if len(entries) != count or end != len(data):
-                raise PeerProtocolError("an append must have one term per entry and no trailing bytes")
-            return AppendEntries(term, previous_index, previous_term, terms, tuple(entries), commit)
-        kind, layout = _FIXED_SIZE[data[0]]
-        if len(data) != 1 + layout.size:
-            raise PeerProtocolError(f"invalid Raft message length: {len(data)} bytes")
-        return kind._make(layout.unpack_from(data, 1))
+            if count == items == 1 and len(entry := data[_APPEND_ONE.size :]) == size:
+                return AppendEntries(term, previous_index, previous_term, (entry_term,), (entry,), commit)
+        _, term, previous_index, previous_term, commit, count = _APPEND_HEAD.unpack_from(data)
+        offset = _APPEND_HEAD.size
+        terms = unpack_from(f"<{count}Q", data, offset)
+        entries, end = unpack_full_column(data, offset + 8 * count)
+        if len(entries) != count or end != len(data):
+            raise PeerProtocolError("an append must have one term per entry and no trailing bytes")
+        return AppendEntries(term, previous_index, previous_term, terms, tuple(entries), commit)
     except (struct_error, ColumnError, LookupError) as error:
         raise PeerProtocolError(f"not a Raft message: {error}") from error
 

@@ -232,19 +232,19 @@ class SegmentRaftLog:
         """Replace the group's log from index ``first`` onwards with ``entries``."""
         if len(terms) != len(entries):
             raise ValueError(f"{len(terms)} terms, {len(entries)} entries")
-        log = self._get(group)
+        log = self._get_for_write(group)
         retained = first - log.offset - 1
         if first <= log.applied or not 0 <= retained <= len(log.entries):
             lowest = max(log.offset, log.applied) + 1
             raise IndexError(f"group {group} can append at indexes {lowest} to {log.last + 1}, not at {first}")
-        writable = self._get_for_write(group)
-        assert first > writable.memory_only_index, "an append never replaces a memory-only entry"
-        old_terms, old_entries = writable.terms[retained:], writable.entries[retained:]
-
-        def undo() -> None:
-            writable.terms[retained:], writable.entries[retained:] = old_terms, old_entries
-
-        writable.terms[retained:], writable.entries[retained:] = terms, entries
+        assert first > log.memory_only_index, "an append never replaces a memory-only entry"
+        if retained == len(log.entries):
+            undo = partial(_replace_tail, log, retained, (), ())
+            log.terms += terms
+            log.entries += entries
+        else:
+            undo = partial(_replace_tail, log, retained, log.terms[retained:], log.entries[retained:])
+            _replace_tail(log, retained, terms, entries)
         return self._journal.add(Kind.RAFT_ENTRY, encode_entries(group, first, terms, entries), undo)
 
     def trim(self, group: int, index: int, term: int) -> Lsn:
@@ -332,6 +332,10 @@ class SegmentRaftLog:
 
 def do_nothing() -> None:
     """Serve as the undo callback of a record that changed nothing in memory."""
+
+
+def _replace_tail(group: GroupLog, retained: int, terms: Sequence[int], entries: Sequence[bytes]) -> None:
+    group.terms[retained:], group.entries[retained:] = terms, entries
 
 
 def _set_logged(group: GroupLog, oldest_segment: int | None, memory_only_index: int) -> None:

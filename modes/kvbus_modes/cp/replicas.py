@@ -17,7 +17,7 @@ from random import Random
 from kvbus.consensus.group import Group, Role
 from kvbus.consensus.leader import Timing
 from kvbus.consensus.log import GroupLog
-from kvbus.consensus.messages import AppendEntries, AppendResponse, Output, TimeoutNow
+from kvbus.consensus.messages import AppendEntries, AppendResponse, Message, Output, TimeoutNow
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.tick import Effects, Tick, next_period
 from kvbus.core.types import Lsn, NodeIndex
@@ -99,8 +99,7 @@ class Replicas:
         self.background_at, self._is_rebalancer_turn = inf, False
         # The earliest time for the next step of the scans for expired and corrupt records.
         self._scans_at = 0.0
-        # The node's time, and the time that has certainly passed. They differ only while the time is unconfirmed.
-        self.wall_ms = self.confirmed_ms = 0
+        self.wall_ms = 0
         self.corrupt_replicas = CorruptReplicas(context, self.groups, self.snapshots.key_prefixes)
         self._expiry_collector = ExpiryCollector(
             context.engine, self.snapshots.user_prefixes, self.corrupt_replicas.suspect
@@ -149,56 +148,69 @@ class Replicas:
 
     def process_tick(self, tick: Tick, out: Effects) -> None:
         """Process a tick's disk events, link changes and timers."""
-        self.wall_ms, self.confirmed_ms = tick.wall_ms, self._context.confirmed_ms(tick.wall_ms)
-        if tick.persisted is not None or tick.append_failed:
-            self._outbox.waiters.take(tick, out)
-            self.snapshots.handle_commit(tick, out)
-            self.snapshots.try_range_deletions(self.output, out)
+        self.wall_ms = tick.wall_ms
         if tick.append_failed:
-            if self._lost_votes_lsn is not None:
-                self._unrecorded_lost_votes, self._lost_votes_lsn = (
-                    dict.fromkeys(self.rebalancer.replicas_with_votes()),
-                    None,
-                )
-            for group in self.groups.values():
-                group.append_failed(tick.now, self.output)
-            self._unsynced.clear()
-            self.rebalancer.target.append_failed()
-            self.rebalancer.source.append_failed()
-        elif tick.persisted is not None and self._unsynced:
-            for group_id in [each for each in self._unsynced if each in self.groups]:
-                group = self.groups[group_id]
-                group.persisted(tick.persisted, tick.now, self.output)
-                if not group.log.is_unsynced(tick.persisted):
-                    del self._unsynced[group_id]
+            self._handle_failed_append(tick, out)
+        elif (durable_lsn := tick.persisted) is not None:
+            if self._outbox.waiting:
+                self._outbox.release(durable_lsn, out)
+            self.snapshots.handle_commit(tick, self.output, out)
+            unsynced, self._unsynced = self._unsynced, {}
+            for group_id in unsynced:
+                if (group := self.groups.get(group_id)) is not None:
+                    group.persisted(durable_lsn, tick.now, self.output)
+                    if group.log.is_unsynced(durable_lsn):
+                        self._unsynced[group_id] = None
         if tick.is_rebuilding:
-            self._unrecorded_lost_votes, self.rebalancer.target.may_have_lost_votes = (
-                dict.fromkeys(self.rebalancer.replicas_with_votes()),
-                True,
-            )
+            self._unrecorded_lost_votes = dict.fromkeys(self.rebalancer.replicas_with_votes())
+            self.rebalancer.target.may_have_lost_votes = True
         if self._unrecorded_lost_votes or self._lost_votes_lsn is not None:
             self._record_lost_votes()
-        for peer, is_up in tick.links:
-            if is_up:
+        if tick.links:
+            for peer in [peer for peer, is_up in tick.links if is_up]:
                 for group in self.groups.values():
                     group.reconnected(peer, self.output)
         if tick.now >= self.background_at:
             self._run_background_work(tick.now, out)
         if tick.now >= self.poll_at:
-            self._polled_at = tick.now
-            durable, due_at = self.engine.durable_lsn, inf
-            for group_id, group in self.groups.items():
-                if group.log.learner_generation and self._awaits_topology(group):
-                    continue
-                due_at = min(due_at, group.tick(tick.now, self.output))
-                if group.log.is_unsynced(durable):
-                    self._unsynced[group_id] = None
-            self._is_within_budget = keep_within_budget(group.log for group in self.groups.values())
-            self.leader_transfer.return_to_preferred(tick.now, self.output)
-            self.snapshots.send((), tick.now, out)
-            if self.background_at == inf:
-                self._run_background_work(tick.now, out)
-            self._schedule_poll(tick.now, due_at)
+            self._poll(tick.now, out)
+
+    def _handle_failed_append(self, tick: Tick, out: Effects) -> None:
+        if tick.persisted is not None:
+            self._outbox.release(tick.persisted, out)
+        # The other frames report state that has been rolled back.
+        self._outbox.waiting.clear()
+        self.snapshots.handle_commit(tick, self.output, out)
+        if self._lost_votes_lsn is not None:
+            self._unrecorded_lost_votes = dict.fromkeys(self.rebalancer.replicas_with_votes())
+            self._lost_votes_lsn = None
+        for group in self.groups.values():
+            group.append_failed(tick.now, self.output)
+        self._unsynced.clear()
+        self.rebalancer.target.append_failed()
+        self.rebalancer.source.append_failed()
+
+    def _poll(self, now: float, out: Effects) -> None:
+        """Run the timers of all groups, and the periodic work on their logs and leaderships."""
+        self._polled_at = now
+        durable, due_at = self.engine.durable_lsn, inf
+        for group_id, group in self.groups.items():
+            if group.log.learner_generation and self._awaits_topology(group):
+                continue
+            due_at = min(due_at, group.tick(now, self.output))
+            if group.log.is_unsynced(durable):
+                self._unsynced[group_id] = None
+        self._is_within_budget = keep_within_budget(group.log for group in self.groups.values())
+        self.leader_transfer.return_to_preferred(now, self.output)
+        self.snapshots.send((), now, out)
+        if self.background_at == inf:
+            self._run_background_work(now, out)
+        self._schedule_poll(now, due_at)
+
+    @property
+    def confirmed_ms(self) -> int:
+        """The time that has certainly passed. It differs from ``wall_ms`` only while the time is unconfirmed."""
+        return self._context.confirmed_ms(self.wall_ms)
 
     def _awaits_topology(self, group: Group) -> bool:
         """Return whether a learner is its group's only member according to a topology that may be outdated.
@@ -293,11 +305,9 @@ class Replicas:
             group = self.groups.get(group_id)
             if group is None or not self._is_member(peer, group_id, head.epoch):
                 return
-            if type(message) is AppendEntries and not self._prepare_append(group, message):
-                return
-            if type(message) is not TimeoutNow or group_id not in self._apply_blocked:
+            if type(message) is AppendResponse or self._prepare_for(message, group):
                 group.step(peer, message, now, self.output)
-                if type(message) is not AppendResponse or group.role is not Role.LEADER:
+                if group.leader_state is None or type(message) is not AppendResponse:
                     self.mark_unsynced(group_id)
             return
         messages = unpack_heartbeats(payload) if head.kind == frames.HEARTBEATS else unpack_heartbeat_responses(payload)
@@ -312,14 +322,16 @@ class Replicas:
         missed both moves, its Raft state is obsolete and its messages must be ignored.
         """
         topology = self._context.topology
-        if group_id >= topology.partitions or peer not in topology.raft_voters[group_id]:
+        if peer not in topology.raft_voters[group_id]:
             return False
         move = topology.state.moves.get(group_id)
         return move is None or move.target != peer or epoch >= move.epoch
 
-    def _prepare_append(self, group: Group, message: AppendEntries) -> bool:
-        """Prepare for a leader's entries, and return whether the replica can accept them."""
-        if group.group_id in self._apply_blocked and not self._is_within_budget:
+    def _prepare_for(self, message: Message, group: Group) -> bool:
+        """Prepare a replica for a message, and return whether it can accept the message."""
+        if type(message) is not AppendEntries:
+            return type(message) is not TimeoutNow or group.group_id not in self._apply_blocked
+        if not self._is_within_budget and group.group_id in self._apply_blocked:
             return False
         if not message.previous_index:
             try:

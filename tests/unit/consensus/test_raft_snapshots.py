@@ -74,7 +74,7 @@ class Follower:
         self.engine.commit()
         tick.persisted = self.engine.durable_lsn
         self.group.persisted(self.engine.durable_lsn, 1.0, Output())
-        self.snapshots.handle_commit(tick, effects)
+        self.snapshots.handle_commit(tick, Output(), effects)
         return effects
 
     @property

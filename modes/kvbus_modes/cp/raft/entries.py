@@ -35,10 +35,15 @@ from kvbus.core.columns import ABSENT, pack_column, pack_full_column, unpack_col
 from kvbus.errors import ClientError, Conflict
 
 _HEAD = Struct("<BQQ")
+_ONE_KEY_HEAD = Struct("<BQQII")
+"""The head of an entry, the number of its keys and the length of the first key."""
+_ONE_ITEM = Struct("<II")
 _VERSION = 2
 _TOUCHES = 3
 _PER_KEY_EXPIRIES = 4
 _ABSENT = ABSENT.to_bytes(4, "little")
+_NO_CONDITION = pack_column([None])
+"""The end of an entry that has one unconditional write, as clients cause that do not batch."""
 _REVISION = Struct("<Q")
 REVISION_BYTES = _REVISION.size
 _EXPIRES = 1 << 63
@@ -85,6 +90,11 @@ def decode(entry: bytes) -> Change:
     """
     if not entry:
         return Change((), (), ())
+    if entry[0] == _VERSION and entry.endswith(_NO_CONDITION):
+        _, time_ms, expires_at_ms, count, key_bytes = _ONE_KEY_HEAD.unpack_from(entry)
+        key_end = _ONE_KEY_HEAD.size + key_bytes
+        if count == 1 and _ONE_ITEM.unpack_from(entry, key_end)[1] == len(value := entry[key_end + 8 : -8]):
+            return Change([entry[_ONE_KEY_HEAD.size : key_end]], [value], [None], time_ms, expires_at_ms)
     if entry[0] not in (1, _VERSION, _TOUCHES, _PER_KEY_EXPIRIES):
         raise ValueError(f"a log entry of version {entry[0]}; this software knows versions 1 to 4")
     _, time_ms, expires_at_ms = _HEAD.unpack_from(entry) if entry[0] > 1 else (1, 0, 0)

@@ -2,60 +2,76 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
-from functools import partial
+from functools import lru_cache
 
 from kvbus.consensus.messages import Heartbeat, HeartbeatResponse, Message, Outgoing
-from kvbus.core.commit_waiters import CommitWaiters
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
-from kvbus.core.types import Lsn, NodeIndex
+from kvbus.core.types import Epoch, Lsn, NodeIndex
 from kvbus.ports.engine import Engine
 from kvbus.wire.peer_frames import pack_head
 from kvbus.wire.raft_frames import pack_heartbeat_responses, pack_heartbeats, pack_message
 from kvbus_modes.cp import frames
-from kvbus_modes.cp.raft.snapshots import send_if_durable
+
+_HEARTBEAT_TYPES = frozenset({Heartbeat, HeartbeatResponse})
 
 
 class Outbox:
-    """Sends each message once the state that it reports is durable. ``waiters`` holds the frames that wait."""
+    """Sends each message once the state that it reports is durable."""
 
     def __init__(self, engine: Engine, topology: Topology) -> None:
         self._engine, self._topology = engine, topology
-        self.waiters = CommitWaiters(engine)
+        # The frames that wait for an fsync, each with the LSN that must be durable and its receiver.
+        self.waiting: deque[tuple[Lsn, NodeIndex, bytes]] = deque()
 
     def send(self, messages: Sequence[Outgoing], out: Effects) -> None:
         """Send the messages of one step."""
+        heartbeats: list[Outgoing] = []
+        packed: Message | None = None
+        frame = b""
+        for outgoing in messages:
+            group_id, peer, message, after_lsn = outgoing
+            # All up-to-date followers receive the same message, so it is encoded only once.
+            if message is not packed:
+                if type(message) in _HEARTBEAT_TYPES:
+                    heartbeats.append(outgoing)
+                    continue
+                packed, frame = message, _head(frames.RAFT, group_id, self._topology.epoch) + pack_message(message)
+            if after_lsn and after_lsn > self._engine.durable_lsn:
+                self.waiting.append((after_lsn, peer, frame))
+            else:
+                out.send_peer(peer, frame)
+        if heartbeats:
+            self._send_heartbeats(heartbeats, out)
+
+    def release(self, durable_lsn: Lsn, out: Effects) -> None:
+        """Send the waiting frames whose state is durable now."""
+        waiting = self.waiting
+        while waiting and waiting[0][0] <= durable_lsn:
+            _, peer, frame = waiting.popleft()
+            out.send_peer(peer, frame)
+
+    def _send_heartbeats(self, messages: Sequence[Outgoing], out: Effects) -> None:
         heartbeats_by_peer: dict[NodeIndex, list[tuple[int, Heartbeat]]] = {}
         responses_by_peer: dict[tuple[NodeIndex, Lsn], list[tuple[int, HeartbeatResponse]]] = {}
-        durable_lsn, frame = self._engine.durable_lsn, b""
-        packed: Message | None = None
+        durable_lsn, epoch = self._engine.durable_lsn, self._topology.epoch
         for group_id, peer, message, after_lsn in messages:
             if type(message) is Heartbeat:
                 heartbeats_by_peer.setdefault(peer, []).append((group_id, message))
             elif type(message) is HeartbeatResponse:
                 responses_by_peer.setdefault((peer, max(after_lsn, durable_lsn)), []).append((group_id, message))
-            else:
-                # All up-to-date followers receive the same message, so it is encoded only once.
-                if message is not packed:
-                    packed, frame = message, self._head(frames.RAFT, group_id) + pack_message(message)
-                self._send(peer, frame, after_lsn, durable_lsn, out)
         for peer, heartbeats in heartbeats_by_peer.items():
-            out.send_peer(peer, self._head(frames.HEARTBEATS, 0) + pack_heartbeats(heartbeats))
+            out.send_peer(peer, _head(frames.HEARTBEATS, 0, epoch) + pack_heartbeats(heartbeats))
         for (peer, after_lsn), responses in responses_by_peer.items():
-            self._send(
-                peer,
-                self._head(frames.HEARTBEAT_ANSWERS, 0) + pack_heartbeat_responses(responses),
-                after_lsn,
-                durable_lsn,
-                out,
-            )
+            frame = _head(frames.HEARTBEAT_ANSWERS, 0, epoch) + pack_heartbeat_responses(responses)
+            if after_lsn > durable_lsn:
+                self.waiting.append((after_lsn, peer, frame))
+            else:
+                out.send_peer(peer, frame)
 
-    def _send(self, peer: NodeIndex, frame: bytes, after_lsn: Lsn, durable_lsn: Lsn, out: Effects) -> None:
-        if after_lsn <= durable_lsn:
-            out.send_peer(peer, frame)
-        else:
-            self.waiters.when_durable(after_lsn, partial(send_if_durable, peer, frame))
 
-    def _head(self, kind: int, group_id: int) -> bytes:
-        return pack_head(kind, space=group_id, batch=0, epoch=self._topology.epoch, flags=frames.SUPPORTS_READ_INDEX)
+@lru_cache(maxsize=1024)
+def _head(kind: int, group_id: int, epoch: Epoch) -> bytes:
+    return pack_head(kind, space=group_id, batch=0, epoch=epoch, flags=frames.SUPPORTS_READ_INDEX)

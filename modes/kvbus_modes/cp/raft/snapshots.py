@@ -307,12 +307,6 @@ class Snapshots:
             self._advance_removal(group_id, removal.step, output, out)
             out.commit = True
 
-    def try_range_deletions(self, output: Output, out: Effects) -> None:
-        """Finish a removal at once if possible. Call this after a commit, when it is likely that no write is queued."""
-        if self._removals:
-            group_id, removal = next(iter(self._removals.items()))
-            self._advance_removal(group_id, removal.drop_ranges, output, out)
-
     def _advance_removal(self, group_id: int, remove: Callable[[], bool], output: Output, out: Effects) -> None:
         try:
             if not remove():
@@ -336,7 +330,7 @@ class Snapshots:
         after_lsn = max(group.log.hard_state_lsn, group.log.append_lsn)
         output.messages.append(Outgoing(group.group_id, peer, accepted, after_lsn))
 
-    def handle_commit(self, tick: Tick, out: Effects) -> None:
+    def handle_commit(self, tick: Tick, output: Output, out: Effects) -> None:
         """Acknowledge the parts that have become durable. After a failed log append, snapshots must be resent."""
         self._waiters.take(tick, out)
         if tick.append_failed:
@@ -344,6 +338,10 @@ class Snapshots:
             self._deferred.clear()
             # The rollback may have restored a log that needs its data. If it has not, ``drop`` is called again.
             self._removals.clear()
+        elif self._removals:
+            # A removal can finish at once only if no write is queued, which is likely after a commit.
+            group_id, removal = next(iter(self._removals.items()))
+            self._advance_removal(group_id, removal.drop_ranges, output, out)
 
     def drop_partial(self, group: Group, term: int) -> bool:
         """Drop a partial snapshot or old records, because the leader of ``term`` is sending the log from its start.
