@@ -237,6 +237,7 @@ class _Validator:
                 conflicts=section.conflicts,
                 placement=section.placement,
                 typed=section.typed,
+                value_bytes=section.value_bytes,
             )
         return keyspaces
 

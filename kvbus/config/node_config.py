@@ -156,6 +156,7 @@ class NodeConfig:
                     "mode": keyspace.mode,
                     "placement": keyspace.placement,
                     "typed": keyspace.typed,
+                    **({"value_bytes": keyspace.value_bytes} if keyspace.value_bytes else {}),
                     **{key: getattr(keyspace, key) for key in mode_capabilities(keyspace.mode).settings},
                 }
                 for name, keyspace in self.keyspaces.items()

@@ -102,9 +102,9 @@ def _keyspaces(config: NodeConfig, document: Document) -> Iterator[_Setting]:
             # The keyspace was dropped. Do not advise removing its section: the peer handshake still compares the
             # keyspaces in the nodes' files.
             continue
-        for key in mode_capabilities(keyspace.mode).settings:
+        for key in (*mode_capabilities(keyspace.mode).settings, "value_bytes"):
             value, in_effect = getattr(keyspace, key), getattr(stored.get(name, keyspace), key)
-            advice = f"run kvbus keyspace set {name} --{key} {value}"
+            advice = f"run kvbus keyspace set {name} --{key.replace('_', '-')} {value}"
             yield _Setting(f"[keyspaces.{name}] {key}", value, in_effect, value, advice)
 
 

@@ -17,7 +17,7 @@ from typing import Annotated, Literal, NamedTuple, cast, get_args, get_origin
 
 from pydantic import AfterValidator, BaseModel, ByteSize, ConfigDict, Discriminator, Field, Tag, ValidationError
 
-from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.core.keyspace import DEFAULT_KEYSPACE, MAX_VALUE_BYTES
 from kvbus.errors import ConfigError
 from kvbus.plugins import mode_name
 from kvbus.system.text_files import decoded
@@ -98,11 +98,12 @@ class ClusterSection(Section):
 
 
 class KeyspaceSection(Section):
-    """``[keyspaces.NAME]``: a keyspace's mode, placement, quorum sizes (2 and 2 by default) and conflict resolution."""
+    """``[keyspaces.NAME]``: a keyspace's mode, placement, value limit, quorums and conflict resolution."""
 
     mode: Annotated[Name, AfterValidator(mode_name)] = "ap"
     placement: Literal["keys", "tags", "one"] = "keys"
     typed: bool = False
+    value_bytes: int = Field(default=0, ge=0, le=MAX_VALUE_BYTES)
     r: Quorum | None = None
     w: Quorum | None = None
     availability: Literal["always", "quorum"] = "always"
@@ -150,7 +151,7 @@ class GossipSection(Section):
 class LimitsSection(Section):
     """``[limits]``: the configurable limits. :class:`kvbus.ports.mode.Limits` lists all limits."""
 
-    value_bytes: int = Field(default=10_240, ge=1, le=1 << 20)
+    value_bytes: int = Field(default=10_240, ge=1, le=MAX_VALUE_BYTES)
     pending_ops: int = Field(default=65_536, ge=1)
     siblings: int = Field(default=100, ge=2, le=1000)
 

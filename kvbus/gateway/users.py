@@ -40,6 +40,10 @@ class Description(NamedTuple):
     keyspaces: Mapping[str, Fields]
     limits: Mapping[str, int]
 
+    def value_bytes(self, keyspace: str) -> int:
+        """Return the maximum size of a value in a keyspace."""
+        return cast("int", self.keyspaces.get(keyspace, {}).get("value_bytes", self.limits["value_bytes"]))
+
 
 class User:
     """One set of kvbus credentials. All connections of a user share its client, so their requests are batched."""

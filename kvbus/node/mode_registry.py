@@ -114,5 +114,9 @@ class ModeRegistry:
         if keyspace.typed:
             operations = getattr(self._find_mode(keyspace.mode), "typed_operations", operations)
         self.served_keyspaces[keyspace.name] = ServedKeyspace(
-            keyspace.mode, mode.token_name, operations, keyspace.typed
+            keyspace.mode,
+            mode.token_name,
+            operations,
+            keyspace.typed,
+            self._context.limits.in_keyspace(keyspace.value_bytes),
         )

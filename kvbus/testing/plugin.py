@@ -170,4 +170,5 @@ def _keyspace(name: str, setting: object, n: int) -> Keyspace:
         conflicts=section.conflicts,
         placement=section.placement,
         typed=section.typed,
+        value_bytes=section.value_bytes,
     )

@@ -127,9 +127,10 @@ class RequestParser:
         self, origin: ClientOrigin | PeerOrigin, request_id: int, op: str, name: str, key: bytes, value: bytes | None
     ) -> bool:
         """Accept a get or put without options. Return False if it needs the full parser, which also reports errors."""
-        keyspace, limits = self._keyspaces.get(name), self._limits
+        keyspace = self._keyspaces.get(name)
         if keyspace is None or keyspace.typed or op not in keyspace.operations:
             return False
+        limits = keyspace.limits or self._limits
         if len(key) > limits.key_bytes or (value is not None and len(value) > limits.value_bytes):
             return False
         if type(origin) is ClientOrigin and origin.grant is not None:
@@ -195,7 +196,7 @@ class RequestParser:
             columns.values.append(INCREMENT + by if keyspace.typed else by)
             columns.contexts.append(once)
         elif op == "update":
-            edit = request_fields.edit(fields, self._limits)
+            edit = request_fields.edit(fields, keyspace.limits or self._limits)
             columns = self._column_for(call, name, options, [key])
             columns.values.append(edit)
             columns.contexts.append(None)
@@ -208,12 +209,14 @@ class RequestParser:
             columns.contexts.append(revision)
         else:
             is_delete = op == "delete" or (op == "cas" and fields.get("value") is None)
+            limits = keyspace.limits or self._limits
             if is_delete:
                 value = None
             elif keyspace.typed:
-                value = request_fields.typed_value(fields.get("value"), self._limits, max_put_bytes(keyspace.mode))
+                max_bytes = max_put_bytes(keyspace.mode, limits.collection_bytes)
+                value = request_fields.typed_value(fields.get("value"), limits, max_bytes)
             else:
-                value = request_fields.value(fields.get("value"), self._limits)
+                value = request_fields.value(fields.get("value"), limits)
             context = request_fields.revision(fields) if op == "cas" else request_fields.context(fields.get("ctx"))
             columns = self._column_for(call, name, options, [key])
             columns.values.append(value)
@@ -225,7 +228,7 @@ class RequestParser:
     ) -> None:
         keyspace = self._keyspace(fields, TXN)
         options = options_of(fields, TXN, keyspace)
-        transaction = read_transaction(fields, options, self._limits, typed=keyspace.typed)
+        transaction = read_transaction(fields, options, keyspace.limits or self._limits, typed=keyspace.typed)
         call = TransactionCall(origin, request_id, keyspace.token_name, transaction, _view(origin, keyspace, fields))
         columns = self._column_for(call, cast("str", fields.get("ks", DEFAULT_KEYSPACE)), options, transaction.keys)
         self._add_one(columns, call, transaction.keys[0])
@@ -252,11 +255,12 @@ class RequestParser:
             columns = self._column_for(call, name, options, keys)
         else:
             raw_values, from_peer = fields.get("values"), isinstance(origin, PeerOrigin)
+            limits = keyspace.limits or self._limits
             if keyspace.typed:
-                max_bytes = max_put_bytes(keyspace.mode)
-                values = request_fields.typed_values(raw_values, count, self._limits, max_bytes, from_peer=from_peer)
+                max_bytes = max_put_bytes(keyspace.mode, limits.collection_bytes)
+                values = request_fields.typed_values(raw_values, count, limits, max_bytes, from_peer=from_peer)
             else:
-                values = request_fields.values(raw_values, count, self._limits, from_peer=from_peer)
+                values = request_fields.values(raw_values, count, limits, from_peer=from_peer)
             contexts = request_fields.contexts(fields.get("ctxs"), count)
             room = self._limits.reply_bytes // 2
             if sum(map(len, filter(None, contexts))) > room:

@@ -13,6 +13,7 @@ from kvbus.core.request import (
 )
 from kvbus.core.topology.features import gated_settings
 from kvbus.errors import BadRequest, Unsupported
+from kvbus.ports.mode import Limits
 from kvbus.wire import request_fields
 
 MAX_TTL_MS = 1 << 46
@@ -36,6 +37,8 @@ class ServedKeyspace(NamedTuple):
     token_name: str
     operations: Mapping[str, frozenset[str]]
     typed: bool = False
+    limits: Limits | None = None
+    """The limits in this keyspace. None selects the node's limits."""
 
 
 def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> Options:

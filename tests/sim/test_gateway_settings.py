@@ -99,3 +99,21 @@ def test_the_first_http_request_follows_the_new_settings(cluster, before, after,
     recreate(cluster, before)
     with cluster.client(keyspace="tags") as client:
         assert asyncio.run(run(client)) == status
+
+
+@pytest.mark.parametrize("settings", [TYPED, TYPED_AP])
+def test_redis_commands_follow_the_value_limit_at_once(cluster, settings):
+    recreate(cluster, settings)
+    page, fields = bytes(1 << 20), [word for number in range(10_000) for word in (f"field {number}", number)]
+    advice = "kvbus keyspace set tags --value-bytes 1048576$"
+    with simulated_gateway(cluster) as gateway:
+        redis = gateway.connect("tags")
+        assert redis("SET", "page", page) == Fails(advice)
+        with cluster.client() as client:
+            client.admin("keyspace", {"name": "tags", "value_bytes": 20_000})
+            assert redis("HSET", "index", *fields) == Fails(f"may have 20000 bytes.*{advice}")
+            client.admin("keyspace", {"name": "tags", "value_bytes": 1 << 20})
+        assert redis("HSET", "index", *fields) == 10_000
+        assert redis.pipeline("HSET index more 1", "HLEN index") == [1, 10_001]
+        assert redis.pipeline(("SET", "page", page), "EXPIRE page 60", "GET page") == [OK, 1, page]
+        assert redis("SET", "page", page + b"!") == Fails("store less$")

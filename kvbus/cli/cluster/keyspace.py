@@ -13,7 +13,7 @@ from kvbus.cli.connection import connected
 from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
 from kvbus.cli.output import Output, print_json, print_stderr, report_errors, say
 from kvbus.core.capabilities import BUILT_IN, match_mode
-from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.core.keyspace import DEFAULT_KEYSPACE, MAX_VALUE_BYTES
 from kvbus.errors import BadRequest, ConfigError
 
 app = typer.Typer(help="Add, change or drop the keyspaces of a running cluster.", no_args_is_help=True)
@@ -28,6 +28,15 @@ AvailabilityOption = Annotated[
 ]
 ConflictsOption = Annotated[
     str | None, typer.Option(help="Handling of concurrent writes: siblings (keep all) or newest (last write wins).")
+]
+ValueBytesOption = Annotated[
+    int | None,
+    typer.Option(
+        metavar="BYTES",
+        min=0,
+        max=MAX_VALUE_BYTES,
+        help="Maximum size of a value, a set or a map. With 0, the default, the nodes' own limits apply.",
+    ),
 ]
 
 
@@ -54,6 +63,7 @@ def add(
             "--typed", help="Allow counters, sets and maps, which merge automatically. Cannot be changed later."
         ),
     ] = False,
+    value_bytes: ValueBytesOption = None,
     r: ReadOption = None,
     w: WriteOption = None,
     availability: AvailabilityOption = None,
@@ -74,6 +84,7 @@ def add(
         "w": _quorum(w),
         "availability": availability,
         "conflicts": conflicts,
+        "value_bytes": value_bytes or None,
     }
     if placement != "keys":  # Older nodes reject the field.
         settings["placement"] = placement
@@ -85,6 +96,7 @@ def add(
 @app.command("set")
 def change(
     name: NameArgument,
+    value_bytes: ValueBytesOption = None,
     r: ReadOption = None,
     w: WriteOption = None,
     availability: AvailabilityOption = None,
@@ -93,12 +105,12 @@ def change(
     connect: ConnectOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Change a keyspace's consistency settings.
+    """Change a keyspace's value limit or consistency settings.
 
     Settings that you omit keep their current values.
     """
     settings = {"r": _quorum(r), "w": _quorum(w), "availability": availability, "conflicts": conflicts}
-    _request_change(name, settings, folder, connect, output, is_new=False)
+    _request_change(name, {**settings, "value_bytes": value_bytes}, folder, connect, output, is_new=False)
 
 
 @app.command()

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from kvbus.core.capabilities import BUILT_IN
-from kvbus.core.keyspace import Keyspace
+from kvbus.core.keyspace import MAX_VALUE_BYTES, Keyspace
 from kvbus.core.operations import OPERATIONS
 from kvbus.core.placement.tags import PLACEMENTS
 
@@ -62,6 +62,7 @@ FEATURES: dict[str, Feature] = {
     WATCH_RELAY: Feature(),
     "placement": Feature(settings={"placement": PLACEMENTS}),
     "typed": Feature(operations=_gated_kinds("typed"), settings={"typed": (False, True)}),
+    "value_bytes": Feature(settings={"value_bytes": range(MAX_VALUE_BYTES + 1)}),
     CANCEL_LEAVE: Feature(),
     RAISE_REPLICAS: Feature(),
     DROP_KEYSPACE: Feature(),

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from starlette.responses import JSONResponse, Response
 
 from kvbus.client.replies import CollectionGet, Fields, GetReply, PutReply
+from kvbus.core.keyspace import raise_limit_advice
 from kvbus.core.quorum import LEVELS
 from kvbus.core.request import MAX_DEADLINE_MS
 from kvbus.errors import BadRequest, Conflict, TooLarge, Unsupported
@@ -179,18 +180,20 @@ async def _parse_condition(call: Call) -> Condition:
 
 
 async def _body(call: Call) -> bytes:
-    limit = (await call.user.describe()).limits["value_bytes"]
-    length = int(call.request.headers.get("content-length", 0))
-    if length > limit:
-        limit = (await call.user.refresh()).limits["value_bytes"]
-    message = f"a value may have at most {limit} bytes; raise [limits] value_bytes on the nodes, or store less"
-    if length > limit:
-        raise TooLarge(message)
+    keyspace = call.arguments["keyspace"]
+    limit = (await call.user.describe()).value_bytes(keyspace)
+
+    async def check(size: int) -> None:
+        nonlocal limit
+        if size > limit and size > (limit := (await call.user.refresh()).value_bytes(keyspace)):
+            advice = raise_limit_advice(size, keyspace)
+            raise TooLarge(f"a value may have at most {limit} bytes (value_bytes); store less{advice}")
+
+    await check(int(call.request.headers.get("content-length", 0)))
     body = bytearray()
     async for chunk in call.request.stream():
         body += chunk
-        if len(body) > limit:
-            raise TooLarge(message)
+        await check(len(body))
     return bytes(body)
 
 

@@ -76,7 +76,7 @@ _ERRORS = {
     403: "The user's role, the host name or the origin is not allowed.",
     404: "The keyspace does not exist.",
     409: "The key has too many siblings, or holds another type.",
-    413: "The value exceeds the cluster's limit.",
+    413: "The value exceeds the keyspace's limit.",
     422: "The keyspace does not support the operation or an option.",
     431: "The request line and the headers are too long.",
     502: "A node has failed, or the stored data is corrupt.",

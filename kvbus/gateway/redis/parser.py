@@ -17,7 +17,7 @@ import hiredis
 from kvbus.errors import KvbusError
 from kvbus.gateway.redis.replies import encode
 
-MAX_ARGUMENTS = 16_384
+MAX_ARGUMENTS = 32_768
 MAX_REQUEST_BYTES = 2 << 20
 MAX_INLINE_BYTES = 64 << 10
 
@@ -51,7 +51,7 @@ class RequestParser:
         # The number of bytes of the current request that hiredis has received.
         self._fed = 0
         # While a request is incomplete, the position of its first argument that has not been skipped.
-        self._next_argument = 0
+        self._next_argument: int = 0
         self.request_bytes = 0
         """The size of the request that ``next_request`` returned last."""
 
@@ -162,7 +162,7 @@ def _check_argument_header(buffer: bytes, start: int, max_bytes: int) -> None:
 def _too_large(max_bytes: int) -> ProtocolError:
     if max_bytes < MAX_REQUEST_BYTES:
         return ProtocolError(f"a request may have {max_bytes} bytes before authentication; send AUTH first")
-    return ProtocolError(f"a request may have {max_bytes} bytes, and each value is limited by [limits] value_bytes")
+    return ProtocolError(f"a request may have {max_bytes} bytes, and each value is limited by value_bytes")
 
 
 def _split_words(line: bytes) -> list[bytes]:

@@ -10,12 +10,13 @@ from collections.abc import Collection, Mapping, Sequence
 from math import inf
 from os import urandom
 from time import monotonic
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from kvbus.client.api.scan import ScanPage
 from kvbus.client.failures import Siblings
 from kvbus.client.replies import GetReply, PutReply
 from kvbus.core.typed.values import TypedValue
+from kvbus.core.typed.writes import MAX_COLLECTION_BYTES
 from kvbus.errors import BadRequest, ClientError, TooLarge, Unsupported
 from kvbus.gateway.redis.replies import MAX_REPLY_BYTES
 from kvbus.gateway.redis.retries import retry, retry_each
@@ -60,13 +61,14 @@ class Store:
         return monotonic() + self.timeout_seconds
 
     async def describe(self) -> KeyspaceInfo:
-        settings, limits = await self._user.keyspace(self._name), (await self._user.describe()).limits
+        settings, description = await self._user.keyspace(self._name), await self._user.describe()
         keyspace = KeyspaceInfo(
             self._name,
             is_cp=settings["mode"] == "cp",
             is_typed=settings.get("typed") is True,
             placement=str(settings.get("placement", "keys")),
-            value_bytes=limits["value_bytes"],
+            value_bytes=description.value_bytes(self._name),
+            collection_bytes=cast("int", settings.get("value_bytes", MAX_COLLECTION_BYTES)),
         )
         self.max_read_keys = max(MIN_READ_KEYS, _READ_BYTES // keyspace.value_bytes)
         return keyspace

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
 
+from kvbus.core.keyspace import raise_limit_advice
 from kvbus.core.typed.writes import ITEM_OVERHEAD_BYTES, MAX_COLLECTION_BYTES
 from kvbus.gateway.redis.replies import RedisError, wrong_type
 
@@ -31,6 +32,7 @@ class KeyspaceInfo(NamedTuple):
     is_typed: bool
     placement: str
     value_bytes: int
+    collection_bytes: int = MAX_COLLECTION_BYTES
 
     def require_cp(self, feature: str) -> None:
         if not self.is_cp:
@@ -45,8 +47,8 @@ class KeyspaceInfo(NamedTuple):
     def check_size(self, size: int) -> None:
         if size > self.value_bytes:
             raise KeyspaceRefusal(
-                f"string exceeds maximum allowed size of {self.value_bytes} bytes; "
-                "raise [limits] value_bytes on the nodes"
+                f"string exceeds maximum allowed size of {self.value_bytes} bytes (value_bytes); store less"
+                f"{raise_limit_advice(size, self.name)}"
             )
 
 
@@ -182,12 +184,17 @@ class View:
     def edit(self, key: bytes, items: Mapping[bytes, bytes | None], *, is_hash: bool) -> int:
         """Set or remove fields of a hash or members of a set, and return by how many items the key has grown."""
         before = self.fields(key) if is_hash else dict.fromkeys(self.members(key), b"")
-        after = {name: value for name, value in {**before, **items}.items() if value is not None}
+        after = dict(before)
+        for name, value in items.items():
+            if value is None:
+                after.pop(name, None)
+            else:
+                after[name] = value
         entry, removes = self.entries[key], None in items.values()
-        if (size := _size(after)) > MAX_COLLECTION_BYTES and size > _size(before):
-            raise RedisError(
-                f"a hash or a set may have {MAX_COLLECTION_BYTES} bytes, including {ITEM_OVERHEAD_BYTES} for each "
-                f"item, and this one would have {size}; store the items under separate keys"
+        if (size := _size(after)) > (limit := self.keyspace.collection_bytes) and size > _size(before):
+            raise KeyspaceRefusal(
+                f"a hash or a set may have {limit} bytes, including {ITEM_OVERHEAD_BYTES} for each item, and this one "
+                f"would have {size}; store the items under separate keys{raise_limit_advice(size, self.keyspace.name)}"
             )
         # An AP keyspace gets every edit, because the read may have missed a concurrent one.
         if self.keyspace.is_cp and after == before and (removes or not is_hash):

@@ -19,7 +19,7 @@ from kvbus.core.tick import Effects, Tick
 from kvbus.core.typed.writes import TOUCH
 from kvbus.core.types import BatchId, NodeIndex
 from kvbus.errors import ClientError, Corrupt, StaleEpoch
-from kvbus.ports.mode import ModeContext
+from kvbus.ports.mode import Limits, ModeContext
 from kvbus.wire.client_requests import RequestParser, ServedKeyspace
 from kvbus.wire.peer_frames import HEAD_BYTES, Head
 from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData
@@ -79,7 +79,7 @@ class Coordinator:
         self._locators = {name: Locator(topology, keyspace) for name, keyspace in keyspaces.items()}
         self._fallback_selector = FallbackSelector(links, topology)
         self._request_parser = RequestParser(
-            {name: _served_keyspace(each) for name, each in keyspaces.items()}, context.limits
+            {name: _served_keyspace(each, context.limits) for name, each in keyspaces.items()}, context.limits
         )
         self.replies = Replies(links, topology, context.limits.reply_bytes, context.metrics)
         env = BatchEnv(
@@ -105,7 +105,7 @@ class Coordinator:
     def open_keyspace(self, keyspace: Keyspace) -> None:
         """Start serving a new keyspace, or apply changed settings to an existing one."""
         self._locators[keyspace.name] = Locator(self._topology, keyspace)
-        self._request_parser.open(keyspace.name, _served_keyspace(keyspace))
+        self._request_parser.open(keyspace.name, _served_keyspace(keyspace, self._limits))
 
     def drop_keyspace(self, keyspace: Keyspace) -> None:
         """Stop serving a keyspace."""
@@ -282,6 +282,6 @@ class Coordinator:
         return requests
 
 
-def _served_keyspace(keyspace: Keyspace) -> ServedKeyspace:
+def _served_keyspace(keyspace: Keyspace, limits: Limits) -> ServedKeyspace:
     """Return the parser's view of a keyspace for the writes that peers forward, which all travel as an ``mput``."""
-    return ServedKeyspace("ap", TOKEN_FIELD, OPERATIONS, keyspace.typed)
+    return ServedKeyspace("ap", TOKEN_FIELD, OPERATIONS, keyspace.typed, limits.in_keyspace(keyspace.value_bytes))
