@@ -29,6 +29,9 @@ async def running(settings: Settings) -> AsyncGenerator[Mapping[str, Address]]:
     """
     if settings.redis is not None and find_spec("hiredis") is None:
         raise ConfigError("--redis needs the package hiredis; install kvbus with the extra gateway: 'kvbus[gateway]'")
+    if settings.redis is not None and settings.scripts and find_spec("lupa") is None:
+        # An installation from before scripts existed lacks lupa, and its gateway must still start.
+        structlog.get_logger().warning("scripts_unavailable", advice="install lupa: pip install 'kvbus[gateway]'")
     async with AsyncExitStack() as stack:
         tls = tls_context(settings.tls_cert, settings.tls_key)
         wanted = {"redis": settings.redis, "http": settings.http}

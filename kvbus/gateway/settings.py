@@ -82,6 +82,8 @@ class Settings:
     hosts: Sequence[str] = ()
     """The host names, in lower case, that HTTP requests without a password may use besides ``localhost``."""
     expected: Expected = field(default_factory=lambda: ANY_MEMBER)
+    scripts: bool = True
+    """Whether Redis clients may run Lua scripts."""
 
     def __post_init__(self) -> None:
         if self.redis is None and self.http is None:

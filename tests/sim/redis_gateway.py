@@ -178,7 +178,9 @@ def packed(command) -> bytes:
 class SimulatedGateway:
     """A gateway whose event loop runs only while a ``Wire`` waits."""
 
-    def __init__(self, cluster, loop, *, has_password=False, allow_flush=True, node=None, deadline_ms=15_000) -> None:
+    def __init__(
+        self, cluster, loop, *, has_password=False, allow_flush=True, node=None, deadline_ms=15_000, scripts=True
+    ) -> None:
         self.loop = loop
         self.client = AwaitableClient(cluster.client(node))
         user = User("shop", self.client)
@@ -189,6 +191,7 @@ class SimulatedGateway:
             databases=DATABASES,
             allow_flush=allow_flush,
             redis_deadline_ms=deadline_ms,
+            scripts=scripts,
         )
         self.metrics = Metrics()
         self.service = Service(Gateway(settings, users, self.metrics, None))
@@ -212,5 +215,9 @@ def simulated_gateway(cluster, **options) -> Iterator[SimulatedGateway]:
     crashes = []
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         runner.get_loop().set_exception_handler(lambda _, context: crashes.append(context))
-        yield SimulatedGateway(cluster, runner.get_loop(), **options)
+        gateway = SimulatedGateway(cluster, runner.get_loop(), **options)
+        try:
+            yield gateway
+        finally:
+            runner.run(gateway.service.close())
     assert crashes == []

@@ -465,7 +465,7 @@ def test_scan_returns_every_key_with_integer_cursors(gateway, keyspace):
         ("XADD s * a b", "streams"),
         ("SUBSCRIBE c", "pub/sub"),
         ("BLPOP l 0", "blocking commands"),
-        ("EVAL x 0", "Lua"),
+        ("FCALL x 0", "use EVAL"),
         ("CLUSTER SLOTS", "cluster mode"),
         ("CONFIG SET a b", "CONFIG SET"),
         ("HSET h a b", "typed keyspace"),
@@ -529,7 +529,7 @@ def test_metrics_have_no_label_from_a_client(gateway, redis):
 def test_manual_lists_every_command():
     page = (CHECKOUT / "docs/guides/gateway.md").read_text(encoding="utf-8")
     table = page.partition("### Commands")[2].partition("\n### ")[0]
-    listed = set(re.findall(r"`([A-Z]+)", table))
+    listed = set(re.findall(r"`([A-Z_]+)", table))
     assert {name.decode() for name in (*COMMANDS, *SESSION_COMMANDS)} - listed == set()
 
 

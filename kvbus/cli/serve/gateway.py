@@ -40,6 +40,7 @@ def gateway(
     allow_flush: Annotated[
         bool, typer.Option("--allow-flush", help="Let Redis clients delete all keys with FLUSHDB and FLUSHALL.")
     ] = False,
+    no_scripts: Annotated[bool, typer.Option("--no-scripts", help="Refuse Lua scripts from Redis clients.")] = False,
     users: Annotated[
         Path | None,
         typer.Option(metavar="FILE", help="TOML file that maps passwords to credentials.", rich_help_panel=_SECURITY),
@@ -81,6 +82,7 @@ def gateway(
         "--redis-deadline-ms": redis_deadline_ms,
         "--redis-max-clients": redis_max_clients,
         "--allow-flush": allow_flush,
+        "--no-scripts": no_scripts,
     }
     for option, given in redis_options.items():
         if given and redis is None:
@@ -101,6 +103,7 @@ def gateway(
             redis_deadline_ms=redis_deadline_ms or REDIS_DEADLINE_MS,
             redis_max_clients=redis_max_clients or REDIS_MAX_CLIENTS,
             allow_flush=allow_flush,
+            scripts=not no_scripts,
             key=key_for(folder, connect),
             users=users,
             tls_cert=tls_cert,

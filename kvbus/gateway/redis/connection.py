@@ -168,7 +168,9 @@ class RedisConnection(asyncio.Protocol):
                 if not arguments:
                     continue
                 name = arguments[0].upper()
-                is_exclusive = name in SESSION_COMMANDS and SESSION_COMMANDS[name].is_exclusive
+                is_exclusive = (command := SESSION_COMMANDS.get(name)) is not None and (
+                    command.is_exclusive or command.is_exclusive_if(arguments)
+                )
                 if is_exclusive and replies:
                     self._held = arguments
                     break

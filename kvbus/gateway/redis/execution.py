@@ -4,23 +4,27 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from random import random
 from time import monotonic, time
 from typing import cast
 
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.transaction import MAX_KEYS
-from kvbus.errors import ClientError, Conflict, TooLarge
+from kvbus.errors import ClientError, Conflict, TooLarge, Unauthorized
 from kvbus.gateway.redis.commands.keys import delete, exists, ttl, type_
 from kvbus.gateway.redis.commands.strings import mset, msetnx, set_, setex
 from kvbus.gateway.redis.job import INCREMENT, Call, Job, Transaction
 from kvbus.gateway.redis.replies import NULL_ARRAY, RedisError, Reply
 from kvbus.gateway.redis.retries import SHORTEST_ATTEMPT_SECONDS, error_reply
+from kvbus.gateway.redis.scripts.script import Attempt, ScriptsBusy
 from kvbus.gateway.redis.store import MIN_READ_KEYS, Store, Stored
 from kvbus.gateway.redis.view import Entry, Increment, KeyspaceInfo, KeyspaceRefusal, Put, View
 from kvbus.gateway.users import SETTINGS_ERRORS
 
 _LONGEST_BACKOFF_SECONDS = 0.1
+_TOO_MANY_KEYS = RedisError(f"a script may use {MAX_KEYS} keys, and nothing was written; split its work")
+_TOO_MANY_RUNS = RedisError("the script kept using new keys, and nothing was written; pass them in KEYS", "TRYAGAIN")
 _IGNORE_VALUES = frozenset({delete, exists, ttl, type_, mset, msetnx, setex})
 
 
@@ -86,7 +90,9 @@ def _has_keyspace_refusal(replies: Sequence[Reply], jobs: Sequence[Job]) -> bool
 
 async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence[Job]) -> list[Reply]:
     keys, deadline = jobs[0].keys, jobs[0].deadline
-    needed = _needed_values(jobs) if len(keys) > MIN_READ_KEYS else None
+    has_scripts = any(job.has_scripts for job in jobs)
+    needed = _needed_values(jobs) if len(keys) > MIN_READ_KEYS and not has_scripts else None
+    denial: RedisError | None = None
     conflicts = 0
     while True:
         started_at = monotonic()
@@ -96,7 +102,21 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
             await _confirm_settings(store, keyspace)
             raise
         view = _view(keyspace, stored)
-        replies = [run(job.work, view) for job in jobs]
+        if has_scripts:
+            # Half of the remaining time is reserved for the commit.
+            attempt = Attempt((monotonic() + deadline) / 2, denial)
+            replies = [await _run_with_scripts(job.work, view, attempt) for job in jobs]
+            if attempt.undeclared:
+                keys += tuple(attempt.undeclared)
+                if len(keys) <= MAX_KEYS and monotonic() + SHORTEST_ATTEMPT_SECONDS < deadline:
+                    continue
+                if len(jobs) > 1:
+                    return await _execute_in_halves(store, keyspace, jobs)
+                return [_TOO_MANY_KEYS if len(keys) > MAX_KEYS else _TOO_MANY_RUNS]
+            if attempt.refusals:
+                await _confirm_settings(store, keyspace)
+        else:
+            replies = [run(job.work, view) for job in jobs]
         if _has_keyspace_refusal(replies, jobs):
             await _confirm_settings(store, keyspace)
         try:
@@ -111,11 +131,16 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
                 continue
             failure = RedisError("other clients kept changing the keys, and nothing was written", "TRYAGAIN")
         except ClientError as error:
-            if isinstance(error, TooLarge) and len(jobs) > 1:
+            is_script_denied = has_scripts and isinstance(error, Unauthorized)
+            if (isinstance(error, TooLarge) or is_script_denied) and len(jobs) > 1:
                 return await _execute_in_halves(store, keyspace, jobs)
             if isinstance(error, SETTINGS_ERRORS):
                 await _confirm_settings(store, keyspace)
             failure = error_reply(error, is_write=any(job.writes for job in jobs))
+            if is_script_denied and denial is None:
+                # Only the nodes know the role. The next run tells the script which of its commands are not allowed.
+                denial = failure
+                continue
         else:
             return replies
         # A read must not fail, for example with NOPERM, only because it shared a commit with a write.
@@ -151,15 +176,36 @@ async def _execute_in_halves(store: Store, keyspace: KeyspaceInfo, jobs: Sequenc
 def run(work: Call | Transaction, view: View) -> Reply:
     """Run a command or a transaction on a view. As in Redis, one failed command does not stop a transaction."""
     if isinstance(work, Transaction):
-        if any(view.entries[key].rev != rev for key, rev in work.watched.items()):
-            return NULL_ARRAY
-        for key in work.watched:
-            view.entries[key].is_observed = True
-        return [run(call, view) for call in work.calls]
+        return [run(call, view) for call in work.calls] if _check_watches(work, view) else NULL_ARRAY
     try:
         return work.command.run(view, work.arguments)
     except RedisError as error:
         return error.as_reply()
+
+
+async def _run_with_scripts(work: Call | Transaction, view: View, attempt: Attempt) -> Reply:
+    """Like ``run``. If a script finds no worker in time, its whole transaction is undone."""
+
+    async def run_call(call: Call) -> Reply:
+        return run(call, view) if call.script is None else await call.script.run(view, attempt)
+
+    before = {key: replace(entry) for key, entry in view.entries.items()} if isinstance(work, Transaction) else {}
+    try:
+        if isinstance(work, Call):
+            return await run_call(work)
+        return [await run_call(call) for call in work.calls] if _check_watches(work, view) else NULL_ARRAY
+    except ScriptsBusy as error:
+        view.entries.update(before)
+        return error.as_reply()
+
+
+def _check_watches(transaction: Transaction, view: View) -> bool:
+    """Return whether the watched keys are unchanged. If they are, the commit checks them again."""
+    if any(view.entries[key].rev != rev for key, rev in transaction.watched.items()):
+        return False
+    for key in transaction.watched:
+        view.entries[key].is_observed = True
+    return True
 
 
 def _view(keyspace: KeyspaceInfo, stored: Mapping[bytes, Stored]) -> View:
@@ -171,8 +217,8 @@ def _spreads(job: Job) -> bool:
 
 
 def _needs_commit(job: Job) -> bool:
-    """Return whether a job writes, or must read several keys atomically."""
-    return job.writes or (len(job.keys) > 1 and not _spreads(job))
+    """Return whether a job writes, or may have to read several keys atomically."""
+    return job.writes or job.has_scripts or (len(job.keys) > 1 and not _spreads(job))
 
 
 def _share_tag(keys: Sequence[bytes], keyspace: KeyspaceInfo) -> bool:
@@ -197,7 +243,7 @@ async def _increment(store: Store, view: View, jobs: Sequence[Job]) -> list[Repl
 
 
 async def _write(store: Store, view: View, jobs: Sequence[Job]) -> None:
-    keyspace, keys, deadline = view.keyspace, jobs[0].keys, jobs[0].deadline
+    keyspace, keys, deadline = view.keyspace, tuple(view.entries), jobs[0].deadline
     written = [key for key, entry in view.entries.items() if entry.is_written]
     if keyspace.is_cp and len(keys) <= MAX_KEYS and _share_tag(keys, keyspace):
         # The keys were read at different moments, so even a transaction without writes must check their revisions.

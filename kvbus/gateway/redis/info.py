@@ -15,25 +15,26 @@ from prometheus_client import Counter, Gauge
 from kvbus import __version__
 from kvbus.gateway.redis.replies import Encoded
 from kvbus.gateway.redis.service import Service
+from kvbus.gateway.users import User
 
 REDIS_VERSION = "7.0.0"
 """The version whose command syntax the gateway follows. Frameworks choose their commands by it."""
 
 
-def info_reply(service: Service, section_names: Sequence[bytes]) -> Encoded:
+def info_reply(service: Service, user: User | None, section_names: Sequence[bytes]) -> Encoded:
     """Return the named sections, or all sections if none is named."""
     wanted = set(map(bytes.lower, section_names))
     wants_all = not wanted or not wanted.isdisjoint({b"all", b"default", b"everything"})
     text = "\r\n".join(
         f"# {title}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in fields.items())
-        for title, fields in _sections(service).items()
+        for title, fields in _sections(service, user).items()
         if wants_all or title.lower().encode() in wanted
     ).encode()
     # In RESP3, the text is a verbatim string, which redis-cli prints without quotes.
     return Encoded(b"$%d\r\n%b\r\n" % (len(text), text), b"=%d\r\ntxt:%b\r\n" % (len(text) + 4, text))
 
 
-def _sections(service: Service) -> dict[str, dict[str, object]]:
+def _sections(service: Service, user: User | None) -> dict[str, dict[str, object]]:
     metrics, usage = service.gateway.metrics, resource.getrusage(resource.RUSAGE_SELF)
     uptime_seconds, memory_bytes = int(monotonic() - service.started), _resident_bytes(usage)
     system = os.uname()
@@ -59,6 +60,7 @@ def _sections(service: Service) -> dict[str, dict[str, object]]:
             "used_memory": memory_bytes,
             "used_memory_human": f"{memory_bytes / (1 << 20):.2f}M",
             "used_memory_rss": memory_bytes,
+            "number_of_cached_scripts": 0 if user is None else len(service.script_caches[user]),
             "maxmemory": 0,
             "maxmemory_policy": "noeviction",
         },

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from kvbus.gateway.redis.commands.table import Command
 from kvbus.gateway.redis.replies import Reply
+from kvbus.gateway.redis.scripts.script import Script
 
 GET, SET, INCREMENT, OTHER = range(4)
 """The kinds of jobs. ``SET`` is an unconditional write whose TTL, if it has one, is relative."""
@@ -15,10 +16,11 @@ GET, SET, INCREMENT, OTHER = range(4)
 
 @dataclass(slots=True)
 class Call:
-    """A command and its arguments."""
+    """A command and its arguments. If there is a ``script``, it runs instead of ``command.run``."""
 
     command: Command
     arguments: list[bytes]
+    script: Script | None = None
 
 
 class Transaction(NamedTuple):
@@ -46,7 +48,7 @@ class Pending:
 
 @dataclass(slots=True, eq=False)
 class Job(Pending):
-    """One command or transaction on distinct ``keys``.
+    """One command or transaction on distinct ``keys``. A script may use further keys.
 
     Attributes:
         value: The value of a job of the kind ``SET``.
@@ -66,6 +68,10 @@ class Job(Pending):
     @property
     def calls(self) -> Sequence[Call]:
         return [self.work] if isinstance(self.work, Call) else self.work.calls
+
+    @property
+    def has_scripts(self) -> bool:
+        return any(call.script is not None for call in self.calls)
 
     @property
     def writes(self) -> bool:

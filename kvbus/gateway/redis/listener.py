@@ -43,4 +43,4 @@ async def serve_redis(gateway: Gateway, listener: socket.socket) -> AsyncGenerat
             await asyncio.wait(closed, timeout=gateway.settings.redis_deadline_ms / 1000)
         for connection in list(connections):
             connection.abort()
-        await service.tasks.cancel_all()
+        await service.close()

@@ -65,6 +65,11 @@ def arity_error(command: str) -> RedisError:
     return RedisError(f"wrong number of arguments for '{command}' command")
 
 
+def unknown_subcommand(arguments: list[bytes], supported: str) -> RedisError:
+    given = shown(b" ".join(arguments[:2]).upper())
+    return RedisError(f"unknown subcommand or wrong arguments for '{given}': the kvbus gateway has only {supported}")
+
+
 def encode(reply: Reply, is_resp3: bool) -> bytes:
     """Encode a reply. One that exceeds ``MAX_REPLY_BYTES`` is replaced by an error."""
     if type(reply) is bytes:

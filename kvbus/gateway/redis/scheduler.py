@@ -58,7 +58,9 @@ class Scheduler:
             else:
                 queue.append(job)
                 job.blockers += 1
-        if not job.blockers:
+        if not job.keys:
+            self._start(self._execute, [[job]])
+        elif not job.blockers:
             self._make_ready(job)
 
     def _make_ready(self, job: Job) -> None:

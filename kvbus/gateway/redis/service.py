@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import resource
+from collections import defaultdict
 from itertools import count
 from time import monotonic
 from typing import NamedTuple
@@ -12,6 +13,8 @@ import structlog
 from kvbus.gateway.context import Gateway
 from kvbus.gateway.redis.scans import Scans
 from kvbus.gateway.redis.scheduler import Scheduler
+from kvbus.gateway.redis.scripts.cache import ScriptCache
+from kvbus.gateway.redis.scripts.pool import Pool
 from kvbus.gateway.redis.store import Store
 from kvbus.gateway.redis.tasks import Tasks
 from kvbus.gateway.users import User
@@ -34,7 +37,13 @@ class Service:
         self.started = monotonic()
         self.client_ids = count(1)
         self.accepted_connections = self.rejected_connections = 0
+        self.script_pool = Pool()
+        self.script_caches: defaultdict[User, ScriptCache] = defaultdict(ScriptCache)
         self._databases: dict[tuple[User, str], Database] = {}
+
+    async def close(self) -> None:
+        await self.tasks.cancel_all()
+        await self.script_pool.close()
 
     def database(self, user: User, number: int) -> Database:
         keyspace = self.gateway.settings.databases[number]

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from inspect import isawaitable
 from typing import NamedTuple
 
 from kvbus.errors import ClientError
+from kvbus.gateway.redis.commands.arguments import checked_keys
 from kvbus.gateway.redis.commands.strings import incr
 from kvbus.gateway.redis.commands.table import COMMANDS, Command, unsupported
 from kvbus.gateway.redis.job import GET, INCREMENT, OTHER, SET, Call, Job, Pending, Transaction
@@ -36,6 +38,7 @@ class SessionCommand(NamedTuple):
         is_exclusive: Whether it waits for the connection's earlier replies, and later requests wait for its reply.
         in_multi: What happens after ``MULTI``. The command is run at once (``run``), is run at once but replies as part
             of ``EXEC`` (``queue``), or makes the transaction fail (``reject``).
+        is_exclusive_if: Returns whether a request with these arguments is exclusive although the command is not.
     """
 
     run: Callable[[Session, list[bytes]], Reply | Pending | Awaitable[Reply]]
@@ -43,6 +46,7 @@ class SessionCommand(NamedTuple):
     is_exclusive: bool = False
     needs_user: bool = True
     in_multi: str = "reject"
+    is_exclusive_if: Callable[[list[bytes]], bool] = lambda _arguments: False
 
 
 class Session:
@@ -65,6 +69,7 @@ class Session:
         self.rejection: RedisError | None = None
         """The first error that makes the next ``EXEC`` fail."""
         self.watched: dict[bytes, int] = {}
+        self.script_turn = asyncio.Lock()
 
     @property
     def database(self) -> Database:
@@ -113,6 +118,18 @@ class Session:
         self.database.scheduler.submit(job)
         return job
 
+    def start(self, call: Call) -> Reply | Pending:
+        """Submit a call whose keys have been checked, or queue it if a transaction is open."""
+        if self.queued is not None:
+            return self._queue(call)
+        return self.submit(Job(OTHER, tuple(dict.fromkeys(call.arguments[call.command.keys])), call))
+
+    def reply_in_order(self, reply: Reply, arguments: list[bytes]) -> Reply:
+        """Return a reply that is already known, or keep it for ``EXEC`` if a transaction is open."""
+        if self.queued is None:
+            return reply
+        return self._queue(Call(Command(lambda _view, _arguments: reply, len(arguments), slice(0)), arguments))
+
     def _check(self, name: bytes, arguments: list[bytes], arity: int, *, needs_user: bool) -> None:
         if len(arguments) != arity and not 0 < -arity <= len(arguments):
             raise arity_error(name.lower().decode())
@@ -130,9 +147,8 @@ class Session:
             pending = Pending()
             self.service.tasks.start(_finish_later(result, pending), pending.finish)
             return pending
-        if self.queued is not None and command.in_multi == "queue" and not isinstance(result, Pending):
-            reply = result
-            return self._queue(Call(Command(lambda _view, _arguments: reply, command.arity, slice(0)), arguments))
+        if command.in_multi == "queue" and not isinstance(result, Pending):
+            return self.reply_in_order(result, arguments)
         return result
 
     def _queue(self, call: Call) -> Reply:
@@ -152,14 +168,6 @@ class Session:
         job = Job(OTHER, tuple(keys), Transaction(calls, self.watched))
         job.request_bytes = self._queued_bytes
         return job
-
-
-def checked_keys(keys: list[bytes]) -> tuple[bytes, ...]:
-    """Return the distinct keys of a request."""
-    for key in keys:
-        if not 0 < len(key) <= MAX_KEY_BYTES:
-            raise RedisError(f"a key must have 1 to {MAX_KEY_BYTES} bytes, and this one has {len(key)}")
-    return tuple(keys if len(keys) == 1 else dict.fromkeys(keys))
 
 
 def _job(name: bytes, keys: tuple[bytes, ...], call: Call) -> Job:

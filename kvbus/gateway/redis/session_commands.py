@@ -8,15 +8,22 @@ from time import time_ns
 
 from kvbus.core.transaction import MAX_KEYS
 from kvbus.errors import ClientError, Unauthorized
-from kvbus.gateway.redis.commands.arguments import integer, scan_options
-from kvbus.gateway.redis.execution import refusal, run
+from kvbus.gateway.redis.commands.arguments import checked_keys, integer, scan_options
 from kvbus.gateway.redis.info import REDIS_VERSION, info_reply
 from kvbus.gateway.redis.job import Pending
 from kvbus.gateway.redis.patterns import compile_pattern
-from kvbus.gateway.redis.replies import OK, RedisError, Reply, arity_error, shown, status, syntax_error
-from kvbus.gateway.redis.retries import error_reply
-from kvbus.gateway.redis.session import Session, SessionCommand, checked_keys
-from kvbus.gateway.redis.view import View
+from kvbus.gateway.redis.replies import (
+    OK,
+    RedisError,
+    Reply,
+    arity_error,
+    shown,
+    status,
+    syntax_error,
+    unknown_subcommand,
+)
+from kvbus.gateway.redis.script_commands import SCRIPT_COMMANDS
+from kvbus.gateway.redis.session import Session, SessionCommand
 from kvbus.gateway.users import User
 
 _PONG = status(b"PONG")
@@ -123,12 +130,12 @@ def _client(session: Session, arguments: list[bytes]) -> Reply:
         case b"SETINFO", [_, _]:
             return OK
         case _:
-            raise _unknown_subcommand(arguments, "CLIENT ID, GETNAME, SETNAME name and SETINFO name value")
+            raise unknown_subcommand(arguments, "CLIENT ID, GETNAME, SETNAME name and SETINFO name value")
 
 
 def _config(session: Session, arguments: list[bytes]) -> Reply:
     if arguments[1].upper() != b"GET" or not 0 < len(arguments) - 2 <= _MAX_CONFIG_PATTERNS:
-        raise _unknown_subcommand(arguments, f"CONFIG GET with up to {_MAX_CONFIG_PATTERNS} patterns")
+        raise unknown_subcommand(arguments, f"CONFIG GET with up to {_MAX_CONFIG_PATTERNS} patterns")
     patterns = [compile_pattern(text.lower()) for text in arguments[2:]]
     settings = {**_CONFIGURATION, b"maxclients": b"%d" % session.service.max_clients}
     return {name: value for name, value in settings.items() if any(each.matches(name) for each in patterns)}
@@ -137,17 +144,12 @@ def _config(session: Session, arguments: list[bytes]) -> Reply:
 def _function(session: Session, arguments: list[bytes]) -> Reply:
     """Accept ``FUNCTION FLUSH``, with which test suites reset a server. There are no functions to remove."""
     if arguments[1].upper() != b"FLUSH":
-        raise _unknown_subcommand(arguments, "FUNCTION FLUSH, because it has no Lua scripts")
+        raise unknown_subcommand(arguments, "FUNCTION FLUSH, because it has no functions; use EVAL")
     return OK
 
 
-def _unknown_subcommand(arguments: list[bytes], supported: str) -> RedisError:
-    given = shown(b" ".join(arguments[:2]).upper())
-    return RedisError(f"unknown subcommand or wrong arguments for '{given}': the kvbus gateway has only {supported}")
-
-
 def _info(session: Session, arguments: list[bytes]) -> Reply:
-    return info_reply(session.service, arguments[1:])
+    return info_reply(session.service, session.user, arguments[1:])
 
 
 def _select(session: Session, arguments: list[bytes]) -> Reply:
@@ -173,20 +175,7 @@ def _exec(session: Session, arguments: list[bytes]) -> Reply | Pending:
     session.end_transaction()
     if rejection is not None:
         raise RedisError(f"Transaction discarded because of previous errors: {rejection.message}", "EXECABORT")
-    if job.keys:
-        return session.submit(job)
-
-    async def run_without_keys() -> None:
-        try:
-            keyspace = await store.describe_as_cp()
-        except ClientError as error:
-            job.finish(error_reply(error, is_write=False))
-        else:
-            job.finish(refusal(job, keyspace) or run(job.work, View(keyspace, {}, 0)))
-
-    store = session.database.scheduler.store
-    session.service.tasks.start(run_without_keys(), job.finish)
-    return job
+    return session.submit(job)
 
 
 def _discard(session: Session, arguments: list[bytes]) -> Reply:
@@ -247,6 +236,7 @@ async def _flush(session: Session, arguments: list[bytes]) -> Reply:
 
 
 SESSION_COMMANDS: Mapping[bytes, SessionCommand] = {
+    **SCRIPT_COMMANDS,
     b"PING": SessionCommand(_ping, -1, in_multi="queue"),
     b"ECHO": SessionCommand(_echo, 2, in_multi="queue"),
     b"TIME": SessionCommand(_time, 1, in_multi="queue"),

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from kvbus.gateway.redis.patterns import Pattern, compile_pattern
 from kvbus.gateway.redis.replies import RedisError, shown, syntax_error
+from kvbus.gateway.redis.view import MAX_KEY_BYTES
 
 MIN_INTEGER, MAX_INTEGER = -(1 << 63), (1 << 63) - 1
 TIME_UNITS = {b"EX": (1000, False), b"PX": (1, False), b"EXAT": (1000, True), b"PXAT": (1, True)}
@@ -20,6 +21,14 @@ _LONGEST_FLOAT = 5120
 # The range of the C type long double, with which Redis computes.
 _ARITHMETIC = Context(prec=40, Emax=4931, traps=[])
 _DEFAULT_COUNT = 10
+
+
+def checked_keys(keys: list[bytes]) -> tuple[bytes, ...]:
+    """Return the distinct keys of a request."""
+    for key in keys:
+        if not 0 < len(key) <= MAX_KEY_BYTES:
+            raise RedisError(f"a key must have 1 to {MAX_KEY_BYTES} bytes, and this one has {len(key)}")
+    return tuple(keys if len(keys) == 1 else dict.fromkeys(keys))
 
 
 def integer(text: bytes, message: str = "value is not an integer or out of range") -> int:

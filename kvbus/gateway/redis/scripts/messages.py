@@ -1,0 +1,95 @@
+"""The messages between the gateway and a script worker, and the limits of a script.
+
+A frame is a length and a CBOR array. Unlike ``pickle``, that format cannot make its reader run code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import fields
+from operator import attrgetter
+from struct import Struct
+from typing import Any, NamedTuple, cast
+
+import cbor2
+
+from kvbus.gateway.redis.view import Entry
+
+CPU_LIMIT_MS = 500
+MEMORY_LIMIT_BYTES = 64 << 20
+MAX_FRAME_BYTES = 16 << 20
+LENGTH = Struct("<I")
+
+CPU_EXCEEDED = f"the script has used more than {CPU_LIMIT_MS} ms of CPU time, and nothing was written; split its work"
+MEMORY_EXCEEDED = f"the script needs more than {MEMORY_LIMIT_BYTES} bytes of memory, and nothing was written"
+FRAME_EXCEEDED = (
+    f"the script's keys, or its reply and its writes, have more than {MAX_FRAME_BYTES} bytes, and nothing was written"
+)
+
+# A script needs a CP keyspace, which commits the final state of an entry and does not use its updates.
+_ENTRY_FIELDS = tuple(each.name for each in fields(Entry) if each.name != "updates")
+_entry_values = attrgetter(*_ENTRY_FIELDS)
+
+
+class LimitExceeded(Exception):
+    """A script has exceeded a limit. The argument is the message for the client."""
+
+
+class Request(NamedTuple):
+    """One run of a script.
+
+    Attributes:
+        keys: The declared keys, or None if the script is only compiled.
+        seed: The seed of ``math.random``.
+        write_error: The error, with its code, for each command that writes. It is empty if writes are allowed.
+        keyspace: The fields of ``KeyspaceInfo``.
+        entries: The result of :func:`pack_entry` for each key that has been read.
+    """
+
+    source: bytes
+    sha: bytes
+    keys: list[bytes] | None
+    arguments: list[bytes]
+    seed: int
+    is_resp3: bool
+    write_error: str
+    keyspace: Sequence[Any]
+    entries: Mapping[bytes, Sequence[Any]]
+    now_ms: int
+
+
+class Result(NamedTuple):
+    """The outcome of a run.
+
+    Attributes:
+        reply: The encoded reply.
+        entries: The entries that the script has observed or changed.
+        undeclared: The keys that the script used although the request lacks them. If there are any, the run is void.
+        refusals: The message of the first ``KeyspaceRefusal``, even if the script has caught it.
+        is_last: Whether the worker must be replaced, so that the system gets its memory back.
+    """
+
+    reply: bytes
+    entries: Mapping[bytes, Sequence[Any]]
+    undeclared: Sequence[bytes] = ()
+    refusals: Sequence[str] = ()
+    is_last: bool = False
+
+
+def pack_entry(entry: Entry) -> list[Any]:
+    return list(_entry_values(entry))
+
+
+def unpack_entry(values: Sequence[Any]) -> Entry:
+    by_name = dict(zip(_ENTRY_FIELDS, values, strict=True))
+    if type(value := by_name["value"]) is set:
+        by_name["value"] = frozenset(cast("set[bytes]", value))
+    return Entry(**by_name)
+
+
+def frame(message: Request | Result) -> bytes:
+    """Encode a message, or raise ``LimitExceeded``."""
+    body = cbor2.dumps(list(message))
+    if len(body) > MAX_FRAME_BYTES:
+        raise LimitExceeded(FRAME_EXCEEDED)
+    return LENGTH.pack(len(body)) + body

@@ -1,0 +1,99 @@
+"""One call of a script, as the gateway sees it."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field
+from random import getrandbits
+from time import monotonic
+
+from kvbus.gateway.redis.replies import Encoded, RedisError, Reply
+from kvbus.gateway.redis.scripts.cache import ScriptCache, Source
+from kvbus.gateway.redis.scripts.messages import LimitExceeded, Request, Result, pack_entry, unpack_entry
+from kvbus.gateway.redis.scripts.pool import Pool, WorkerFailed
+from kvbus.gateway.redis.view import KeyspaceRefusal, View
+
+_READ_ONLY = "ERR Write commands are not allowed from read-only scripts."
+_COMPILE_ERROR = b"-ERR Error compiling script"
+# A script can invent error codes, which must not become labels of a metric.
+_COUNTED_ERRORS = (b"-ERR ", b"-WRONGTYPE ", b"-NOPERM ", b"-CROSSSLOT ")
+
+
+class ScriptsBusy(RedisError):
+    """A script has not finished in time, because it had to wait for other scripts or for the CPU."""
+
+
+@dataclass(slots=True)
+class Attempt:
+    """The state that the scripts of one read-modify-write cycle share.
+
+    Attributes:
+        deadline: The monotonic time by which the scripts must finish.
+        denial: The cluster's ``NOPERM`` for an earlier attempt, which every command that writes now gets.
+        undeclared: The keys that must be read as well. If there are any, the attempt is void.
+        refusals: The commands that the keyspace's settings did not allow.
+    """
+
+    deadline: float
+    denial: RedisError | None = None
+    undeclared: dict[bytes, None] = field(default_factory=dict[bytes, None])
+    refusals: list[KeyspaceRefusal] = field(default_factory=list[KeyspaceRefusal])
+
+
+@dataclass(slots=True)
+class Script:
+    """A script with its arguments. It may run several times, but only one run is committed.
+
+    Attributes:
+        turn: The connection's lock, with which one client cannot occupy all workers.
+        keys: The declared keys, or None if the script is only compiled.
+        seed: It is the same for each run, so that a script which chooses keys at random finds them in its next run.
+    """
+
+    pool: Pool
+    cache: ScriptCache
+    turn: asyncio.Lock
+    source: Source
+    keys: list[bytes] | None
+    arguments: list[bytes]
+    is_read_only: bool
+    is_resp3: bool
+    seed: int = field(default_factory=lambda: getrandbits(31))
+
+    async def run(self, view: View, attempt: Attempt) -> Reply:
+        """Run the script and apply its changes to the view, or raise ``ScriptsBusy``."""
+        try:
+            result = await self._run_in_worker(view, attempt)
+        except (LimitExceeded, WorkerFailed) as error:
+            return RedisError(str(error))
+        except TimeoutError:
+            raise ScriptsBusy("the gateway is busy with other scripts, and nothing was written", "TRYAGAIN") from None
+        attempt.undeclared.update(dict.fromkeys(result.undeclared))
+        attempt.refusals += map(KeyspaceRefusal, result.refusals)
+        view.entries.update({key: unpack_entry(values) for key, values in result.entries.items()})
+        reply = result.reply
+        if reply.startswith(_COMPILE_ERROR):
+            self.cache.discard(self.source.sha)
+        if reply.startswith(_COUNTED_ERRORS) and reply.isascii():
+            code, _, message = reply[1:-2].decode().partition(" ")
+            return RedisError(message, code)
+        return Encoded(reply, reply)
+
+    async def _run_in_worker(self, view: View, attempt: Attempt) -> Result:
+        if (seconds := attempt.deadline - monotonic()) <= 0:
+            raise TimeoutError
+        denial = "" if attempt.denial is None else f"{attempt.denial.code} {attempt.denial.message}"
+        request = Request(
+            self.source.code,
+            self.source.sha,
+            self.keys,
+            self.arguments,
+            self.seed,
+            self.is_resp3,
+            _READ_ONLY if self.is_read_only else denial,
+            tuple(view.keyspace),
+            {key: pack_entry(entry) for key, entry in view.entries.items()},
+            view.now_ms,
+        )
+        async with asyncio.timeout(seconds), self.turn:
+            return await self.pool.run(request)

@@ -1,0 +1,69 @@
+"""The main program of a script worker. It serves one request at a time until its standard input is closed."""
+
+from __future__ import annotations
+
+import resource
+import signal
+import sys
+
+import cbor2
+
+from kvbus.gateway.redis.replies import RedisError, encode
+from kvbus.gateway.redis.scripts.messages import (
+    CPU_LIMIT_MS,
+    LENGTH,
+    MEMORY_EXCEEDED,
+    MEMORY_LIMIT_BYTES,
+    LimitExceeded,
+    Request,
+    Result,
+    frame,
+)
+from kvbus.gateway.redis.scripts.sandbox import run_script
+
+_KILL_AFTER_SECONDS = 1.1 * CPU_LIMIT_MS / 1000
+"""The sandbox stops Lua code at the limit. A little later, SIGPROF kills a worker that is stuck in a C function."""
+_ADDRESS_SPACE_BYTES = 5 * MEMORY_LIMIT_BYTES
+
+
+def restrict_process() -> None:
+    """Forbid new files, sockets, processes and core dumps, and bound the memory outside of Lua as well."""
+    for kind, limit in (
+        (resource.RLIMIT_AS, _ADDRESS_SPACE_BYTES),
+        (resource.RLIMIT_NOFILE, 0),
+        (resource.RLIMIT_NPROC, 0),
+        (resource.RLIMIT_CORE, 0),
+    ):
+        current, _ = resource.getrlimit(kind)
+        limit = limit if current == resource.RLIM_INFINITY else min(limit, current)
+        resource.setrlimit(kind, (limit, limit))
+    signal.signal(signal.SIGPROF, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGPROF])
+    # A service manager may signal all processes of the gateway, which still needs its workers while it stops.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+
+
+def _serve(request: Request) -> bytes:
+    try:
+        return frame(run_script(request))
+    except LimitExceeded as error:
+        message = str(error)
+    except MemoryError:
+        message = MEMORY_EXCEEDED
+    return frame(Result(encode(RedisError(message), request.is_resp3), {}, is_last=True))
+
+
+def main() -> None:
+    restrict_process()
+    requests, results = sys.stdin.buffer, sys.stdout.buffer
+    while header := requests.read(LENGTH.size):
+        request = Request(*cbor2.loads(requests.read(*LENGTH.unpack(header))))
+        signal.setitimer(signal.ITIMER_PROF, _KILL_AFTER_SECONDS)
+        result = _serve(request)
+        signal.setitimer(signal.ITIMER_PROF, 0)
+        results.write(result)
+        results.flush()
+
+
+if __name__ == "__main__":
+    main()
