@@ -19,6 +19,7 @@ _COUNT_BYTES = _COUNT.size
 _FEW = 16
 # A column usually has one item when the client does not batch its operations.
 _ONE_HEAD = Struct("<II")
+_ONE_HEAD_BYTES = _ONE_HEAD.size
 _ABSENT_LENGTH = pack("<I", ABSENT)
 
 
@@ -29,6 +30,8 @@ class ColumnError(ValueError):
 def pack_column(items: Sequence[bytes | None]) -> bytes:
     """Encode ``items`` as a column. An item may be absent (``None``) or empty."""
     count = len(items)
+    if count == 1 and (only := items[0]) is not None:
+        return _ONE_HEAD.pack(1, len(only)) + only
     absent = items.count(None)
     if absent == count > 0:
         return pack("<I", count) + _ABSENT_LENGTH * count
@@ -52,6 +55,10 @@ def unpack_column(data: bytes, offset: int = 0) -> tuple[list[bytes | None], int
     Raises:
         ColumnError: The column is truncated.
     """
+    if (start := offset + _ONE_HEAD_BYTES) <= (size := len(data)):
+        count, length = _ONE_HEAD.unpack_from(data, offset)
+        if count == 1 and (end := start + length) <= size:
+            return [data[start:end]], end
     lengths, start = _unpack_lengths(data, offset)
     if absent := lengths.count(ABSENT):
         return ([None] * absent, start) if absent == len(lengths) else _unpack_sparse(data, lengths, start)
@@ -65,6 +72,10 @@ def unpack_full_column(data: bytes, offset: int = 0) -> tuple[list[bytes], int]:
     Raises:
         ColumnError: The column is truncated, or an item is absent.
     """
+    if (start := offset + _ONE_HEAD_BYTES) <= (size := len(data)):
+        count, length = _ONE_HEAD.unpack_from(data, offset)
+        if count == 1 and (end := start + length) <= size:
+            return [data[start:end]], end
     lengths, start = _unpack_lengths(data, offset)
     if ABSENT in lengths:
         raise ColumnError(f"column at {offset} has an absent item")

@@ -19,6 +19,7 @@ the response, because most reads do not need the disk.
 from __future__ import annotations
 
 from collections import deque
+from functools import lru_cache
 from math import inf
 
 from kvbus.core.quorum import ReplicaSet
@@ -227,16 +228,17 @@ class Links:
         """Record that ``peer`` was sent a write. It becomes silent unless it acknowledges one in time."""
         link = self._links[peer]
         if link.stalled_at == inf:
-            link.stalled_at = now + self.silent_after
-            self.next_silence = min(self.next_silence, link.stalled_at)
+            link.stalled_at = at = now + self.silent_after
+            if at < self.next_silence:
+                self.next_silence = at
 
     def wrote(self, peer: NodeIndex, size: int, batch: int) -> None:
         """Add the ``size`` bytes of ``batch`` to the backlog of ``peer``, whether or not a response is awaited."""
         link = self._links[peer]
-        link.sent_bytes += size
-        if not link.marks or link.sent_bytes - link.marks[-1][1] >= _MARK_BYTES:
-            link.marks.append((batch, link.sent_bytes))
-        if link.sent_bytes - link.acked_bytes > self._waiting_bytes:
+        link.sent_bytes = total = link.sent_bytes + size
+        if not link.marks or total - link.marks[-1][1] >= _MARK_BYTES:
+            link.marks.append((batch, total))
+        if total - link.acked_bytes > self._waiting_bytes:
             self._backpressured |= 1 << peer
 
     def record_frame(self, peer: NodeIndex, now: float) -> None:
@@ -254,15 +256,16 @@ class Links:
         marks = link.marks
         while marks and marks[0][0] <= batch:
             link.acked_bytes = marks.popleft()[1]
-        if self._backpressured >> peer & 1 and link.sent_bytes - link.acked_bytes <= self._waiting_bytes // 2:
+        if self._backpressured and link.sent_bytes - link.acked_bytes <= self._waiting_bytes // 2:
             self._backpressured &= ~(1 << peer)
 
     def settled(self, peer: NodeIndex) -> None:
         """Record that one response has arrived from ``peer``."""
         link = self._links[peer]
-        self.cancel_request(peer)
-        if not link.outstanding:
-            link.silent_at = inf
+        if link.outstanding > 1:
+            link.outstanding -= 1
+        else:
+            link.outstanding, link.silent_at = 0, inf
 
     def cancel_request(self, peer: NodeIndex) -> None:
         """Stop waiting for one response from ``peer``. A silent peer remains silent."""
@@ -271,9 +274,9 @@ class Links:
             link.outstanding -= 1
 
     def _expect(self, link: PeerLink, now: float) -> None:
-        link.silent_at = now + self.silent_after
-        if link.silent_at < self.next_silence:
-            self.next_silence = link.silent_at
+        link.silent_at = at = now + self.silent_after
+        if at < self.next_silence:
+            self.next_silence = at
 
     def observe(self, peer: NodeIndex, seconds: float) -> None:
         """Record the response time of one read from ``peer``."""
@@ -294,6 +297,9 @@ class Links:
         """
         reachable, responsive = self._up, self.responsive(now)
         local_mask = replicas.dc_masks.get(self.dc, 0)
+        if replicas.mask == local_mask & responsive:
+            rotations = _rotations(replicas.nodes, self.me)
+            return [*rotations[turn % len(rotations)]]
         peers = [node for node in replicas.nodes if node != self.me and reachable >> node & 1]
         if len(peers) > 1:
             start = turn % len(peers)
@@ -316,3 +322,10 @@ class Links:
     # Plug-ins may use these earlier names.
     forgiven, took, look_ahead = cancel_request, record_write_ack, poll
     heard, fenced, left = record_frame, record_rejection, record_removal
+
+
+@lru_cache(maxsize=4096)
+def _rotations(nodes: tuple[NodeIndex, ...], me: NodeIndex) -> list[list[NodeIndex]]:
+    """Return each rotation of the peers among ``nodes``, followed by ``me`` if it is among them."""
+    peers = [node for node in nodes if node != me]
+    return [peers[start:] + peers[:start] + [me] * (me in nodes) for start in range(len(peers) or 1)]

@@ -62,6 +62,10 @@ class Locator:
         # The partition is the top bits of the hash's first 64-bit word, which is the low half of this integer.
         last = len(heads) - 1
         tags = self._tags(columns.keys) if self._is_tagged else columns.keys
+        if len(tags) == 1:
+            partition, topology = _hash128(prefix + tags[0]) >> shift & last, self._topology
+            replicas = topology.groups[topology.group_of[partition]]
+            return [Located(replicas, columns, [heads[partition] + columns.keys[0]])]
         partitions = [_hash128(prefix + tag) >> shift & last for tag in tags]
         engine_keys = [heads[partition] + key for partition, key in zip(partitions, columns.keys, strict=True)]
         groups = self._topology.groups

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from struct import Struct
+from struct import error as struct_error
 from typing import NamedTuple, cast
 
 from kvbus.core.types import Epoch
@@ -32,8 +33,11 @@ MIN_INCARNATION = 7
 FILLS = 1
 """A flag of WELCOME: the receiver's data directory replaces another one, so the receiver must rebuild its data."""
 
-_HEAD = Struct("<BBHIQQ")
+_HEAD = Struct("<BB2xIQQ")
 HEAD_BYTES = _HEAD.size
+_pack_head, _unpack_head = _HEAD.pack, _HEAD.unpack_from
+_new_tuple = tuple.__new__
+"""Creates a named tuple without running its constructor, which is written in Python."""
 
 
 class Head(NamedTuple):
@@ -48,7 +52,7 @@ class Head(NamedTuple):
 
 def pack_head(kind: int, *, space: int, batch: int, epoch: Epoch, flags: int = 0) -> bytes:
     """Encode a data frame's header."""
-    return _HEAD.pack(kind, flags, 0, space, batch, epoch)
+    return _pack_head(kind, flags, space, batch, epoch)
 
 
 def unpack_head(frame: bytes) -> Head:
@@ -57,12 +61,13 @@ def unpack_head(frame: bytes) -> Head:
     Raises:
         PeerProtocolError: The frame is shorter than a header, or its reserved bytes are not zero.
     """
-    if len(frame) < HEAD_BYTES:
-        raise PeerProtocolError(f"a frame of {len(frame)} bytes is shorter than a header")
-    kind, flags, reserved, space, batch, epoch = _HEAD.unpack_from(frame)
-    if reserved:
+    try:
+        head = _new_tuple(Head, _unpack_head(frame))
+    except struct_error:
+        raise PeerProtocolError(f"a frame of {len(frame)} bytes is shorter than a header") from None
+    if frame[2] or frame[3]:
         raise PeerProtocolError("the reserved bytes of a frame's header must be zero")
-    return Head(kind, flags, space, batch, epoch)
+    return head
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

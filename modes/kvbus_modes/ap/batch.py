@@ -103,16 +103,16 @@ class Batch:
     def check_invariants(self) -> None:
         """Assert that no node is counted twice, and that only the batch's replicas are counted."""
         answered, awaited, lost = self.answered, self.awaited, self.lost
-        assert not answered & (awaited | lost), "a replica has responded but is also awaited or lost"
-        assert not awaited & lost, "a replica is both awaited and lost"
-        assert not (answered | awaited | lost) & ~self.replicas.mask, "a node that is not a replica is counted"
+        # The sum of masks equals their union only if they are disjoint.
+        assert answered + awaited + lost == (answered | awaited | lost) & self.replicas.mask, (
+            "a node is counted twice, or is counted although it is not a replica"
+        )
 
     def mark_answered(self, node: NodeIndex) -> bool:
         """Move ``node`` from ``awaited`` to ``answered``. Return False if it was not awaited."""
-        bit = 1 << node
-        if not self.awaited & bit:
+        if not (bit := self.awaited & 1 << node):
             return False
-        self.awaited &= ~bit
+        self.awaited ^= bit
         self.answered |= bit
         return True
 

@@ -36,17 +36,21 @@ class VersionFactory:
         ttl_ms = columns.options.ttl_ms
         expiry_ms = columns.options.expires_at_ms if ttl_ms is None else wall_ms + ttl_ms
         timestamp = self._replica.timestamp(wall_ms)
-        confirmed_ms = self._replica.confirmed_ms(wall_ms)
         latest_records: dict[bytes, bytes] | None = None
         contexts = columns.contexts
-        if len(set(keys)) != len(keys):
+        count = len(keys)
+        if count > 1 and len(set(keys)) != count:
             latest_records, contexts = {}, _first_context_per_key(keys, contexts)
         records, tokens, others = overwrite(current, contexts, columns.values, expiry_ms, timestamp, self._epoch_lease)
-        assert len(records) == len(tokens) == len(keys), "each write has one record and one token"
+        assert len(records) == len(tokens) == count, "each write has one record and one token"
         assert others or not records or self._epoch_lease.has_issued(records[-1]), "a dot is outside the epoch lease"
-        rejected: dict[int, None] = {}
         siblings = self._metrics.siblings
-        siblings.observe(1, len(keys) - len(others))
+        if len(others) < count:
+            siblings.observe(1, count - len(others))
+        if not others:
+            return Versions(located, seal_all(keys, tokens), records, wall_ms, current)
+        confirmed_ms = self._replica.confirmed_ms(wall_ms)
+        rejected: dict[int, None] = {}
         if latest_records is not None:
             latest_records.update({key: record for key, record in zip(keys, records, strict=True) if record})
         for index in others:

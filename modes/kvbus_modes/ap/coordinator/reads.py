@@ -61,7 +61,7 @@ class ReadBatch(Batch):
     """A quorum read in flight, with each replica's response and the time of the next hedged request.
 
     ``unqueried`` lists the replicas that have not been queried yet, with the best one last. ``sent_at`` holds the time
-    at which each replica was queried. ``unsynced`` holds the local replica's response while it waits for the commit
+    at which each peer was queried. ``unsynced`` holds the local replica's response while it waits for the commit
     log.
     """
 
@@ -70,7 +70,7 @@ class ReadBatch(Batch):
     def __init__(
         self, id: BatchId, located: Located, requirement: Requirement, now: float, *, keyspace: Keyspace
     ) -> None:
-        super().__init__(id, located.columns, located.replicas, requirement, now)
+        Batch.__init__(self, id, located.columns, located.replicas, requirement, now)
         self.keyspace = keyspace
         self.keys = located.engine_keys
         self.responses: dict[NodeIndex, Records] = {}
@@ -87,7 +87,7 @@ class ReadBatch(Batch):
 
         Equal responses share one list object, so they are not merged.
         """
-        columns = list(self.responses.values())
+        columns = [*self.responses.values()]
         if len(columns) == 1:
             # The response may come from the local replica, where the frame size limit has not been applied.
             return fitting_prefix(columns[0])
@@ -287,18 +287,25 @@ class ReadCoordinator:
         node = batch.unqueried.pop()
         assert not batch.awaited >> node & 1, "a replica is queried twice"
         batch.awaited |= 1 << node
-        batch.sent_at[node] = now
-        # If the local replica is waiting for an fsync, use its hedging delay, which is shorter than a peer's.
-        slowest = node if batch.unsynced is None else self._me
-        batch.hedge_at = round_up_to(now + self._links.hedge_after(slowest), TIMER_RESOLUTION_SECONDS)
-        if batch.unqueried:
-            self._deadline_timer.wake_by(batch.hedge_at)
         if node != self._me:
+            batch.sent_at[node] = now
             flags = EXPLAIN if batch.columns.options.explain else 0
             head = pack_head(READ, space=batch.keyspace.space, batch=batch.id, epoch=batch.replicas.epoch, flags=flags)
             out.send_peer(node, head + pack_column(batch.keys))
             self._links.sent(node, now)
-            return
+            # If the local replica is waiting for an fsync, use its hedging delay, which is shorter than a peer's.
+            self._schedule_hedge(batch, node if batch.unsynced is None else self._me, now)
+        elif not self._read_local(batch, wall_ms, out):
+            self._schedule_hedge(batch, node, now)
+
+    def _schedule_hedge(self, batch: ReadBatch, slowest: NodeIndex, now: float) -> None:
+        batch.hedge_at = round_up_to(now + self._links.hedge_after(slowest), TIMER_RESOLUTION_SECONDS)
+        if batch.unqueried:
+            self._deadline_timer.wake_by(batch.hedge_at)
+
+    def _read_local(self, batch: ReadBatch, wall_ms: int, out: Effects) -> bool:
+        """Read the local replica, and return whether its response counts already."""
+        node = self._me
         if batch.columns.options.explain:
             with suppress(CorruptionError):
                 batch.paths[node] = self._replica.read_path(batch.keys[0])
@@ -309,14 +316,15 @@ class ReadCoordinator:
             records, unreadable_reason = mark_unreadable(records, fenced), unreadable_reason or MOVING
         if unreadable_reason:
             self._handle_unreadable(batch, node, records, unreadable_reason)
-            return
+            return False
         unsynced = self._replica.unsynced_keys.lsn_for(batch.keys)
         if unsynced is None:
             batch.mark_answered(node)
             batch.responses[node] = records
-        else:
-            batch.unsynced = records
-            self._replica.when_durable(unsynced, partial(self._on_local_durable, batch, records, wall_ms))
+            return True
+        batch.unsynced = records
+        self._replica.when_durable(unsynced, partial(self._on_local_durable, batch, records, wall_ms))
+        return False
 
     def _on_local_durable(
         self, batch: ReadBatch, records: Records, wall_ms: int, durable: bool, now: float, out: Effects
@@ -369,7 +377,7 @@ class ReadCoordinator:
         except ValueError as error:
             self._replies.fail(batch.columns, TooManySiblings(str(error)), now - batch.started, out)
             return
-        if len(batch.responses) > 1:
+        if [*batch.responses.values()].count(records) < len(batch.responses):
             self._repair_stale(batch, records, out)
         if len(records) < len(batch.keys):
             # If a truncated response is far below the size limit, the replica stopped because the next record is large.

@@ -62,16 +62,17 @@ class Replies:
     ) -> None:
         """Complete every remaining operation of ``batch`` with its token and, for reads, its values."""
         columns = batch.columns
-        self._observe(columns.kind, "ok", now - batch.started, len(columns.calls))
+        calls = columns.calls
+        count = len(calls)
+        self._observe(columns.kind, "ok", now - batch.started, count)
         if self.mark(batch, keyspace, now):
-            self._metrics.degraded_total += len(columns.calls)
-        call = columns.calls[0] if columns.calls and not columns.calls[0].is_divided else None
-        if call is not None and call is columns.calls[-1] and len(call.tokens) == len(columns.calls):
+            self._metrics.degraded_total += count
+        if count and (call := calls[0]) is calls[-1] and len(call.tokens) == count and not call.is_divided:
             # The batch is exactly one call that arrived in one frame, so the batch's results are already in reply
             # order.
-            call.tokens = list(tokens)
+            call.tokens = [*tokens]
             if values is not None:
-                call.values = list(values)
+                call.values = [*values]
             call.remaining = 0
             self.finish(call, out)
             return
@@ -143,14 +144,16 @@ class Replies:
         A request may ask for a strict quorum that is smaller than the keyspace's R or W. Such a request is degraded if
         too few replicas are responsive to reach the keyspace's R or W.
         """
-        acks, replicas = batch.answered.bit_count(), batch.replicas
-        degraded = not batch.requirement.met_by(batch.answered)
+        replicas = batch.replicas
         if batch.requirement.is_strict:
             target = keyspace.r if batch.columns.kind in ("get", "scan") else keyspace.w
             alive = (self._links.responsive(now) & replicas.mask).bit_count()
-            degraded = max(acks, alive) < needed_for(target, replicas, self._links.dc)
+            degraded = max(batch.answered.bit_count(), alive) < needed_for(target, replicas, self._links.dc)
+        else:
+            degraded = not batch.requirement.met_by(batch.answered)
         if not degraded and not batch.columns.options.receipt:
             return False
+        acks = batch.answered.bit_count()
         receipt = Receipt(
             mode=MODE,
             node=self._topology.members[self._me].name,

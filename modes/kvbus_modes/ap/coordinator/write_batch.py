@@ -65,7 +65,7 @@ class WriteBatch(Batch):
         self, id: BatchId, versions: Versions, requirement: Requirement, now: float, *, keyspace: Keyspace
     ) -> None:
         located = versions.located
-        super().__init__(id, located.columns, located.replicas, requirement, now)
+        Batch.__init__(self, id, located.columns, located.replicas, requirement, now)
         self.keyspace = keyspace
         self.versions = versions
         self.positions: dict[int, int] | None = None
@@ -76,7 +76,7 @@ class WriteBatch(Batch):
 
     def retire(self, now: float) -> None:
         """Free everything except the set of nodes that have not acknowledged yet."""
-        super().retire(now)
+        Batch.retire(self, now)
         self.versions, self.stragglers, self.extra_siblings = _NONE, {}, {}
 
     def split_failed(self, failed: tuple[int, ...]) -> None:

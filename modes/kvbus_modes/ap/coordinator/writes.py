@@ -79,7 +79,7 @@ class ContestedKeys:
     """
 
     def __init__(self) -> None:
-        self._keys: dict[bytes, None] = {}
+        self.keys: dict[bytes, None] = {}
 
     def add(self, keys: Iterable[bytes]) -> None:
         """Mark ``keys`` as contested.
@@ -87,19 +87,19 @@ class ContestedKeys:
         If the set is full, it is cleared first. The only effect is that writes to the forgotten keys no longer wait for
         all replicas.
         """
-        if len(self._keys) >= _MAX_CONTESTED_KEYS:
-            self._keys.clear()
-        self._keys.update(dict.fromkeys(keys))
+        if len(self.keys) >= _MAX_CONTESTED_KEYS:
+            self.keys.clear()
+        self.keys.update(dict.fromkeys(keys))
 
     def contains_any(self, keys: Iterable[bytes]) -> bool:
         """Return whether any of ``keys`` is contested."""
-        return bool(self._keys) and not self._keys.keys().isdisjoint(keys)
+        return bool(self.keys) and not self.keys.keys().isdisjoint(keys)
 
     def remove(self, keys: Iterable[bytes]) -> None:
         """Unmark ``keys``, because all replicas have the same versions of them."""
-        if self._keys:
+        if self.keys:
             for key in keys:
-                self._keys.pop(key, None)
+                self.keys.pop(key, None)
 
 
 class WriteCoordinator:
@@ -132,6 +132,7 @@ class WriteCoordinator:
         self._typed_version_factory = TypedVersionFactory(replica=local.replica, lease=local.lease, replies=env.replies)
         self._new_batch_id = env.new_batch_id
         self._me = env.links.me
+        self._my_bit = 1 << self._me
         self._contested_keys = ContestedKeys()
         self.in_flight: dict[BatchId, WriteBatch] = {}
 
@@ -143,13 +144,13 @@ class WriteCoordinator:
         A write to a corrupt local record waits until the record is repaired. If the repair fails, the write is handed
         to another replica.
         """
-        if 0 < len(blind := _blind_deletes(located.columns)) < len(located.engine_keys):
+        keys = located.engine_keys
+        if None in located.columns.values and 0 < len(blind := _blind_deletes(located.columns)) < len(keys):
             # Deletes with an empty context need their own batch, because the flag that marks them (SAW_NOTHING) applies
             # to a whole frame.
-            for chosen in (sorted(set(range(len(located.engine_keys))).difference(blind)), blind):
+            for chosen in (sorted(set(range(len(keys))).difference(blind)), blind):
                 self.start(located.select(chosen), keyspace, requirement, now, wall_ms, out)
             return
-        keys = located.engine_keys
         try:
             current = self._replica.multi_get(keys)
         except CorruptionError as error:
@@ -217,7 +218,7 @@ class WriteCoordinator:
         wall_ms: int,
         out: Effects,
     ) -> None:
-        is_fallback = bool(located.replicas.fallbacks >> self._me & 1)
+        is_fallback = located.replicas.fallbacks & self._my_bit != 0
         if keyspace.typed:
             versions = self._typed_version_factory.make(located, keyspace, current, is_fallback, wall_ms, out)
         else:
@@ -234,7 +235,7 @@ class WriteCoordinator:
     ) -> None:
         """Store the records and send them to the replicas. A batch that is too large for one frame is halved."""
         located, records, previous = versions.located, versions.records, versions.previous
-        keys, columns = located.engine_keys, located.columns
+        replicas, columns, keys = located
         rows: Sequence[int] = ()
         if keyspace.typed and len(set(keys)) < len(keys):
             # All operations on a key have the same record, which is stored and sent once.
@@ -262,24 +263,24 @@ class WriteCoordinator:
             return
         batch = WriteBatch(self._new_batch_id(), versions, requirement, now, keyspace=keyspace)
         batch.rows = rows
-        batch.awaited = located.replicas.mask & self._links.writable()
-        if missed := located.replicas.mask & ~batch.awaited:
-            self._hints.add_per_dc(missed, located.replicas, self._links.dc, keys)
-        if lsn is None or self._ownership.fenced_keys(keys, located.replicas.epoch):
+        awaited = replicas.mask & self._links.writable()
+        if awaited != replicas.mask:
+            self._hints.add_per_dc(replicas.mask & ~awaited, replicas, self._links.dc, keys)
+        if lsn is None or self._ownership.fenced_keys(keys, replicas.epoch):
             # This node does not count as a replica for these keys. Any records that it has stored will be handed off to
             # the owners.
-            batch.awaited &= ~(1 << self._me)
+            awaited &= ~self._my_bit
         elif keyspace.typed and self._replica.is_rebuilding and None in columns.contexts and not versions.is_repeat:
             # A removal relies on its quorum to know the earlier writes, which this node may have lost. If no other
             # replica is available, a best-effort write still succeeds.
-            others = batch.awaited & ~(1 << self._me)
+            others = awaited & ~self._my_bit
             if others or requirement.is_strict:
-                batch.awaited = others
-        batch.lost = located.replicas.mask & ~batch.awaited
+                awaited = others
+        batch.awaited, batch.lost = awaited, replicas.mask ^ awaited
         self.in_flight[batch.id] = batch
         self._deadline_timer.wake_by(batch.deadline)
         digest = NO_DIGEST if previous is None else write_digest(payload, previous)
-        flags = COUNTS | SAW_NOTHING if _blind_deletes(columns) else COUNTS
+        flags = COUNTS | SAW_NOTHING if None in columns.values and _blind_deletes(columns) else COUNTS
         if None in columns.contexts and not versions.is_repeat:
             flags |= REPLACES | WITH_VALUES if keyspace.typed else REPLACES
         self._send(batch, flags, digest + payload, now, out)
@@ -314,20 +315,21 @@ class WriteCoordinator:
         return None
 
     def _send(self, batch: WriteBatch, flags: int, body: bytes, now: float, out: Effects) -> None:
-        replicas, space = batch.replicas, batch.keyspace.space
-        relays = (
-            self._relays.choose(batch, batch.versions.located.engine_keys, self._possibly_newer_nodes(batch), now)
-            if len(replicas.dc_masks) > 1
-            else 0
-        )
+        replicas, space, links = batch.replicas, batch.keyspace.space, self._links
         frame = relayed = pack_head(WRITE, space=space, batch=batch.id, epoch=replicas.epoch, flags=flags) + body
-        if relays:
+        relays = 0
+        if len(replicas.dc_masks) > 1 and (
+            relays := self._relays.choose(
+                batch, batch.versions.located.engine_keys, self._possibly_newer_nodes(batch), now
+            )
+        ):
             relayed = pack_head(WRITE, space=space, batch=batch.id, epoch=replicas.epoch, flags=flags | PASS_ON) + body
+        peers = batch.awaited & ~self._my_bit
         for node in replicas.nodes:
-            if node != self._me and batch.awaited >> node & 1:
-                out.send_peer(node, relayed if relays >> node & 1 else frame)
-                self._links.sent(node, now, len(frame), batch.id)
-                self._links.expect_durable(node, now)
+            if peers >> node & 1:
+                out.send_peer(node, relayed if relays and relays >> node & 1 else frame)
+                links.sent(node, now, len(frame), batch.id)
+                links.expect_durable(node, now)
 
     def on_ack(
         self,
@@ -349,6 +351,15 @@ class WriteCoordinator:
         if batch is None or not batch.awaited >> node & 1:
             return
         self._links.settled(node)
+        if failed or extra_siblings or batch.stragglers:
+            self._record_differences(batch, node, failed, extra_siblings)
+        batch.mark_answered(node)
+        self._check_quorums(batch, now, out)
+
+    def _record_differences(
+        self, batch: WriteBatch, node: NodeIndex, failed: tuple[int, ...], extra_siblings: Mapping[bytes, bytes]
+    ) -> None:
+        """Record the parts of an acknowledgement that apply only to some operations of ``batch``."""
         if extra_siblings and (batch.stragglers or not batch.replied) and all_valid(extra_siblings.values()):
             for key, record in extra_siblings.items():
                 batch.extra_siblings[key] = merge(record, batch.extra_siblings.get(key, record))
@@ -363,8 +374,6 @@ class WriteCoordinator:
                 straggler.mark_lost(node)
             else:
                 straggler.mark_answered(node)
-        batch.mark_answered(node)
-        self._check_quorums(batch, now, out)
 
     def on_links_lost(self, nodes: Sequence[NodeIndex], now: float, out: Effects) -> None:
         """Stop waiting for ``nodes`` in every batch."""
@@ -389,11 +398,11 @@ class WriteCoordinator:
                 self._deadline_timer.wake_by(batch.deadline)
 
     def _on_local_durable(self, batch: WriteBatch, durable: bool, now: float, out: Effects) -> None:
-        for each in (batch, *batch.stragglers.values()):
-            if durable:
-                each.mark_answered(self._me)
-            else:
-                each.mark_lost(self._me)
+        mark = WriteBatch.mark_answered if durable else WriteBatch.mark_lost
+        mark(batch, self._me)
+        if batch.stragglers:
+            for straggler in batch.stragglers.values():
+                mark(straggler, self._me)
         self._check_quorums(batch, now, out)
 
     def _check_quorums(self, batch: WriteBatch, now: float, out: Effects) -> None:
@@ -402,27 +411,29 @@ class WriteCoordinator:
         After the reply, keep only the state that is needed for late responses.
         """
         all_replied = True
-        for straggler in batch.stragglers.values():
-            self._check_quorum(straggler, now, out)
-            all_replied = all_replied and straggler.replied
-        self._check_quorum(batch, now, out)
-        if batch.awaited and batch.replied and all_replied:
+        if batch.stragglers:
+            for straggler in batch.stragglers.values():
+                if not straggler.replied:
+                    self._check_quorum(straggler, now, out)
+                if not straggler.awaited:
+                    self.in_flight.pop(batch.id, None)
+                all_replied = all_replied and straggler.replied
+        if not batch.replied:
+            self._check_quorum(batch, now, out)
+        if not batch.awaited:
+            self.in_flight.pop(batch.id, None)
+        elif batch.replied and all_replied:
             batch.retire(now)
             self._deadline_timer.wake_by(batch.deadline)
 
     def _check_quorum(self, batch: WriteBatch, now: float, out: Effects) -> None:
-        if not batch.replied:
-            state = batch.quorum_state(self._links.responsive(now))
-            if state is QuorumState.MET:
-                if not (
-                    (possibly_newer := self._possibly_newer_nodes(batch))
-                    and possibly_newer & self._links.responsive(now)
-                ):
-                    self._complete(batch, now, out)
-            elif state is QuorumState.FAILED:
-                self._quorum_missed(batch, "too few replicas acknowledged", now, out)
-        if not batch.awaited:
-            self.in_flight.pop(batch.id, None)
+        responsive = self._links.responsive(now)
+        state = batch.quorum_state(responsive)
+        if state is QuorumState.MET:
+            if not self._possibly_newer_nodes(batch) & responsive:
+                self._complete(batch, now, out)
+        elif state is QuorumState.FAILED:
+            self._quorum_missed(batch, "too few replicas acknowledged", now, out)
 
     def _possibly_newer_nodes(self, batch: WriteBatch) -> NodeMask:
         """Return the mask of the awaited nodes that may hold versions which the coordinator lacks.
@@ -432,8 +443,10 @@ class WriteCoordinator:
         writes until anti-entropy has run. If other nodes are writing the key concurrently, any replica may have newer
         versions.
         """
+        if not (self._contested_keys.keys or self._replica.unreconciled_peers):
+            return 0
         is_contested = self._contested_keys.contains_any(batch.versions.located.engine_keys)
-        peers = batch.awaited & ~(1 << self._me)
+        peers = batch.awaited & ~self._my_bit
         possibly_newer = peers if is_contested else peers & self._replica.unreconciled_peers
         return possibly_newer if possibly_newer and None in batch.columns.contexts else 0
 
@@ -467,7 +480,7 @@ class WriteCoordinator:
             self._repeat_typed_write(batch, now, out)
         elif batch.extra_siblings:
             self._repeat_write(batch, now, out)
-        elif not (batch.awaited & ~(1 << self._me) or batch.lost or batch.versions.is_repeat):
+        elif not (batch.awaited & ~self._my_bit or batch.lost or batch.versions.is_repeat):
             self._contested_keys.remove(batch.versions.located.engine_keys)
         tokens = batch.versions.tokens
         self._metrics.quorums(batch.columns.kind, MODE).observe(now - batch.started, len(tokens))
@@ -510,8 +523,6 @@ class WriteCoordinator:
 
 def _blind_deletes(columns: RequestColumns) -> list[int]:
     """Return the indices of the deletes whose causal context is empty."""
-    if None not in columns.values:
-        return []
     operations = enumerate(zip(columns.values, columns.contexts, strict=True))
     return [index for index, (value, context) in operations if value is None and context == b""]
 

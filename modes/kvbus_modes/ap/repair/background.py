@@ -109,7 +109,7 @@ class BackgroundTasks:
         self._links = links
         self._topology = topology
         self._new_batch_id = new_batch_id
-        self._ready: deque[_Task] = deque()
+        self.ready: deque[_Task] = deque()
         self._pacer = pacer
         self._next_slice_at = 0.0
         self._remote_bytes_s = remote_bytes_s
@@ -126,7 +126,7 @@ class BackgroundTasks:
         self, name: str, peer: NodeIndex, work: Work, out: Effects, *, urgent: bool, request_id: int | None = None
     ) -> None:
         """Start ``work`` as a task with ``peer``. ``request_id`` identifies the peer's request for it, if any."""
-        self._ready.append(_Task(name, peer, work, urgent, request_id))
+        self.ready.append(_Task(name, peer, work, urgent, request_id))
         out.wake(self._next_slice_at)
 
     def refusal(self, request: int) -> bytes:
@@ -135,11 +135,11 @@ class BackgroundTasks:
 
     def peers(self, *names: str) -> set[NodeIndex]:
         """Return the peers of the running tasks that have one of these names."""
-        return {task.peer for task in (*self._ready, *self.in_flight.values()) if task.name in names}
+        return {task.peer for task in (*self.ready, *self.in_flight.values()) if task.name in names}
 
     def count(self, name: str) -> int:
         """Return the number of running tasks with this name."""
-        return sum(task.name == name for task in (*self._ready, *self.in_flight.values()))
+        return sum(task.name == name for task in (*self.ready, *self.in_flight.values()))
 
     def on_response(self, peer: NodeIndex, head: Head, payload: bytes, now: float, out: Effects) -> None:
         """Handle a keep-alive or a response. A response resumes its task immediately, unless the task is throttled.
@@ -160,7 +160,7 @@ class BackgroundTasks:
         else:
             task.resume = partial(task.work.send, payload)
         if self._is_throttled(task, now) or (head.kind != ANSWER and now < self._next_slice_at):
-            self._ready.append(task)
+            self.ready.append(task)
         else:
             self._resume(task, now, out)
 
@@ -170,15 +170,15 @@ class BackgroundTasks:
         A task waits until this node's link to the task's peer is up, because a response sent earlier would be lost.
         """
         reachable = self._links.reachable()
-        for _ in range(len(self._ready)):
+        for _ in range(len(self.ready)):
             if now < self._next_slice_at:
                 break
-            task = self._ready.popleft()
+            task = self.ready.popleft()
             if reachable >> task.peer & 1 and not self._is_throttled(task, now):
                 self._resume(task, now, out)
             else:
-                self._ready.append(task)
-        for task in self._ready:
+                self.ready.append(task)
+        for task in self.ready:
             if reachable >> task.peer & 1 and self._is_throttled(task, now):
                 self._send_keepalive(task, now, out)
                 out.wake(min(self._next_remote_send_at, now + _KEEPALIVE_SECONDS))
@@ -187,7 +187,7 @@ class BackgroundTasks:
 
     def on_links_lost(self, peers: Container[NodeIndex]) -> None:
         """Cancel the tasks that involve ``peers``. The work is restarted when they reconnect."""
-        self._ready = deque(task for task in self._ready if task.peer not in peers)
+        self.ready = deque(task for task in self.ready if task.peer not in peers)
         self.in_flight = {
             batch: task
             for batch, task in self.in_flight.items()
@@ -240,7 +240,7 @@ class BackgroundTasks:
             self.traces.clear()
         is_bulk = request is not None and request.kind == WRITE and len(request.payload) >= _BULK_BYTES
         if request is None or not request.waits:
-            self._ready.append(task)
+            self.ready.append(task)
         if request is None or not request.waits or is_bulk:
             self._pause(task, _BULK_SLICES if is_bulk else 1, now)
         if request is None:
@@ -256,7 +256,7 @@ class BackgroundTasks:
         due = self._pacer.charge(now, slices)
         # Use the short pause while any task is urgent. Otherwise the long pauses of other tasks would delay the urgent
         # task.
-        is_relaxed = self._pacer.has_clients and not (task.urgent or any(each.urgent for each in self._ready))
+        is_relaxed = self._pacer.has_clients and not (task.urgent or any(each.urgent for each in self.ready))
         self._next_slice_at = max(due, now + (RELAXED_SECONDS if is_relaxed else _NEXT_STEP_SECONDS))
 
     def _send(

@@ -138,7 +138,7 @@ class CorruptionRepairer:
         self._me = links.me
         self.in_flight: dict[BatchId, Repair] = {}
         # The keys queued for background repair. The value is true if the key is being overwritten.
-        self._queued: dict[bytes, bool] = {}
+        self.queued: dict[bytes, bool] = {}
         self._background_repair: Repair | None = None
 
     def after_read(self, keys: Sequence[bytes], records: Sequence[bytes | None]) -> None:
@@ -173,17 +173,17 @@ class CorruptionRepairer:
 
     def start_queued(self, now: float, out: Effects) -> None:
         """Start the next background repair, unless one is running."""
-        while self._queued and self._background_repair is None:
-            first, is_overwritten = next(iter(self._queued.items()))
+        while self.queued and self._background_repair is None:
+            first, is_overwritten = next(iter(self.queued.items()))
             replicas = self._replicas_of(first)
             similar = [
                 key
-                for key, flag in self._queued.items()
+                for key, flag in self.queued.items()
                 if flag is is_overwritten and self._replicas_of(key) is replicas
             ]
             keys = similar[:_KEYS_AT_ONCE]
             for key in keys:
-                del self._queued[key]
+                del self.queued[key]
             others = replicas.without(self._me)
             if replicas.mask >> self._me & 1 and others.mask:
                 self._background_repair = Repair(
@@ -236,8 +236,8 @@ class CorruptionRepairer:
 
     def _enqueue(self, key: bytes, is_overwritten: bool) -> None:
         # A key that does not fit in the queue is repaired only when it is accessed again.
-        if len(self._queued) < _MAX_QUEUED or key in self._queued:
-            self._queued[key] = is_overwritten or self._queued.get(key, False)
+        if len(self.queued) < _MAX_QUEUED or key in self.queued:
+            self.queued[key] = is_overwritten or self.queued.get(key, False)
 
     def _replicas_of(self, key: bytes) -> ReplicaSet:
         topology = self._topology

@@ -65,15 +65,14 @@ class PeerRequestHandler:
         else:
             if head.flags & frames.COUNTS and (not_owned := self._ownership.fenced_keys(keys, head.epoch)):
                 failed = sorted({*failed, *not_owned})
-            if self._replica.is_rebuilding and head.flags & frames.WITH_VALUES:
-                # A typed removal relies on its quorum to report the earlier writes, which this node may have lost.
-                failed = list(range(len(keys)))
-            elif self._replica.is_rebuilding and head.flags & frames.REPLACES:
-                # So does a delete without a context. A put that misses a version only leaves a sibling.
-                failed = sorted({*failed, *deletes_among(records)})
-            reported = extra_siblings if head.flags & frames.REPLACES else {}
-            if reported and not head.flags & frames.WITH_VALUES:
-                reported = {key: without_values(record) for key, record in reported.items()}
+            if self._replica.is_rebuilding:
+                if head.flags & frames.WITH_VALUES:
+                    # A typed removal relies on its quorum to report the earlier writes, which this node may have lost.
+                    failed = list(range(len(keys)))
+                elif head.flags & frames.REPLACES:
+                    # So does a delete without a context. A put that misses a version only leaves a sibling.
+                    failed = sorted({*failed, *deletes_among(records)})
+            reported = extra_siblings and _reported(extra_siblings, head.flags)
             flags = 0 if failed else self._relays.relay(peer, head, frame, keys, extra_siblings, out)
             acknowledge = partial(self._acknowledge, peer, head.batch, len(keys), failed, reported, flags)
             if lsn is None:
@@ -145,6 +144,9 @@ class PeerRequestHandler:
         now: float,
         out: Effects,
     ) -> None:
+        if durable and not (rejected or extra_siblings):
+            out.send_peer(peer, self._head(frames.WRITE_ACK, batch, flags) + frames.NO_FAILURES)
+            return
         failed = rejected if durable else list(range(count))
         response = frames.ack_payload(failed)
         flags = (flags if durable else 0) | (frames.KEPT if extra_siblings else 0)
@@ -154,6 +156,15 @@ class PeerRequestHandler:
 
     def _head(self, kind: int, batch: int, flags: int = 0) -> bytes:
         return pack_head(kind, space=0, batch=batch, epoch=self._ownership.epoch, flags=flags)
+
+
+def _reported(extra_siblings: ExtraSiblings, flags: int) -> ExtraSiblings:
+    """Return the siblings that the acknowledgement of a WRITE with these ``flags`` reports."""
+    if not flags & frames.REPLACES:
+        return {}
+    if flags & frames.WITH_VALUES:
+        return extra_siblings
+    return {key: without_values(record) for key, record in extra_siblings.items()}
 
 
 def send_if_durable(peer: NodeIndex, response: bytes, durable: bool, now: float, out: Effects) -> None:

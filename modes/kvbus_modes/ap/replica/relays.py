@@ -64,7 +64,8 @@ class Relays:
     def on_ack(self, node: NodeIndex, batch: BatchId, flags: int) -> None:
         """Update the relay state from the flags of a WRITE_ACK."""
         if not flags & frames.RELAYS:
-            self.on_relays_lost([node], batch)
+            if self._capable or self._in_flight:
+                self.on_relays_lost([node], batch)
             return
         self._capable |= 1 << node
         if (relays := self._in_flight.get(batch)) is not None:
@@ -77,8 +78,6 @@ class Relays:
 
         Hints are stored for the batch ``only`` if it is given, and otherwise for all batches in flight.
         """
-        if not self._capable and not self._in_flight:
-            return
         self._capable &= ~mask_of(nodes)
         for batch in list(self._in_flight) if only is None else self._in_flight.keys() & {only}:
             relays = self._in_flight[batch]

@@ -220,14 +220,16 @@ class Replica:
             ValueError: A record is not canonical. Nothing was stored.
             CorruptionError: A local record is corrupt. Nothing was stored.
         """
-        current: list[bytes | None] = [None] * len(keys)
-        if not self._is_range_empty(keys):
+        current: list[bytes | None]
+        if len(keys) >= _MANY_SORTED and self._is_range_empty(keys):
+            current = [None] * len(keys)
+        else:
             current = self._engine.multi_get(keys)
         return self._merge(keys, records, payload, digest, current, out)
 
     def _is_range_empty(self, keys: list[bytes]) -> bool:
         """Return whether a large batch covers an empty key range of one partition, as is typical during a rebuild."""
-        if len(keys) < _MANY_SORTED or keys[0][:ENGINE_HEAD_BYTES] != keys[-1][:ENGINE_HEAD_BYTES]:
+        if keys[0][:ENGINE_HEAD_BYTES] != keys[-1][:ENGINE_HEAD_BYTES]:
             return False
         return next(self.iterate(min(keys), max(keys) + b"\0"), None) is None
 

@@ -92,9 +92,9 @@ class ChangeTracker:
                 self.tracked_trees[_prefix_of(key)].tree.replace(key, counted, None)
 
     def _change(self, keys: Iterable[bytes]) -> None:
-        prefixes = set(map(_prefix_of, keys))
-        self.written |= prefixes
+        self.written.update(map(_prefix_of, keys))
         if self.cursors:
+            prefixes = set(map(_prefix_of, keys))
             self.cursors = {prefix: cursor for prefix, cursor in self.cursors.items() if prefix not in prefixes}
 
     def discard_replaced(self, keys: Iterable[bytes]) -> None:

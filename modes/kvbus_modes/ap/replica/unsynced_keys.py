@@ -10,6 +10,9 @@ from kvbus.core.keyspace import ENGINE_HEAD_BYTES
 from kvbus.core.types import Lsn
 from kvbus.ports.engine import Engine
 
+_MAX_DURABLE_BATCHES = 16
+"""Reads forget the durable batches. Writes do so only if this many batches are listed."""
+
 
 class UnsyncedKeys:
     """Tracks the keys that were stored or purged in batches after the engine's durable LSN."""
@@ -22,13 +25,14 @@ class UnsyncedKeys:
 
     def add(self, lsn: Lsn, keys: Sequence[bytes]) -> None:
         """Record that the batch ``lsn`` has changed ``keys``."""
-        self._forget_durable()
+        if len(self._batches) >= _MAX_DURABLE_BATCHES:
+            self._forget_durable()
         self._batches.append((lsn, keys))
         if self._keys is not None:
             self._keys.update(keys)
 
     def clear(self) -> None:
-        """Forget all batches after a rollback, because the rollback has undone every batch that was not durable."""
+        """Forget all batches. Call this after a rollback, which has undone every batch that was not durable."""
         self._batches.clear()
         self._keys = None
 
@@ -54,6 +58,8 @@ class UnsyncedKeys:
     def _forget_durable(self) -> bool:
         """Forget the batches that have become durable, and return whether any others remain."""
         batches, durable = self._batches, self._engine.durable_lsn
+        if batches and batches[-1][0] <= durable:
+            self.clear()
         while batches and batches[0][0] <= durable:
             batches.popleft()
             self._keys = None
