@@ -1,4 +1,4 @@
-# Each alert has a runbook under its name in docs/operations/runbooks.md, "Alerts". The recording rules at the top are used by
+# Each alert has a runbook under its name in docs/operations/runbooks.md. The recording rules at the top are used by
 # the alerts and can be used in your own queries. Their names have the form level:metric:operation, where the level
 # lists the labels that the rule aggregates by, in addition to job and cluster.
 groups:

@@ -1,6 +1,6 @@
 """The ``dump_info`` field: ``kvbus dump`` describes a dump in its first and last records, and ``kvbus load`` checks it.
 
-Source: docs/operations/backup.md, "Dump and load".
+Source: docs/reference/dumps.md.
 """
 
 from __future__ import annotations

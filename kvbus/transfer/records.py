@@ -1,6 +1,6 @@
 """The record format that ``kvbus dump`` writes and ``kvbus load`` reads.
 
-Source: docs/operations/backup.md, "Dump and load".
+Source: docs/reference/dumps.md.
 """
 
 from __future__ import annotations

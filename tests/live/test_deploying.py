@@ -1,4 +1,4 @@
-"""Run the commands of docs/operations/deploying.md verbatim against machines simulated by network namespaces.
+"""Run the commands of the guides to deploying and upgrading verbatim against machines simulated by network namespaces.
 
 ``tests/live/machines`` provides fakes for ssh, systemd and a package index.
 """
@@ -60,6 +60,7 @@ def test_documented_commands_install_upgrade_and_replace_machines(tmp_path: Path
         pytest.skip(str(error))
     page = (CHECKOUT / "docs/operations/deploying.md").read_text(encoding="utf-8")
     before, after = page.split("## Replacing a machine\n")
+    before += (CHECKOUT / "docs/operations/upgrading.md").read_text(encoding="utf-8")
     # An operator's machine may have an Internet proxy configured.
     start = "set -euxo pipefail\nexport http_proxy=http://127.0.0.1:9\npackage=kvbus-package\n"
     script = f"{start}{commands(before)}{_CANNOT_START}{_LOST}{commands(after)}{_SEEN}"

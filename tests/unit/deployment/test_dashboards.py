@@ -74,4 +74,4 @@ def test_each_alert_has_a_test_and_a_runbook(alert: str) -> None:
     assert f'alertname="{alert}"' in (FOLDER / "rules_test.yml").read_text(encoding="utf-8")
     assert f"runbook: docs/operations/runbooks.md#{alert.lower()}\n" in RULES.read_text(encoding="utf-8")
     operating = (CHECKOUT / "docs/operations/runbooks.md").read_text(encoding="utf-8")
-    assert re.search(rf"^### {alert}$", operating, re.MULTILINE)
+    assert re.search(rf"^## {alert}$", operating, re.MULTILINE)

@@ -22,7 +22,7 @@ SERVICE_FILE, TIMER_FILE, ENVIRONMENT_FILE = "kvbus-backup.service", "kvbus-back
 CRON_JOB_FILE = "backup.yaml"
 KEY_FILE = "backup.key"
 _ENVIRONMENT = """\
-# The endpoint and the credentials for S3. docs/operations/backup.md lists further variables.
+# The endpoint and the credentials for S3. docs/reference/backups.md lists further variables.
 AWS_ENDPOINT_URL=
 AWS_ACCESS_KEY_ID=
 AWS_SECRET_ACCESS_KEY=
