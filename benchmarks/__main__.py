@@ -14,7 +14,7 @@ from typing import Annotated, NoReturn
 import typer
 from rich.console import Console
 
-from benchmarks.comparison import slow_disks
+from benchmarks.comparison import slow_disks, work
 from benchmarks.comparison.closed_loop import Run, measure
 from benchmarks.harness.machine import STOLEN_PERCENT, describe_machine
 from benchmarks.harness.measurement import (
@@ -28,7 +28,7 @@ from benchmarks.harness.measurement import (
 )
 from benchmarks.harness.processes import CHECKOUT, Children
 from benchmarks.harness.report import TargetRow, document, scenario_rows, target_rows
-from benchmarks.harness.tables import print_scenarios, print_slow_disks, print_targets
+from benchmarks.harness.tables import print_scenarios, print_slow_disks, print_targets, print_work
 from benchmarks.harness.targets import TARGETS, Target, scenarios
 
 _FULL = (5, 3.0)
@@ -37,6 +37,8 @@ _TERMINAL_COLUMNS = 110
 _NOTES = (
     "Puts overwrite {keys:,} keys with values of {value} B.",
     "With ctx: each put carries the context of the client's last put to that key.",
+    "One each: every client has its own connections and one request in flight. The small clients route as the Python "
+    "client does. The secured cluster is compared with the unsecured one, through the blocking client.",
     "Plain sockets: one DEALER socket per node, used round-robin, with one operation per frame or 16 per mput.",
     "Unpacked: a separate client with separate keys sends one operation per frame. By default, the client packs all "
     "operations from one iteration of its event loop into a frame.",
@@ -61,6 +63,7 @@ class Plan:
     scenarios: list[Scenario]
     targets: list[Target]
     disk_cases: list[slow_disks.DiskCase]
+    counts_work: bool
     rounds: int
     seconds: float
 
@@ -68,16 +71,18 @@ class Plan:
     def choose(cls, only: str | None, rounds: int, seconds: float) -> Plan:
         """Select the targets and slow-disk cases whose names contain ``only``. None selects all scenarios."""
         cases = [case for case in slow_disks.CASES if only is None or only in case.name]
+        counts_work = only is None or only in work.NAME
+        plan = partial(cls, disk_cases=cases, counts_work=counts_work, rounds=rounds, seconds=seconds)
         if only is None:
-            return cls(scenarios=scenarios(), targets=list(TARGETS), disk_cases=cases, rounds=rounds, seconds=seconds)
+            return plan(scenarios=scenarios(), targets=list(TARGETS))
         targets = [target for target in TARGETS if only in target.name or only in display_name(target.name)]
-        if not targets and not cases:
+        if not (targets or cases or counts_work):
             names = "; ".join(display_name(each.name) for each in TARGETS + slow_disks.CASES)
-            raise typer.BadParameter(f"no target's name contains {only!r}; the targets are: {names}")
+            raise typer.BadParameter(f"no target's name contains {only!r}; the targets are: {names}; {work.NAME}")
         needed = [
             scenario for scenario in scenarios() if any(scenario in (target.ours, target.theirs) for target in targets)
         ]
-        return cls(scenarios=needed, targets=targets, disk_cases=cases, rounds=rounds, seconds=seconds)
+        return plan(scenarios=needed, targets=targets)
 
 
 def main(
@@ -108,6 +113,8 @@ def main(
         if plan.scenarios:
             with tempfile.TemporaryDirectory(dir=folder) as run_folder, Children(Path(run_folder)) as children:
                 measure(plan.scenarios, children, rounds=plan.rounds, seconds=plan.seconds, log=log, run=run)
+        if plan.counts_work:
+            work.measure(folder, log=log, run=run)
         if plan.disk_cases:
             slow_disks.measure(plan.disk_cases, folder, log=log, run=run)
     except BenchmarkError as error:
@@ -129,6 +136,8 @@ def _report(
         print_scenarios(console, scenario_rows(run.results))
         title = "kvbus compared with its baselines (AP unless marked CP, W = R = 2, with fsync)"
         print_targets(console, rows, title=title)
+    if run.work:
+        print_work(console, run.work)
     if run.disk_results:
         print_slow_disks(console, run.disk_results)
         console.print(_DISK_NOTE, style="dim", highlight=False)
@@ -152,6 +161,7 @@ def _report(
         }  # fmt: skip
         report = document(machine, settings, run.results, rows, run.skipped)
         report["slow_disks"] = [asdict(result) for result in run.disk_results]
+        report["work"] = [asdict(each) for each in run.work]
         json_file.write_text(json.dumps(report, indent=2) + "\n", encoding="utf-8")
     return rows
 

@@ -8,16 +8,17 @@ from functools import partial
 from time import sleep
 
 from benchmarks.harness.machine import cpu_seconds, least_disturbed
-from benchmarks.harness.measurement import DiskResult, Sample, Scenario, System, SystemName
+from benchmarks.harness.measurement import DiskResult, Sample, Scenario, System, SystemName, Work
 from benchmarks.harness.processes import Children
 from benchmarks.systems.echo import Echo
 from benchmarks.systems.etcd import Etcd
-from benchmarks.systems.kvbus_cluster import Kvbus, KvbusCp, KvbusTags
+from benchmarks.systems.kvbus_cluster import Kvbus, KvbusCp, KvbusSecured, KvbusTags
 from benchmarks.systems.redis import Redis
 
 # Loading the keys triggers background work, such as log rewrites in the other systems.
 _SETTLE_SECONDS = 2.0
 _IDLE_SECONDS = 1.0
+_FIRST_USE_SECONDS = 0.1
 
 Log = Callable[[str], None]
 
@@ -31,6 +32,7 @@ class Run:
 
     results: dict[Scenario, list[Sample]] = field(default_factory=dict[Scenario, list[Sample]])
     disk_results: list[DiskResult] = field(default_factory=list[DiskResult])
+    work: list[Work] = field(default_factory=list[Work])
     skipped: dict[str, str] = field(default_factory=dict[str, str])
     idle_percent: dict[SystemName, float] = field(default_factory=dict[SystemName, float])
     disturbed: int = 0
@@ -38,7 +40,7 @@ class Run:
 
 def systems(children: Children) -> list[System]:
     """Return all systems that can be measured, without starting them."""
-    return [Etcd(children), Kvbus(children), KvbusCp(children), KvbusTags(children), Redis(children), Echo(children)]
+    return [make(children) for make in (Etcd, Kvbus, KvbusCp, KvbusSecured, KvbusTags, Redis, Echo)]
 
 
 def measure(
@@ -65,8 +67,11 @@ def measure(
             log(f"starting {system.name}")
             system.start()
             running[system.name] = system
-    run.idle_percent = _idle_percent(list(running.values()))
     available = [scenario for scenario in scenarios if scenario.system in running]
+    # A load generator starts and writes its keys at its first use, which must not disturb a round.
+    for scenario in {(scenario.system, scenario.way): scenario for scenario in available}.values():
+        running[scenario.system].measure(scenario, _FIRST_USE_SECONDS)
+    run.idle_percent = _idle_percent(list(running.values()))
     run.results = {scenario: [] for scenario in available}
     for number in range(rounds):
         for scenario in available if number % 2 == 0 else reversed(available):

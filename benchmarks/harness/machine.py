@@ -6,11 +6,12 @@ import os
 import platform
 import tempfile
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 from time import perf_counter
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from benchmarks.harness.event_loop import uvloop_version
 
@@ -58,6 +59,33 @@ def cpu_seconds(process_ids: Sequence[int]) -> float | None:
             return None
         ticks += int(fields[11]) + int(fields[12])
     return ticks / os.sysconf("SC_CLK_TCK")
+
+
+class Usage(NamedTuple):
+    """The CPU time and the context switches of some threads since they started."""
+
+    cpu_seconds: float
+    context_switches: int
+
+
+def thread_usage(process_ids: Sequence[int]) -> Usage | None:
+    """Return the usage of all threads and children of the processes, or None if the system does not report it.
+
+    The CPU time is exact, whereas :func:`cpu_seconds` counts clock ticks.
+    """
+    if not Path("/proc/self/schedstat").exists():
+        return None
+    nanoseconds = switches = 0
+    remaining = list(map(str, process_ids))
+    while remaining:
+        for task in Path("/proc", remaining.pop(), "task").glob("*"):
+            # A thread may exit while it is being read.
+            with suppress(OSError):
+                # The third field counts the times that the thread was given a CPU (scheduler/sched-stats.rst).
+                running, _, slices = map(int, (task / "schedstat").read_bytes().split())
+                nanoseconds, switches = nanoseconds + running, switches + slices
+                remaining += (task / "children").read_text(encoding="ascii").split()
+    return Usage(nanoseconds / 1e9, switches)
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,9 +16,9 @@ OPEN_LOOP_KEYS = 20_000
 # The run fails if a measurement overruns its duration by more than this.
 GRACE_SECONDS = 20.0
 
-SystemName = Literal["kvbus", "kvbus CP", "kvbus tags", "etcd", "echo", "redis"]
+SystemName = Literal["kvbus", "kvbus CP", "kvbus tags", "kvbus secured", "etcd", "echo", "redis"]
 Op = Literal["put", "get", "echo", "mput", "txn", "scan", "incr"]
-Way = Literal["packed", "unpacked", "with ctx", "bare DEALERs", "gateway"]
+Way = Literal["packed", "unpacked", "with ctx", "bare DEALERs", "gateway", "small clients", "blocking", "no pipelining"]
 """How requests are sent to kvbus.
 
 - ``packed``: The Python client packs the operations from one iteration of the event loop into one frame.
@@ -26,12 +26,15 @@ Way = Literal["packed", "unpacked", "with ctx", "bare DEALERs", "gateway"]
 - ``with ctx``: The Python client also sends the context of its last put to the key.
 - ``bare DEALERs``: The load generator uses plain sockets, as a client in any language could.
 - ``gateway``: The load generator sends pipelined Redis commands to ``kvbus gateway``.
+- ``small clients``: Each operation in flight belongs to a separate client, which routes as the Python client does.
+- ``blocking``: The blocking Python client sends one request at a time.
+- ``no pipelining``: Each command in flight has its own connection to ``kvbus gateway``.
 """
 
 
 def display_name(name: str) -> str:
     """Return the name of a scenario or target for printed output. JSON output keeps the original name."""
-    return name.replace("bare DEALERs", "plain sockets")
+    return name.replace("bare DEALERs", "plain sockets").replace("no pipelining", "gateway without pipelining")
 
 
 class BenchmarkError(Exception):
@@ -98,6 +101,17 @@ class DiskResult:
     system: SystemName
     gets: Sample
     puts: Sample
+
+
+@dataclass(frozen=True, slots=True)
+class Work:
+    """The work of all nodes for one operation, with one request in flight. Bytecodes cover the main threads."""
+
+    system: SystemName
+    op: str
+    bytecodes: float
+    steps: float
+    context_switches: float
 
 
 def parse_open_loop(fields: Mapping[str, object]) -> tuple[Sample, Sample]:

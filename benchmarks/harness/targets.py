@@ -101,7 +101,43 @@ _GATEWAY_TARGETS = tuple(
 )
 _HOT_COUNTER = _kvbus("incr", 64)
 
+
+def _one_in_flight(name: str, ours: Scenario, floor: float, goal: float, theirs: Scenario | None = None) -> Target:
+    """Return a target for clients with one request each. The default baseline is etcd with as many clients."""
+    return Target(
+        name=f"one each: {name} / {'etcd' if theirs is None else 'unsecured'}, {ours.outstanding}",
+        ours=ours,
+        theirs=theirs or _etcd(ours.op, ours.outstanding),
+        floor=floor,
+        goal=goal,
+    )
+
+
+_ONE_IN_FLIGHT_TARGETS = (
+    _one_in_flight("put", _kvbus("put", 64, "small clients"), 2, 3),
+    _one_in_flight("CP put", _kvbus_cp("put", 64, "small clients"), 1.3, 2),
+    _one_in_flight("get", _kvbus("get", 64, "small clients"), 1.5, 3),
+    _one_in_flight("CP get", _kvbus_cp("get", 64, "small clients"), 2.5, 4),
+    *(
+        _one_in_flight(f"{mode}{op}, blocking client", scenario(op, 1, "blocking"), 0.7, 1)
+        for op in _OPS
+        for mode, scenario in (("", _kvbus), ("CP ", _kvbus_cp))
+    ),
+    *(
+        _one_in_flight(
+            f"secured {op}", Scenario("kvbus secured", op, 1, "blocking"), 0.7, 0.9, _kvbus(op, 1, "blocking")
+        )
+        for op in _OPS
+    ),
+    *(
+        _one_in_flight(f"gateway {mode}SET", scenario("put", clients, "no pipelining"), floor, goal)
+        for clients, floor, goal in ((1, 0.5, 1), (50, 1, 1.5))
+        for mode, scenario in (("", _kvbus), ("CP ", _kvbus_cp))
+    ),
+)
+
 TARGETS = (
+    *_ONE_IN_FLIGHT_TARGETS,
     Target(name="put / etcd put, 64", ours=_kvbus("put", 64), theirs=_etcd("put", 64), floor=2.5, goal=4),
     Target(
         name="put / etcd put, 64, unpacked",
@@ -201,7 +237,7 @@ TARGETS = (
 
 def scenarios() -> list[Scenario]:
     """Return all scenarios, ordered so that scenarios that are compared with each other are adjacent."""
-    result: list[Scenario] = []
+    result = [each for target in _ONE_IN_FLIGHT_TARGETS for each in (target.theirs, target.ours) if each]
     systems: tuple[SystemName, ...] = ("etcd", "kvbus")
     for outstanding in _OUTSTANDING:
         for op in _OPS:
@@ -222,4 +258,5 @@ def scenarios() -> list[Scenario]:
                 result.append(Scenario("redis", op, outstanding))
             if op == "put":
                 result.append(Scenario("echo", "echo", outstanding))
-    return [*result, *[each for target in _TAG_TARGETS for each in (target.theirs, target.ours) if each], _HOT_COUNTER]
+    result += [each for target in _TAG_TARGETS for each in (target.theirs, target.ours) if each]
+    return list(dict.fromkeys([*result, _HOT_COUNTER]))

@@ -1,4 +1,4 @@
-"""A closed-loop load of pipelined GET and SET commands: ``python -m benchmarks.loads.gateway PORT``.
+"""A closed-loop load of GET and SET commands, with or without pipelining: ``python -m benchmarks.loads.gateway PORT``.
 
 Each connection sends a pipeline and waits for all its replies, as ``redis-benchmark -P`` does. The requests are encoded
 in advance, and the replies are compared with the expected bytes, so that this process needs little CPU time.
@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from contextlib import closing
+from contextlib import ExitStack, closing
 from random import Random
+from socket import socket
 from time import perf_counter
 
 from benchmarks.harness.event_loop import run
 from benchmarks.harness.measurement import GRACE_SECONDS, KEYS, VALUE_BYTES, WARMUP_SECONDS, BenchmarkError, Sample
 from benchmarks.harness.processes import HOST
+from benchmarks.loads import one_in_flight
 from benchmarks.loads.command_loop import Request, number, serve_requests
 
 PIPELINE = 64
@@ -59,6 +61,19 @@ class GatewayLoad:
             await asyncio.gather(*(work(self._requests[op][first::connections]) for first in range(connections)))
         return Sample.of(latencies_us, seconds)
 
+    def measure_without_pipelining(self, op: str, clients: int, seconds: float) -> Sample:
+        """Keep one command in flight on each of ``clients`` connections for ``seconds``."""
+        expected = _REPLIES[op]
+
+        def split(connection: socket, data: bytes) -> tuple[bytes | None, bytes]:
+            return (None, data) if len(data) < len(expected) and expected.startswith(data) else (data, b"")
+
+        requests = [(0, request) for request in self._requests[op]]
+        workload = one_in_flight.Workload(requests=requests, split=split, is_success=lambda reply: reply == expected)
+        with ExitStack() as stack:
+            connections = [[stack.enter_context(one_in_flight.connect(HOST, self._port))] for _ in range(clients)]
+            return one_in_flight.measure(connections, workload, seconds)
+
 
 async def _exchange(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, op: str, requests: list[bytes]) -> None:
     writer.write(b"".join(requests))
@@ -71,14 +86,17 @@ async def _exchange(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, 
 
 
 async def serve(port: int) -> None:
-    """Serve the commands ``{op: fill}`` and ``{op: put | get, outstanding, seconds}``."""
+    """Serve the commands ``{op: fill}`` and ``{op: put | get, outstanding, way, seconds}``."""
     load = GatewayLoad(port)
 
     async def answer(request: Request) -> Sample | None:
         if request["op"] == "fill":
             await load.fill()
             return None
-        return await load.measure(str(request["op"]), int(number(request, "outstanding")), number(request, "seconds"))
+        arguments = str(request["op"]), int(number(request, "outstanding")), number(request, "seconds")
+        if request["way"] == "no pipelining":
+            return load.measure_without_pipelining(*arguments)
+        return await load.measure(*arguments)
 
     await serve_requests(answer)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 from typing import cast
 
@@ -13,14 +14,28 @@ from benchmarks.harness.measurement import (
     Sample,
     Scenario,
     SystemName,
+    Way,
     parse_open_loop,
 )
-from benchmarks.harness.processes import HOST, Children, LoadProcess, free_ports, module, run
+from benchmarks.harness.processes import HOST, Children, LoadProcess, environment, free_ports, module, run
+from kvbus.local.config_files import KEYS as KEYS_FOLDER
+from kvbus.security.key_files import FIRST_CLIENT
 
 _NODES = 3
 _PORTS_PER_NODE = 10
 _FILL_SECONDS = 120.0
 _COMMAND_SECONDS = 60.0
+# The module of ``benchmarks.loads`` for each way of sending requests.
+_LOADS: dict[Way, str] = {
+    "packed": "client",
+    "unpacked": "client",
+    "with ctx": "client",
+    "bare DEALERs": "dealer",
+    "gateway": "gateway",
+    "no pipelining": "gateway",
+    "small clients": "small_clients",
+    "blocking": "blocking",
+}
 
 
 class Kvbus:
@@ -29,14 +44,13 @@ class Kvbus:
     name: SystemName = "kvbus"
     mode = "ap"
     _keyspace_settings = ""
+    _is_secured = False
 
     def __init__(self, children: Children, folder_name: str = "kvbus", engine: str = "lsm") -> None:
         self._children = children
         self._folder = children.folder / folder_name
         self._engine = engine
-        self._load: LoadProcess | None = None
-        self._dealers: LoadProcess | None = None
-        self._gateway_load: LoadProcess | None = None
+        self._loads: dict[str, LoadProcess] = {}
         self._pids: list[int] = []
 
     def missing(self) -> str | None:
@@ -44,54 +58,61 @@ class Kvbus:
         return None
 
     def start(self) -> None:
-        """Start three nodes and write every key once."""
-        self._start_nodes()
-        self._load = self._start_load("client", KEYS)
-        self._dealers = self._start_load("dealer", KEYS)
+        """Start three nodes. Each load generator writes its own keys at its first use."""
+        self.start_nodes()
 
     def start_for_open_loop(self) -> None:
         """Start three nodes and write the keys of the open-loop load."""
-        self._start_nodes()
-        self._dealers = self._start_load("dealer", OPEN_LOOP_KEYS)
+        self.start_nodes()
+        self._loads["dealer"] = self._start_load("dealer", OPEN_LOOP_KEYS)
 
     def measure_open_loop(self, seconds: float) -> tuple[Sample, Sample]:
         """Return the samples of the gets and of the puts. The requests go to all nodes through plain sockets."""
-        assert self._dealers is not None
-        return parse_open_loop(self._dealers.call({"op": "mixed", "seconds": seconds}, seconds + GRACE_SECONDS))
+        return parse_open_loop(self._loads["dealer"].call({"op": "mixed", "seconds": seconds}, seconds + GRACE_SECONDS))
 
     def folder_to_stall(self) -> Path:
         """Return the first node's data directory. In a CP cluster, every node leads some of the Raft groups."""
         return Path(str(self._nodes()[0]["data_dir"]))
 
     def measure(self, scenario: Scenario, seconds: float) -> Sample:
-        load = self._dealers if scenario.way == "bare DEALERs" else self._load
-        if scenario.way == "gateway":
-            load = self._gateway_load = self._gateway_load or self._start_gateway()
-        assert load is not None
+        name = _LOADS[scenario.way]
+        if name not in self._loads:
+            self._loads[name] = self._start_gateway() if name == "gateway" else self._start_load(name, KEYS)
         request = {
             "op": scenario.op,
             "outstanding": scenario.outstanding,
             "way": scenario.way,
             "seconds": seconds,
         }
-        return Sample.from_map(load.call(request, seconds + GRACE_SECONDS))
+        return Sample.from_map(self._loads[name].call(request, seconds + GRACE_SECONDS))
 
     def process_ids(self) -> list[int]:
         """Return the nodes' process ids."""
         return self._pids
 
-    def _start_nodes(self) -> None:
+    @property
+    def addresses(self) -> str:
+        """The nodes' client addresses, separated by commas."""
+        return ",".join(str(node["client"]) for node in self._nodes())
+
+    def start_nodes(self, probe: Path | None = None) -> None:
+        """Start three nodes. ``probe`` is a directory with a ``sitecustomize`` module for them."""
         base = free_ports(_NODES * _PORTS_PER_NODE)
         self._children.cleanup.callback(self._down)
         settings = self._folder.with_suffix(".toml")
         settings.write_text(f'[storage]\nengine = "{self._engine}"\n{self._keyspace_settings}', encoding="utf-8")
         up = ("up", "--mode", self.mode, "--dir", str(self._folder), "--nodes", str(_NODES), "--base-port", str(base))
-        run(module("kvbus", "cluster", *up, "--config", str(settings)), _COMMAND_SECONDS)
+        command = module("kvbus", "cluster", *up, "--config", str(settings), *["--secure"] * self._is_secured)
+        if probe is not None:
+            path = os.pathsep.join([str(probe), environment()["PYTHONPATH"]])
+            command = ["env", f"PYTHONPATH={path}", f"BENCHMARK_PROBE={self._children.folder}", *command]
+        run(command, _COMMAND_SECONDS)
         self._pids = [pid for node in self._nodes() if isinstance(pid := node["pid"], int)]
 
     def _start_load(self, name: str, keys: int) -> LoadProcess:
-        addresses = ",".join(str(node["client"]) for node in self._nodes())
-        load = LoadProcess(self._children, f"{self._folder.name}-{name}", module(f"benchmarks.loads.{name}", addresses))
+        credentials = [str(self._folder / KEYS_FOLDER / f"{FIRST_CLIENT}.key")] if self._is_secured else []
+        command = module(f"benchmarks.loads.{name}", self.addresses, *credentials)
+        load = LoadProcess(self._children, f"{self._folder.name}-{name}", command)
         load.call({"op": "fill", "keys": keys}, _FILL_SECONDS)
         return load
 
@@ -123,6 +144,16 @@ class KvbusCp(Kvbus):
         super().__init__(children, "kvbus-cp")
 
 
+class KvbusSecured(Kvbus):
+    """A separate AP cluster that encrypts all traffic. Only the blocking client has credentials for it."""
+
+    name: SystemName = "kvbus secured"
+    _is_secured = True
+
+    def __init__(self, children: Children) -> None:
+        super().__init__(children, "kvbus-secured")
+
+
 class KvbusTags(Kvbus):
     """A separate cluster with a CP keyspace that has the placement ``tags``, for transactions and ordered scans."""
 
@@ -135,5 +166,5 @@ class KvbusTags(Kvbus):
 
     def start(self) -> None:
         """Start three nodes and write every key once."""
-        self._start_nodes()
-        self._load = self._start_load("tags", KEYS)
+        self.start_nodes()
+        self._loads[_LOADS["packed"]] = self._start_load("tags", KEYS)
