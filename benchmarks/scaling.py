@@ -3,18 +3,18 @@
 The benchmark measures a new cluster of each size, and one cluster that grows through these sizes by single joins. Only
 one cluster runs at a time. The CPU time covers all threads and worker processes of the nodes, less what they use when
 idle. With one core per node and an even load, the capacity is the number of nodes divided by the CPU time per
-operation. The benchmark needs Linux.
+operation. The clients batch their requests; :mod:`benchmarks.replica_set` covers clients that do not. The benchmark
+needs Linux.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-import resource
 import signal
 import sys
 from collections.abc import Generator, Sequence
-from contextlib import AsyncExitStack, closing, contextmanager, suppress
+from contextlib import AsyncExitStack, closing, contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from random import Random
@@ -25,7 +25,7 @@ from typing import Annotated, NamedTuple, cast
 
 import typer
 
-from benchmarks.harness.machine import describe_machine
+from benchmarks.harness.machine import describe_machine, thread_usage
 from benchmarks.harness.measurement import VALUE_BYTES, BenchmarkError
 from benchmarks.harness.processes import CHECKOUT, Children, free_ports, module, run
 from kvbus import AsyncClient, Client, ClientError
@@ -43,15 +43,14 @@ _LAST_REPLICA_SECONDS = 0.03
 class Load(NamedTuple):
     """A workload with ``per_node`` operations in flight for each node, which ``clients`` clients share.
 
-    If ``clients`` is None, each operation in flight has its own client. ``target`` is the required capacity of the
-    largest new cluster, as a multiple of the smallest one's.
+    ``target`` is the required capacity of the largest new cluster, as a multiple of the smallest one's.
     """
 
     name: str
-    target: float | None
+    target: float
     keyspace: str = "default"
     is_read: bool = False
-    clients: int | None = 1
+    clients: int = 1
     per_node: int = 32
 
 
@@ -60,7 +59,6 @@ _LOADS = (
     Load("AP put", 3),
     Load("CP put", 2.5, keyspace="strong"),
     Load("AP put, four clients", 2, clients=4),
-    Load("AP put, many small clients", None, clients=None, per_node=8),
 )
 
 
@@ -104,7 +102,10 @@ class Cluster:
 
     def cpu_seconds(self) -> list[float]:
         """Return the CPU time that each node has used."""
-        return [_process_seconds(str(node.pid)) for node in ClusterFolder(self._folder).nodes()]
+        usages = [thread_usage([node.pid or 0]) for node in ClusterFolder(self._folder).nodes()]
+        if None in usages:
+            raise BenchmarkError("this system does not report the CPU time of threads; run the benchmark on Linux")
+        return [usage.cpu_seconds for usage in usages if usage is not None]
 
     def idle_rate(self) -> float:
         """Return the CPU usage of an average node in the quietest of three seconds."""
@@ -117,7 +118,7 @@ class Cluster:
 
 
 @contextmanager
-def _new_cluster(parent: Path, size: int, *, copysets: bool) -> Generator[Cluster]:
+def new_cluster(parent: Path, size: int, *, copysets: bool) -> Generator[Cluster]:
     """Run a cluster, and write every key to both keyspaces."""
     with TemporaryDirectory(dir=parent) as run_folder, Children(Path(run_folder)) as children:
         folder, settings = children.folder / "cluster", children.folder / "settings.toml"
@@ -139,9 +140,9 @@ def _new_cluster(parent: Path, size: int, *, copysets: bool) -> Generator[Cluste
 def _clusters(parent: Path, *, copysets: bool) -> Generator[tuple[Cluster, bool]]:
     """Yield each cluster to measure while it runs, and whether it is the one that grows."""
     for size in _RAFT_GROUPS:
-        with _new_cluster(parent, size, copysets=copysets) as cluster:
+        with new_cluster(parent, size, copysets=copysets) as cluster:
             yield cluster, False
-    with _new_cluster(parent, _SMALLEST, copysets=copysets) as cluster:
+    with new_cluster(parent, _SMALLEST, copysets=copysets) as cluster:
         for size in _RAFT_GROUPS:
             while len(cluster.addresses) < size:
                 cluster.command("add")
@@ -150,11 +151,11 @@ def _clusters(parent: Path, *, copysets: bool) -> Generator[tuple[Cluster, bool]
 
 async def _measure_load(
     cluster: Cluster, load: Load, idle_rate: float, rounds: int, seconds: float
-) -> tuple[list[list[float]], float]:
-    """Return the CPU time per operation of each node in each round in µs, and the idle rate that was subtracted."""
+) -> list[list[float]]:
+    """Return the CPU time per operation of each node in each round in µs, less the idle rate."""
     addresses = cluster.addresses
     in_flight = load.per_node * len(addresses)
-    count = load.clients or in_flight
+    count = load.clients
     async with AsyncExitStack() as stack:
         clients: list[AsyncClient] = []
         for _ in range(count):
@@ -162,9 +163,6 @@ async def _measure_load(
             clients.append(await stack.enter_async_context(client))
             # The first request also opens the connections and fetches the topology.
             await client.get(_KEYS[0])
-        if load.clients is None:
-            # The heartbeats of many connections cost CPU time per second, not per operation.
-            idle_rate = await asyncio.to_thread(cluster.idle_rate)
 
         async def send_for(seconds: float) -> int:
             end, batch = monotonic() + seconds, in_flight // count
@@ -182,7 +180,7 @@ async def _measure_load(
             idle = idle_rate * (monotonic() - started_at)
             used = [after - first - idle for first, after in zip(before, cluster.cpu_seconds(), strict=True)]
             costs.append([each / operations * 1e6 for each in used])
-    return costs, idle_rate
+    return costs
 
 
 async def _send(client: AsyncClient, load: Load, keys: Sequence[bytes], batch: int, end: float) -> int:
@@ -195,17 +193,6 @@ async def _send(client: AsyncClient, load: Load, keys: Sequence[bytes], batch: i
             await client.put_many(dict.fromkeys(rng.sample(keys, batch), _VALUE), raise_on_error=True)
         operations += batch
     return operations
-
-
-def _process_seconds(pid: str) -> float:
-    """Return the CPU time of a process's threads and children. Clock ticks would be too coarse for a round."""
-    total = 0.0
-    for task in Path("/proc", pid, "task").glob("*"):
-        # A thread may exit while it is being read.
-        with suppress(OSError):
-            total += int((task / "schedstat").read_bytes().split()[0]) / 1e9
-            total += sum(map(_process_seconds, (task / "children").read_text(encoding="ascii").split()))
-    return total
 
 
 def capacities(result: Result, results: Sequence[Result]) -> dict[str, float]:
@@ -227,7 +214,7 @@ def _describe(load: Load, results: Sequence[Result]) -> str:
     """Return the line of output for the last of ``results``."""
     result = results[-1]
     ratios, total_us = capacities(result, results), result.total_us
-    has_target = load.target and result.nodes == _LARGEST and not result.is_grown
+    has_target = result.nodes == _LARGEST and not result.is_grown
     target = f" (target {load.target:g})" if has_target else ""
     return (
         f"  {load.name:27}{median(total_us):5.0f} µs ({min(total_us):.0f}–{max(total_us):.0f}), "
@@ -243,8 +230,10 @@ def _measure(folder: Path, loads: Sequence[Load], rounds: int, seconds: float, *
             nodes, sets, idle_rate = len(cluster.addresses), cluster.replica_sets(), cluster.idle_rate()
             print(f"{'Growing' if is_grown else 'New'} cluster of {nodes} nodes, replica sets: {sets}", flush=True)
             for load in loads:
-                costs, idle = asyncio.run(_measure_load(cluster, load, idle_rate, rounds, seconds))
-                results.append(Result(load.name, is_grown, nodes, sets, idle, [*map(sum, costs)], [*map(max, costs)]))
+                costs = asyncio.run(_measure_load(cluster, load, idle_rate, rounds, seconds))
+                results.append(
+                    Result(load.name, is_grown, nodes, sets, idle_rate, [*map(sum, costs)], [*map(max, costs)])
+                )
                 print(_describe(load, results), flush=True)
     return results
 
@@ -266,9 +255,6 @@ def main(
         raise typer.BadParameter(f"no workload's name contains {only!r}; the workloads are: {names}")
     if json_file is not None and not json_file.parent.is_dir():
         raise typer.BadParameter(f"the directory {json_file.parent} does not exist; create it first")
-    # Each of the small clients has a connection to every node.
-    _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     folder.mkdir(parents=True, exist_ok=True)
     machine = describe_machine(folder)

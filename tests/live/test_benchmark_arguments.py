@@ -7,7 +7,7 @@ import pytest
 from benchmarks.harness.processes import CHECKOUT, environment, module
 
 
-@pytest.mark.parametrize("name", ["engines", "keys", "placement", "simulation"])
+@pytest.mark.parametrize("name", ["engines", "keys", "placement", "replica_set", "simulation"])
 def test_benchmark_rejects_an_unknown_option(name):
     command = [*module(f"benchmarks.{name}"), "--rounds", "1"]
     result = subprocess.run(command, cwd=CHECKOUT, env=environment(), capture_output=True, text=True, check=False)
