@@ -292,6 +292,17 @@ def retry_after_ms(error: Overloaded) -> float:
     return delay_ms if isinstance(delay_ms, int | float) and delay_ms >= 0 else _DEFAULT_RETRY_MS
 
 
+def plain_outcome(values: list[bytes] | None, token: bytes | int) -> PutReply | GetReply:
+    """Return the outcome of a reply that :func:`kvbus.wire.plain_replies.plain_reply` has parsed."""
+    if isinstance(token, bytes):
+        if values is None:
+            return _put_reply((token, False, None, None))
+        return _get_reply((values, token, False, None, None, None))
+    revised = RevisedPut(None) if values is None else RevisedGet(values, None)
+    revised.revision = token
+    return revised
+
+
 def outcomes(kind: str, count: int, packed: bool, reply: Fields) -> list[Outcome]:
     """Return the outcomes of the ``count`` operations in a frame, in order.
 

@@ -955,16 +955,14 @@ class AsyncClient:
             return
         self._sockets.reconcile()
         for connection in self._sockets.transmit():
-            if connection.readable():
-                self._read_replies(connection)
+            self._read_replies(connection)
         if self._sweep_timer is None and self._machine.busy:
             self._schedule_sweep()
 
     def _send(self, loop: asyncio.AbstractEventLoop) -> None:
         """Send immediately. Replies that are found while sending are read after the caller yields to the loop."""
         for connection in self._sockets.transmit():
-            if connection.readable():
-                loop.call_soon(self._read_if_open, connection)
+            loop.call_soon(self._read_if_open, connection)
 
     def _read_if_open(self, connection: DealerConnection) -> None:
         if not connection.socket.closed:

@@ -50,33 +50,37 @@ class Frame:
         self.size_bytes = 0
 
     def add(self, operation: Operation) -> None:
-        """Add a get or a put to the frame."""
+        """Add an operation to the frame. Only puts join a frame later, so only their size is counted."""
         self.operations.append(operation)
-        self.size_bytes += len(operation.key or b"") + len(operation.value or b"") + len(operation.ctx or b"")
+        if operation.kind == "put":
+            self.size_bytes += len(operation.key or b"") + len(operation.value or b"") + len(operation.ctx or b"")
 
-    def encode(self, request_id: int, now: float, *, with_leader: bool = False) -> bytes:
+    def encode(self, request_id: int, now: float, with_leader: bool = False) -> bytes:
         """Return the request's body. ``with_leader`` asks the node to report the leader of the key's Raft group."""
         operations = self.operations
         first = operations[0]
-        fields: dict[str, object] = {"id": request_id}
-        if first.kind in BATCH_FOR and len(operations) > 1:
-            self._encode_columns(fields)
-        elif first.kind == TXN:
-            # A transaction's keys are in its options. ``first.key`` is used only for routing, so it is not sent.
-            fields["op"] = TXN
-        else:
-            fields["op"] = first.kind
-            for name, value in (("key", first.key), ("value", first.value), ("ctx", first.ctx)):
-                if value is not None:
-                    fields[name] = value
-        keyspace, timeout_ms, options = first.params
+        kind = first.kind
+        fields: dict[str, object] = {"id": request_id, "op": kind}
+        keyspace, deadline_ms, options = first.params
+        # Nodes parse a get or a put fastest if its fields are in the order of PROTOCOL.md.
         if keyspace != DEFAULT_KEYSPACE:
             fields["ks"] = keyspace
-        fields.update(options)
-        if first.kind == "incr" and len(operations) > 1:
+        if len(operations) > 1 and kind in BATCH_FOR:
+            self._encode_columns(fields)
+        # A transaction's keys are in its options. ``first.key`` is used only for routing, so it is not sent.
+        elif first.key is not None and kind != TXN:
+            fields["key"] = first.key
+            if first.value is not None:
+                fields["value"] = first.value
+            if first.ctx is not None:
+                fields["ctx"] = first.ctx
+        if options:
+            fields.update(options)
+        if kind == "incr" and len(operations) > 1:
             fields["by"] = _step(first) * len(operations)
-        left_ms = max(1, round((first.deadline - now) * 1000))
-        deadline_ms = min(timeout_ms, left_ms)
+        left_ms = round((first.deadline - now) * 1000)
+        if left_ms < deadline_ms:
+            deadline_ms = max(1, left_ms)
         if deadline_ms != DEFAULT_DEADLINE_MS:
             fields["deadline_ms"] = deadline_ms
         if with_leader:
@@ -97,6 +101,14 @@ class Frame:
             contexts = [operation.ctx for operation in operations]
             if contexts.count(None) < len(contexts):
                 fields["ctxs"] = contexts
+
+
+def frame_of(operation: Operation, table: RoutingTable | None) -> Frame:
+    """Return the frame of an operation that is sent by itself. This is what :func:`pack` returns for one operation."""
+    key = operation.key
+    frame = Frame(ANY_NODE if table is None or key is None else table.group_of(operation.params.keyspace, key))
+    frame.add(operation)
+    return frame
 
 
 def pack(

@@ -37,6 +37,7 @@ class TopologyDiscovery:
     Attributes:
         table: The newest routing table, or None before the first reply.
         fresh: A new routing table that the state machine has not applied yet.
+        due_at: No request is due before this time.
     """
 
     def __init__(self) -> None:
@@ -44,11 +45,11 @@ class TopologyDiscovery:
         self.fresh: RoutingTable | None = None
         self._is_in_flight = False
         self._needs_refresh = True
-        self._not_before = 0.0
+        self._not_before = self.due_at = 0.0
 
     def request_refresh(self) -> None:
         """Schedule a refresh, which is sent once the minimum interval since the last request has passed."""
-        self._needs_refresh = True
+        self._needs_refresh, self.due_at = True, self._not_before
 
     def due_requests(self, now: float) -> list[Operation]:
         """Return the topology request if one is due. Call this method only when a node is reachable."""
@@ -56,6 +57,7 @@ class TopologyDiscovery:
         if not (self._needs_refresh or is_old) or self._is_in_flight or now < self._not_before:
             return []
         self._is_in_flight, self._needs_refresh, self._not_before = True, False, now + _PAUSE_SECONDS
+        self.due_at = self._not_before + _REFRESH_SECONDS
         request = _TopologyRequest(self)
         request.deadline = now + _DEADLINE_MS * 0.001
         return [request]
@@ -66,7 +68,7 @@ class TopologyDiscovery:
         if isinstance(outcome, Mapping):
             self._update(outcome)
         elif not isinstance(outcome, UnknownOp | Unauthorized):
-            self._needs_refresh = True
+            self.request_refresh()
 
     def observe(self, outcome: Outcome) -> None:
         """Update the routing table from any newer topology reply, including one that the application requested.

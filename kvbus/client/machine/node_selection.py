@@ -19,6 +19,10 @@ class NodeLinks:
     """The state of each node's connection, by address, in the order in which the addresses were given.
 
     ``changed`` signals to the I/O layer that addresses were added or removed, so it must open or close connections.
+
+    Attributes:
+        any_up: Whether any node is reachable.
+        choices: The node that was chosen for each replica set. Every change that can affect a choice clears this cache.
     """
 
     def __init__(self, seeds: Sequence[str]) -> None:
@@ -26,7 +30,9 @@ class NodeLinks:
         self._states = dict.fromkeys(seeds, LinkState.CONNECTING)
         self._avoided: dict[str, float] = {}
         self._unresponsive: dict[str, None] = {}
-        self._any_up = False
+        self.any_up = False
+        self.choices: dict[int, str] = {}
+        self._avoids_until = 0.0
         self.changed = True
         # The reason why each address has no usable connection.
         self.failures: dict[str, str] = {}
@@ -43,11 +49,6 @@ class NodeLinks:
         return list(self._states)
 
     @property
-    def any_up(self) -> bool:
-        """Whether any node is reachable."""
-        return self._any_up
-
-    @property
     def all_unauthorized(self) -> bool:
         """Whether authentication failed at every node, so that waiting is pointless."""
         return len(self._unauthorized) == len(self._states)
@@ -62,12 +63,13 @@ class NodeLinks:
     def set(self, address: str, state: LinkState) -> None:
         """Record a connection's state. An address that is no longer in use is ignored."""
         if address in self._states:
+            self.choices.clear()
             self._states[address] = state
             self._unresponsive.pop(address, None)
             self._unauthorized.pop(address, None)
             if state is not LinkState.CONNECTING:
                 self.failures.pop(address, None)
-            self._any_up = LinkState.UP in self._states.values()
+            self.any_up = LinkState.UP in self._states.values()
 
     def fail(self, address: str, reason: str, *, is_refused: bool) -> None:
         """Record why there is no connection. ``is_refused`` means that authentication failed."""
@@ -93,6 +95,7 @@ class NodeLinks:
 
     def mark_unresponsive(self, address: str) -> None:
         """Stop waiting for a peer that accepts connections but does not respond to the hello."""
+        self.choices.clear()
         self._unresponsive[address] = None
 
     def silent(self) -> str | None:
@@ -102,22 +105,29 @@ class NodeLinks:
 
     def set_members(self, members: Iterable[str]) -> list[str]:
         """Restrict the addresses to the seeds and ``members``, and return the addresses that were removed."""
+        self.choices.clear()
         addresses = dict.fromkeys((*self._seeds, *members))
         dropped = [address for address in self._states if address not in addresses]
         self.changed = self.changed or bool(dropped) or any(address not in self._states for address in addresses)
         self._states = {address: self._states.get(address, LinkState.CONNECTING) for address in addresses}
         self._unauthorized = {address: None for address in self._unauthorized if address in addresses}
-        self._any_up = LinkState.UP in self._states.values()
+        self.any_up = LinkState.UP in self._states.values()
         return dropped
 
     def avoid(self, address: str, until: float) -> None:
         """Prefer other nodes to ``address`` until the given time."""
-        self._avoided[address] = until
+        self.choices.clear()
+        self._avoided[address], self._avoids_until = until, max(until, self._avoids_until)
 
     def avoid_local(self, address: str, until: float) -> None:
         """Avoid ``address`` until the given time. If it is local, avoid all local nodes."""
         for each in self.local if address in self.local else (address,):
-            self._avoided[each] = max(until, self._avoided.get(each, until))
+            self.avoid(each, max(until, self._avoided.get(each, until)))
+
+    def remember(self, group: int, address: str, now: float) -> None:
+        """Cache the choice for a replica set, unless the choice can change just because time passes."""
+        if now >= self._avoids_until:
+            self.choices[group] = address
 
     def choose(self, replicas: Sequence[str], index: int, now: float) -> str | None:
         """Return the node for a request, or None if no node is up.

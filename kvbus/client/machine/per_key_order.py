@@ -24,6 +24,7 @@ from kvbus.core.ordering.per_key_order import KeyOrder
 from kvbus.core.transaction import TXN
 
 _OVERLAP = {name: spec.overlap for name, spec in OPERATIONS.items()}
+_UNUSED_ORDER = KeyOrder[Operation]()
 
 
 class KeyOrders:
@@ -38,7 +39,7 @@ class KeyOrders:
         """Set the deadlines of new operations and return those that may be sent. The others are queued."""
         ready: list[Operation] = []
         params: RequestParams | None = None
-        order, seconds = KeyOrder[Operation](), 0.0
+        order, seconds = _UNUSED_ORDER, 0.0
         in_flight = order.open
         for operation in operations:
             if operation.params is not params:
@@ -68,13 +69,15 @@ class KeyOrders:
 
     def ended(self, operations: Sequence[Operation]) -> list[Operation]:
         """Record that operations in one keyspace have completed, and return the operations that this unblocks."""
-        if not operations or operations[0].key is None:
+        if not operations or (key := (operation := operations[0]).key) is None:
             return []
-        order = self._orders[operations[0].params.keyspace]
+        order = self._orders[operation.params.keyspace]
         ready: list[Operation] = []
-        if operations[0].kind == TXN:
-            unreserved = self._awaited.pop(operations[0], {})
-            keys = [key for key in transaction_keys(operations[0].params) if key not in unreserved]
+        if operation.kind == TXN:
+            unreserved = self._awaited.pop(operation, {})
+            keys = [key for key in transaction_keys(operation.params) if key not in unreserved]
+        elif len(operations) == 1:
+            keys = [key]
         else:
             keys = cast("list[bytes]", [operation.key for operation in operations])
         for key in order.finish(keys):
@@ -90,10 +93,10 @@ class KeyOrders:
         return ready
 
     def add_queued_puts(self, frame: Frame, batch_keys: int) -> None:
-        """Add to ``frame`` the queued puts that directly follow its own puts on the same keys, until it is full."""
+        """Add to a frame of puts the queued puts that directly follow its own on the same keys, until it is full."""
         first = frame.operations[0]
-        order = self._orders.get(first.params.keyspace)
-        if order is None or not order.has_waiting or first.kind != "put" or first.alone:
+        order = self._orders[first.params.keyspace]
+        if not order.has_waiting or first.alone:
             return
         latest = first.deadline + first.params.deadline_ms * (0.001 * DEADLINE_SHARE)
         for key in [operation.key or b"" for operation in frame.operations]:

@@ -32,7 +32,7 @@ from typing import Literal, NamedTuple
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
 from kvbus.client.api.operation import Operation
 from kvbus.client.failures import Unreachable
-from kvbus.client.machine.batching import FRAME_KEYS, Frame, pack
+from kvbus.client.machine.batching import FRAME_KEYS, Frame, frame_of, pack
 from kvbus.client.machine.coordinators import Coordinators
 from kvbus.client.machine.discovery import TopologyDiscovery
 from kvbus.client.machine.handshake import HELLO_ID, Handshakes
@@ -44,7 +44,7 @@ from kvbus.client.machine.retries import AVOID_SECONDS, RetryPolicy
 from kvbus.client.machine.routing import ANY_NODE, RoutingTable
 from kvbus.client.machine.timeouts import no_answer, queue_timeout, timeout, unknown_outcome, unreachable
 from kvbus.client.machine.watches import Watches, WatchRequest
-from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes
+from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes, plain_outcome
 from kvbus.core.authorization import WITHDRAWN
 from kvbus.core.operations import WRITES
 from kvbus.core.transaction import TXN
@@ -58,6 +58,7 @@ from kvbus.errors import (
     TooLarge,
 )
 from kvbus.wire.cbor import CborError, decode_map
+from kvbus.wire.plain_replies import plain_reply
 
 Routing = Literal["topology", "direct"]
 
@@ -96,10 +97,10 @@ def _is_pinned(operation: Operation) -> bool:
     return type(operation) is WatchRequest and operation.address is not None
 
 
-def _written_key(frame: Frame) -> bytes | None:
-    """Return the key that a write request is routed by, or None for a read or a batch."""
+def _only_key(frame: Frame) -> bytes | None:
+    """Return the key that a frame is routed by, or None if the frame is a batch."""
     first = frame.operations[0]
-    return first.key if first.kind in WRITES and (len(frame.operations) == 1 or first.kind == "incr") else None
+    return first.key if len(frame.operations) == 1 or first.kind == "incr" else None
 
 
 def _is_about_connection(error: ClientError) -> bool:
@@ -159,6 +160,8 @@ class ClientMachine:
         self._key_orders = KeyOrders()
         self._in_flight: dict[int, _Request] = {}
         self._open_operations = 0
+        # A lower bound on the number of operations that may still be admitted. It avoids counting them in each flush.
+        self._room = 0
         self._next_id = 0
         # The keyspaces that were typed according to the reply to their latest successful increment.
         self._typed: set[str] = set()
@@ -214,72 +217,104 @@ class ClientMachine:
         """Batch the submitted and waiting operations, and return the frames to send, in order."""
         if self.watches.is_due:
             self._waiting += self.watches.step(now)
-        self._admit(now)
-        sends: list[Send] = []
-        if self._handshakes.is_due:
-            for unverified, hello, is_retry in self._handshakes.hellos(now):
-                sends.append(Send(unverified, _HELLO, hello))
-                if is_retry:
-                    self.links.mark_unresponsive(unverified)
-        if self._discovery is not None and self.links.any_up:
-            self._waiting += self._discovery.due_requests(now)
-        if not (self._waiting and self.links.any_up and self._has_room()):
+        if self._submitted or self._delayed:
+            self._admit(now)
+        sends = self._hellos(now) if self._handshakes.is_due else []
+        discovery, table = self._discovery, None
+        if discovery is not None:
+            table = discovery.table
+            if now >= discovery.due_at and self.links.any_up:
+                self._waiting += discovery.due_requests(now)
+        waiting = self._waiting
+        if not (waiting and self.links.any_up and self._has_room()):
+            return sends
+        self._requeued = 0
+        if len(waiting) == 1:
+            self._waiting = []
+            self._send((frame_of(waiting[0], table),), table, sends, now)
             return sends
         count = _FLUSH_OPERATIONS if self._packing else MAX_FRAMES_IN_FLIGHT - len(self._in_flight)
-        operations, later = self._waiting[:count], self._waiting[count:]
+        self._waiting = waiting[count:]
+        merged = () if self._coordinators is None else self._merged(self._coordinators, now)
+        frames = pack(
+            waiting[:count], table, packing=self._packing, batch_keys=self.batch_keys, merged=merged, typed=self._typed
+        )
+        self._send(frames, table, sends, now)
+        return sends
+
+    def _hellos(self, now: float) -> list[Send]:
+        sends: list[Send] = []
+        for unverified, hello, is_retry in self._handshakes.hellos(now):
+            sends.append(Send(unverified, _HELLO, hello))
+            if is_retry:
+                self.links.mark_unresponsive(unverified)
+        return sends
+
+    def _send(self, frames: Sequence[Frame], table: RoutingTable | None, sends: list[Send], now: float) -> None:
+        """Route and encode frames, and append them to ``sends``. Those that cannot be sent yet wait again."""
         unsent: list[Operation] = []
-        self._requeued = 0
-        addresses: dict[int, str | None] = {}
         too_large: list[Operation] = []
-        table = self._discovery.table if self._discovery is not None else None
-        merged = () if self._coordinators is None or len(operations) == 1 else self._merged(self._coordinators, now)
-        batch_keys, hints = self._handshakes.batch_keys, self._leader_hints
-        for frame in pack(
-            operations, table, packing=self._packing, batch_keys=batch_keys, merged=merged, typed=self._typed
-        ):
-            group = frame.group
-            if group not in addresses:
-                addresses[group] = self._choose_node(group, now)
-            address = addresses[group]
-            first = frame.operations[0]
+        links, in_flight, hints = self.links, self._in_flight, self._leader_hints
+        for frame in frames:
+            operations = frame.operations
+            first = operations[0]
+            address = links.choices.get(frame.group) or self._choose_node(frame.group, now)
             if type(first) is WatchRequest and first.address is not None:
                 address = first.address
-                if not self.links.is_up(address):
+                if not links.is_up(address):
                     first.settle(Unreachable(f"the connection to {address} was lost"))
                     continue
-            if address is None or len(self._in_flight) >= MAX_FRAMES_IN_FLIGHT:
-                unsent += frame.operations
+            if address is None or len(in_flight) >= MAX_FRAMES_IN_FLIGHT:
+                unsent += operations
                 continue
-            self._key_orders.add_queued_puts(frame, batch_keys)
             raft_group, with_leader = None, False
-            if first.params.keyspace in hints.keyspaces and table is not None and (key := _written_key(frame)):
-                raft_group = table.first_partition(first.params.keyspace, key)
-                address = hints.leader(raft_group, now) or address
-                with_leader = address in self._handshakes.reports_leaders and hints.should_refresh(raft_group, now)
-            self._next_id += 1
-            body = frame.encode(self._next_id, now, with_leader=with_leader)
+            if first.kind in WRITES:
+                if first.kind == "put":
+                    self._key_orders.add_queued_puts(frame, self._handshakes.batch_keys)
+                if first.params.keyspace in hints.keyspaces and table is not None and (key := _only_key(frame)):
+                    raft_group = table.first_partition(first.params.keyspace, key)
+                    address = hints.leader(raft_group, now) or address
+                    with_leader = address in self._handshakes.reports_leaders and hints.should_refresh(raft_group, now)
+            request_id = self._next_id = self._next_id + 1
+            body = frame.encode(request_id, now, with_leader)
             if len(body) > REQUEST_BYTES:
-                for operation in frame.operations:
+                for operation in operations:
                     operation.settle(TooLarge(f"the request has {len(body)} bytes; the limit is {REQUEST_BYTES}"))
-                too_large += frame.operations
+                too_large += operations
                 continue
-            self._in_flight[self._next_id] = _Request(address, frame, first.deadline, now, raft_group)
-            self._open_operations += len(frame.operations)
-            sends.append(Send(address, self._next_id, body))
-        self._waiting = unsent + later
-        self._unblock_each(too_large)
-        return sends
+            in_flight[request_id] = _Request(address, frame, first.deadline, now, raft_group)
+            self._open_operations += len(operations)
+            sends.append(Send(address, request_id, body))
+        if unsent:
+            self._waiting[:0] = unsent
+        if too_large:
+            self._unblock_each(too_large)
 
     def received(self, address: str, body: bytes, now: float) -> None:
         """Process one reply, and complete or retry each of its operations."""
+        if (plain := plain_reply(body)) is not None:
+            number, values, token = plain
+            if (sent := self._in_flight.get(number)) is not None and sent.address == address:
+                operations = sent.frame.operations
+                if len(operations) == 1 and operations[0].kind == ("put" if values is None else "get"):
+                    self._close(number)
+                    operations[0].settle(plain_outcome(values, token))
+                    self._waiting += self._key_orders.ended(operations)
+                    return
+        self._decode_reply(address, body, now)
+
+    def _decode_reply(self, address: str, body: bytes, now: float) -> None:
         try:
             reply = decode_map(body)
         except CborError:
             self.unmatched_replies += 1
             return
         request_id = reply.get("id")
-        request = self._in_flight.get(request_id) if isinstance(request_id, int) else None
-        if request is None or request.address != address or not isinstance(request_id, int):
+        if (
+            type(request_id) is not int
+            or (request := self._in_flight.get(request_id)) is None
+            or request.address != address
+        ):
             if request_id == HELLO_ID:
                 self._on_hello_reply(address, reply, now)
             else:
@@ -389,22 +424,23 @@ class ClientMachine:
         """Set the deadlines of new operations, and release the retries whose delay has passed."""
         if self._submitted and not self.watches.holds(now):
             operations, self._submitted = self._submitted, []
-            room = (
-                MAX_PENDING_OPERATIONS
-                - self._open_operations
-                - len(self._waiting)
-                - len(self._delayed)
-                - self._key_orders.waiting()
-            )
-            for operation in operations[max(0, room) :]:
-                operation.settle(
-                    Overloaded(f"{MAX_PENDING_OPERATIONS} operations are in flight; await some before sending more")
-                )
-            del operations[max(0, room) :]
+            if len(operations) > self._room:
+                self._reject_surplus(operations)
+            self._room -= len(operations)
             self._waiting += self._key_orders.begin(operations, now)
         if self._delayed:
             self._waiting += [operation for operation in self._delayed if operation.due <= now]
             self._delayed = [operation for operation in self._delayed if operation.due > now]
+
+    def _reject_surplus(self, operations: list[Operation]) -> None:
+        """Count the pending operations, and remove and fail those of ``operations`` that exceed the limit."""
+        pending = self._open_operations + len(self._waiting) + len(self._delayed) + self._key_orders.waiting()
+        self._room = max(0, MAX_PENDING_OPERATIONS - pending)
+        for operation in operations[self._room :]:
+            operation.settle(
+                Overloaded(f"{MAX_PENDING_OPERATIONS} operations are in flight; await some before sending more")
+            )
+        del operations[self._room :]
 
     def _has_room(self) -> bool:
         """Return whether at least an eighth of ``MAX_FRAMES_IN_FLIGHT`` is free.
@@ -446,6 +482,8 @@ class ClientMachine:
         if address is not None and self._handshakes.cluster is None:
             self._first_used = (address,)
             self._refuse(self._handshakes.bind_cluster(address))
+        elif address is not None:
+            self.links.remember(group, address, now)
         return address
 
     def _update_leader_hints(self, raft_group: int, address: str, reply: Fields, outcome: Outcome) -> None:

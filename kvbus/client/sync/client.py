@@ -29,6 +29,9 @@ from kvbus.client.url import parse_addresses, parse_url
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.operations import WRITES
 
+_MIN_SWEEP_SECONDS = 0.01
+"""The minimum interval between sweeps. A sweep in every call would cost more than encoding the request."""
+
 
 class Client(BlockingOperations):
     """A blocking client for one cluster. Threads can share it.
@@ -220,6 +223,7 @@ class Client(BlockingOperations):
         # Poll the raw descriptors, because ZeroMQ sockets may be used only while the lock is held.
         self._poller = poll()
         self._handlers: dict[int, tuple[Callable[[DealerConnection], None], DealerConnection]] = {}
+        self._sweep_at = 0.0
         self._opened: list[DealerConnection] = []
         self._sockets = SocketPool(self._machine, self._register, self._unregister, Credentials(self._key))
         # Set these last, because a signal handler may raise during the statements above.
@@ -308,7 +312,7 @@ class Client(BlockingOperations):
 
     def _poll_once(self, shared_poller: SharedPoller) -> None:
         """Wait for network events, process them and send any requests that became ready."""
-        ready = self._poller.poll(self._poll_timeout_ms)
+        ready = self._poller.poll(self._poll_timeout_seconds * 1000)
         with shared_poller.lock:
             self._begin_change(shared_poller)
             if self._closed:
@@ -325,24 +329,24 @@ class Client(BlockingOperations):
             if descriptor in self._handlers:
                 handler, connection = self._handlers[descriptor]
                 handler(connection)
-        self._machine.sweep(monotonic())
+        if (now := monotonic()) >= self._sweep_at:
+            self._sweep_at = now + _MIN_SWEEP_SECONDS
+            self._machine.sweep(now)
         self._sockets.reconcile()
         # Read new connections once, because an edge-triggered descriptor signals nothing until a read has found it
         # empty.
-        opened, self._opened = self._opened, []
-        for connection in opened:
-            if not connection.socket.closed:
-                self._sockets.read_events(connection)
+        if self._opened:
+            opened, self._opened = self._opened, []
+            for connection in opened:
+                if not connection.socket.closed:
+                    self._sockets.read_events(connection)
 
     def _exchange(self) -> None:
-        """Send all ready requests and read any replies.
-
-        A send can clear the descriptor's read signal, so a later poll might not report these replies.
-        """
-        while readable := [connection for connection in self._sockets.transmit() if connection.readable()]:
+        """Send all ready requests, and read the replies that are found meanwhile."""
+        while readable := self._sockets.transmit():
             for connection in readable:
                 self._sockets.read_replies(connection)
-        self._poll_timeout_ms = int(self._sockets.poll_timeout() * 1000)
+        self._poll_timeout_seconds = self._sockets.poll_timeout()
 
     def _register(self, connection: DealerConnection) -> None:
         self._opened.append(connection)

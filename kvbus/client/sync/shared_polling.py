@@ -30,6 +30,8 @@ class Call:
     def is_complete(self) -> bool:
         """Return whether all operations have an outcome. Any thread may call this method."""
         operations, settled = self._operations, self._settled
+        if len(operations) == 1:
+            return operations[0].outcome is not None
         while settled < len(operations) and operations[settled].outcome is not None:
             settled += 1
         self._settled = settled

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from errno import ECONNRESET, EPIPE
-from itertools import count
+from functools import partial
 from struct import Struct
-from typing import cast
 
 import zmq
 
@@ -21,6 +20,8 @@ _CONNECT_TIMEOUT_MS = 1000
 _HANDSHAKE_MS = 2000
 _MESSAGE_BYTES = 16 << 20
 _HIGH_WATER = 16_384
+# These are plain integers, because pyzmq's flag enums cost more than a system call.
+_NOBLOCK, _POLLIN = int(zmq.NOBLOCK), int(zmq.POLLIN)
 
 _EVENT = Struct("=HI")
 _FAILURES = (
@@ -73,6 +74,10 @@ class DealerConnection:
         self.address = address
         self.endpoint = endpoint
         self.socket = socket
+        self.readable: Callable[[], object] = partial(zmq.zmq_poll, [(socket, _POLLIN)], 0)
+        """Return a true value if a reply is waiting, even if the edge-triggered descriptor no longer signals it."""
+        # pyzmq's wrapper of the compiled method handles only draft options, and takes twice as long.
+        self._send = super(zmq.Socket, socket).send
         self.failure: Failure | None = None
         """The reason why the ZeroMQ handshake failed, if the node aborted it."""
         try:
@@ -86,28 +91,27 @@ class DealerConnection:
     def send(self, body: bytes) -> bool:
         """Pass one request to ZeroMQ. Return False if the connection is lost or its queue is full."""
         try:
-            self.socket.send(body, zmq.NOBLOCK)
+            self._send(body, _NOBLOCK)
         except zmq.Again:
             return False
         return True
 
-    def readable(self) -> bool:
-        """Return whether a reply is waiting, even if the edge-triggered descriptor no longer signals it."""
-        return bool(cast("int", self.socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN)
-
     def receive(self) -> Iterator[bytes]:
         """Yield the replies that have arrived."""
         receive = self.socket.recv
+        is_first = True
         try:
-            for number in count():
+            while True:
+                # ``frame.more`` is cheaper than getsockopt.
+                frame = receive(_NOBLOCK, copy=False)
+                if frame.more:
+                    self.socket.recv_multipart(_NOBLOCK)
+                else:
+                    yield frame.bytes
                 # Usually only one reply is waiting, and an exception costs three times as much as this check.
-                if number == 1 and not self.readable():
+                if is_first and not self.readable():
                     return
-                body = receive(zmq.NOBLOCK)
-                if self.socket.getsockopt(zmq.RCVMORE):
-                    self.socket.recv_multipart(zmq.NOBLOCK)
-                    continue
-                yield body
+                is_first = False
         except zmq.Again:
             return
 

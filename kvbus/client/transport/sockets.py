@@ -122,14 +122,19 @@ class SocketPool:
         )
 
     def transmit(self) -> list[DealerConnection]:
-        """Send all ready frames, and return every connection on which a send was attempted."""
+        """Send all ready frames, and return those of the connections used on which replies are waiting.
+
+        A send can clear the descriptor's read signal, so a later poll might not report these replies.
+        """
         now = monotonic()
-        used: dict[str, DealerConnection] = {}
+        used: list[DealerConnection] = []
         for address, request_id, body in self.machine.flush(now):
-            connection = used[address] = self.connections[address]
+            connection = self.connections[address]
+            if connection not in used:
+                used.append(connection)
             if not connection.send(body):
                 self.machine.not_sent(request_id, now)
-        return list(used.values())
+        return used and [connection for connection in used if connection.readable()]
 
     def read_replies(self, connection: DealerConnection) -> None:
         """Pass the replies that have arrived to the state machine."""
