@@ -34,6 +34,9 @@ _IN_PLACE_OF = {"key": ("key", "key_b64"), "value": ("value", "value_b64", "sibl
 _JSON_FIELDS = ("siblings", DUMP_INFO, *COLLECTION_FIELDS)
 _SCIENTIFIC_NOTATION = re.compile(r"\d([.,]\d+)?E\+\d+")
 _FORMULA = re.compile(r"[=@+\-\t\r](?!\d+([.,]\d+)?$)")
+# A spreadsheet that splits at another separator than the comma also ignores the quotes around a cell.
+_INNER_FORMULA = re.compile(r"""[;\t\r\n][ "]*+[=@+\-]""")
+_CALL = re.compile(r"[(|]")
 
 
 class Columns(NamedTuple):
@@ -170,6 +173,9 @@ def table_rows(fields: Sequence[str], records: Iterable[Record]) -> str:
     writer = csv.DictWriter(text, fields)
     for record in records:
         row = fields_of(record, _is_spreadsheet_safe)
+        if str(row.get("key")).startswith(("+", "-")) and _CALL.search(str(row)):
+            # Split at semicolons, the row "-1,5+SUM(A1)" is one formula with a decimal comma.
+            row = fields_of(record, lambda text: _is_spreadsheet_safe(text) and not text.startswith(("+", "-")))
         for field in _JSON_FIELDS:
             if field in row:
                 row[field] = json.dumps(row[field], ensure_ascii=False)
@@ -179,4 +185,5 @@ def table_rows(fields: Sequence[str], records: Iterable[Record]) -> str:
 
 def _is_spreadsheet_safe(text: str) -> bool:
     """Return whether a spreadsheet displays the text visibly and unchanged."""
-    return not text or not (text.isspace() or _FORMULA.match(text) or _SCIENTIFIC_NOTATION.fullmatch(text))
+    is_formula = _FORMULA.match(text) or _INNER_FORMULA.search(text)
+    return not (is_formula or text.isspace() or _SCIENTIFIC_NOTATION.fullmatch(text))

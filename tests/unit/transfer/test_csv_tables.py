@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from io import BufferedReader, BytesIO
+import csv
+from io import BufferedReader, BytesIO, StringIO
 
 import pytest
 from hypothesis import given
@@ -123,6 +124,27 @@ def test_a_text_that_a_spreadsheet_would_change_is_written_as_base64(text: str) 
         row = table_rows(FIELDS, [record])
         assert text not in row.split(",")
         assert [entry for _, entry in read(f"{','.join(FIELDS)}\n{row}")] == [record]
+
+
+@pytest.mark.parametrize("text", ["Anna;=1+1;", "a\t@b", "a\n+b", "a\r-b", 'a;"=1', "a; =1", "a;-1"])
+def test_no_separator_starts_a_formula_cell(text: str) -> None:
+    plain, risky = Version(b"v", None), Version(text.encode(), None)
+    records = [Record(text.encode(), (plain,)), Record(b"k", (risky,)), Record(b"k", (plain, risky))]
+    table = table_rows(FIELDS, records)
+    for separator in ",;\t":
+        cells = [cell for row in csv.reader(StringIO(table, newline=""), delimiter=separator) for cell in row]
+        assert [cell for cell in cells if cell.lstrip().startswith(tuple("=@+-"))] == []
+    assert [entry for _, entry in read(f"{','.join(FIELDS)}\n{table}")] == records
+
+
+def test_signed_key_does_not_turn_its_row_into_a_formula() -> None:
+    """A spreadsheet that splits at semicolons sees one cell, and may read the comma as a decimal separator."""
+    assert not table_rows(FIELDS, [Record(b"-1", (Version(b"5+SUM(A1)", None),))]).startswith("-")
+
+
+@pytest.mark.parametrize("text", ["a;b", "a=b;c=d", "a - b", "[1,-2]", "-5", "two\nlines"])
+def test_harmless_text_stays_readable(text: str) -> None:
+    assert table_rows(FIELDS, [Record(text.encode(), (Version(text.encode(), None),))]).count(text) == 2
 
 
 def test_unclosed_quote_is_reported_at_its_opening_line() -> None:
