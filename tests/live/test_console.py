@@ -143,6 +143,19 @@ def test_saving_keeps_unusual_bytes_and_the_ttl(page, client, key, shown, value)
     assert (after.value, after.ctx != before, 0 < after.ttl_ms <= 900_000) == (value, True, True)
 
 
+@pytest.mark.parametrize("keyspace", ["default", "ledger"])
+def test_saving_keeps_a_later_ttl_unless_the_field_was_edited(page, client, keyspace):
+    client.put("token", "1", keyspace=keyspace)
+    open_key(page, "token", keyspace)
+    client.touch("token", 600_000, keyspace=keyspace)
+    press(page, "Save")
+    expect(page.locator("#key-facts")).to_contain_text("expires in")
+    assert 500_000 < client.get("token", with_ttl=True, keyspace=keyspace).ttl_ms <= 600_000
+    page.locator("#ttl").fill("")
+    press(page, "Save")
+    expect(page.locator("#key-facts")).to_contain_text("no expiry")
+
+
 def test_editing_a_changed_cp_key_writes_nothing_and_keeps_the_text(page, client):
     client.put("balance", "1", keyspace="ledger")
     open_key(page, "balance", "ledger")

@@ -9,6 +9,8 @@ const [form, title, name, value, encoding, ttl] = ["editor", "key-name", "name",
 let cluster;
 /** The open key: {place, onWritten, found, isBusy}. A new key has no `place.key`, and `found` is the last read. */
 let current = null;
+/** The stored value that the form's TTL was taken from. It is undefined once the user has edited the TTL. */
+let ttlSource;
 
 export function setCluster(latest) {
   cluster = latest;
@@ -64,7 +66,9 @@ function editable(bytes) {
   return text === null || /[\r\0]/.test(text) ? null : text;
 }
 
-function edit(bytes, ttlMs) {
+function edit(data, ttlMs) {
+  const bytes = fromJson(data ?? "");
+  ttlSource = data;
   const text = editable(bytes);
   encoding.value = text === null ? "base64" : "text";
   value.value = text ?? toBase64(bytes);
@@ -107,7 +111,7 @@ async function load(mine, ...notices) {
     const found = await keyRequest("GET", mine.place);
     if (mine !== current) return;
     mine.found = found;
-    edit(fromJson(found.values[0] ?? ""), found.ttls_ms[0]);
+    edit(found.values[0], found.ttls_ms[0]);
     say(notices,
       !exists(found) && !notices.length && notice("info", "This key does not exist."),
       found.degraded && notice("warn", "Too few replicas responded, so this value may be stale."));
@@ -134,7 +138,7 @@ export function openKey(place, onWritten, { takesFocus = true } = {}) {
 
 export function newKey(place, prefix, onWritten) {
   open({ place, onWritten });
-  edit(new Uint8Array(), null);
+  edit(undefined, null);
   name.value = prefix;
   name.focus();
 }
@@ -155,13 +159,26 @@ async function change(done, write) {
   mine.isBusy = false;
 }
 
+/** Reads a key before a write. A failure is thrown as a plain error, because it leaves no doubt that nothing was written. */
+const readBeforeWrite = (place) => keyRequest("GET", place).catch((error) => Promise.reject(new Error(error.message)));
+
+/** Returns the TTL to write. An unedited field may be outdated, and a new TTL does not change the key's ETag. */
+async function ttlToSave(place) {
+  const [source, typed] = [ttlSource, ttl.value ? Math.ceil(ttl.valueAsNumber * 1000) : null];
+  if (source === undefined) return typed;
+  const { values, ttls_ms } = await readBeforeWrite(place);
+  const index = values.length === 1 ? 0 : values.findIndex((data) => JSON.stringify(data) === JSON.stringify(source));
+  return index < 0 ? typed : ttls_ms[index] == null ? null : Math.max(1, ttls_ms[index]);
+}
+
+ttl.addEventListener("input", () => (ttlSource = undefined));
 form.addEventListener("submit", (event) => {
   event.preventDefault();
   change("Saved", async (mine) => {
-    const [body, ttl_ms] = [decoded(encoding.value), ttl.value ? Math.ceil(ttl.valueAsNumber * 1000) : null];
+    const body = decoded(encoding.value);
     const place = { key: fromText(name.value), ...mine.place };
-    // A failed read is thrown as a plain error, because it leaves no doubt that nothing was written.
-    const found = mine.found ?? (await keyRequest("GET", place).catch((error) => Promise.reject(new Error(error.message))));
+    const ttl_ms = await ttlToSave(place);
+    const found = mine.found ?? (await readBeforeWrite(place));
     if (!mine.found && exists(found)) throw new Error("this key exists already; open it from the list");
     const written = await keyRequest("PUT", place, { body, ttl_ms, etag: found.etag });
     mine.place = place;
@@ -181,7 +198,7 @@ encoding.addEventListener("change", () => {
   }
 });
 onClick(byId("siblings"), "data-sibling", ({ dataset: { sibling: index } }) => {
-  edit(fromJson(current.found.values[index]), current.found.ttls_ms[index]);
+  edit(current.found.values[index], current.found.ttls_ms[index]);
   value.focus();
 });
 byId("reload").addEventListener("click", () => load(current));
