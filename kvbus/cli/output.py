@@ -16,7 +16,7 @@ import typer
 
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.errors import ClientError, ConfigError, KvbusError, NoQuorum
-from kvbus.system.byte_text import readable
+from kvbus.system.byte_text import escape_controls, escape_json_controls, readable
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -45,18 +45,18 @@ class Output(StrEnum):
 
 
 def say(text: str) -> None:
-    """Print a line on standard output."""
-    typer.echo(text)
+    """Print a line on standard output. Control characters are escaped if the output is a terminal."""
+    typer.echo(escape_controls(text) if sys.stdout.isatty() else text)
 
 
 def print_stderr(text: str) -> None:
     """Print a line on standard error."""
-    typer.echo(text, err=True)
+    typer.echo(escape_controls(text), err=True)
 
 
 def print_json(value: object) -> None:
     """Print one JSON object on one line."""
-    typer.echo(json.dumps(value, ensure_ascii=False))
+    typer.echo(escape_json_controls(json.dumps(value, ensure_ascii=False)))
 
 
 def size_text(size_bytes: int) -> str:
@@ -167,7 +167,7 @@ def print_styled(text: str, style: str = "") -> None:
     from rich.text import Text
 
     screen = console()
-    screen.print(Text(text, style), soft_wrap=screen.width == _PIPED_WIDTH and not screen.is_terminal)
+    screen.print(Text(escape_controls(text), style), soft_wrap=screen.width == _PIPED_WIDTH and not screen.is_terminal)
 
 
 def table(
@@ -188,6 +188,7 @@ def table(
     from rich.text import Text
 
     screen = console()
+    rows = [[escape_controls(cell) if isinstance(cell, str) else cell for cell in row] for row in rows]
     folds = [heading in wrapped for heading in headings]
     cells = [
         [

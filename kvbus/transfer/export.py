@@ -15,6 +15,7 @@ from time import time_ns
 from typing import IO, cast
 
 from kvbus.client.replies import HoldsCollection, ScanEntry
+from kvbus.system.byte_text import escape_json_controls
 from kvbus.transfer.csv_tables import table_rows
 from kvbus.transfer.records import COLLECTION_FIELDS, DUMP_FIELDS, FIELDS, KEYSPACE, Record, Version, record_line
 
@@ -56,6 +57,8 @@ def output_format(
     path: Path | None, names_keyspaces: bool, is_plain: bool, has_typed: bool
 ) -> tuple[bytes, Callable[[Iterable[Record]], bytes]]:
     """Return the file header and the record encoder. The file name selects CSV or JSON lines."""
+    if (path is None or str(path) == "-") and sys.stdout.isatty():
+        return b"", lambda records: escape_json_controls(b"".join(map(record_line, records)).decode()).encode()
     if path is None or not path.name.lower().removesuffix(".gz").endswith(".csv"):
         return b"", lambda records: b"".join(map(record_line, records))
     columns = ((KEYSPACE,) if names_keyspaces else ()) + FIELDS + (COLLECTION_FIELDS if has_typed else ())
