@@ -150,7 +150,7 @@ def test_increment_with_an_id_is_applied_once(http):
         ("PUT /v1/kv/ledger/no", {"if_match": '"ctx-"'}, 422, "ctx"),
         ("PUT /v1/kv/ledger/no?w=2", {"if_none_match": "*"}, 422, "leave out w"),
         ("PUT /v1/kv/ledger/no", {"if_match": "rev-0"}, 400, "with its quotes"),
-        ("PUT /v1/kv/ledger/no", {"if_match": '"rev-0"', "if_none_match": "*"}, 400, "only one"),
+        ("PUT /v1/kv/ledger/no", {"if_match": "*"}, 412, "If-Match"),
         ("POST /v1/incr/ledger/no", {"if_match": '"rev-7"'}, 400, "cannot check If-Match"),
         ("PUT /v1/kv/default/no?ttl=5", {}, 400, "valid: ttl_ms"),
         ("PUT /v1/kv/default/no?ttl_ms=0", {}, 400, "from 1 to"),

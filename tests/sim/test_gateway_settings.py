@@ -79,7 +79,7 @@ def test_the_recommended_keyspace_serves_the_refused_command(cluster, keyspace):
 @pytest.mark.parametrize(
     ("before", "after", "operation", "arguments", "status"),
     [
-        (AP, CP, keys.DELETE, {keys._IF_MATCH.name: '"rev-0"'}, 204),
+        (AP, CP, keys.DELETE, {"If-Match": '"rev-0"'}, 204),
         (TYPED, AP, keys.GET, {}, 200),
         (AP, TYPED_AP, keys.GET, {"key": b"set"}, 200),
     ],

@@ -52,7 +52,9 @@ class App:
                 check_origin(request)
                 operation, path = self._route(request)
                 name, user = operation.name, self.identify(request)
-                response = await operation.handle(Call(request, user, operation.parse(request, path)))
+                call = Call(request, user, operation.parse(request, path))
+                await operation.check_body(request)
+                response = await operation.handle(call)
         except ClientError as error:
             self.metrics.errors.labels("http", error_code(error)).inc()
             response = error_response(error)

@@ -5,17 +5,19 @@ Source: docs/guides/gateway.md, "HTTP".
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+import re
 from functools import partial
+from time import monotonic
 from typing import NamedTuple
 
 from starlette.responses import JSONResponse, Response
 
-from kvbus.client.replies import CollectionGet, Fields, GetReply, PutReply
+from kvbus.client.replies import CollectionGet, Fields, GetReply
 from kvbus.core.keyspace import raise_limit_advice
 from kvbus.core.quorum import LEVELS
 from kvbus.core.request import MAX_DEADLINE_MS
-from kvbus.errors import BadRequest, Conflict, TooLarge, Unsupported
+from kvbus.errors import BadRequest, Conflict, Overloaded, TooLarge, Unsupported
+from kvbus.gateway.http.conditions import IF_MATCH, IF_NONE_MATCH, READ_CONDITIONS, Conditions
 from kvbus.gateway.http.operation import (
     FLAG,
     NAME,
@@ -25,7 +27,6 @@ from kvbus.gateway.http.operation import (
     Reply,
     byte_string,
     integer,
-    matching,
     one_of,
 )
 from kvbus.gateway.http.responses import Refused, json_content
@@ -33,7 +34,8 @@ from kvbus.gateway.http.responses import Refused, json_content
 MAX_KEY_BYTES = 1024
 RAW = "application/octet-stream"
 JSON = "application/json"
-_TAG = r'"(?:rev-[0-9]{1,19}|ctx-(?:[0-9a-f]{2})*)"'
+_OWN_TAG = re.compile(r'"(?:rev-(?P<rev>[0-9]{1,19})|ctx-(?P<ctx>(?:[0-9a-f]{2})*))"')
+_DEFAULT_DEADLINE_MS = 5000
 _REPLICAS = integer(1, 255)
 
 KEYSPACE = Parameter("keyspace", "path", NAME, "The keyspace, for example default.", is_required=True)
@@ -54,18 +56,11 @@ _WRITE_OPTIONS = (
     _LEVEL,
     _DEADLINE,
 )
-_IF_MATCH = Parameter(
-    "If-Match",
-    "header",
-    matching(_TAG, "one ETag from an earlier response, with its quotes"),
-    "An ETag of this key. CP: write only at that revision. AP: replace only the versions that it covers.",
-)
-_IF_ABSENT = Parameter("If-None-Match", "header", one_of("*"), "With *, write only if the key does not exist (CP).")
 _BY = Parameter("by", "query", integer(-(1 << 63), (1 << 63) - 1), "The amount to add. The default is 1.")
 _ID = Parameter("id", "query", byte_string(1, 64), "An idempotency key, which makes a retry safe for an hour (CP).")
 
 
-class Condition(NamedTuple):
+class _Version(NamedTuple):
     """The revision that a write requires, or the causal context that it replaces."""
 
     rev: int | None = None
@@ -112,36 +107,44 @@ async def _read(call: Call) -> GetReply:
     return await call.user.client.get(key, with_ttl=True, any_type=is_typed, **call.options(*READ_OPTIONS))
 
 
+def _exists(reply: GetReply) -> bool:
+    return bool(reply.values) or isinstance(reply, CollectionGet)
+
+
+def _condition_failed(header: str, tag: str | None) -> Refused:
+    message = f"the condition in {header} does not hold; read the key again"
+    return Refused(412, Conflict.code, message, {"etag": tag} if tag else None)
+
+
 async def _get(call: Call) -> Response:
-    """Respond with a key's value, set, map or siblings, or with 404."""
+    """Respond with a key's value, set, map or siblings, or with 404. Conditions apply only to the status 200."""
     reply = await call.user.with_current_settings(partial(_read, call))
     headers = await _version_headers(call, reply.rev, reply.ctx, reply.degraded)
-    is_collection = isinstance(reply, CollectionGet)
-    if not (reply.values or is_collection):
+    if not _exists(reply):
         raise Refused(404, "not_found", "the key does not exist", headers)
     if len(reply.values) > 1:
         return JSONResponse({**json_content(reply), "ttls_ms": reply.ttls_ms}, 300, headers)
     if reply.ttl_ms is not None:
         headers["kvbus-ttl-ms"] = str(reply.ttl_ms)
-    if is_collection:
+    failed = Conditions.of(call.arguments).failed_header(headers.get("etag"), exists=True)
+    if failed == IF_NONE_MATCH.name:
+        return Response(status_code=304, headers=headers)
+    if failed:
+        raise _condition_failed(failed, headers.get("etag"))
+    if isinstance(reply, CollectionGet):
         return JSONResponse(json_content(reply), headers=headers)
     return Response(reply.value, headers=headers, media_type=RAW)
 
 
 async def _put(call: Call) -> Response:
     """Store the request's body."""
-    (rev, ctx), key, options = await _condition(call), call.arguments["key"], call.options(_TTL, *_WRITE_OPTIONS)
-    value, client = await _body(call), call.user.client
-    write = client.put(key, value, ctx=ctx, **options) if rev is None else client.cas(key, value, rev=rev, **options)
-    return await _written(call, write)
+    version = await call.user.with_current_settings(partial(_named_version, call))
+    return await _write(call, await _body(call), version)
 
 
 async def _delete(call: Call) -> Response:
     """Delete a key. Deleting a key that does not exist succeeds."""
-    (rev, ctx), key, options = await _condition(call), call.arguments["key"], call.options(*_WRITE_OPTIONS)
-    client = call.user.client
-    write = client.delete(key, ctx=ctx, **options) if rev is None else client.cas(key, None, rev=rev, **options)
-    return await _written(call, write)
+    return await _write(call, None, await call.user.with_current_settings(partial(_named_version, call)))
 
 
 async def _incr(call: Call) -> Response:
@@ -154,29 +157,35 @@ async def _incr(call: Call) -> Response:
     return JSONResponse(number)
 
 
-async def _condition(call: Call) -> Condition:
-    return await call.user.with_current_settings(partial(_parse_condition, call))
-
-
-async def _parse_condition(call: Call) -> Condition:
-    keyspace, tag = call.arguments["keyspace"], call.arguments.get(_IF_MATCH.name)
-    settings = await checked_keyspace(call)
-    if _IF_ABSENT.name in call.arguments:
-        if tag is not None:
-            raise BadRequest("If-Match and If-None-Match exclude each other; send only one of them")
-        tag = entity_tag(0, None)
-    if tag is None:
-        return Condition()
-    kind, _, text = tag.strip('"').partition("-")
-    if kind == "ctx":
+async def _named_version(call: Call) -> _Version | None:
+    """Return the version that the conditions of a write name, or None if only a read can evaluate them."""
+    keyspace, settings = call.arguments["keyspace"], await checked_keyspace(call)
+    if_match, if_none_match = Conditions.of(call.arguments)
+    if if_match is None and if_none_match is None:
+        return _Version()
+    own = _OWN_TAG.fullmatch(if_match) if if_match and if_none_match is None else None
+    if own and own["ctx"] is not None:
         if not await uses_contexts(call):
             raise Unsupported(f"keyspace {keyspace} resolves concurrent writes itself; leave out If-Match")
-        return Condition(ctx=bytes.fromhex(text))
+        return _Version(ctx=bytes.fromhex(own["ctx"]))
     if settings["mode"] == "ap":
         raise Unsupported(f"keyspace {keyspace} is AP and cannot check a condition; use a CP keyspace")
     if quorums := [each.name for each in _WRITE_OPTIONS if each is not _DEADLINE and each.name in call.arguments]:
         raise Unsupported(f"a conditional write always needs a majority; leave out {quorums[0]}")
-    return Condition(rev=int(text))
+    if own:
+        return _Version(rev=int(own["rev"]))
+    return _Version(rev=0) if (if_match, if_none_match) == (None, "*") else None
+
+
+async def _matching_revision(call: Call) -> _Version:
+    """Read a key of a CP keyspace, and return its revision if the conditions hold."""
+    reply = await call.user.with_current_settings(partial(_read, call))
+    if reply.rev is None:
+        raise Unsupported(f"keyspace {call.arguments['keyspace']} has no revisions to compare; use a CP keyspace")
+    tag = entity_tag(reply.rev, None)
+    if failed := Conditions.of(call.arguments).failed_header(tag, exists=_exists(reply)):
+        raise _condition_failed(failed, tag)
+    return _Version(rev=reply.rev)
 
 
 async def _body(call: Call) -> bytes:
@@ -197,21 +206,34 @@ async def _body(call: Call) -> bytes:
     return bytes(body)
 
 
-async def _written(call: Call, write: Awaitable[PutReply]) -> Response:
-    try:
-        reply = await write
-    except Conflict as error:
-        current = error.details.get("rev")
-        tag = entity_tag(current, None) if isinstance(current, int) else None
-        raise Refused(412, error.code, error.message, {"etag": tag} if tag else None) from None
-    return Response(status_code=204, headers=await _version_headers(call, reply.rev, reply.ctx, reply.degraded))
+async def _write(call: Call, value: bytes | None, version: _Version | None) -> Response:
+    """Write a value, or delete the key if it is None. Without ``version``, a conflict causes a new evaluation."""
+    client, key, options = call.user.client, call.arguments["key"], call.options(_TTL, *_WRITE_OPTIONS)
+    deadline = monotonic() + options.get(_DEADLINE.name, _DEFAULT_DEADLINE_MS) / 1000
+    while version is not None or monotonic() < deadline:
+        rev, ctx = version or await _matching_revision(call)
+        try:
+            if rev is not None:
+                reply = await client.cas(key, value, rev=rev, **options)
+            elif value is None:
+                reply = await client.delete(key, ctx=ctx, **options)
+            else:
+                reply = await client.put(key, value, ctx=ctx, **options)
+        except Conflict as error:
+            if version is None:
+                continue
+            current = error.details.get("rev")
+            tag = entity_tag(current, None) if isinstance(current, int) else None
+            raise Refused(412, error.code, error.message, {"etag": tag} if tag else None) from None
+        return Response(status_code=204, headers=await _version_headers(call, reply.rev, reply.ctx, reply.degraded))
+    raise Overloaded("other clients kept changing the key, and nothing was written; retry, or raise deadline_ms")
 
 
 _PATH = "/v1/kv/{keyspace}/{key}"
 _VERSION = ("ETag", "Kvbus-Degraded")
 _WRITE_REPLIES = (
     Reply(204, "The write is acknowledged.", headers=_VERSION),
-    Reply(412, "The key is at another revision. Nothing was written.", [JSON], "Error", ["ETag"]),
+    Reply(412, "A condition does not hold. Nothing was written.", [JSON], "Error", ["ETag"]),
 )
 GET = Operation(
     "get",
@@ -219,11 +241,13 @@ GET = Operation(
     _PATH,
     _get,
     "Read a key",
-    (KEYSPACE, KEY, *READ_OPTIONS),
+    (KEYSPACE, KEY, *READ_OPTIONS, *READ_CONDITIONS),
     (
         Reply(200, "The raw value, or a set or a map as JSON.", (RAW, JSON), "Content", (*_VERSION, "Kvbus-TTL-Ms")),
         Reply(300, "The key has siblings. Merge them, and PUT with this ETag.", [JSON], "Content", _VERSION),
+        Reply(304, "The key matches If-None-Match.", headers=(*_VERSION, "Kvbus-TTL-Ms")),
         Reply(404, "The key or the keyspace does not exist.", [JSON], "Error", _VERSION),
+        Reply(412, "The key does not match If-Match.", [JSON], "Error", ["ETag"]),
     ),
 )
 PUT = Operation(
@@ -232,12 +256,18 @@ PUT = Operation(
     _PATH,
     _put,
     "Write a key",
-    (KEYSPACE, KEY, _TTL, *_WRITE_OPTIONS, _IF_MATCH, _IF_ABSENT),
-    _WRITE_REPLIES,
+    (KEYSPACE, KEY, _TTL, *_WRITE_OPTIONS, IF_MATCH, IF_NONE_MATCH),
+    (*_WRITE_REPLIES, Reply(415, "The body has a Content-Encoding.", [JSON], "Error")),
     has_body=True,
 )
 DELETE = Operation(
-    "delete", "DELETE", _PATH, _delete, "Delete a key", (KEYSPACE, KEY, *_WRITE_OPTIONS, _IF_MATCH), _WRITE_REPLIES
+    "delete",
+    "DELETE",
+    _PATH,
+    _delete,
+    "Delete a key",
+    (KEYSPACE, KEY, *_WRITE_OPTIONS, IF_MATCH, IF_NONE_MATCH),
+    _WRITE_REPLIES,
 )
 INCR = Operation(
     "incr",

@@ -12,6 +12,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from kvbus.errors import BadRequest
+from kvbus.gateway.http.responses import Refused
 from kvbus.gateway.users import User
 
 Schema = Mapping[str, object]
@@ -134,7 +135,7 @@ class Operation:
         """Return the arguments of a request.
 
         Raises:
-            BadRequest: A parameter is unknown, repeated, missing or invalid, or the request has an unexpected body.
+            BadRequest: A parameter is unknown, repeated, missing or invalid.
         """
         query = self._query(request.scope["query_string"])
         arguments: dict[str, object] = {}
@@ -152,9 +153,26 @@ class Operation:
         for name in _CONDITIONS if self.method != "GET" else ():
             if name in request.headers and name not in arguments:
                 raise BadRequest(f"{self.method} {self.path} cannot check {name}; leave the header out")
-        if not self.has_body and int(request.headers.get("content-length", 0)):
-            raise BadRequest(f"{self.method} {self.path} takes no body; give its parameters in the query string")
         return arguments
+
+    async def check_body(self, request: Request) -> None:
+        """Reject a body that the operation would ignore or misread.
+
+        Raises:
+            ClientError: The body is unexpected, partial or encoded.
+        """
+        headers = request.headers
+        if not self.has_body:
+            # Some clients announce chunks even for an empty body.
+            if int(headers.get("content-length", 0)) or (
+                "transfer-encoding" in headers and await anext(request.stream())
+            ):
+                raise BadRequest(f"{self.method} {self.path} takes no body; give its parameters in the query string")
+        elif "content-range" in headers:
+            raise BadRequest("a value cannot be written in parts; send the whole value without Content-Range")
+        elif any(text.lower() not in ("", "identity") for text in headers.getlist("content-encoding")):
+            message = "the gateway does not decode values; leave out Content-Encoding to store the body as it is"
+            raise Refused(415, "unsupported", message, {"accept-encoding": "identity"})
 
     def _query(self, query_string: bytes) -> dict[str, bytes]:
         known = [parameter.name for parameter in self.parameters if parameter.location == "query"]

@@ -1,0 +1,57 @@
+"""Conditional requests: the headers ``If-Match`` and ``If-None-Match``. Source: RFC 9110, section 13."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from kvbus.gateway.http.operation import Kind, Parameter, matching
+
+_TAG = r'(?:W/)?"[!#-~]*"'
+_TAGS = matching(rf"\*|[ \t,]*{_TAG}(?:[ \t]*,[ \t,]*{_TAG})*[ \t,]*", "* or a list of ETags, each with its quotes")
+# A read changes nothing, so a malformed tag is simply one that does not match.
+_ANY_TEXT = Kind(lambda text: text.decode("latin-1"), "text", {"type": "string"})
+
+IF_MATCH = Parameter(
+    "If-Match",
+    "header",
+    _TAGS,
+    "CP: write only if the key has one of these ETags, or with * if it exists. "
+    "AP: one ETag; replace only the versions that it covers.",
+)
+IF_NONE_MATCH = Parameter(
+    "If-None-Match",
+    "header",
+    _TAGS,
+    "Write only if the key has none of these ETags, or with * if it does not exist (CP).",
+)
+READ_CONDITIONS = (
+    Parameter(IF_MATCH.name, "header", _ANY_TEXT, "Respond with 412 unless the key has one of these ETags, or *."),
+    Parameter(IF_NONE_MATCH.name, "header", _ANY_TEXT, "Respond with 304 if the key has one of these ETags, or *."),
+)
+
+
+class Conditions(NamedTuple):
+    """The conditions of a request. Each is the text of its header, or None."""
+
+    if_match: str | None
+    if_none_match: str | None
+
+    @classmethod
+    def of(cls, arguments: Mapping[str, str]) -> Conditions:
+        """Return the conditions among the arguments of a call."""
+        return cls(arguments.get(IF_MATCH.name), arguments.get(IF_NONE_MATCH.name))
+
+    def failed_header(self, tag: str | None, *, exists: bool) -> str | None:
+        """Return the name of the first header whose condition is false for a key with this ETag, or None."""
+        if self.if_match is not None and not _matches(self.if_match, [tag], exists):
+            return IF_MATCH.name
+        # Only If-None-Match uses the weak comparison.
+        if self.if_none_match is not None and _matches(self.if_none_match, [tag, f"W/{tag}"], exists):
+            return IF_NONE_MATCH.name
+        return None
+
+
+def _matches(header: str, tags: list[str | None], exists: bool) -> bool:
+    return exists if header == "*" else any(each in tags for each in re.findall(_TAG, header))
