@@ -6,7 +6,9 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import IO
 
 import pytest
 
@@ -14,6 +16,7 @@ from kvbus.client import Client
 from kvbus.local.temporary import TemporaryCluster
 
 CHECKOUT = Path(__file__).resolve().parents[2]
+RECIPES = "docs/guides/recipes.md"
 KEYSPACES = {
     "default": {"mode": "ap"},
     "bank": {"mode": "cp"},
@@ -30,38 +33,78 @@ def addresses() -> Iterator[list[str]]:
         yield [node.client.removeprefix("tcp://") for node in running.nodes.values()]
 
 
+def examples(page: str, addresses: list[str]) -> list[str]:
+    """Return a page's Python blocks, with the addresses of the test's cluster."""
+    text = (CHECKOUT / page).read_text(encoding="utf-8")
+    for written, real in zip(("127.0.0.1:7400", "127.0.0.1:7410"), addresses, strict=False):
+        text = text.replace(written, real)
+    blocks = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+    assert ":74" not in "".join(blocks)
+    return blocks
+
+
+def endless_recipes(addresses: list[str]) -> list[str]:
+    """Return the recipes that run until they are stopped. Each of them has its own test."""
+    return [block for block in examples(RECIPES, addresses) if "client.watch(" in block or "while True" in block]
+
+
+def recipe_command(addresses: list[str], text: str) -> list[str]:
+    """Return the command that runs the page's opening block and the endless recipe that contains ``text``."""
+    (block,) = (block for block in endless_recipes(addresses) if text in block)
+    return [sys.executable, "-u", "-c", examples(RECIPES, addresses)[0] + block]
+
+
+@contextmanager
+def recipe(addresses: list[str], text: str) -> Iterator[IO[str]]:
+    with subprocess.Popen(recipe_command(addresses, text), stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process.stdout
+        finally:
+            process.terminate()
+
+
 @pytest.mark.parametrize(
     "page",
     [
         "README.md",
         "docs/getting-started/tutorial.md",
         "docs/guides/python-client.md",
-        "docs/guides/recipes.md",
+        RECIPES,
         "docs/guides/transactions.md",
         "docs/guides/counters-sets-maps.md",
     ],
 )
 def test_the_examples_run(addresses: list[str], page: str) -> None:
-    text = (CHECKOUT / page).read_text(encoding="utf-8")
-    program = "\n".join(re.findall(r"```python\n(.*?)```", text, re.DOTALL))
-    for written, real in zip(("127.0.0.1:7400", "127.0.0.1:7410"), addresses, strict=False):
-        program = program.replace(written, real)
-    assert ":74" not in program
+    program = "\n".join(block for block in examples(page, addresses) if block not in endless_recipes(addresses))
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
 
 
+def test_configuration_recipe_follows_puts_and_deletes(addresses: list[str]) -> None:
+    with Client(addresses, keyspace="bank") as client:
+        client.put("config/rate", "10")
+        with recipe(addresses, 'watch("config/")') as output:
+            assert output.readline() == "the settings are now {b'config/rate': b'10'}\n"
+            client.delete("config/rate")
+            assert output.readline() == "the settings are now {}\n"
+
+
+def test_election_recipe_leads_again_after_losing_the_lock(addresses: list[str]) -> None:
+    with Client(addresses, keyspace="bank") as client, recipe(addresses, 'lock("leader"') as candidate:
+        first_term = candidate.readline()
+        assert first_term.startswith("leading with fencing token")
+        with recipe(addresses, 'watch("leader")') as follower:
+            assert follower.readline() == "the leader is now b'10.0.0.7:8080'\n"
+        client.delete("leader")
+        assert next(line for line in candidate if line != first_term) == "no longer the leader\n"
+        assert int(candidate.readline().split()[-1]) > int(first_term.split()[-1])
+
+
 def test_queue_recipe_runs_each_job_once_even_after_a_worker_dies(addresses: list[str]) -> None:
-    text = (CHECKOUT / "docs/guides/recipes.md").read_text(encoding="utf-8")
-    opening, queue = (
-        re.findall(r"```python\n(.*?)```", part, re.DOTALL)[0] for part in text.split("## A queue of jobs")
-    )
-    worker = opening + queue.replace('client.put("job/17", "resize cat.png")', "").replace("break", "continue")
-    worker = worker.replace("127.0.0.1:7400", addresses[0]).replace("127.0.0.1:7410", addresses[1])
     with Client(addresses, keyspace="bank") as client:
         client.put("job/1", "of the dead")
         client.cas("job/1/claim", "a dead worker", rev=0, ttl_ms=3000)
-        command = [sys.executable, "-u", "-c", worker]
+        command = recipe_command(addresses, 'watch("job/")')
         workers = [subprocess.Popen(command, stdout=subprocess.PIPE, text=True) for _ in range(2)]
         try:
             client.put_many({f"job/{number}": f"{number}" for number in range(2, 12)}, raise_on_error=True)
