@@ -25,6 +25,8 @@ _ARRAY = ord("*")
 _AGGREGATES = b"*%~>|"
 _ARRAY_HEADER = re.compile(rb"\*(0|-?[1-9][0-9]{0,18})\r\n")
 _LONGEST_HEADER = 23
+_SEARCH_BYTES = 1024
+"""A piece ends after this many searched bytes, so that the rest of a long string is skipped without a search."""
 # An aggregate, or a string of 10,000 bytes or more. A pattern that starts with one class is searched much faster.
 _POSSIBLE_HEADER = re.compile(rb"[*%~>|$](?:(?<=\$)[0-9]{5}|(?<!\$)(?![^-+0-9]))")
 _COMMON_HEADERS = frozenset(b"*%d\r\n" % count for count in range(1, 10))
@@ -88,7 +90,9 @@ class RequestParser:
                 if int(header[1]) <= 0:
                     self._position = header.end()
                     return []
-            if following := _POSSIBLE_HEADER.search(buffer, search_from):
+            if end > search_from + _SEARCH_BYTES:
+                end = search_from + _SEARCH_BYTES
+            if following := _POSSIBLE_HEADER.search(buffer, search_from, end):
                 end = following.start()
             reader.feed(buffer[start:end])
             self._position = end
