@@ -15,7 +15,7 @@ from collections.abc import Callable
 from math import inf
 from time import monotonic, time
 
-from kvbus.core.tick import Effects, Tick, next_period
+from kvbus.core.tick import Effects, SparseTick, Tick, next_period
 from kvbus.node.group_commit import GroupCommit
 from kvbus.node.machine import Node
 from kvbus.ports.engine import Engine
@@ -107,8 +107,8 @@ class Driver:
         """Run a periodic job by stepping the node with a tick that holds the job's name and any received gossip."""
         if self._stopped:
             return
-        tick = Tick(monotonic(), int(time() * 1000))
-        tick.jobs.append(job)
+        tick = SparseTick(monotonic(), int(time() * 1000))
+        tick.jobs = [job]
         try:
             tick.gossip = self._transport.gossip()
             self._step(tick)
@@ -133,7 +133,7 @@ class Driver:
         turn_deadline = now + _TURN_SECONDS
         try:
             while now < turn_deadline:
-                tick = Tick(now, int(time() * 1000))
+                tick = SparseTick(now, int(time() * 1000))
                 transport.receive(tick)
                 if tick:
                     self._step(tick, turn_deadline)
@@ -180,7 +180,7 @@ class Driver:
                 self._throttle_seconds = self._engine.rest_seconds
             if not (group_commit.has_result() or self._syncer.wait_briefly()):
                 return
-            tick = Tick(monotonic(), int(time() * 1000))
+            tick = SparseTick(monotonic(), int(time() * 1000))
             if tick.now < turn_deadline and not self._throttle_seconds:
                 self._transport.receive(tick)
 
@@ -194,27 +194,36 @@ class Driver:
                 self._group_commit.begin(is_requested=False)
                 if not self._group_commit.has_result():
                     return
-            self._step(Tick(monotonic(), int(time() * 1000)))
+            self._step(SparseTick(monotonic(), int(time() * 1000)))
         except Exception as error:
             self._fatal(error)
             return
         self._finish_turn()
 
     def _perform(self, out: Effects) -> None:
-        transport = self._transport
         if not self._had_work and (out.replies or out.commit or out.topology_changed or out.fault_requests):
             self._note_work()
-        if out.new_jobs:
-            for name, every in out.new_jobs.items():
-                self.on_new_job(name, every)
         if out.topology_changed:
-            transport.sync_links(self._loop.remove_reader)
-            for descriptor in transport.control_descriptors():
-                self._loop.add_reader(descriptor, self._poll_links)
-        for peer, frames in out.peer_frames.items():
-            transport.send_peer(peer, frames)
+            self._sync_links()
+        if out.peer_frames:
+            for peer, frames in out.peer_frames.items():
+                self._transport.send_peer(peer, frames)
         if out.replies:
-            transport.send_replies(out.replies)
+            self._transport.send_replies(out.replies)
+        if out.traces or out.published or out.new_jobs or out.fault_requests or out.rebuild_finished:
+            self._perform_rare_effects(out)
+        if out.wake_at is not None and out.wake_at < self._timer_at:
+            self._set_timer(out.wake_at)
+
+    def _sync_links(self) -> None:
+        self._transport.sync_links(self._loop.remove_reader)
+        for descriptor in self._transport.control_descriptors():
+            self._loop.add_reader(descriptor, self._poll_links)
+
+    def _perform_rare_effects(self, out: Effects) -> None:
+        transport = self._transport
+        for name, every in out.new_jobs.items():
+            self.on_new_job(name, every)
         for request in out.fault_requests:
             transport.handle_fault_request(request)
         for topic, frame in out.published:
@@ -223,8 +232,6 @@ class Driver:
             transport.rebuild_finished()
         for event, fields in out.traces:
             self._trace(event, fields)
-        if (wake_at := out.wake_at) is not None and wake_at < self._timer_at:
-            self._set_timer(wake_at)
 
     def _set_timer(self, at: float) -> None:
         if at < self._timer_at:
@@ -239,7 +246,7 @@ class Driver:
         if self._stopped:
             return
         try:
-            tick = Tick(monotonic(), int(time() * 1000))
+            tick = SparseTick(monotonic(), int(time() * 1000))
             self._transport.receive(tick)
             self._step(tick)
         except Exception as error:
