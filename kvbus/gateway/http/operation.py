@@ -164,9 +164,8 @@ class Operation:
         headers = request.headers
         if not self.has_body:
             # Some clients announce chunks even for an empty body.
-            if int(headers.get("content-length", 0)) or (
-                "transfer-encoding" in headers and await anext(request.stream())
-            ):
+            first_chunk = await anext(request.stream()) if "transfer-encoding" in headers else b""
+            if first_chunk or int(headers.get("content-length", 0)):
                 raise BadRequest(f"{self.method} {self.path} takes no body; give its parameters in the query string")
         elif "content-range" in headers:
             raise BadRequest("a value cannot be written in parts; send the whole value without Content-Range")
