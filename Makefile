@@ -97,7 +97,7 @@ bench-storage: $(TOOLS)
 	@$(BIN)/python -m benchmarks.storage
 
 # The lock covers the runtime, its extras and the development tools, for every platform and Python version.
-# CI runs only Python 3.11, so this target checks that newer versions have wheels and pass the type check.
+# CI runs only the oldest and newest Python, so this target checks that the others have wheels and pass the type check.
 # Python 3.15 is left out because several locked packages have no wheels for it.
 lock: $(TOOLS)
 	@$(PIP) install uv

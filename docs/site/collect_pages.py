@@ -30,6 +30,7 @@ _OTHER_FILES = {
     "storage/kvbus_storage/FORMATS.md": "internals/file-formats.md",
 }
 _CODE_OR_LINK = re.compile(r"(?s:```.*?```)|`[^`\n]*`|\]\((?!\w+:)(?P<path>[^)#\s]+)")
+_FENCE_WITH_REMARK = re.compile(r"^(```\w+) .*", re.MULTILINE)
 _TABLE_ROW = re.compile(r"^\|.*", re.MULTILINE)
 _CODE_SPAN = re.compile(r"`[^`]*`")
 
@@ -55,6 +56,8 @@ def convert(text: str, page: str, paths: dict[str, str]) -> tuple[str, set[str]]
 
     # GitHub needs a backslash before a pipe in a table's code span, but Python-Markdown would display the backslash.
     text = _TABLE_ROW.sub(lambda row: _CODE_SPAN.sub(lambda code: code[0].replace(r"\|", "|"), row[0]), text)
+    # GitHub ignores the words after a fence's language, but Python-Markdown would not recognise the fence.
+    text = _FENCE_WITH_REMARK.sub(r"\1", text)
     return _CODE_OR_LINK.sub(relink, text), source_files
 
 
