@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from importlib.util import find_spec
+from pathlib import Path
 
 import structlog
 
@@ -36,39 +38,45 @@ async def running(settings: Settings) -> AsyncGenerator[Mapping[str, Address]]:
         tls = tls_context(settings.tls_cert, settings.tls_key)
         wanted = {"redis": settings.redis, "http": settings.http}
         sockets = {name: stack.enter_context(listen(at, f"--{name}")) for name, at in wanted.items() if at is not None}
-        users = Users.load(
-            settings.users, settings.key, lambda key: AsyncClient(settings.nodes, expected=settings.expected, key=key)
-        )
+
+        def connect(key: str | Path | None) -> AsyncClient:
+            return AsyncClient(settings.nodes, expected=settings.expected, key=key)
+
+        users = Users.load(settings.users, settings.key, connect)
         stack.push_async_callback(users.close)
-        for problem in await asyncio.gather(*(_find_problem(user, settings) for user in users.all)):
-            if problem:
-                raise ConfigError(problem)
+        is_reachable = any(await asyncio.gather(*(_check_credentials(user, settings) for user in users.all)))
         gateway = Gateway(settings, users, Metrics(), tls)
         if "redis" in sockets:
+            from kvbus.gateway.databases import Databases
             from kvbus.gateway.redis.listener import serve_redis
 
+            creators = [user.client for user in users.all]
+            if settings.create and settings.users and (settings.key or os.environ.get("KVBUS_KEY")):
+                creators.append(await stack.enter_async_context(connect(settings.key)))
+            databases = Databases(settings, users.all[0], creators)
+            if not (is_reachable and await databases.prepare()):
+                stack.callback(asyncio.create_task(databases.keep_trying()).cancel)
             await stack.enter_async_context(serve_redis(gateway, sockets["redis"]))
         if "http" in sockets:
             await stack.enter_async_context(serve_http(gateway, sockets["http"]))
         yield {name: bound_address(listener) for name, listener in sockets.items()}
 
 
-async def _find_problem(user: User, settings: Settings) -> str:
-    """Return why the cluster cannot serve this user, or an empty string. The cluster may start after the gateway."""
+async def _check_credentials(user: User, settings: Settings) -> bool:
+    """Return whether a node has accepted the user. The cluster may start after the gateway.
+
+    Raises:
+        ConfigError: The nodes reject the user's credentials.
+    """
     try:
-        keyspaces = (await user.describe()).keyspaces
+        await user.describe()
     except Unauthorized as error:
-        return f"{settings.users}: [{user.name}] key: {error.message}" if settings.users else error.message
+        where = f"{settings.users}: [{user.name}] key: " if settings.users else ""
+        raise ConfigError(where + error.message) from error
     except ClientError as error:
         structlog.get_logger().warning("cluster_unreachable", user=user.name, reason=error.message)
-        return ""
-    for number, keyspace in settings.databases.items() if settings.redis else ():
-        if keyspace not in keyspaces:
-            return (
-                f"database {number} needs the keyspace {keyspace!r}, but there are only: "
-                f"{', '.join(sorted(keyspaces))}; choose one with --db {number}=KEYSPACE, or run kvbus keyspace add"
-            )
-    return ""
+        return False
+    return True
 
 
 def run_until_signal(serve: Callable[[asyncio.Event], Coroutine[None, None, None]]) -> None:

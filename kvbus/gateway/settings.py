@@ -71,6 +71,8 @@ class Settings:
     """The time after which a Redis command fails. Some clients resend a command after three seconds."""
     redis_max_clients: int = REDIS_MAX_CLIENTS
     """The number of Redis connections above which new ones are rejected."""
+    create: bool = False
+    """Whether the gateway creates the missing keyspaces of ``databases``."""
     allow_flush: bool = False
     """Whether Redis clients may run ``FLUSHDB`` and ``FLUSHALL``."""
     key: str | Path | None = None

@@ -69,13 +69,6 @@ def test_a_refusal_stands_if_no_node_describes_the_keyspace(cluster):
         assert not gateway.client.before
 
 
-@pytest.mark.parametrize("keyspace", ["default", "typed-ap"])
-def test_the_recommended_keyspace_serves_the_refused_command(cluster, keyspace):
-    with simulated_gateway(cluster) as gateway:
-        assert gateway.connect(keyspace)("HINCRBY h f 1") == Fails("--mode cp --placement one --typed$")
-        assert gateway.connect("typed")(f"HINCRBY {keyspace} f 1") == 1
-
-
 @pytest.mark.parametrize(
     ("before", "after", "operation", "arguments", "status"),
     [

@@ -28,6 +28,9 @@ def gateway(
         list[str] | None,
         typer.Option(metavar="NUMBER=KEYSPACE", help="Keyspace of a Redis database (repeatable). 0 is default."),
     ] = None,
+    create: Annotated[
+        bool, typer.Option("--create", help="Create each missing keyspace of --db so that it serves every command.")
+    ] = False,
     redis_deadline_ms: Annotated[
         int | None,
         typer.Option(
@@ -79,6 +82,7 @@ def gateway(
 
     redis_options = {
         "--db": db,
+        "--create": create,
         "--redis-deadline-ms": redis_deadline_ms,
         "--redis-max-clients": redis_max_clients,
         "--allow-flush": allow_flush,
@@ -102,6 +106,7 @@ def gateway(
             databases=parse_databases(db or ()),
             redis_deadline_ms=redis_deadline_ms or REDIS_DEADLINE_MS,
             redis_max_clients=redis_max_clients or REDIS_MAX_CLIENTS,
+            create=create,
             allow_flush=allow_flush,
             scripts=not no_scripts,
             key=key_for(folder, connect),

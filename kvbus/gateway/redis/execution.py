@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from random import random
 from time import monotonic, time
@@ -47,12 +47,13 @@ def refusal(job: Job, keyspace: KeyspaceInfo) -> RedisError | None:
     if _spreads(job):
         return None
     if not _share_tag(job.keys, keyspace):
-        fix = "put the same {tag} in all keys, or " if keyspace.placement == "tags" else ""
         return RedisError(
-            f"Keys in request don't hash to the same slot; {fix}use a keyspace with --placement one", "CROSSSLOT"
+            f"Keys in request don't hash to the same slot; {keyspace.cross_slot_advice()}",
+            "CROSSSLOT",
+            kind="cross_slot",
         )
     if len(job.keys) > MAX_KEYS:
-        return RedisError(f"an atomic command or a transaction may use {MAX_KEYS} keys; split it")
+        return RedisError(f"an atomic command or a transaction may use {MAX_KEYS} keys; split it", kind="key_count")
     return None
 
 
@@ -67,7 +68,7 @@ async def execute(store: Store, keyspace: KeyspaceInfo, jobs: Sequence[Job]) -> 
     try:
         refusals = [refusal(job, keyspace) for job in jobs]
         if any(refusals):
-            await _confirm_settings(store, keyspace)
+            await _confirm_settings(store, keyspace, filter(None, refusals))
         accepted = [job for job, error in zip(jobs, refusals, strict=True) if error is None]
         replies = iter(await _execute_accepted(store, keyspace, accepted) if accepted else ())
     except _OutdatedSettings as outdated:
@@ -75,17 +76,20 @@ async def execute(store: Store, keyspace: KeyspaceInfo, jobs: Sequence[Job]) -> 
     return [error or next(replies) for error in refusals]
 
 
-async def _confirm_settings(store: Store, keyspace: KeyspaceInfo) -> None:
+async def _confirm_settings(store: Store, keyspace: KeyspaceInfo, refusals: Iterable[RedisError] = ()) -> None:
+    """Check that the settings are current, and only then log the refusals that they have caused."""
     if current := await store.changed(keyspace):
         raise _OutdatedSettings(current)
+    for error in refusals:
+        store.record_refusal(error)
 
 
-def _has_keyspace_refusal(replies: Sequence[Reply], jobs: Sequence[Job]) -> bool:
+def _keyspace_refusals(replies: Sequence[Reply], jobs: Sequence[Job]) -> list[KeyspaceRefusal]:
+    refusals: list[KeyspaceRefusal] = []
     for job, reply in zip(jobs, replies, strict=True):
         parts = cast("list[Reply]", reply) if isinstance(job.work, Transaction) and type(reply) is list else (reply,)
-        if any(isinstance(part, KeyspaceRefusal) for part in parts):
-            return True
-    return False
+        refusals += [part for part in parts if isinstance(part, KeyspaceRefusal)]
+    return refusals
 
 
 async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence[Job]) -> list[Reply]:
@@ -114,11 +118,11 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
                     return await _execute_in_halves(store, keyspace, jobs)
                 return [_TOO_MANY_KEYS if len(keys) > MAX_KEYS else _TOO_MANY_RUNS]
             if attempt.refusals:
-                await _confirm_settings(store, keyspace)
+                await _confirm_settings(store, keyspace, attempt.refusals)
         else:
             replies = [run(job.work, view) for job in jobs]
-        if _has_keyspace_refusal(replies, jobs):
-            await _confirm_settings(store, keyspace)
+        if refusals := _keyspace_refusals(replies, jobs):
+            await _confirm_settings(store, keyspace, refusals)
         try:
             if _is_one_increment(jobs, view):
                 return await _increment(store, view, jobs)

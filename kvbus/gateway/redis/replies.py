@@ -13,12 +13,16 @@ _SHOWN_BYTES = 64
 
 
 class RedisError(KvbusError):
-    """An error reply. ``code`` is its first word, by which clients choose an exception class."""
+    """An error reply. ``code`` is its first word, by which clients choose an exception class.
 
-    def __init__(self, message: str, code: str = "ERR") -> None:
+    A *refusal* is the error for a command that Redis would have served. Only a refusal has a ``kind``.
+    """
+
+    def __init__(self, message: str, code: str = "ERR", *, kind: str = "") -> None:
         super().__init__(message)
         self.message = message
         self.code = code
+        self.kind = kind
 
     def as_reply(self) -> RedisError:
         """Drop the traceback, which would keep the failed command's data alive in a reference cycle."""

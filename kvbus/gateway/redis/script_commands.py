@@ -53,9 +53,11 @@ def _manage(session: Session, arguments: list[bytes]) -> Reply | Pending:
 
 def _cache(session: Session) -> ScriptCache:
     if not session.service.gateway.settings.scripts:
-        raise RedisError("scripts are disabled; start the gateway without --no-scripts")
+        raise RedisError("scripts are disabled; start the gateway without --no-scripts", kind="scripts")
     if not _HAS_LUPA:
-        raise RedisError("scripts need the package lupa; install 'kvbus[gateway]' and restart the gateway")
+        raise RedisError(
+            "scripts need the package lupa; install 'kvbus[gateway]' and restart the gateway", kind="scripts"
+        )
     assert session.user is not None
     return session.service.script_caches[session.user]
 

@@ -17,6 +17,7 @@ from kvbus.gateway.redis.scripts.cache import ScriptCache
 from kvbus.gateway.redis.scripts.pool import Pool
 from kvbus.gateway.redis.store import Store
 from kvbus.gateway.redis.tasks import Tasks
+from kvbus.gateway.refusals import RefusalLog
 from kvbus.gateway.users import User
 
 
@@ -37,6 +38,7 @@ class Service:
         self.started = monotonic()
         self.client_ids = count(1)
         self.accepted_connections = self.rejected_connections = 0
+        self._refusals = RefusalLog()
         self.script_pool = Pool()
         self.script_caches: defaultdict[User, ScriptCache] = defaultdict(ScriptCache)
         self._databases: dict[tuple[User, str], Database] = {}
@@ -48,7 +50,8 @@ class Service:
     def database(self, user: User, number: int) -> Database:
         keyspace = self.gateway.settings.databases[number]
         if (user, keyspace) not in self._databases:
-            store = Store(user, keyspace, self.gateway.settings.redis_deadline_ms)
+            numbers = tuple(each for each, name in self.gateway.settings.databases.items() if name == keyspace)
+            store = Store(user, keyspace, self.gateway.settings.redis_deadline_ms, numbers, self._refusals)
             self._databases[user, keyspace] = Database(Scheduler(store, self.tasks), Scans(store))
         return self._databases[user, keyspace]
 

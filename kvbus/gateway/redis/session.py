@@ -112,7 +112,12 @@ class Session:
             if self.queued is not None and self.rejection is None:
                 # The client has already sent the rest of the transaction, so it stays open until EXEC rejects it.
                 self.rejection = error
-            return error.as_reply()
+            return self._error_reply(error)
+
+    def _error_reply(self, error: RedisError) -> RedisError:
+        if self._database is not None:
+            self._database.scheduler.store.record_refusal(error)
+        return error.as_reply()
 
     def submit(self, job: Job) -> Job:
         self.database.scheduler.submit(job)
@@ -145,11 +150,19 @@ class Session:
         result = command.run(self, arguments)
         if isawaitable(result):
             pending = Pending()
-            self.service.tasks.start(_finish_later(result, pending), pending.finish)
+            self.service.tasks.start(self._finish_later(result, pending), pending.finish)
             return pending
         if command.in_multi == "queue" and not isinstance(result, Pending):
             return self.reply_in_order(result, arguments)
         return result
+
+    async def _finish_later(self, work: Awaitable[Reply], pending: Pending) -> None:
+        try:
+            pending.finish(await work)
+        except RedisError as error:
+            pending.finish(self._error_reply(error))
+        except ClientError as error:
+            pending.finish(error_reply(error, is_write=False))
 
     def _queue(self, call: Call) -> Reply:
         assert self.queued is not None
@@ -184,12 +197,3 @@ def _job(name: bytes, keys: tuple[bytes, ...], call: Call) -> Job:
 def _make_expiring_set(job: Job, value: bytes, unit: bytes, time: bytes) -> None:
     if time.isdigit() and len(time) <= _PLAIN_TTL_DIGITS and not time.startswith(b"0"):
         job.kind, job.value, job.ttl_ms = SET, value, int(time) * _TTL_SCALES[unit]
-
-
-async def _finish_later(work: Awaitable[Reply], pending: Pending) -> None:
-    try:
-        pending.finish(await work)
-    except RedisError as error:
-        pending.finish(error.as_reply())
-    except ClientError as error:
-        pending.finish(error_reply(error, is_write=False))

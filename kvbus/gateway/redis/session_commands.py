@@ -224,7 +224,7 @@ async def _flush(session: Session, arguments: list[bytes]) -> Reply:
     if [*map(bytes.upper, arguments[1:])] not in ([], [b"SYNC"], [b"ASYNC"]):
         raise syntax_error()
     if not settings.allow_flush:
-        raise RedisError(f"{command} is disabled; start the gateway with --allow-flush")
+        raise RedisError(f"{command} is disabled; start the gateway with --allow-flush", kind="flush")
     assert session.user is not None
     try:
         for number in settings.databases if command == "FLUSHALL" else [session.database_number]:

@@ -7,6 +7,7 @@ unknown outcome, so that clients do not notice a failover and no write is applie
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from math import inf
 from os import urandom
 from time import monotonic
@@ -21,7 +22,8 @@ from kvbus.errors import BadRequest, ClientError, TooLarge, Unsupported
 from kvbus.gateway.redis.replies import MAX_REPLY_BYTES
 from kvbus.gateway.redis.retries import retry, retry_each
 from kvbus.gateway.redis.view import Edit, Entry, Increment, KeyspaceInfo, Put, Touch, Update, Value
-from kvbus.gateway.users import User
+from kvbus.gateway.refusals import RefusalLog
+from kvbus.gateway.users import Description, User
 
 MIN_READ_KEYS = 64
 """The number of keys that may be read at once under any value limit, so that pipelines of small values stay fast."""
@@ -47,7 +49,11 @@ class Store:
     A method that returns a list puts errors into it. The other methods raise ``ClientError``.
     """
 
-    def __init__(self, user: User, keyspace: str, deadline_ms: int) -> None:
+    def __init__(
+        self, user: User, keyspace: str, deadline_ms: int, databases: Sequence[int], refusals: RefusalLog
+    ) -> None:
+        self.record_refusal = partial(refusals.record, keyspace)
+        self._databases = databases
         self.timeout_seconds = deadline_ms / 1000 - _REPLY_SECONDS
         self.max_read_keys = MIN_READ_KEYS
         """The number of keys that one connection may read at once. It follows the keyspace's value limit."""
@@ -61,15 +67,8 @@ class Store:
         return monotonic() + self.timeout_seconds
 
     async def describe(self) -> KeyspaceInfo:
-        settings, description = await self._user.keyspace(self._name), await self._user.describe()
-        keyspace = KeyspaceInfo(
-            self._name,
-            is_cp=settings["mode"] == "cp",
-            is_typed=settings.get("typed") is True,
-            placement=str(settings.get("placement", "keys")),
-            value_bytes=description.value_bytes(self._name),
-            collection_bytes=cast("int", settings.get("value_bytes", MAX_COLLECTION_BYTES)),
-        )
+        await self._user.keyspace(self._name)
+        keyspace = keyspace_info(await self._user.describe(), self._name, self._databases)
         self.max_read_keys = max(MIN_READ_KEYS, _READ_BYTES // keyspace.value_bytes)
         return keyspace
 
@@ -268,6 +267,20 @@ class Store:
         else:
             edit = client.remove if update.removes else client.add
             await edit(key, *update.items, keyspace=name, deadline_ms=timeout_ms)
+
+
+def keyspace_info(description: Description, name: str, databases: Sequence[int]) -> KeyspaceInfo:
+    """Return the settings of a keyspace that ``description`` has."""
+    settings = description.keyspaces[name]
+    return KeyspaceInfo(
+        name,
+        is_cp=settings["mode"] == "cp",
+        is_typed=settings.get("typed") is True,
+        placement=str(settings.get("placement", "keys")),
+        value_bytes=description.value_bytes(name),
+        collection_bytes=cast("int", settings.get("value_bytes", MAX_COLLECTION_BYTES)),
+        databases=databases,
+    )
 
 
 def _stored(reply: GetReply) -> Stored:

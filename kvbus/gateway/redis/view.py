@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
 
@@ -14,8 +14,6 @@ MAX_KEY_BYTES = 1024
 MAX_TTL_MS = 1 << 46
 _MAX_STEP = (1 << 63) - 1
 """The largest amount by which a node changes a counter in either direction. Redis also accepts -2**63."""
-# Only this kind of keyspace serves every command, so the advice never leads to a second refusal.
-_ADVICE = "create one with: kvbus keyspace add NAME --mode cp --placement one --typed"
 Value: TypeAlias = bytes | frozenset[bytes] | Mapping[bytes, bytes] | None
 """A string, a set, a hash, or None for a key that does not exist."""
 
@@ -25,7 +23,7 @@ class KeyspaceRefusal(RedisError):
 
 
 class KeyspaceInfo(NamedTuple):
-    """The settings of a keyspace that decide which commands it can serve."""
+    """The settings of a keyspace that decide which commands it can serve. ``databases`` has its Redis numbers."""
 
     name: str
     is_cp: bool
@@ -33,22 +31,50 @@ class KeyspaceInfo(NamedTuple):
     placement: str
     value_bytes: int
     collection_bytes: int = MAX_COLLECTION_BYTES
+    databases: Sequence[int] = (0,)
+
+    @property
+    def remedy(self) -> str:
+        """The step after which the database serves every command, so that no second refusal follows."""
+        if self.is_typed and self.placement == "one":
+            return f"switch the keyspace with: kvbus keyspace set {self.name} --mode cp"
+        options = " ".join(f"--db {number}=NEW_NAME" for number in self.databases)
+        return f"restart the gateway with a new, empty keyspace that serves every command: {options} --create"
+
+    def refused_commands(self) -> list[str]:
+        """Return the kinds of commands that the keyspace refuses, whatever the size of their values."""
+        where = "with different {tags}" if self.placement == "tags" else "on several keys"
+        kinds = {
+            "locks (SET NX), other conditional and atomic writes, transactions and scripts": not self.is_cp,
+            "counters": not (self.is_cp or self.is_typed),
+            "hashes and sets": not self.is_typed,
+            f"atomic commands, transactions and scripts {where}": self.is_cp and self.placement != "one",
+        }
+        return [kind for kind, is_refused in kinds.items() if is_refused]
 
     def require_cp(self, feature: str) -> None:
         if not self.is_cp:
             raise KeyspaceRefusal(
-                f"{feature} needs a CP keyspace, because it cannot be atomic in keyspace '{self.name}'; {_ADVICE}"
+                f"{feature} needs a CP keyspace, because it cannot be atomic in keyspace '{self.name}'; {self.remedy}",
+                kind="needs_cp",
             )
+
+    def cross_slot_advice(self) -> str:
+        """Return how to use several keys in one atomic step."""
+        return "put the same {tag} in all keys, or " * (self.placement == "tags") + self.remedy
 
     def require_typed(self, feature: str) -> None:
         if not self.is_typed:
-            raise KeyspaceRefusal(f"{feature} needs a typed keyspace, which '{self.name}' is not; {_ADVICE}")
+            raise KeyspaceRefusal(
+                f"{feature} needs a typed keyspace, which '{self.name}' is not; {self.remedy}", kind="needs_typed"
+            )
 
     def check_size(self, size: int) -> None:
         if size > self.value_bytes:
             raise KeyspaceRefusal(
                 f"string exceeds maximum allowed size of {self.value_bytes} bytes (value_bytes); store less"
-                f"{raise_limit_advice(size, self.name)}"
+                f"{raise_limit_advice(size, self.name)}",
+                kind="value_size",
             )
 
 
@@ -194,7 +220,8 @@ class View:
         if (size := _size(after)) > (limit := self.keyspace.collection_bytes) and size > _size(before):
             raise KeyspaceRefusal(
                 f"a hash or a set may have {limit} bytes, including {ITEM_OVERHEAD_BYTES} for each item, and this one "
-                f"would have {size}; store the items under separate keys{raise_limit_advice(size, self.keyspace.name)}"
+                f"would have {size}; store the items under separate keys{raise_limit_advice(size, self.keyspace.name)}",
+                kind="collection_size",
             )
         # An AP keyspace gets every edit, because the read may have missed a concurrent one.
         if self.keyspace.is_cp and after == before and (removes or not is_hash):

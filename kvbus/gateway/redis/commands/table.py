@@ -124,4 +124,5 @@ def unsupported(name: bytes) -> RedisError:
         if feature
         else "docs/guides/gateway.md lists the kvbus gateway's commands"
     )
-    return RedisError(f"unknown command '{shown(name)}': {reason}")
+    # Any other name may be a key or a value that a client has sent by mistake, so it must stay out of the log.
+    return RedisError(f"unknown command '{shown(name)}': {reason}", kind=(feature or "").partition(";")[0])

@@ -27,7 +27,7 @@ class Calls:
     def __init__(self, request: Request) -> None:
         self._request = request
         self._view = View(KeyspaceInfo(*request.keyspace), {}, request.now_ms)
-        self._refusals: list[str] = []
+        self._refusals: dict[str, str] = {}
         self.undeclared: list[bytes] = []
 
     @property
@@ -39,8 +39,8 @@ class Calls:
         try:
             return self._run(arguments)
         except RedisError as error:
-            if isinstance(error, KeyspaceRefusal) and not self._refusals:
-                self._refusals.append(error.message)
+            if error.kind:
+                self._refusals.setdefault(error.kind, error.message)
             return error.as_reply()
 
     def result(self, reply: bytes) -> Result:
@@ -48,7 +48,7 @@ class Calls:
             return Result(b"", {}, tuple(self.undeclared))
         before = self._request.entries
         entries = {key: each for key, entry in self._view.entries.items() if (each := pack_entry(entry)) != before[key]}
-        return Result(reply, entries, refusals=tuple(self._refusals))
+        return Result(reply, entries, refusals=tuple(self._refusals.items()))
 
     def _run(self, arguments: list[bytes]) -> Reply:
         if not arguments:
@@ -70,8 +70,9 @@ class Calls:
             return unpack_entry(packed)
         if self._view.keyspace.placement != "one":
             raise KeyspaceRefusal(
-                "the script uses a key that is not in KEYS; pass it in KEYS, or use a keyspace with --placement one",
+                f"the script uses a key that is not in KEYS; pass it in KEYS, or {self._view.keyspace.remedy}",
                 "CROSSSLOT",
+                kind="cross_slot",
             )
         self.undeclared.append(key)
         return Entry()
@@ -89,4 +90,5 @@ class Calls:
             case name, _ if name in FORBIDDEN:
                 raise RedisError(f"This command is not allowed from script; send {shown(name)} outside of the script")
             case _:
-                raise RedisError(f"Unknown command called from script: {unsupported(arguments[0]).message}")
+                error = unsupported(arguments[0])
+                raise RedisError(f"Unknown command called from script: {error.message}", kind=error.kind)

@@ -65,14 +65,14 @@ class Result(NamedTuple):
         reply: The encoded reply.
         entries: The entries that the script has observed or changed.
         undeclared: The keys that the script used although the request lacks them. If there are any, the run is void.
-        refusals: The message of the first ``KeyspaceRefusal``, even if the script has caught it.
+        refusals: The kind and the message of the first refusal of each kind, even if the script has caught it.
         is_last: Whether the worker must be replaced, so that the system gets its memory back.
     """
 
     reply: bytes
     entries: Mapping[bytes, Sequence[Any]]
     undeclared: Sequence[bytes] = ()
-    refusals: Sequence[str] = ()
+    refusals: Sequence[Sequence[str]] = ()
     is_last: bool = False
 
 

@@ -69,7 +69,7 @@ class Script:
         except TimeoutError:
             raise ScriptsBusy("the gateway is busy with other scripts, and nothing was written", "TRYAGAIN") from None
         attempt.undeclared.update(dict.fromkeys(result.undeclared))
-        attempt.refusals += map(KeyspaceRefusal, result.refusals)
+        attempt.refusals += [KeyspaceRefusal(message, kind=kind) for kind, message in result.refusals]
         view.entries.update({key: unpack_entry(values) for key, values in result.entries.items()})
         reply = result.reply
         if reply.startswith(_COMPILE_ERROR):

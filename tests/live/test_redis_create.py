@@ -1,0 +1,73 @@
+"""``kvbus gateway --create`` against a secured cluster, and the memory that large values need."""
+
+from __future__ import annotations
+
+import os
+import re
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from tests.live.local_cluster import LocalCluster, run_kvbus
+from tests.live.ports import free_base_port
+from tests.live.redis_gateway import PATIENT, redis_gateway
+
+MIB = 1 << 20
+# A node needs twice its memory budget, plus 150 MiB.
+NODE_BYTES, GATEWAY_BYTES = (2 * 256 + 150) * MIB, 400 * MIB
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("create")
+    for arguments in ([], ["shop", "--role", "write"]):
+        assert run_kvbus("keygen", *arguments, "--keys", str(folder / "keys")).returncode == 0
+    cluster = LocalCluster(folder)
+    cluster.command("up", "--secure", "--base-port", str(free_base_port(3)))
+    try:
+        yield cluster
+    finally:
+        cluster.command("down")
+
+
+def creating_gateway(nodes, keyspace):
+    key = str(nodes.folder / "keys/admin.key")
+    return redis_gateway(nodes.addresses, "--db", f"0={keyspace}", "--create", *PATIENT, key=key)
+
+
+def peak_bytes(pid):
+    return int(re.search(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text())[1]) << 10
+
+
+def test_two_gateways_that_start_at_once_share_the_new_keyspace(nodes):
+    def increment(_):
+        with creating_gateway(nodes, "shared") as gateway, gateway.client() as client:
+            return client.incr("n")
+
+    with ThreadPoolExecutor(2) as pool:
+        assert sorted(pool.map(increment, range(2))) == [1, 2]
+
+
+def test_credentials_that_cannot_create_a_keyspace_stop_the_start(nodes):
+    options = ("--redis", "127.0.0.1:0", "--db", "0=other", "--create", "--connect", nodes.addresses[0])
+    done = run_kvbus("--key", str(nodes.folder / "keys/shop.key"), "gateway", *options)
+    assert done.returncode == 1
+    assert "--create needs credentials with the role admin" in done.stderr
+
+
+def test_large_values_and_a_large_hash_stay_within_the_memory_bounds(nodes):
+    page, keys = os.urandom(500_000), [f"page {number}" for number in range(1000)]
+    fields = {b"field %d" % number: b"%d" % number for number in range(10_000)}
+    with creating_gateway(nodes, "pages") as gateway, gateway.client(socket_timeout=120) as client:
+        for key in keys:
+            client.set(key, page)
+        reads = client.pipeline(transaction=False)
+        for key in keys:
+            reads.get(key)
+        assert sum(reply == page for reply in reads.execute()) == len(keys)
+        assert client.hset("index", mapping=fields) == len(fields)
+        assert client.hgetall("index") == fields
+        assert client.delete(*keys) == len(keys)
+        assert peak_bytes(gateway.process.pid) < GATEWAY_BYTES
+    assert max(map(peak_bytes, nodes.pids())) < NODE_BYTES
