@@ -7,6 +7,7 @@ from collections import deque
 from typing import cast
 
 import structlog
+from prometheus_client import Counter
 
 from kvbus.gateway.redis.job import SET, Job, Pending
 from kvbus.gateway.redis.parser import MAX_REQUEST_BYTES, ProtocolError, RequestParser
@@ -40,6 +41,8 @@ class RedisConnection(asyncio.Protocol):
     def __init__(self, service: Service, connections: set[RedisConnection]) -> None:
         self._service = service
         self._metrics = service.gateway.metrics
+        # The counter of each command that this client has used. Looking one up by its labels is slow.
+        self._request_counters: dict[bytes, Counter] = {}
         self._is_tls = service.gateway.tls is not None
         self._connections = connections
         self._loop = asyncio.get_running_loop()
@@ -127,9 +130,13 @@ class RedisConnection(asyncio.Protocol):
         """Do a bounded amount of work, so that a long pipeline does not delay other connections."""
         if self._has_ended or self._transport.is_closing():
             return
-        self._send_replies()
-        is_starved = self._start_requests()
-        self._send_replies()
+        if self._replies:
+            self._send_replies()
+        if self._replies or self._parser.buffered_bytes or self._held or not self._can_write:
+            is_starved = self._start_requests()
+            self._send_replies()
+        else:
+            is_starved = True
         if self._is_finishing or (is_starved and self._has_input_ended):
             if not self._replies:
                 self._end()
@@ -190,8 +197,16 @@ class RedisConnection(asyncio.Protocol):
             replies.append(RedisError(f"Protocol error: {error}"))
             self._is_finishing = True
         for name, count in counts.items():
-            self._metrics.requests.labels(_PROTOCOL, session.metric_label(name)).inc(count)
+            (self._request_counters.get(name) or self._request_counter(name)).inc(count)
         return is_starved
+
+    def _request_counter(self, name: bytes) -> Counter:
+        label = self._session.metric_label(name)
+        counter = self._metrics.requests.labels(_PROTOCOL, label)
+        # A client can invent any number of unknown commands.
+        if label != "unknown":
+            self._request_counters[name] = counter
+        return counter
 
     def _send_replies(self) -> None:
         replies, is_resp3 = self._replies, self._session.is_resp3

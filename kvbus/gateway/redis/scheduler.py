@@ -143,7 +143,9 @@ class Scheduler:
                 break
         if 0 < len(by_tag) <= _MAX_TRANSACTIONS:
             parts = [part for each in by_tag.values() for part in _transactions(each)]
-            await asyncio.gather(*(self._set_once(keyspace, part) for part in parts))
+            writes = [self._set_once(keyspace, part) for part in parts]
+            # A single write needs no task of its own.
+            await (writes[0] if len(writes) == 1 else asyncio.gather(*writes))
         elif groups:
             items = [(group[0].keys[0], group[-1].value) for group in groups]
             replies = await self.store.put(keyspace, items, groups[0][-1].ttl_ms, _deadline(groups))
