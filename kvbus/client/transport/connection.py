@@ -13,8 +13,11 @@ from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.transport.credentials import Credentials, Failure
 from kvbus.errors import ConfigError
 
-_HEARTBEAT_MS = 500
-_HEARTBEAT_TIMEOUT_MS = 1500
+# ZeroMQ fixes these options when it connects, so they apply to an idle connection too. A silent node is noticed after
+# at most their sum. Each ping wakes the node, so the interval is long. There is no HEARTBEAT_TTL, because the node
+# would restart a timer for each ping, and libzmq 4.3.5 searches its timers linearly.
+_HEARTBEAT_MS = 1000
+_HEARTBEAT_TIMEOUT_MS = 1000
 _RECONNECT_MS = 24 * 3600 * 1000
 _CONNECT_TIMEOUT_MS = 1000
 _HANDSHAKE_MS = 2000
@@ -65,7 +68,6 @@ class DealerConnection:
             (zmq.MAXMSGSIZE, _MESSAGE_BYTES),
             (zmq.HEARTBEAT_IVL, _HEARTBEAT_MS),
             (zmq.HEARTBEAT_TIMEOUT, _HEARTBEAT_TIMEOUT_MS),
-            (zmq.HEARTBEAT_TTL, _HEARTBEAT_TIMEOUT_MS),
             (zmq.RECONNECT_IVL, _RECONNECT_MS),
             (zmq.CONNECT_TIMEOUT, _CONNECT_TIMEOUT_MS),
             (zmq.HANDSHAKE_IVL, _HANDSHAKE_MS),

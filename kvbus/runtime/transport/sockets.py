@@ -38,6 +38,8 @@ class SocketSettings:
 
     heartbeat_ms: int = 500
     heartbeat_timeout_ms: int = 1500
+    # The other side closes the connection if it receives nothing for this long after a ping.
+    heartbeat_ttl_ms: int = 1500
     reconnect_ms: int = 100
     reconnect_max_ms: int = 2000
     connect_timeout_ms: int = 2000
@@ -93,7 +95,7 @@ def open_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int, settings: So
     socket.setsockopt(zmq.MAXMSGSIZE, settings.message_bytes)
     socket.setsockopt(zmq.HEARTBEAT_IVL, settings.heartbeat_ms)
     socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, settings.heartbeat_timeout_ms)
-    socket.setsockopt(zmq.HEARTBEAT_TTL, settings.heartbeat_timeout_ms)
+    socket.setsockopt(zmq.HEARTBEAT_TTL, settings.heartbeat_ttl_ms)
     socket.setsockopt(zmq.HANDSHAKE_IVL, settings.handshake_ms)
     socket.setsockopt(zmq.BACKLOG, settings.client_backlog)
     if kind == zmq.ROUTER:

@@ -40,7 +40,12 @@ _LINGER_MS = 300
 # ZeroMQ closes its connection.
 _OVERSIZE_MARGIN_BYTES = 1 << 20
 # Gossip uses slow heartbeats, because no request waits for these connections and each ping wakes up two processes.
-_GOSSIP = SocketSettings(message_bytes=MAX_FRAME_BYTES, heartbeat_ms=2000, heartbeat_timeout_ms=3000)
+_GOSSIP = SocketSettings(
+    message_bytes=MAX_FRAME_BYTES, heartbeat_ms=2000, heartbeat_timeout_ms=3000, heartbeat_ttl_ms=3000
+)
+# Clients detect a dead node with their own heartbeats. The node's heartbeats only remove the connections of dead
+# clients, and they are slow because a node may have thousands of idle clients.
+_CLIENT_HEARTBEAT_MS, _CLIENT_HEARTBEAT_TTL_MS = 10_000, 15_000
 _NO_FAULTS = (
     "fault injection is disabled on this node; start it with [faults] enabled = true in its configuration "
     "(kvbus cluster up sets this)"
@@ -117,7 +122,10 @@ class ZmqTransport:
         self._log = log
         self.has_pending_input = False
         client_settings = SocketSettings(
-            message_bytes=client_side.request_bytes + _OVERSIZE_MARGIN_BYTES, high_water=_MAX_QUEUED_REPLIES
+            message_bytes=client_side.request_bytes + _OVERSIZE_MARGIN_BYTES,
+            high_water=_MAX_QUEUED_REPLIES,
+            heartbeat_ms=_CLIENT_HEARTBEAT_MS,
+            heartbeat_ttl_ms=_CLIENT_HEARTBEAT_TTL_MS,
         )
         peer_settings = SocketSettings(message_bytes=MAX_FRAME_BYTES)
         self._client_socket = open_socket(self._context, zmq.ROUTER, client_settings)
