@@ -222,7 +222,9 @@ class Links:
         if size:
             self.wrote(peer, size, batch)
         if link.silent_at == inf:
-            self._expect(link, now)
+            link.silent_at = at = now + self.silent_after
+            if at < self.next_silence:
+                self.next_silence = at
 
     def expect_durable(self, peer: NodeIndex, now: float) -> None:
         """Record that ``peer`` was sent a write. It becomes silent unless it acknowledges one in time."""
@@ -245,7 +247,9 @@ class Links:
         """Record that a frame has arrived from ``peer``."""
         link = self._links[peer]
         if link.outstanding:
-            self._expect(link, now)
+            link.silent_at = at = now + self.silent_after
+            if at < self.next_silence:
+                self.next_silence = at
         else:
             link.silent_at = inf
 
@@ -272,11 +276,6 @@ class Links:
         link = self._links[peer]
         if link.outstanding:
             link.outstanding -= 1
-
-    def _expect(self, link: PeerLink, now: float) -> None:
-        link.silent_at = at = now + self.silent_after
-        if at < self.next_silence:
-            self.next_silence = at
 
     def observe(self, peer: NodeIndex, seconds: float) -> None:
         """Record the response time of one read from ``peer``."""

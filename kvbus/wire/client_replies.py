@@ -40,8 +40,11 @@ def encode_reply(call: Call, reply_bytes: int) -> bytes:
         return dumps(_failure(call, call.error))
     if call.view is not None:
         return dumps(_typed_reply(call, reply_bytes))
-    tells_more = call.packed or call.errors or call.fields or call.degraded or call.receipt or call.explain is not None
-    if not tells_more and (plain := _plain_reply(call)):
+    if (
+        not (call.packed or call.errors or call.fields or call.degraded or call.receipt)
+        and call.explain is None
+        and (plain := _plain_reply(call))
+    ):
         return plain
     reply = _reply_map(call, reply_bytes)
     if call.packed and call.kind == "get":

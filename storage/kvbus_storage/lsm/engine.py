@@ -51,6 +51,8 @@ The limit is needed because every restart adds a segment, even if little was wri
 """
 _MIN_MOVED, _BYTES_PER_MOVED, _MAX_MOVED, _MOVED_WHEN_IDLE = 16, 128, 1024, 512
 """Limits on the number of records that each commit moves from a flushed memtable to the row cache."""
+_MAINTAINED_BYTES = 4096
+"""Small commits share one round of memory maintenance until they add up to this size."""
 _FREED_PER_BYTE = 4
 """The bytes of unused memtables to free for each byte that is committed.
 
@@ -92,6 +94,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
         "_options",
         "_row_cache",
         "_segments",
+        "_unmaintained_bytes",
     )
 
     def __init__(
@@ -109,6 +112,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
         self._clock, self._blocks_until = clock, -inf
         # Whether the next commit must freeze the active memtable, even if it is not full.
         self._is_freeze_due = False
+        self._unmaintained_bytes = 0
         self._memtables = recovered.memtables
         self._catalog = recovered.catalog
         self._block_cache = recovered.cache
@@ -455,6 +459,15 @@ class LsmEngine(LoggedEngine[CommitLog]):
         The work is incremental. Each call does little compared with the cost of committing ``added_bytes``.
         """
         memtables = self._memtables
+        self._unmaintained_bytes += added_bytes
+        if (
+            added_bytes
+            and self._unmaintained_bytes < _MAINTAINED_BYTES
+            and memtables.flushed is None
+            and not memtables.to_free
+        ):
+            return
+        self._unmaintained_bytes = 0
         memtables.active.index_new_keys()
         if memtables.flushed is not None:
             quota = _MIN_MOVED + added_bytes // _BYTES_PER_MOVED

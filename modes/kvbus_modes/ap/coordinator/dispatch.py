@@ -8,13 +8,13 @@ of operation, stored as parallel lists.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from kvbus.core.keyspace import Keyspace, keyspace_dropped, space_of_key
 from kvbus.core.locator import Located, Locator
 from kvbus.core.quorum import ReplicaSet, Requirement, requirement
-from kvbus.core.request import Options, PeerOrigin, RequestColumns, ScanRequest
+from kvbus.core.request import DEFAULT_OPTIONS, Options, PeerOrigin, RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.typed.writes import TOUCH
 from kvbus.core.types import BatchId, NodeIndex
@@ -77,6 +77,10 @@ class Coordinator:
         self._keyspaces = keyspaces
         self._ownership, self._new_batch_id = local.ownership, new_batch_id
         self._locators = {name: Locator(topology, keyspace) for name, keyspace in keyspaces.items()}
+        # The quorums of requests without options, by keyspace, replica set and whether they are for reads. They are
+        # valid in the topology ``_quorum_epoch`` while all replicas respond.
+        self._default_quorums: dict[tuple[str, int, bool], Requirement] = {}
+        self._quorum_epoch = topology.epoch
         self._fallback_selector = FallbackSelector(links, topology)
         self._request_parser = RequestParser(
             {name: _served_keyspace(each, context.limits) for name, each in keyspaces.items()}, context.limits
@@ -105,6 +109,7 @@ class Coordinator:
     def open_keyspace(self, keyspace: Keyspace) -> None:
         """Start serving a new keyspace, or apply changed settings to an existing one."""
         self._locators[keyspace.name] = Locator(self._topology, keyspace)
+        self._default_quorums.clear()
         self._request_parser.open(keyspace.name, _served_keyspace(keyspace, self._limits))
 
     def drop_keyspace(self, keyspace: Keyspace) -> None:
@@ -152,17 +157,22 @@ class Coordinator:
     def start(self, columns: RequestColumns, now: float, wall_ms: int, out: Effects) -> None:
         """Start each read or write on this node, or forward it to a replica."""
         keyspace = self._keyspaces[columns.keyspace]
-        admitted = self._admit(columns, now, out)
-        if admitted is None:
+        if (pending := self.replies.pending + len(columns.calls)) <= self._limits.pending_ops:
+            self.replies.pending = pending
+        elif (admitted := self._admit(columns, now, out)) is not None:
+            columns = admitted
+        else:
             return
-        columns = admitted
         if keyspace.conflicts == "newest" and columns.kind != "get":
             columns.contexts = [None] * len(columns.contexts)
         is_read = columns.kind in READ_PHASE_KINDS
         if keyspace.typed and columns.kind == "touch":
             columns.values = [TOUCH] * len(columns.keys)
             is_read = False
-        for located, quorum in self._locate(columns, keyspace, is_read, now, out):
+        for part in self._locators[columns.keyspace].locate(columns):
+            if (routed := self._route(part, keyspace, is_read, now, out)) is None:
+                continue
+            located, quorum = routed
             if is_read:
                 self.reads.start(located, keyspace, quorum, now, wall_ms, out)
             elif located.replicas.mask >> self._me & 1:
@@ -173,27 +183,33 @@ class Coordinator:
                 )
                 self._forward(located, stale, now, out)
 
-    def _locate(
-        self, columns: RequestColumns, keyspace: Keyspace, is_read: bool, now: float, out: Effects
-    ) -> Iterator[tuple[Located, Requirement]]:
-        """Yield the operations of each replica set with their quorum. Fail operations whose quorum cannot be met."""
+    def _route(
+        self, located: Located, keyspace: Keyspace, is_read: bool, now: float, out: Effects
+    ) -> tuple[Located, Requirement] | None:
+        """Return the operations with any fallback nodes, and their quorum. If it cannot be met, fail the operations."""
+        replicas, columns, _ = located
+        links, name = self._links, (columns.keyspace, replicas.mask, is_read)
         # A write is sent only to writable replicas, so only these can satisfy a strict quorum.
-        links = self._links
         alive = links.reachable() if is_read else links.writable()
         responsive = links.readable(now) if is_read else links.responsive(now)
-        for located in self._locators[columns.keyspace].locate(columns):
-            try:
-                quorum = self._resolve_quorum(is_read, columns.options, keyspace, located.replicas)
-            except ClientError as error:
-                self.replies.fail(located.columns, error, 0.0, out)
-                continue
-            if not quorum.is_strict and not quorum.met_by(responsive):
-                located = self._fallback_selector.add_fallbacks(located, quorum, is_read, now)
-            refusal = quorum.refusal(located.replicas.mask & alive)
-            if refusal is None:
-                yield located, quorum
-            else:
-                self.replies.fail(located.columns, refusal, 0.0, out)
+        if replicas.epoch != self._quorum_epoch:
+            self._default_quorums, self._quorum_epoch = {}, replicas.epoch
+        is_usual = columns.options is DEFAULT_OPTIONS and not replicas.mask & ~(alive & responsive)
+        if is_usual and name in self._default_quorums:
+            return located, self._default_quorums[name]
+        try:
+            quorum = self._resolve_quorum(is_read, columns.options, keyspace, replicas)
+        except ClientError as error:
+            self.replies.fail(columns, error, 0.0, out)
+            return None
+        if not quorum.is_strict and not quorum.met_by(responsive):
+            located, is_usual = self._fallback_selector.add_fallbacks(located, quorum, is_read, now), False
+        if (refusal := quorum.refusal(located.replicas.mask & alive)) is not None:
+            self.replies.fail(located.columns, refusal, 0.0, out)
+            return None
+        if is_usual:
+            self._default_quorums[name] = quorum
+        return located, quorum
 
     def _write_touched(self, batch: ReadBatch, records: Records, now: float, wall_ms: int, out: Effects) -> None:
         """Start the write phase of touches (TTL updates) whose read phase is complete.
@@ -204,7 +220,10 @@ class Coordinator:
         if touched and batch.keyspace.space in self._topology.dropped_spaces:
             self.replies.fail(columns, keyspace_dropped(batch.keyspace.name), now - batch.started, out)
         elif touched:
-            for located, quorum in self._locate(columns, batch.keyspace, False, now, out):
+            for part in self._locators[columns.keyspace].locate(columns):
+                if (routed := self._route(part, batch.keyspace, False, now, out)) is None:
+                    continue
+                located, quorum = routed
                 keys = located.engine_keys
                 versions = Versions(located, [None] * len(keys), [touched[key] for key in keys], wall_ms)
                 self.writes.start_touched(versions, batch.keyspace, quorum, batch.started, now, out)

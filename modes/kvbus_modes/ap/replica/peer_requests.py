@@ -12,6 +12,7 @@ from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly
 from kvbus.wire.cbor import dumps
 from kvbus.wire.peer_frames import HEAD_BYTES, Head, pack_head
 from kvbus_modes.ap import frames
+from kvbus_modes.ap.frames import WRITE_HEAD_BYTES, decode_keys_and_records
 from kvbus_modes.ap.replica.corrupt_records import CorruptionRepairer
 from kvbus_modes.ap.replica.ownership import Ownership, mark_unreadable
 from kvbus_modes.ap.replica.ranges import UNREADABLE_SCAN, collect, partitions_of
@@ -45,40 +46,42 @@ class PeerRequestHandler:
         Raises:
             PeerProtocolError: The frame violates the protocol. Nothing was stored, unless a local record is corrupt.
         """
-        keys, records = frames.decode_keys_and_records(frame, frames.WRITE_HEAD_BYTES)
-        payload, digest = frame[frames.WRITE_HEAD_BYTES :], frame[HEAD_BYTES : frames.WRITE_HEAD_BYTES]
+        _, flags, _, batch, epoch = head
+        replica = self._replica
+        keys, records = decode_keys_and_records(frame, WRITE_HEAD_BYTES)
         lsn: Lsn | None
         failed: list[int] = []
-        extra_siblings: ExtraSiblings = {}
         try:
             try:
-                lsn, extra_siblings = self._replica.merge_in(keys, records, payload, digest, out)
+                lsn, extra_siblings = replica.merge_in(
+                    keys, records, frame[WRITE_HEAD_BYTES:], frame[HEAD_BYTES:WRITE_HEAD_BYTES], out
+                )
             except CorruptionError as error:
-                self._replica.report_corruption(error, out)
-                lsn, extra_siblings, failed = self._replica.merge_in_intact(keys, records, out)
+                replica.report_corruption(error, out)
+                lsn, extra_siblings, failed = replica.merge_in_intact(keys, records, out)
                 rejected = [keys[index] for index in failed], [records[index] for index in failed]
-                self._corruption_repairer.after_write(*rejected, bool(head.flags & frames.SAW_NOTHING))
+                self._corruption_repairer.after_write(*rejected, bool(flags & frames.SAW_NOTHING))
         except ReadOnly:
-            self._acknowledge(peer, head.batch, len(keys), failed, {}, 0, False, 0.0, out)
+            self._acknowledge(peer, batch, len(keys), failed, {}, 0, False, 0.0, out)
+            return
         except ValueError as error:
             raise PeerProtocolError(str(error)) from error
+        if flags & frames.COUNTS and (not_owned := self._ownership.fenced_keys(keys, epoch)):
+            failed = sorted({*failed, *not_owned})
+        if replica.is_rebuilding:
+            if flags & frames.WITH_VALUES:
+                # A typed removal relies on its quorum to report the earlier writes, which this node may have lost.
+                failed = list(range(len(keys)))
+            elif flags & frames.REPLACES:
+                # So does a delete without a context. A put that misses a version only leaves a sibling.
+                failed = sorted({*failed, *deletes_among(records)})
+        reported = extra_siblings and _reported(extra_siblings, flags)
+        ack_flags = 0 if failed else self._relays.relay(peer, head, frame, keys, extra_siblings, out)
+        acknowledge = partial(self._acknowledge, peer, batch, len(keys), failed, reported, ack_flags)
+        if lsn is None:
+            acknowledge(True, 0.0, out)
         else:
-            if head.flags & frames.COUNTS and (not_owned := self._ownership.fenced_keys(keys, head.epoch)):
-                failed = sorted({*failed, *not_owned})
-            if self._replica.is_rebuilding:
-                if head.flags & frames.WITH_VALUES:
-                    # A typed removal relies on its quorum to report the earlier writes, which this node may have lost.
-                    failed = list(range(len(keys)))
-                elif head.flags & frames.REPLACES:
-                    # So does a delete without a context. A put that misses a version only leaves a sibling.
-                    failed = sorted({*failed, *deletes_among(records)})
-            reported = extra_siblings and _reported(extra_siblings, head.flags)
-            flags = 0 if failed else self._relays.relay(peer, head, frame, keys, extra_siblings, out)
-            acknowledge = partial(self._acknowledge, peer, head.batch, len(keys), failed, reported, flags)
-            if lsn is None:
-                acknowledge(True, 0.0, out)
-            else:
-                self._replica.when_durable(lsn, acknowledge)
+            replica.when_durable(lsn, acknowledge)
 
     def handle_read(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
         """Respond to a READ, and mark corrupt records as unreadable.

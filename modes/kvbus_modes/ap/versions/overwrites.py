@@ -48,8 +48,11 @@ _peek = Struct("<3sIQQ8xBI4x5sIQQ").unpack_from
 
 It then unpacks the context's header, server, epoch and counter, assuming that the context is one vector entry.
 """
-_peek_bytes = Struct("<3s12sQ8xBII5s12sQ").unpack_from
-"""Like ``_peek``, but unpacks both actors as bytes and also returns the length of the value."""
+_peek_new = Struct("<3s12sQ8x5sI5s12sQ").unpack_from
+"""Like ``_peek``, but it also unpacks the value length. Each actor is bytes, and so are flags plus context length."""
+_peek_old = Struct("<3s12sQ8x5s4x5s").unpack_from
+"""Like ``_peek_new``, but without the value length and the context's entry."""
+_LIVE_WITH_ONE_ENTRY = bytes((VALUE,)) + _ONE_ENTRY_BYTES.to_bytes(4, "little")
 _PEEK_BYTES = ONE_BYTES + _ONE_ENTRY_BYTES
 _head = Struct("<3s12sQ8xBII").unpack_from
 _pack = Struct("<3sIQQQBII").pack
@@ -63,7 +66,7 @@ _FIXED = [
     (begin + at, bytes((byte,)))
     for begin, expected in (
         (0, ONE_SIBLING),
-        (DOT_END + 8, bytes((VALUE,)) + _ONE_ENTRY_BYTES.to_bytes(4, "little")),
+        (DOT_END + 8, _LIVE_WITH_ONE_ENTRY),
         (ONE_BYTES, VECTOR_OF_ONE),
     )
     for at, byte in enumerate(expected)
@@ -163,25 +166,16 @@ def can_replace(record: bytes, current: bytes | None) -> bool:
     This holds for a simple overwrite. If there is no local record, it also holds for a single-sibling record whose
     context is empty or a vector of a few actors. If the result is False, the record may be valid or malformed.
     """
-    if current is None or len(record) < _PEEK_BYTES or len(current) < _PEEK_BYTES:
-        return _can_replace(record, current)
-    head, actor, counter, flags, context_bytes, value_bytes, context_head, seen_actor, seen = _peek_bytes(record)
-    if (
-        head == ONE_SIBLING
-        and flags == VALUE
-        and context_bytes == _ONE_ENTRY_BYTES
-        and len(record) == _PEEK_BYTES + value_bytes
-        and context_head == VECTOR_OF_ONE
-        and actor == seen_actor
-    ):
-        head, last_actor, last_counter, flags, stored, _, context_head, _, _ = _peek_bytes(current)
+    if current is not None and (size := len(record)) >= _PEEK_BYTES <= len(current):
+        head, actor, counter, shape, value_bytes, context_head, seen_actor, seen = _peek_new(record)
         if (
-            actor == last_actor
-            and seen == last_counter < counter
-            and head == ONE_SIBLING
-            and flags == VALUE
-            and stored == _ONE_ENTRY_BYTES
+            head == ONE_SIBLING
+            and shape == _LIVE_WITH_ONE_ENTRY
             and context_head == VECTOR_OF_ONE
+            and size == _PEEK_BYTES + value_bytes
+            and actor == seen_actor
+            and seen < counter
+            and _peek_old(current) == (head, actor, seen, shape, context_head)
         ):
             return True
     return _can_replace(record, current)
