@@ -8,8 +8,10 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import shutil
 import subprocess
 from collections import Counter
+from pathlib import Path
 
 import pytest
 
@@ -21,7 +23,11 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 # These tests write values of several megabytes, which no setting of value_bytes allows.
 OVERSIZED = ("Very big payload in GET/SET", "Very big payload random access")
-REFUSED = re.compile(r"ERR unknown command '(\w+)'")
+# This test uses a whole second of CPU time, which exceeds the limit of a script.
+TOO_SLOW = "Measures elapsed time os.clock()"
+REFUSED = re.compile(
+    r"(?:command|wrong arguments for) '([\w ]+)': (?:the kvbus|docs/)|variable '(bit|cmsgpack|struct)'"
+)
 
 
 @pytest.fixture(scope="module")
@@ -36,22 +42,32 @@ def gateway():
         yield running
 
 
-@pytest.mark.parametrize("suite", ["unit/type/incr", "unit/expire", "unit/type/string"])
-def test_every_test_passes_unless_it_uses_an_unsupported_command(gateway, suite):
+@pytest.fixture(scope="module")
+def checkout(gateway, tmp_path_factory):
+    """A copy of the tests in which the suite ``scripting`` runs each script only with EVAL, and not with FCALL too."""
+    source, copy = Path(os.environ["VALKEY_SOURCE"]), tmp_path_factory.mktemp("valkey")
+    shutil.copytree(source / "tests", copy / "tests")
+    shutil.copy(source / "runtest", copy)
+    suite = copy / "tests/unit/scripting.tcl"
+    suite.write_bytes(suite.read_bytes().replace(b"foreach is_eval {0 1}", b"foreach is_eval {1}"))
+    return copy
+
+
+@pytest.mark.parametrize("suite", ["unit/type/incr", "unit/expire", "unit/type/string", "unit/scripting"])
+def test_every_test_passes_unless_it_uses_an_unsupported_command(gateway, checkout, suite):
     command = [
         "./runtest", "--host", "127.0.0.1", "--port", str(gateway.port), "--baseport", str(free_base_port(4) + 32),
         "--singledb", "--ignore-encoding", "--ignore-digest", "--durable", "--tags", "-needs:debug -needs:repl",
-        "--clients", "1", "--single", suite, *(word for name in OVERSIZED for word in ("--skiptest", name)),
+        "--clients", "1", "--single", suite,
+        *(word for name in (*OVERSIZED, TOO_SLOW) for word in ("--skiptest", name)),
         *shlex.split(os.environ.get("VALKEY_OPTIONS", "")),
     ]  # fmt: skip
-    done = subprocess.run(
-        command, cwd=os.environ["VALKEY_SOURCE"], env={**os.environ, "TERM": "dumb"}, capture_output=True, check=False
-    )
+    done = subprocess.run(command, cwd=checkout, env={**os.environ, "TERM": "dumb"}, capture_output=True, check=False)
     output = done.stdout.decode(errors="replace")
     assert "The End" in output, output + done.stderr.decode(errors="replace")
     results = re.findall(r"^\[(ok|err|skip|ignore)\]: (.*?)(?=^\[|\Z)", output.partition("The End")[0], re.M | re.S)
     failures = [text for result, text in results if result == "err"]
-    refused = Counter(found[1].upper() for text in failures if (found := REFUSED.search(text)))
+    refused = Counter((found[1] or found[2]).upper() for text in failures if (found := REFUSED.search(text)))
     print(f"\n{suite}: {dict(Counter(result for result, _ in results))}; unsupported commands: {dict(refused)}")
     assert [text for text in failures if not REFUSED.search(text)] == []
     assert len(failures) < sum(result == "ok" for result, _ in results)

@@ -92,6 +92,8 @@ def test_return_values_follow_the_rules_of_redis(redis, value, resp2, resp3):
         ("redis.setresp(3) or redis.call('HSET', 'k', 'f', 'v') and redis.call('HGETALL', 'k').map.f", b"v"),
         ("redis.setresp(3) or redis.call('SADD', 'k', 'm') and redis.call('SMEMBERS', 'k').set.m", 1),
         ("#redis.call('TIME')", 2),
+        ("redis.call('EXISTS', 'k', unpack(cjson.decode('[' .. string.rep('1,', 7998) .. '1]')))", 0),
+        ("redis.call('GET', 'k', nil)", Fails("must be strings or integers")),
         ("redis.sha1hex('')", b"da39a3ee5e6b4b0d3255bfef95601890afd80709"),
         ("redis.pcall('INCRBY', 'k', 'x').err", b"ERR value is not an integer or out of range"),
         ("select(2, pcall(redis.call, 'INCRBY', 'k', 'x'))", b"ERR value is not an integer or out of range"),

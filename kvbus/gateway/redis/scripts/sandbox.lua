@@ -70,12 +70,14 @@ local redis = {
   REDIS_VERSION = "7.0.0", REDIS_VERSION_NUM = 0x070000,
 }
 
-function redis.pcall(...)
-  return ask("command", ...)
+-- The arguments are passed as a table, because a C function can have only 8,000.
+local function run_command(...)
+  return ask("command", { ... }, select("#", ...))
 end
+redis.pcall = run_command
 
 function redis.call(...)
-  local reply = ask("command", ...)
+  local reply = run_command(...)
   if error_text(reply) then
     error(reply)
   end

@@ -105,7 +105,7 @@ class _Sandbox:
     def _call(self, function: bytes, arguments: tuple[Any, ...]) -> object:
         match function:
             case b"command":
-                return to_lua(self._state, self._command(arguments), self._is_resp3)
+                return to_lua(self._state, self._command(*arguments), self._is_resp3)
             case b"start" | b"finish":
                 # lupa aborts the process if one of its own allocations fails, so only the script has a limit.
                 self._memory_limit_bytes = MEMORY_LIMIT_BYTES if function == b"start" else 0
@@ -121,9 +121,10 @@ class _Sandbox:
                 assert function == b"check"
         return None
 
-    def _command(self, arguments: tuple[object, ...]) -> Reply:
+    def _command(self, table: object, count: int) -> Reply:
+        arguments = contents(table)
         try:
-            return self._calls.run([to_argument(each) for each in arguments])
+            return self._calls.run([to_argument(arguments.get(index + 1)) for index in range(count)])
         except RedisError as error:
             return error.as_reply()
 

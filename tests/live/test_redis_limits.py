@@ -1,0 +1,130 @@
+"""The time and the memory that scripts and large values may take, on real processes."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from random import Random
+from time import monotonic
+
+import pytest
+import redis
+
+from kvbus.local.temporary import TemporaryCluster
+from tests.live.redis_gateway import PATIENT, SESSIONS, redis_gateway
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+KEYSPACES = {"default": {**SESSIONS, "value_bytes": 1 << 20}}
+NODE_MIB = 2 * 256 + 150
+"""Twice the default memory budget plus the overhead. Source: docs/operations/deploying.md."""
+GATEWAY_MIB = 300
+"""Source: docs/reference/redis.md, "Memory"."""
+
+
+def addresses(cluster: TemporaryCluster) -> list[str]:
+    return [node.client for node in cluster.nodes.values()]
+
+
+def peak_mib(pid: int) -> int:
+    """Return the sum of the peak resident memory of a process and of its children."""
+    own = int(Path(f"/proc/{pid}/status").read_text(encoding="utf-8").partition("VmHWM:")[2].split()[0]) >> 10
+    return own + sum(map(peak_mib, children(pid)))
+
+
+def children(pid: int) -> list[int]:
+    found = []
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        try:
+            state, parent = path.read_bytes().rpartition(b")")[2].split()[:2]
+        except OSError:
+            continue
+        if int(parent) == pid and state != b"Z":
+            found.append(int(path.parent.name))
+    return found
+
+
+@pytest.fixture(scope="module")
+def gateway():
+    with TemporaryCluster(1, KEYSPACES) as cluster, redis_gateway(addresses(cluster)) as running:
+        yield running
+
+
+@pytest.mark.parametrize(
+    ("script", "limit"),
+    [
+        pytest.param("while true do end", "CPU time", id="loop"),
+        pytest.param("while true do pcall(function() while true do end end) end", "CPU time", id="loop in pcall"),
+        pytest.param("coroutine.wrap(function() while true do end end)()", "CPU time", id="loop in a coroutine"),
+        pytest.param("return #string.rep(string.rep('x', 1e6), 2000)", "memory", id="huge string"),
+        pytest.param("return #string.rep('x', 2^31 - 1)", "memory|CPU time", id="huge string of single bytes"),
+        pytest.param("return string.find(string.rep('a', 100), string.rep('a*', 30) .. 'b')", "CPU time", id="pattern"),
+    ],
+)
+def test_a_runaway_script_fails_within_a_second_while_others_are_served(gateway, script, limit):
+    def run_away() -> float:
+        started_at = monotonic()
+        with pytest.raises(redis.ResponseError, match=limit):
+            hostile.eval(script, 0)
+        return monotonic() - started_at
+
+    with gateway.client() as hostile, gateway.client() as other, ThreadPoolExecutor(1) as pool:
+        assert hostile.eval("return 1", 0) == 1
+        runaway, latencies = pool.submit(run_away), []
+        while not runaway.done():
+            started_at = monotonic()
+            assert other.set("plain", "value")
+            assert other.eval("return redis.call('GET', KEYS[1])", 1, "plain") == b"value"
+            latencies.append(monotonic() - started_at)
+    print(f"\nerror after {runaway.result():.2f} s; {len(latencies)} other rounds, at most {max(latencies):.2f} s")
+    assert runaway.result() < 1
+    # The slowest round may have waited for a second worker to start.
+    assert max(latencies) < 0.45
+    assert limit != "CPU time" or len(latencies) > 5
+
+
+def test_one_connection_cannot_occupy_all_workers(gateway):
+    with gateway.client() as hostile, gateway.client() as other, ThreadPoolExecutor(1) as pool:
+        pipeline = hostile.pipeline(transaction=False)
+        for number in range(8):
+            pipeline.eval("while true do end", 1, f"key{number}")
+        runaways, rounds = pool.submit(pipeline.execute, raise_on_error=False), 0
+        while not runaways.done():
+            started_at = monotonic()
+            rounds += other.eval("return 1", 0)
+            assert monotonic() - started_at < 0.45
+    assert rounds > 50
+    assert all(isinstance(reply, redis.ResponseError) for reply in runaways.result())
+
+
+def test_large_values_and_a_large_hash_stay_within_the_documented_memory():
+    def value(number: int) -> bytes:
+        return Random(number).randbytes(500_000)
+
+    with (
+        TemporaryCluster(3, KEYSPACES) as cluster,
+        redis_gateway(addresses(cluster), *PATIENT) as gateway,
+        gateway.client() as client,
+    ):
+        batches = [range(first, first + 100) for first in range(0, 1000, 100)]
+        for numbers in batches:
+            pipeline = client.pipeline(transaction=False)
+            for number in numbers:
+                pipeline.set(f"page:{number}", value(number))
+            assert all(pipeline.execute())
+        for numbers in batches:
+            pipeline = client.pipeline(transaction=False)
+            for number in numbers:
+                pipeline.get(f"page:{number}")
+            assert [page == value(number) for number, page in zip(numbers, pipeline.execute(), strict=True)] == [
+                True
+            ] * 100
+        fields = {b"field:%d" % number: b"%032d" % number for number in range(10_000)}
+        assert client.hset("hash", mapping=fields) == len(fields)
+        for number in range(1, 51):
+            assert client.eval("return redis.call('HINCRBY', KEYS[1], 'hits', 1)", 1, "hash") == number
+        assert client.hgetall("hash") == {**fields, b"hits": b"50"}
+        nodes_mib, gateway_mib = [peak_mib(node.pid) for node in cluster.nodes.values()], peak_mib(gateway.process.pid)
+    print(f"\nnodes: {nodes_mib} MiB; gateway: {gateway_mib} MiB")
+    assert max(nodes_mib) < NODE_MIB
+    assert gateway_mib < GATEWAY_MIB
