@@ -23,6 +23,8 @@ from kvbus.gateway.redis.view import Entry, Increment, KeyspaceInfo, KeyspaceRef
 from kvbus.gateway.users import SETTINGS_ERRORS
 
 _LONGEST_BACKOFF_SECONDS = 0.1
+_LONGEST_CYCLE_SECONDS = 0.5
+"""A cycle that took longer has waited for a failover, so it does not predict the duration of the next one."""
 _TOO_MANY_KEYS = RedisError(f"a script may use {MAX_KEYS} keys, and nothing was written; split its work")
 _TOO_MANY_RUNS = RedisError("the script kept using new keys, and nothing was written; pass them in KEYS", "TRYAGAIN")
 _IGNORE_VALUES = frozenset({delete, exists, ttl, type_, mset, msetnx, setex})
@@ -128,7 +130,7 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
                 return await _increment(store, view, jobs)
             await _write(store, view, jobs)
         except Conflict:
-            conflicts, elapsed = conflicts + 1, monotonic() - started_at
+            conflicts, elapsed = conflicts + 1, min(monotonic() - started_at, _LONGEST_CYCLE_SECONDS)
             pause = random() * min(elapsed * 2**conflicts, _LONGEST_BACKOFF_SECONDS)
             if monotonic() + pause + elapsed + SHORTEST_ATTEMPT_SECONDS < deadline:
                 await asyncio.sleep(pause)

@@ -11,11 +11,12 @@ from functools import partial
 from math import inf
 from os import urandom
 from time import monotonic
-from typing import NamedTuple, cast
+from typing import Literal, NamedTuple, cast
 
 from kvbus.client.api.scan import ScanPage
 from kvbus.client.failures import Siblings
-from kvbus.client.replies import GetReply, PutReply
+from kvbus.client.replies import GetReply, PutReply, TxnConflict, TxnReply
+from kvbus.core.placement.tags import tag_of
 from kvbus.core.typed.values import TypedValue
 from kvbus.core.typed.writes import MAX_COLLECTION_BYTES
 from kvbus.errors import BadRequest, ClientError, TooLarge, Unsupported
@@ -216,19 +217,65 @@ class Store:
         }
         delete = [key for key in written if key not in put]
         idempotency_key = urandom(_ID_BYTES) if written else None
-        await retry(
-            lambda timeout_ms: self._client.txn(
-                expect=expect,
-                put=put,
-                delete=delete,
-                id=idempotency_key,
-                keep_ttl=bool(kept),
-                keyspace=self._name,
-                deadline_ms=timeout_ms,
-            ),
-            deadline,
-            is_repeatable=True,
-        )
+        conflicts: list[TxnConflict] = []
+
+        async def send(timeout_ms: int) -> None:
+            try:
+                await self._client.txn(
+                    expect=expect,
+                    put=put,
+                    delete=delete,
+                    id=idempotency_key,
+                    keep_ttl=bool(kept),
+                    keyspace=self._name,
+                    deadline_ms=timeout_ms,
+                )
+            except TxnConflict as conflict:
+                conflicts.append(conflict)
+                raise
+
+        try:
+            await retry(send, deadline, is_repeatable=True)
+        except ClientError as error:
+            if error.definite or not conflicts:
+                raise
+            # An attempt was lost, and its retry has shown that it had not committed by then. It could still arrive. A
+            # revision never returns, but a key that had to be missing can be deleted again.
+            conflict = conflicts.pop()
+            if idempotency_key is None or any(rev and conflict.current[key].rev != rev for key, rev in expect.items()):
+                raise conflict from None
+            match await self._fence(next(iter(entries)), idempotency_key, deadline):
+                case "fenced":
+                    raise conflict from None
+                case "unknown":
+                    raise
+                case "committed":
+                    return
+
+    async def _fence(
+        self, key: bytes, idempotency_key: bytes, deadline: float
+    ) -> Literal["fenced", "committed", "unknown"]:
+        """Use up the id of a lost transaction on ``key``, by deleting a key with the same tag that does not exist."""
+        placement = (await self.describe()).placement
+        tag = tag_of(placement, key)
+        unused_key = b"{%b}%b" % (tag, idempotency_key.hex().encode())
+        if tag_of(placement, unused_key) != tag:
+            return "unknown"
+        attempts = 0
+
+        async def send(timeout_ms: int) -> TxnReply:
+            nonlocal attempts
+            attempts += 1
+            return await self._client.txn(
+                delete=[unused_key], id=idempotency_key, keyspace=self._name, deadline_ms=timeout_ms
+            )
+
+        try:
+            reply = await retry(send, deadline, is_repeatable=True)
+        except ClientError:
+            return "unknown"
+        # After a retry, the id may have been used by the fence itself.
+        return "fenced" if not reply.replayed else "committed" if attempts == 1 else "unknown"
 
     async def increment(self, keyspace: KeyspaceInfo, key: bytes, by: int, deadline: float) -> int:
         idempotency_key = urandom(_ID_BYTES) if keyspace.is_cp else None
