@@ -373,7 +373,9 @@ class Backup:
             return error
         generation = survey.keyspaces.get(name, {}).get("generation")
         if not survey.errors and generation != self._keyspaces[name]["generation"]:
-            return NoQuorum(f"keyspace {name} was dropped during the backup; run the backup again")
+            return NoQuorum(
+                f"keyspace {name} was dropped during the backup, or switched to another mode; run the backup again"
+            )
         cause = "no owner has a complete replica" if error is None else error.message
         hint = "" if self._options.allows_stale else f"; {SALVAGE_ADVICE}"
         return NoQuorum(

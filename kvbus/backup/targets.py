@@ -71,7 +71,8 @@ def check_targets(targets: Sequence[Target], survey: Survey) -> None:
         if existing is not None and existing["mode"] != backup.mode:
             raise BadRequest(
                 f"keyspace {name} has mode {existing['mode']}, but {source} in the backup has mode {backup.mode}; "
-                f"restore it with --ks {source} --into NAME, or create the cluster with that mode"
+                f"restore it with --ks {source} --into NAME, create the cluster with that mode, or first run: "
+                f"kvbus keyspace set {name} --mode {backup.mode}"
             )
         if existing is not None and backup.typed and not existing.get("typed"):
             raise BadRequest(

@@ -17,13 +17,14 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
 from kvbus.core.operations import in_scope
 from kvbus.core.quorum import LEVELS, majority, mask_of
-from kvbus.core.topology import changes
+from kvbus.core.topology import changes, switch
 from kvbus.core.topology.document import Document
 from kvbus.core.topology.features import (
     CANCEL_LEAVE,
     DROP_KEYSPACE,
     MODE_PREFIX,
     RAISE_REPLICAS,
+    SWITCH_MODE,
     SettingValues,
     gated_settings,
     how_to_get,
@@ -34,9 +35,10 @@ from kvbus.core.topology.replication_factor import ReplicationFactor, raise_repl
 from kvbus.errors import BadRequest, NoQuorum, Unsupported
 
 TOPOLOGY_OPERATIONS = in_scope("membership")
-KEYSPACE_OPERATIONS = ("admin.keyspace", "admin.drop_keyspace")
+KEYSPACE_OPERATIONS = ("admin.keyspace", "admin.drop_keyspace", "admin.switch")
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 _AVAILABILITIES, _CONFLICTS = ("always", "quorum"), ("siblings", "newest")
+_SWITCH_STEPS = ("prepare", "freeze", "commit", "cancel")
 _MAX_REPLICAS, _MAX_WEIGHT = 255, 1e9
 _MAX_LOG_INDEX = 1 << 40
 """A bound on the index of a Raft log. It takes 3.5 years to reach at 10,000 entries per second."""
@@ -97,6 +99,8 @@ class ChangeRequests:
             return partial(self._set_keyspace, name, None if "mode" in fields else generation, fields)
         if op == "admin.drop_keyspace":
             return partial(self._apply_gated, DROP_KEYSPACE, partial(self._drop, name, _generation(fields, generation)))
+        if op == "admin.switch":
+            return self._switch_step(name, fields)
         if op == "admin.join":
             self._check_joining_config(fields)
             client, peer, gossip = (_text(fields, key) for key in ("client", "peer", "gossip"))
@@ -104,7 +108,7 @@ class ChangeRequests:
             member = Member(
                 name=name, client=client, peer=peer, gossip=gossip, dc=dc, rack=rack, weight=_weight(fields)
             )
-            return partial(self._join, member, _text(fields, "voter"), _features(fields))
+            return partial(self._join, member, _text(fields, "voter"), _features(fields), fields.get("keyspaces"))
         if op == "admin.weigh":
             return partial(changes.set_weight, name=name, weight=_weight(fields))
         if type(is_cancellation := fields.get("cancel", False)) is not bool:
@@ -122,7 +126,7 @@ class ChangeRequests:
     def raft_mode(self, document: Document) -> str | None:
         """Return the mode with Raft groups that this node serves or that ``document`` uses, if there is one."""
         modes = [keyspace.mode for keyspace in (*self._keyspaces.values(), *document.keyspaces)]
-        modes += [each.mode for each in document.dropped]
+        modes += document.retained_modes()
         return next((mode for mode in modes if self._installed_modes.get(mode, Capabilities()).uses_raft_groups), None)
 
     def restore_modes(self, document: Document) -> Document:
@@ -147,12 +151,24 @@ class ChangeRequests:
         if fields.get("leader_dc", self._leader_dc) != self._leader_dc:
             fix = f'write [cluster] leader_dc = "{self._leader_dc}"' if self._leader_dc else "omit leader_dc"
             raise BadRequest(f"the node's leader_dc differs from that of the members; {fix}")
-        layouts = {name: keyspace.layout for name, keyspace in self._configured_keyspaces.items()}
-        if fields.get("keyspaces", layouts) != layouts:
+
+    def _check_joining_keyspaces(self, layouts: object, document: Document) -> None:
+        """Reject a joining node with other keyspaces. It may name the old or the new mode of a switched keyspace."""
+        valid = {
+            name: [replace(each, mode=mode).layout for mode in document.file_modes(name) or [each.mode]]
+            for name, each in self._configured_keyspaces.items()
+        }
+        given = cast("dict[str, object]", layouts) if isinstance(layouts, dict) else {}
+        if layouts is not None and (
+            given.keys() != valid.keys() or any(given[name] not in valid[name] for name in valid)
+        ):
             sections = ", ".join(map(_config_section, self._configured_keyspaces.values()))
             raise BadRequest(f"the members are configured with different keyspaces; use exactly these: {sections}")
 
-    def _join(self, member: Member, voter: str, features: Collection[object], document: Document) -> Document:
+    def _join(
+        self, member: Member, voter: str, features: Collection[object], layouts: object, document: Document
+    ) -> Document:
+        self._check_joining_keyspaces(layouts, document)
         if missing := [feature for feature in document.features if feature not in features]:
             lacks = f"{member.name} lacks ({', '.join(missing)})"
             raise Unsupported(f"the cluster uses features that {lacks}; {how_to_get(missing)} there")
@@ -224,13 +240,15 @@ class ChangeRequests:
         mode = match_mode(requested, dict.fromkeys([*self._installed_modes, *self._feature_gate.peer_modes()]))
         if existing is not None and existing.mode != mode:
             raise BadRequest(
-                f"{name} has mode {existing.mode}, which is permanent; copy its data with kvbus dump and load"
+                f"{name} has mode {existing.mode}; switch it with: kvbus keyspace set {name} --mode {mode}"
             )
+        if document.switch is not None and document.switch.target.name == name:
+            raise BadRequest(f"{name} is being switched to mode {document.switch.target.mode}; change it afterwards")
         if _NAME.fullmatch(name) is None:
             raise BadRequest(f"{name[:64]!r} is not a valid name; use 1 to 64 of A-Z a-z 0-9 _ . -")
         base = existing or Keyspace(name=name, mode=mode, generation=document.generation_of(name))
         names = {each.space: each.name for each in keyspaces.values() if each != existing}
-        if colliding := (names | {each.space: each.name for each in document.dropped}).get(base.space):
+        if colliding := (names | _reserved_spaces(document)).get(base.space):
             raise BadRequest(f"{name} has the same hash as {colliding}; choose another name")
         if mode not in self._installed_modes or (mode not in BUILT_IN and MODE_PREFIX + mode not in document.features):
             self._feature_gate.require_mode(mode, self._installed_modes, document)
@@ -249,7 +267,7 @@ class ChangeRequests:
             generation=base.generation,
         )
         # Dropped keyspaces count too, because a mode keeps running after its last keyspace has been dropped.
-        is_first = mode not in [each.mode for each in keyspaces.values()] + [each.mode for each in document.dropped]
+        is_first = mode not in [each.mode for each in keyspaces.values()] + document.retained_modes()
         if is_first:
             self._check_first_keyspace(mode, document)
         gated: dict[str, Any] = {
@@ -283,6 +301,80 @@ class ChangeRequests:
             if feature not in document.features and not is_implied:
                 self._feature_gate.require_connected(feature, document)
         return after
+
+    def _switch_step(self, name: str, fields: Mapping[str, object]) -> ChangeFunction:
+        """Return a step of a switch. ``generation`` is that of the source for ``prepare``, and else of the target."""
+        step, generation = _one_of(_SWITCH_STEPS, fields, "step", ""), _generation(fields, None)
+        if generation is None:
+            raise BadRequest("generation must be an unsigned integer")
+        if step == "prepare":
+            return partial(self._prepare_switch, name, generation, _text(fields, "run")[:64], fields)
+        if step == "commit":
+            return partial(self._commit_switch, name, generation, cast("int", fields.get("epoch") or 0))
+        return partial(switch.freeze if step == "freeze" else switch.cancel, name=name, generation=generation)
+
+    def _prepare_switch(
+        self, name: str, generation: int, run_id: str, fields: Mapping[str, object], document: Document
+    ) -> Document:
+        if document.switch is not None:
+            if document.switch.run_id == run_id:
+                return document
+            raise BadRequest(f"another command is switching {document.switch.target.name}; wait until it has finished")
+        keyspaces = self._keyspaces_in(document)
+        if (source := keyspaces.get(name)) is None:
+            raise BadRequest(f"there is no keyspace {name[:64]!r}; there are: {', '.join(keyspaces)}")
+        if source.generation != generation:
+            raise BadRequest(f"another command has switched or replaced {name}; see kvbus status")
+        target = self._switch_target(source, fields, document)
+        if colliding := ({each.space: each.name for each in keyspaces.values()} | _reserved_spaces(document)).get(
+            target.space
+        ):
+            raise BadRequest(f"the next generation of {name} has the same hash as {colliding}; use kvbus dump and load")
+        if changes.pending_moves(document) or any(each.is_leaving and not each.is_gone for each in document.entries):
+            raise BadRequest("the cluster is rebalancing; switch the keyspace when kvbus status shows no moves")
+        self._feature_gate.require_connected(SWITCH_MODE, document)
+        if target.mode not in [each.mode for each in keyspaces.values()] + document.retained_modes():
+            self._check_first_keyspace(target.mode, document)
+        after = switch.prepare(document, target, run_id)
+        for feature in after.features:
+            if feature not in document.features:
+                self._feature_gate.require_connected(feature, document)
+        return after
+
+    def _switch_target(self, source: Keyspace, fields: Mapping[str, object], document: Document) -> Keyspace:
+        """Return the next generation of ``source``, which keeps all settings that do not belong to the mode."""
+        name, mode = source.name, match_mode(_text(fields, "mode"), self._installed_modes)
+        if mode not in self._installed_modes:
+            raise BadRequest(f"no mode {mode[:64]!r} is installed; choose one of: {', '.join(self._installed_modes)}")
+        if mode == source.mode:
+            raise BadRequest(f"{name} already has mode {mode}")
+        capabilities = self._installed_modes[mode]
+        for each in (source.mode, mode):
+            if not self._installed_modes[each].supports_switch:
+                raise Unsupported(f"mode {each} cannot switch keyspaces; copy the data with kvbus dump and load")
+        if rejected := capabilities.rejected_settings(fields):
+            raise BadRequest(f"{capabilities.describe_settings(mode)}; omit {', '.join(rejected)}")
+        if source.typed and "conflicts" in fields:
+            raise BadRequest("a typed keyspace merges concurrent writes by their type; omit conflicts")
+        defaults = Keyspace(name=name)
+        # The default quorums overlap only among three replicas.
+        needs_majority = capabilities.uses_quorums and len(document.owners[0]) > defaults.n
+        return replace(
+            source,
+            mode=mode,
+            n=defaults.n,
+            r=_parse_quorum_size(fields, "r", "quorum" if needs_majority else defaults.r),
+            w=_parse_quorum_size(fields, "w", "quorum" if needs_majority else defaults.w),
+            availability=_one_of(_AVAILABILITIES, fields, "availability", defaults.availability),
+            conflicts=_one_of(_CONFLICTS, fields, "conflicts", defaults.conflicts),
+            generation=switch.next_generation(document, source),
+            rev_base=self._inherited_rev_base(name, {}, document) if capabilities.uses_rev_base else 0,
+        )
+
+    def _commit_switch(self, name: str, generation: int, frozen_in: int, document: Document) -> Document:
+        if (source := self._keyspaces_in(document).get(name)) is None:
+            raise switch.switch_ended(name)
+        return switch.commit(document, source, generation, frozen_in)
 
     def _inherited_rev_base(self, name: str, fields: Mapping[str, object], document: Document) -> int:
         """Return a ``rev_base`` with which a new keyspace's revisions exceed those of dropped keyspaces of its name.
@@ -332,6 +424,12 @@ class ChangeRequests:
                 "force-remove them, then try again; nothing was changed",
                 details={"required": len(required), "alive": len(required) - len(unreachable)},
             )
+
+
+def _reserved_spaces(document: Document) -> dict[int, str]:
+    """Return the names of the dropped keyspaces and of a switch's target, by their numbers in engine keys."""
+    target = [document.switch.target] if document.switch else []
+    return {each.space: each.name for each in (*document.dropped, *target)}
 
 
 def _text(fields: Mapping[str, object], name: str, default: str | None = None) -> str:

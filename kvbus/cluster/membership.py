@@ -238,6 +238,16 @@ class Membership:
         # deadline, and it may be waiting for the member that is to be removed.
         self._paxos.changes.sort(key=lambda change: change.deadline == inf)
 
+    def propose(
+        self, change: Callable[[Document], Document], done: Callable[[Document | ClientError], object], now: float
+    ) -> None:
+        """Queue a change that another component of this node needs. ``done`` receives its outcome."""
+        self.poll_at = now
+        self._paxos.changes.insert(
+            sum(each.deadline < inf for each in self._paxos.changes),
+            Change(partial(self._apply_if_confirmed, change), done, now + _DEADLINE_SECONDS),
+        )
+
     def _must_register_itself(self, join: Callable[[Document], Document]) -> bool:
         """Return whether a join only gives a member a new voter id, and cannot be decided without that member.
 

@@ -6,6 +6,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
+from itertools import islice, product
 
 from kvbus.config.schema import MemberEntry
 from kvbus.core.keyspace import Keyspace
@@ -15,6 +16,9 @@ from kvbus.errors import ConfigError
 from kvbus.plugins import mode_capabilities
 from kvbus.ports.engine import EngineSettings
 from kvbus.ports.mode import PRUNABLE_ACTORS, Limits
+
+_MAX_COMBINATIONS = 8
+"""The number of combinations of old and new modes that fit into a hello."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -126,6 +130,27 @@ class NodeConfig:
             **({"copysets": True} if self.copysets else {}),
         }
         return sha256(json.dumps(shared, sort_keys=True).encode()).hexdigest()
+
+    def accepted_fingerprints(self, document: Document) -> tuple[str, ...]:
+        """Return the fingerprints of the files that are valid after the switches of modes in ``document``.
+
+        The first one belongs to the file with which the cluster was created, so all members agree on it. The others are
+        for a node with an empty data directory, which knows only its own file until it receives the topology.
+        """
+        own = self.file_keyspaces or self.keyspaces
+        choices = {name: modes for name, each in own.items() if each.mode in (modes := document.file_modes(name))}
+        current = {each.name: each.mode for each in document.keyspaces}
+        combinations = [
+            [modes[0] for modes in choices.values()],
+            [own[name].mode for name in choices],
+            [current.get(name, modes[0]) for name, modes in choices.items()],
+            *islice(product(*choices.values()), _MAX_COMBINATIONS),
+        ]
+        files = [
+            {**own, **{name: replace(own[name], mode=mode) for name, mode in zip(choices, modes, strict=True)}}
+            for modes in combinations
+        ]
+        return tuple(dict.fromkeys(replace(self, file_keyspaces=each).settings_fingerprint() for each in files))
 
     def effective(self) -> dict[str, object]:
         """Return the configuration in the file's own sections and keys, defaults filled in."""

@@ -55,7 +55,7 @@ def ignored_settings(
                 f"{setting.name} = {in_file} is ignored, because the cluster uses {in_effect}; {setting.advice}"
             )
         to_record[setting.name] = in_file if in_file == in_effect else original
-    return [*warnings, *_membership(config, document)], to_record
+    return [*warnings, *_switched_modes(config, document), *_membership(config, document)], to_record
 
 
 def _cluster(config: NodeConfig, document: Document) -> Iterator[_Setting]:
@@ -98,14 +98,26 @@ def _member_advice(member: Member, config: NodeConfig) -> dict[str, str]:
 def _keyspaces(config: NodeConfig, document: Document) -> Iterator[_Setting]:
     stored = {keyspace.name: keyspace for keyspace in document.keyspaces}
     for name, keyspace in config.keyspaces.items():
-        if document.generation_of(name):
-            # The keyspace was dropped. Do not advise removing its section: the peer handshake still compares the
-            # keyspaces in the nodes' files.
+        is_current = document.was_switched(name) and stored[name].mode == keyspace.mode
+        if document.generation_of(name) and not is_current:
+            # The keyspace was dropped or switched. Do not advise removing its section: the peer handshake still
+            # compares the keyspaces in the nodes' files.
             continue
         for key in (*mode_capabilities(keyspace.mode).settings, "value_bytes"):
             value, in_effect = getattr(keyspace, key), getattr(stored.get(name, keyspace), key)
             advice = f"run kvbus keyspace set {name} --{key.replace('_', '-')} {value}"
             yield _Setting(f"[keyspaces.{name}] {key}", value, in_effect, value, advice)
+
+
+def _switched_modes(config: NodeConfig, document: Document) -> Iterator[str]:
+    """Warn about the keyspaces for which the file still names the mode from before a switch."""
+    for keyspace in document.keyspaces:
+        name, in_file = keyspace.name, config.keyspaces.get(keyspace.name, keyspace).mode
+        if in_file != keyspace.mode and document.was_switched(name):
+            yield (
+                f'[keyspaces.{name}] mode = "{in_file}" is ignored, because the keyspace was switched; write mode = '
+                f'"{keyspace.mode}", or run kvbus keyspace set {name} --mode {in_file}'
+            )
 
 
 def _membership(config: NodeConfig, document: Document) -> Iterator[str]:

@@ -41,6 +41,8 @@ class Capabilities:
         read_sees: The data that a read is guaranteed to see, as text.
         without_quorum: The outcome of an operation that does not reach those replicas, as text.
         supports_backup: Whether the mode implements ``Mode.exporter``, which ``kvbus backup`` needs.
+        supports_switch: Whether the mode implements ``Mode.switcher``, so that a keyspace can be switched to it and
+            from it. Such a mode must also open and drop keyspaces and support backups.
         uses_rev_base: Whether the mode serves ``cas`` and adds the keyspace's ``rev_base`` to its revisions.
     """
 
@@ -58,6 +60,7 @@ class Capabilities:
     read_sees: str = _UNKNOWN
     without_quorum: str = _UNKNOWN
     supports_backup: bool = False
+    supports_switch: bool = False
     uses_rev_base: bool = False
 
     def as_map(self) -> dict[str, object]:
@@ -95,6 +98,7 @@ BUILT_IN: Mapping[str, Capabilities] = {
         keeps_siblings=True,
         uses_quorums=True,
         supports_backup=True,
+        supports_switch=True,
     ),
     "cp": Capabilities(
         settings=(),
@@ -109,6 +113,7 @@ BUILT_IN: Mapping[str, Capabilities] = {
         read_sees="the last write",
         without_quorum="rejected",
         supports_backup=True,
+        supports_switch=True,
         uses_rev_base=True,
     ),
 }

@@ -65,13 +65,28 @@ def raise_limit_advice(size: int, keyspace: str = "NAME") -> str:
     return f", or raise the limit with: kvbus keyspace set {keyspace} --value-bytes {MAX_VALUE_BYTES}"
 
 
+SWITCHED, CANCELLED = "switched", "cancelled"
+"""The causes for which a switch of modes drops a generation: it was the source of a committed switch, or the target of
+a cancelled one.
+"""
+
+
 class DroppedKeyspace(NamedTuple):
-    """A keyspace that was dropped. Its name may be in use again, with a higher generation."""
+    """A keyspace that was dropped. Its name may be in use with another generation.
+
+    ``cause`` is ``SWITCHED`` or ``CANCELLED``, or empty if an operator has dropped the keyspace.
+    """
 
     name: str
     generation: int
     mode: str
     rev_base: int = 0
+    cause: str = ""
+
+    @classmethod
+    def of(cls, keyspace: Keyspace, cause: str = "") -> DroppedKeyspace:
+        """Return the entry that records the drop of ``keyspace``."""
+        return cls(keyspace.name, keyspace.generation, keyspace.mode, keyspace.rev_base, cause)
 
     @property
     def space(self) -> int:
@@ -94,7 +109,7 @@ class Keyspace:
         typed: Whether keys can hold counters, sets and maps. It never changes. See :mod:`kvbus.core.typed`.
         value_bytes: The maximum size of a value, a set or a map. If it is 0, each node applies its own limits. See
             :meth:`kvbus.ports.mode.Limits.in_keyspace`.
-        generation: The number of earlier keyspaces of this name that were dropped.
+        generation: The number of earlier keyspaces of this name that were dropped. A switch of modes drops one too.
         rev_base: The number that is added to the revisions that clients see. A restore raises it.
     """
 

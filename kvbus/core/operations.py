@@ -58,6 +58,7 @@ COMMON_FIELDS = ("id", "op", "ks", "deadline_ms")
 _READ = ("r", "pr", "cl", "stale", "receipt")
 _WRITE = ("w", "pw", "cl", "session", "seq", "rev", "receipt")
 _KEY_WRITE = (*_WRITE, "with_leader")
+_SWITCH = ("generation", "epoch")
 
 OPERATIONS: Mapping[str, OperationSpec] = {
     "get": OperationSpec(
@@ -157,6 +158,18 @@ OPERATIONS: Mapping[str, OperationSpec] = {
     "admin.pin": OperationSpec("backup", "admin", ("pin", "partitions", "pause", "stale", "salvage"), feature="backup"),
     "admin.export": OperationSpec("backup", "admin", ("pin", "generation", "partition", "after", "typed")),
     "admin.unpin": OperationSpec("backup", "admin", ("pin",)),
+    "admin.switch_check": OperationSpec("node", "admin"),
+    "admin.switch_track": OperationSpec("node", "admin", (*_SWITCH, "partitions")),
+    "admin.switch_read": OperationSpec("node", "admin", (*_SWITCH, "after", "keys")),
+    "admin.switch_load": OperationSpec("node", "admin", (*_SWITCH, "number", "keys", "records", "newest")),
+    "admin.switch_changes": OperationSpec("node", "admin", (*_SWITCH, "number")),
+    "admin.switch_confirm": OperationSpec("node", "admin", _SWITCH),
+    "admin.switch_barrier": OperationSpec("node", "admin", _SWITCH),
+    "admin.switch": OperationSpec(
+        "membership",
+        "admin",
+        (*_SWITCH, "name", "step", "run", "mode", "r", "w", "availability", "conflicts", "preview"),
+    ),
     "admin.join": OperationSpec(
         "membership",
         "admin",

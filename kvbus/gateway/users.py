@@ -25,6 +25,7 @@ _SHORTEST_PASSWORD = 16
 _PASSWORD = re.compile(rf"[!-~]{{{_SHORTEST_PASSWORD},512}}")
 _FRESH_SECONDS = 5.0
 _HELLO_DEADLINE_MS = 1500
+_PAUSE_WAIT_SECONDS, _PAUSE_POLL_SECONDS = 1.0, 0.01
 
 SETTINGS_ERRORS = (BadRequest, Unsupported, WrongType)
 """The errors that outdated keyspace settings can cause, for example after a keyspace was dropped and added again."""
@@ -114,6 +115,11 @@ class User:
     async def _fetch_description(self) -> Description | ClientError:
         try:
             hello = await self.client.hello(deadline_ms=_HELLO_DEADLINE_MS)
+            # A node that still pauses a keyspace may not know yet that another node serves it in a new mode.
+            deadline = monotonic() + _PAUSE_WAIT_SECONDS
+            while self._description is not None and _has_paused_keyspace(hello) and monotonic() < deadline:
+                await asyncio.sleep(_PAUSE_POLL_SECONDS)
+                hello = await self.client.hello(deadline_ms=_HELLO_DEADLINE_MS)
         except ClientError as error:
             return error
         self._description = Description(
@@ -152,6 +158,10 @@ class Users:
         """Close the clients of all users."""
         for user in self.all:
             await user.close()
+
+
+def _has_paused_keyspace(hello: Fields) -> bool:
+    return any(each.get("paused") for each in cast("Mapping[str, Fields]", hello["keyspaces"]).values())
 
 
 def _read_users(path: Path) -> dict[str, tuple[str, Path | str]]:

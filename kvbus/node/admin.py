@@ -30,6 +30,7 @@ from kvbus.errors import (
     ClientError,
     Corrupt,
     CorruptionError,
+    ReadOnly,
     ShuttingDown,
     StaleEpoch,
     UnknownKeyspace,
@@ -38,6 +39,7 @@ from kvbus.errors import (
 from kvbus.node.admission import Admission
 from kvbus.node.backup.handler import BACKUP_OPERATIONS, BackupHandler
 from kvbus.node.digests import replica_digests
+from kvbus.node.switch.handler import SWITCH_OPERATIONS, SwitchHandler
 from kvbus.node.watch.handler import WatchHandler
 from kvbus.node.watch.relay import WatchRelay
 from kvbus.ports.engine import Engine
@@ -106,6 +108,7 @@ class AdminRequests:
         *,
         admission: Admission,
         backups: BackupHandler,
+        switches: SwitchHandler,
         membership: Membership | None,
         watches: WatchHandler | None,
         watch_relay: WatchRelay | None,
@@ -114,6 +117,7 @@ class AdminRequests:
         self._node = node
         self._admission = admission
         self._backups = backups
+        self._switches = switches
         self._membership = membership
         self._watches = watches
         self._watch_relay = watch_relay
@@ -129,6 +133,7 @@ class AdminRequests:
             "admin.digests": self._digests,
             **dict.fromkeys(TOPOLOGY_OPERATIONS, self._change_topology),
             **dict.fromkeys(sorted(BACKUP_OPERATIONS), self._backup),
+            **dict.fromkeys(SWITCH_OPERATIONS, self._switch),
             **dict.fromkeys(link_rules.OPERATIONS, _inject_fault),
         }
         # The work for the modes that the handlers have produced in the current call of ``handle``.
@@ -161,6 +166,8 @@ class AdminRequests:
         node, info, limits = self._node, self._node.info, self._node.limits
         replicas = len(node.topology.owners[0])
         keyspaces = [keyspace.with_replicas(replicas) for keyspace in node.keyspaces.values()]
+        switch = node.topology.state.switch
+        paused = switch.target.name if switch is not None and switch.frozen_in else None
         return {
             "v": PROTOCOL_VERSION,
             "node": info.name,
@@ -179,6 +186,7 @@ class AdminRequests:
                     "conflicts": keyspace.conflicts,
                     **gated_values(keyspace),
                     **({"generation": keyspace.generation} if keyspace.generation else {}),
+                    **({"paused": True} if keyspace.name == paused else {}),
                 }
                 for keyspace in keyspaces
             },
@@ -280,12 +288,21 @@ class AdminRequests:
     def _backup(self, request: NodeRequest, tick: Tick, out: Effects) -> None:
         if reason := self._admission.unsupported.get(request.call.op):
             raise Unsupported(reason)
+        self._require_current_modes(tick)
+        self._backups.handle(request, tick, out)
+
+    def _switch(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply | None:
+        self._require_current_modes(tick)
+        if tick.append_failed:
+            raise ReadOnly("the node's disk has just become full; free disk space")
+        return self._switches.handle(request, tick, out)
+
+    def _require_current_modes(self, tick: Tick) -> None:
         if tick.is_stopping or self._admission.is_draining or self._node.links.rejected_reason:
             raise ShuttingDown("the node is stopping, or is not an accepted member; try another node")
         if self._admission.is_starting or tick.topology_changed or tick.is_rebuilding:
             # The modes have not processed this tick yet, so their view of the replicas is out of date.
             raise StaleEpoch("the node is starting, or its topology is changing; try again")
-        self._backups.handle(request, tick, out)
 
 
 def _ping(request: NodeRequest, tick: Tick, out: Effects) -> Reply:

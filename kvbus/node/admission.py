@@ -4,6 +4,7 @@
 condition                                              outcome
 =====================================================  ====================================================
 The node is starting.                                  The request is queued for up to two seconds.
+The keyspace is frozen by a switch of modes.           The request is held until the freeze ends.
 The node is stopping, is leaving or was not accepted.  ``ShuttingDown``
 Another member does not support the operation.         ``Unsupported``
 The keyspace was dropped after the request's parsing.  ``UnknownKeyspace``
@@ -19,10 +20,12 @@ from math import inf
 from kvbus.cluster.clock import ClusterClock
 from kvbus.cluster.readiness import Readiness
 from kvbus.core.keyspace import keyspace_dropped
-from kvbus.core.request import RequestColumns, ScanRequest
+from kvbus.core.operations import WATCH
+from kvbus.core.request import Call, RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
-from kvbus.errors import BadRequest, ClientError, RequestTimeout, ShuttingDown, Unsupported
+from kvbus.errors import BadRequest, RequestTimeout, ShuttingDown, Unsupported
 from kvbus.node.ordered_scans import narrow_scan
+from kvbus.node.switch.gate import SwitchGate, reject
 from kvbus.ports.mode import Mode, ModeContext
 
 _STARTUP_WAIT_SECONDS = 2.0
@@ -41,12 +44,18 @@ class Admission:
     """
 
     def __init__(
-        self, context: ModeContext, modes: Mapping[str, Mode], readiness: Readiness, clock: ClusterClock | None
+        self,
+        context: ModeContext,
+        modes: Mapping[str, Mode],
+        readiness: Readiness,
+        clock: ClusterClock | None,
+        gate: SwitchGate,
     ) -> None:
         self._topology, self._keyspaces, self._links = context.topology, context.keyspaces, context.links
         self._modes = modes
         self._readiness = readiness
         self._clock = clock
+        self._gate = gate
         self.is_starting = True
         self.is_draining = False
         self.unsupported: Mapping[str, str] = {}
@@ -68,19 +77,44 @@ class Admission:
             tick = tick.replace(scans=self._narrow_scans(tick.scans, out))
         return tick
 
+    def pass_gate(self, tick: Tick, out: Effects) -> Tick:
+        """Hold or release the requests for a keyspace that is being switched. Call this before :meth:`admit`."""
+        if self._gate.pending() and (tick.topology_changed or tick.is_stopping):
+            requests, scans = self._gate.release(tick.now)
+            tick = tick.replace(
+                requests=self.reject_dropped(requests, out) + tick.requests,
+                scans=self._reject_dropped_scans(scans, {scan.keyspace for scan in scans}, out) + tick.scans,
+            )
+        return self._gate.admit(tick, out)
+
     def pending(self) -> int:
-        """Return the number of client operations that wait for the end of the start-up."""
-        return sum(len(columns.calls) for columns in self._queued_requests) + len(self._queued_scans)
+        """Return the number of client operations that wait for the end of the start-up or of a freeze."""
+        queued = sum(len(columns.calls) for columns in self._queued_requests) + len(self._queued_scans)
+        return queued + self._gate.pending()
 
     def drop_keyspaces(self, names: Container[str], tick: Tick, out: Effects) -> Tick:
         """Reject the requests for keyspaces that have just been dropped, and return ``tick`` without them."""
         requests = self.reject_dropped(tick.requests, out)
         self._queued_requests = self.reject_dropped(self._queued_requests, out)
-        for scan in (*tick.scans, *self._queued_scans):
-            if scan.keyspace in names:
+        self._queued_scans = self._reject_dropped_scans(self._queued_scans, names, out)
+        return tick.replace(requests=requests, scans=self._reject_dropped_scans(tick.scans, names, out))
+
+    def _reject_dropped_scans(self, scans: list[ScanRequest], names: Container[str], out: Effects) -> list[ScanRequest]:
+        """Reject the scans of the keyspaces ``names`` that the current generations cannot serve. Return the others."""
+        admitted: list[ScanRequest] = []
+        for scan in scans:
+            if scan.keyspace not in names:
+                admitted.append(scan)
+            elif self._has_same_type(scan.keyspace, scan.call):
+                admitted += self._gate.carry_over_scan(scan, out)
+            else:
                 out.fail(scan.call, keyspace_dropped(scan.keyspace))
-        self._queued_scans = [scan for scan in self._queued_scans if scan.keyspace not in names]
-        return tick.replace(requests=requests, scans=[scan for scan in tick.scans if scan.keyspace not in names])
+        return admitted
+
+    def _has_same_type(self, name: str, call: Call) -> bool:
+        """Return whether a keyspace exists, and has the ``typed`` setting for which ``call`` was parsed."""
+        keyspace = self._keyspaces.get(name)
+        return keyspace is not None and (call.op == WATCH or (call.view is not None) == keyspace.typed)
 
     def reject_dropped(self, requests: list[RequestColumns], out: Effects) -> list[RequestColumns]:
         """Reject the operations that were parsed for a keyspace that no longer exists, and return the others.
@@ -95,8 +129,12 @@ class Admission:
                 for call in columns.calls
             ):
                 admitted.append(columns)
+            elif self._topology.state.was_switched(columns.keyspace) and self._has_same_type(
+                columns.keyspace, columns.calls[0]
+            ):
+                admitted += self._gate.carry_over(columns, out)
             else:
-                _reject(columns, keyspace_dropped(columns.keyspace), out)
+                reject(columns, keyspace_dropped(columns.keyspace), out)
         return admitted
 
     def _queue_during_startup(self, tick: Tick, out: Effects) -> Tick:
@@ -137,14 +175,14 @@ class Admission:
             if now < deadlines.get(columns, inf):
                 admitted.append(columns)
             else:
-                _reject(columns, error, out)
+                reject(columns, error, out)
         return admitted
 
     def _reject_all(self, tick: Tick, out: Effects) -> Tick:
         reason = "the node is stopping" if tick.is_stopping else "the node is leaving the cluster"
         error = ShuttingDown(f"{self._links.rejected_reason or reason}; try another node")
         for columns in tick.requests:
-            _reject(columns, error, out)
+            reject(columns, error, out)
         for scan in tick.scans:
             out.fail(scan.call, error)
         return tick.replace(requests=[], scans=[])
@@ -153,7 +191,7 @@ class Admission:
         admitted: list[RequestColumns] = []
         for columns in tick.requests:
             if name := next((name for name in self.unsupported if _uses(columns, name)), None):
-                _reject(columns, Unsupported(self.unsupported[name]), out)
+                reject(columns, Unsupported(self.unsupported[name]), out)
             else:
                 admitted.append(columns)
         return tick if admitted == tick.requests else tick.replace(requests=admitted)
@@ -172,15 +210,3 @@ class Admission:
 def _uses(columns: RequestColumns, gated: str) -> bool:
     """Return whether operations use ``gated``, which is a kind, an option, or ``"KIND with OPTION"``."""
     return gated == columns.kind or bool(getattr(columns.options, gated.removeprefix(f"{columns.kind} with "), None))
-
-
-def _reject(columns: RequestColumns, error: ClientError, out: Effects) -> None:
-    """Fail every operation in ``columns``, and reply to each call that is complete as a result."""
-    for call, slot in zip(columns.calls, columns.slots, strict=True):
-        if not call.refuse(slot, error):
-            continue
-        if call.is_divided:
-            # Another part of the call may already have been executed, so the call must not fail as a whole.
-            out.reply(call)
-        else:
-            out.fail(call, error)

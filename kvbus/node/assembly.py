@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache, partial
 from random import Random
 
 from kvbus import __version__
@@ -196,14 +197,26 @@ def _hello(config: NodeConfig, topology: Topology, identity: NodeIdentity, modes
     )
 
 
-def _gossip(config: NodeConfig, me: NodeIndex, identity: NodeIdentity) -> Gossip:
-    codec = DigestCodec(config.cluster, config.settings_fingerprint())
+def _agreements(config: NodeConfig, topology: Topology) -> Callable[[], Sequence[str]]:
+    """Return a function for the valid fingerprints of the settings, which change when a keyspace is switched."""
+
+    @lru_cache(maxsize=1)
+    def in_epoch(epoch: int) -> Sequence[str]:
+        return config.accepted_fingerprints(topology.state)
+
+    return lambda: in_epoch(topology.epoch)
+
+
+def _gossip(
+    config: NodeConfig, me: NodeIndex, identity: NodeIdentity, agreements: Callable[[], Sequence[str]]
+) -> Gossip:
+    codec = lru_cache(maxsize=1)(partial(DigestCodec, config.cluster))
     return Gossip(
         me=me,
         incarnation=identity.incarnation,
         rng=Random(f"{config.name} {identity.node_id} {identity.incarnation}"),
-        encode=codec.encode,
-        decode=codec.decode,
+        encode=lambda digest: codec(agreements()[0]).encode(digest),
+        decode=lambda frame: codec(agreements()[0]).decode(frame),
     )
 
 
@@ -293,10 +306,16 @@ def assemble(
     )
     registry = ModeRegistry(context, keyspaces, find_mode, readiness, installed_modes())
     hello = _hello(config, topology, identity, registry.capabilities)
-    handshake = Handshake(hello, topology.index, identity.known_peers, joined=identity.joined,
-    is_rebuilding=identity.is_rebuilding,
+    agreements = _agreements(config, topology)
+    handshake = Handshake(
+        hello,
+        topology.index,
+        identity.known_peers,
+        joined=identity.joined,
+        is_rebuilding=identity.is_rebuilding,
         topology=topology,
-    )  # fmt: skip
+        agreements=agreements,
+    )
     feature_gate = FeatureGate(topology, links, handshake.features)
     clock = _clock(context, handshake, registry)
     wait_queue = PerKeyWaitQueue(config.limits.pending_ops)
@@ -326,9 +345,11 @@ def assemble(
             capabilities=registry.capabilities,
             open_keyspace=registry.open,
             drop_keyspace=registry.drop,
+            open_target=registry.open_target,
+            served_keyspaces=registry.served_keyspaces,
         ),
         protocols=ClusterProtocols(
-            gossip=_gossip(config, me, identity),
+            gossip=_gossip(config, me, identity, agreements),
             membership=membership,
             readiness=readiness,
             feature_gate=feature_gate,

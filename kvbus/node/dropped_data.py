@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from math import inf
+from struct import pack
 
 from kvbus.core.keyspace import key_range
 from kvbus.core.tick import Effects, Tick
@@ -17,6 +18,7 @@ _CHECK_SECONDS = 10.0
 _RETRY_SECONDS = 0.02
 _PURGED_KEYS = 4096
 """The number of keys removed in one step on an engine whose range deletions are slow."""
+_RECEIPT_PARTITION = 1 << 15
 
 
 class DroppedKeyspaceCleaner:
@@ -42,11 +44,11 @@ class DroppedKeyspaceCleaner:
             return
         # Check first whether any records are left, because ``prepare_range_drop`` can switch the node to slower,
         # blocking commits.
-        remaining = [each for each in self._topology.state.dropped if self._may_have_keys(*key_range(each.space))]
+        remaining = [each for each in self._topology.state.dropped if self._may_have_keys(*self._range(each.space))]
         if remaining and has_slow_range_deletions(engine):
             with suppress(ReadOnly):
                 out.commit = True
-                if RangeRemoval(engine, [key_range(remaining[0].space)], _PURGED_KEYS, _PURGED_KEYS).step():
+                if RangeRemoval(engine, [self._range(remaining[0].space)], _PURGED_KEYS, _PURGED_KEYS).step():
                     out.trace("dropped_keyspace_removed", keyspace=remaining[0].name)
             self.check_at = tick.now + _RETRY_SECONDS
             out.wake(self.check_at)
@@ -57,10 +59,16 @@ class DroppedKeyspaceCleaner:
         self.check_at = tick.now + _CHECK_SECONDS
         for dropped in remaining:
             try:
-                engine.drop_range(*key_range(dropped.space))
+                engine.drop_range(*self._range(dropped.space))
             except ReadOnly:
                 return
             out.trace("dropped_keyspace_removed", keyspace=dropped.name)
+
+    def _range(self, space: int) -> tuple[bytes, bytes]:
+        """Return the keys to remove. A switched keyspace keeps its receipts in its first generation."""
+        start, end = key_range(space)
+        is_shared = space in self._topology.origin_spaces.values() and self._topology.partitions <= _RECEIPT_PARTITION
+        return start, pack(">IH", space, _RECEIPT_PARTITION) if is_shared else end
 
     def _may_have_keys(self, start: bytes, end: bytes) -> bool:
         try:

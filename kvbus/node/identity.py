@@ -222,8 +222,7 @@ class IdentityFile:
             if mode != previous and has_keys(name):
                 raise ConfigError(
                     f"keyspace {name} has data of mode {previous} here, and the configuration says {mode}; restore "
-                    f"mode = {previous!r}, and copy the data with kvbus dump and load into a new keyspace of mode "
-                    f"{mode}"
+                    f"mode = {previous!r}, start the node, and then run: kvbus keyspace set {name} --mode {mode}"
                 )
         recorded = {name: mode for name, mode in {**identity.modes, **modes}.items() if mode != "ap"}
         if recorded != identity.modes:

@@ -41,9 +41,12 @@ from kvbus.node.admin import AdminRequests, NodeInfo, engine_stats
 from kvbus.node.admission import Admission
 from kvbus.node.backup.handler import BackupHandler
 from kvbus.node.dropped_data import DroppedKeyspaceCleaner
+from kvbus.node.switch.gate import SwitchGate
+from kvbus.node.switch.handler import SwitchHandler
 from kvbus.node.watch.handler import WatchHandler
 from kvbus.node.watch.relay import RELAY_FRAME_KINDS, WatchRelay
 from kvbus.ports.mode import DataState, Mode, ModeContext, data_state_of
+from kvbus.wire.client_requests import ServedKeyspace
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -58,6 +61,8 @@ class ModeTable:
         open_keyspace: A function that makes a mode serve a new or reconfigured keyspace. It returns the mode's periodic
             jobs if the mode was not running yet.
         drop_keyspace: A function that makes a mode stop serving a keyspace. It returns jobs in the same way.
+        open_target: A function that makes a mode store the target of a switch. It returns jobs in the same way.
+        served_keyspaces: The request parser's view of each keyspace.
     """
 
     modes: Mapping[str, Mode]
@@ -66,6 +71,8 @@ class ModeTable:
     capabilities: Mapping[str, Capabilities] = field(default_factory=lambda: BUILT_IN)
     open_keyspace: Callable[[Keyspace], Mapping[str, float]] | None = None
     drop_keyspace: Callable[[DroppedKeyspace], Mapping[str, float]] | None = None
+    open_target: Callable[[Keyspace], Mapping[str, float]] | None = None
+    served_keyspaces: Mapping[str, ServedKeyspace] = field(default_factory=dict[str, ServedKeyspace])
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -125,17 +132,21 @@ class Node:
         self._watch_relay = watch_relay
         self._backups = BackupHandler(context, self.modes, self.capabilities)
         self._keyspace_cleaner = DroppedKeyspaceCleaner(self.engine, self.topology)
-        self._admission = Admission(context, self.modes, self._readiness, self.clock)
+        self._switch_gate = gate = SwitchGate(context, self.modes, mode_table.served_keyspaces)
+        self._switches = SwitchHandler(context, self.modes, gate, self._membership, self.unready_reasons)
+        self._admission = Admission(context, self.modes, self._readiness, self.clock, gate)
         self._admin_requests = AdminRequests(
             self,
             admission=self._admission,
             backups=self._backups,
+            switches=self._switches,
             membership=self._membership,
             watches=watches,
             watch_relay=watch_relay,
             serves_digests=serves_digests,
         )
         self._open_keyspace, self._drop_keyspace = mode_table.open_keyspace, mode_table.drop_keyspace
+        self._open_target = mode_table.open_target
         self._frame_modes = mode_table.frame_modes
         # The first bytes of the peer frames that the node handles itself and does not pass on to the modes.
         handlers = (
@@ -209,18 +220,22 @@ class Node:
         self._wait_queue.expire(now, out)
         if tick.node_requests:
             tick = self._admin_requests.handle(tick, out)
+        if is_switching := self._switch_gate.is_active:
+            tick = self._admission.pass_gate(tick, out)
         tick = self._admission.admit(tick, out)
         self._has_observers = True
         self._control_at = min(
-            -inf if self._admission.is_starting else inf,
+            -inf if self._admission.is_starting or is_switching else inf,
             inf if membership is None else membership.poll_at,
             self._keyspace_cleaner.check_at if self.topology.dropped_spaces else inf,
         )
         return tick
 
     def _step_observers(self, tick: Tick, out: Effects) -> None:
-        """Step the components that follow the results of the modes: watches, backups and readiness."""
+        """Step the components that follow the results of the modes: switches, watches, backups and readiness."""
         watches, relay, readiness = self._watches, self._watch_relay, self._readiness
+        if self._switch_gate.is_active:
+            self._switches.step(tick, out)
         if watches is not None:
             watches.step(tick, self.stopping or self.links.rejected_reason != "", out)
         if relay is not None and relay.is_active:
@@ -295,7 +310,9 @@ class Node:
         if self.topology.epoch == epoch:
             return tick
         tick = tick.replace(topology_changed=True)
-        if dropped := self._update_keyspaces(out):
+        dropped = self._update_keyspaces(out)
+        self._switch_gate.apply_topology()
+        if dropped:
             tick = self._admission.drop_keyspaces(dropped, tick, out)
         self._update_unsupported()
         for member in range(member_count, len(self.topology.members)):
@@ -312,6 +329,8 @@ class Node:
         for keyspace in self.topology.state.keyspaces:
             if self.keyspaces.get(keyspace.name) != keyspace and self._open_keyspace is not None:
                 out.new_jobs |= self._open_keyspace(keyspace)
+        if (switch := self.topology.state.switch) is not None and self._open_target is not None:
+            out.new_jobs |= self._open_target(switch.target)
         self._update_routes()
         after = {name: (keyspace.mode, keyspace.typed) for name, keyspace in self.keyspaces.items()}
         return [name for name, kind in before.items() if after.get(name) != kind]
@@ -372,6 +391,8 @@ class Node:
                 released.requests = requests
                 if tick.is_stopping:
                     released.is_stopping = True
+                if self._switch_gate.is_active:
+                    released = self._switch_gate.admit(released, out)
                 self._step_modes(self._admission.admit(released, out), out)
             answered = out.replies[count:]
 

@@ -49,15 +49,21 @@ class ModeRegistry:
         self.frame_modes: dict[int, str] = {}
         self.operations: dict[str, Mapping[str, frozenset[str]]] = {}
         self.served_keyspaces: dict[str, ServedKeyspace] = {}
-        names = [each.mode for each in keyspaces.values()] + [each.mode for each in context.topology.state.dropped]
+        names = [each.mode for each in keyspaces.values()] + context.topology.state.retained_modes()
         for name, plugin in {name: find_mode(name) for name in names}.items():
             self._create(name, plugin)
         for keyspace in keyspaces.values():
             self._serve(keyspace)
+        # The target of a switch of modes. Its mode has opened it, but clients cannot address it.
+        self._target: Keyspace | None = None
+        if (switch := context.topology.state.switch) is not None:
+            self.open_target(switch.target)
 
     def open(self, keyspace: Keyspace) -> Mapping[str, float]:
         """Add or update a keyspace. If this creates a new mode, return that mode's periodic jobs."""
         self.keyspaces[keyspace.name] = keyspace
+        if self._target is not None and self._target.space == keyspace.space:
+            self._target = None
         is_new = keyspace.mode not in self.modes
         if is_new:
             self._create(keyspace.mode, self._find_mode(keyspace.mode))
@@ -65,6 +71,18 @@ class ModeRegistry:
             self.modes[keyspace.mode].open(keyspace)
         self._serve(keyspace)
         return self._jobs(keyspace.mode) if is_new else {}
+
+    def open_target(self, target: Keyspace) -> Mapping[str, float]:
+        """Let the target's mode store the target of a switch. Return jobs as :meth:`open` does.
+
+        The source has the same name, but it belongs to another mode.
+        """
+        if is_new := target.mode not in self.modes:
+            self._create(target.mode, self._find_mode(target.mode))
+        if self._target != target:
+            self._target = target
+            self.modes[target.mode].open(target)
+        return self._jobs(target.mode) if is_new else {}
 
     def drop(self, dropped: DroppedKeyspace) -> Mapping[str, float]:
         """Stop serving a dropped keyspace. If this creates a new mode, return that mode's periodic jobs.
@@ -77,7 +95,10 @@ class ModeRegistry:
         if keyspace is not None and keyspace.generation == dropped.generation:
             del self.keyspaces[dropped.name], self.served_keyspaces[dropped.name]
             self.modes[keyspace.mode].drop(keyspace)
-            self._context.changes.invalidate()
+            self._context.changes.restart_watches()
+        if self._target is not None and (self._target.name, self._target.generation) == dropped[:2]:
+            self.modes[self._target.mode].drop(self._target)
+            self._target = None
         if dropped.mode in self.modes:
             return {}
         self._create(dropped.mode, self._find_mode(dropped.mode))

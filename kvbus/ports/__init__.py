@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from kvbus.ports.export import Exporter, PinRequest, Prepared, Salvager
     from kvbus.ports.mode import DataState, Limits, Mode, ModeContext, ModePlugin, ReplicaState, VersionedPlugin
     from kvbus.ports.raft_log import HardState, RaftLog
+    from kvbus.ports.switch import Row, Switcher
     from kvbus.ports.worker import Worker
 
 __all__ = [
@@ -93,9 +94,11 @@ __all__ = [
     "ReplicaState",
     "RequestColumns",
     "Rollback",
+    "Row",
     "Salvager",
     "ScanRequest",
     "Snapshot",
+    "Switcher",
     "Syncer",
     "Tick",
     "Topology",
@@ -137,6 +140,7 @@ _NAMES_BY_MODULE = {
     "kvbus.ports.export": ("Exporter", "PinRequest", "Prepared", "Salvager"),
     "kvbus.ports.mode": ("DataState", "Limits", "Mode", "ModeContext", "ModePlugin", "ReplicaState", "VersionedPlugin"),
     "kvbus.ports.raft_log": ("HardState", "RaftLog"),
+    "kvbus.ports.switch": ("Row", "Switcher"),
     "kvbus.ports.worker": ("Worker",),
 }
 

@@ -28,6 +28,7 @@ from kvbus.core.typed.writes import MAX_COLLECTION_BYTES
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.ports.engine import Engine
 from kvbus.ports.export import Exporter
+from kvbus.ports.switch import Switcher
 
 PRUNABLE_ACTORS = 4
 """The default of ``ModeContext.prunable_actors``."""
@@ -202,7 +203,7 @@ class Mode(Protocol):
         The node calls this method only if the plug-in declares the capability ``opens_keyspaces``.
 
         Args:
-            keyspace: The keyspace, which is already in the context's ``keyspaces``.
+            keyspace: The keyspace. It is already in the context's ``keyspaces``, unless it is the target of a switch.
 
         Raises:
             NotImplementedError: The mode does not support keyspace changes at run time.
@@ -233,6 +234,16 @@ class Mode(Protocol):
             NotImplementedError: The mode does not support backups.
         """
         raise NotImplementedError("the mode declares the capability supports_backup, but has no exporter")
+
+    def switcher(self) -> Switcher:
+        """Return the part of the mode that supports switching a keyspace's mode.
+
+        The node calls this method only if the plug-in declares the capability ``supports_switch``.
+
+        Raises:
+            NotImplementedError: The mode does not support switches.
+        """
+        raise NotImplementedError("the mode declares the capability supports_switch, but has no switcher")
 
     def leaders(self) -> Mapping[int, NodeIndex]:
         """Return the leader of each partition as known to this node. A leaderless mode returns an empty mapping."""

@@ -37,7 +37,11 @@ _SWARM_FAULTS = (
     "drop_scratch",
     "backup",
     "wrong_clock",
+    "switch",
 )
+SWITCH_STEPS = ("track", "load", "freeze", "confirm", "barrier", "commit")
+SWITCH_EVENTS = ("none", "die", "stall", "kill", "isolate")
+"""The events that disturb a switch of modes when its command reaches one of ``SWITCH_STEPS``."""
 _MAY_BE_NEGATIVE = ("seed", "by_ms", "by_hours")
 _MAX_VALUE = 1_000_000_000
 _MIN_NODES_WITH_SITES = 3
@@ -80,6 +84,7 @@ FAULT_FIELDS: Mapping[str, Mapping[str, type]] = {
     "drop_scratch": {"via": str},
     "corrupt_table": {"node": str, "position": float},
     "backup": {},
+    "switch": {"step": str, "event": str, "node": str},
     "lose_log_tail": {"node": str, "bytes": int},
 }
 """The fault kinds and their parameters, apart from the time. Source: docs/internals/simulation.md, "Plans"."""
@@ -236,7 +241,8 @@ def _validate(plan: Plan) -> None:
         for name in ("node", "via"):
             if params.get(name, names[0]) not in names:
                 raise ConfigError(f"{location}: no node {params[name]!r}; there are: {', '.join(names)}")
-        for name, known in (("mode", ("ap", "cp")), ("r", LEVELS), ("w", LEVELS)):
+        choices = {"mode": ("ap", "cp"), "r": LEVELS, "w": LEVELS, "step": SWITCH_STEPS, "event": SWITCH_EVENTS}
+        for name, known in choices.items():
             if name in params and params[name] not in known:
                 raise ConfigError(f"{location}: {name} must be one of {', '.join(known)}, not {params[name]!r}")
         if not 0.0 <= cast("float", params.get("position", 0.0)) <= 1.0:

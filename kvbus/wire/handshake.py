@@ -6,7 +6,7 @@ and the id of the sender's data directory.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -64,6 +64,8 @@ class Handshake:
     data. A restored copy of a data directory is out of date if the member has been started since the copy was made.
     Peers detect this, because they have seen a later incarnation than the copy has recorded.
 
+    ``agreements`` returns the currently valid values of ``Hello.agreement``, starting with the one to send.
+
     The following attributes are persisted.
 
     Attributes:
@@ -85,8 +87,10 @@ class Handshake:
         joined: bool,
         is_rebuilding: bool = False,
         topology: Topology | None = None,
+        agreements: Callable[[], Sequence[str]] | None = None,
     ) -> None:
         self._local_hello = local_hello
+        self._agreements = agreements or (lambda: [local_hello.agreement])
         self._members = members
         self._topology = topology
         self._ids = dict(members)
@@ -107,8 +111,11 @@ class Handshake:
     @property
     def local_hello(self) -> Hello:
         """This node's own hello."""
+        agreement, *others = self._agreements()
         return replace(
             self._local_hello,
+            agreement=agreement,
+            other_agreements=tuple(others),
             joined=self.joined,
             epoch=self._epoch,
             former_ids=self.former_ids,
@@ -163,10 +170,10 @@ class Handshake:
                 fences=True,
                 has_left=True,
             )
-        if hello.agreement != local.agreement:
+        if hello.agreement not in self._agreements() and self._agreements()[0] not in hello.other_agreements:
             return Refusal(
                 f"{hello.name} was configured with other members, partitions, replicas or keyspaces than {local.name}; "
-                "make [cluster] and [keyspaces] equal on all nodes"
+                "make [cluster] and [keyspaces] equal on all nodes, and change a mode with kvbus keyspace set"
             )
         needed = () if self._topology is None else self._topology.state.features
         if missing := [feature for feature in needed if feature not in hello.features]:

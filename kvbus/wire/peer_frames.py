@@ -100,6 +100,8 @@ class Hello:
     """The ids of data directories in the sender's cluster that have been replaced."""
     features: tuple[str, ...] = ()
     """The features that the sender supports."""
+    other_agreements: tuple[str, ...] = ()
+    """The digests of the other configurations that are valid, because keyspaces were switched to other modes."""
 
     def encode(self) -> bytes:
         """Encode as the kind byte and a CBOR map."""
@@ -141,6 +143,9 @@ def decode_hello(frame: bytes) -> Hello:
     former_ids = fields.get("former_ids", [])
     if type(former_ids) is not list or any(type(each) is not str for each in cast("list[object]", former_ids)):
         raise PeerProtocolError("hello: former_ids must be a list of text")
+    others = fields.get("other_agreements", [])
+    if type(others) is not list or any(type(each) is not str for each in cast("list[object]", others)):
+        raise PeerProtocolError("hello: other_agreements must be a list of text")
     return Hello(
         version=numbers["version"],
         cluster=texts["cluster"],
@@ -156,6 +161,7 @@ def decode_hello(frame: bytes) -> Hello:
         knows=knows,
         former_ids=tuple(cast("list[str]", former_ids)),
         features=_features(fields),
+        other_agreements=tuple(cast("list[str]", others)),
     )
 
 

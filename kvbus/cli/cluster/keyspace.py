@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
+from dataclasses import asdict
+from enum import StrEnum
 from pathlib import Path
 from typing import Annotated
 
@@ -40,14 +42,20 @@ ValueBytesOption = Annotated[
 ]
 
 
+class Siblings(StrEnum):
+    """What a switch to CP does with a key that has siblings."""
+
+    STOP = "stop"
+    NEWEST = "newest"
+
+
 @app.command()
 def add(
     name: NameArgument,
     mode: Annotated[
         str,
         typer.Option(
-            help="ap (eventually consistent), cp (Raft, needs a majority) or a plug-in installed on all members. "
-            "Cannot be changed later."
+            help="ap (eventually consistent), cp (Raft, needs a majority) or a plug-in installed on all members."
         ),
     ] = "ap",
     placement: Annotated[
@@ -96,6 +104,20 @@ def add(
 @app.command("set")
 def change(
     name: NameArgument,
+    mode: Annotated[
+        str | None,
+        typer.Option(help="Switch to ap or cp. The data is copied while the keyspace serves requests."),
+    ] = None,
+    siblings: Annotated[
+        Siblings | None,
+        typer.Option(
+            help="With --mode cp: stop (the default) at keys with siblings, or keep the newest value of each."
+        ),
+    ] = None,
+    preview: Annotated[
+        bool, typer.Option("--preview", help="With --mode: check and describe, but do not switch.")
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="With --mode: do not ask for confirmation.")] = False,
     value_bytes: ValueBytesOption = None,
     r: ReadOption = None,
     w: WriteOption = None,
@@ -105,12 +127,45 @@ def change(
     connect: ConnectOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Change a keyspace's value limit or consistency settings.
+    """Change a keyspace's mode, value limit or consistency settings.
 
-    Settings that you omit keep their current values.
+    Settings that you omit keep their current values. A switch to AP begins with the default consistency settings.
     """
     settings = {"r": _quorum(r), "w": _quorum(w), "availability": availability, "conflicts": conflicts}
-    _request_change(name, {**settings, "value_bytes": value_bytes}, folder, connect, output, is_new=False)
+    if mode is None:
+        if siblings is not None or preview:
+            raise typer.BadParameter("--siblings and --preview apply only to a switch; add --mode, or omit them")
+        _request_change(name, {**settings, "value_bytes": value_bytes}, folder, connect, output, is_new=False)
+        return
+    if value_bytes is not None:
+        raise typer.BadParameter("a switch keeps the value limit; set --value-bytes with a command of its own")
+    from kvbus.cli.cluster.switch import switch_keyspace
+
+    mode, given = match_mode(mode, BUILT_IN), {key: value for key, value in settings.items() if value is not None}
+    switched = None
+    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE, "topology") as connection:
+        if has_mode := connection.keyspaces.get(name, {}).get("mode") == mode:
+            if given and not preview:
+                connection.client.admin("keyspace", {"name": name, **given}, deadline_ms=_DEADLINE_MS)
+        else:
+            switched = switch_keyspace(
+                connection,
+                name,
+                mode,
+                settings=given,
+                keeps_newest=siblings is Siblings.NEWEST,
+                is_confirmed=yes,
+                is_preview=preview,
+                show=say if preview and output is not Output.JSON else print_stderr,
+            )
+    if output is Output.JSON:
+        print_json(
+            {"keyspace": name, "mode": mode, "switched": bool(switched), **(asdict(switched) if switched else {})}
+        )
+    elif switched is not None:
+        say(switched.describe())
+    elif has_mode:
+        say(f"keyspace {name} already has mode {mode}{'; updated its settings' * (bool(given) and not preview)}")
 
 
 @app.command()

@@ -305,7 +305,8 @@ class WatchState:
             return True
         known = before[0] if before else self._deleted.get(key)
         if isinstance(known, bytes):
-            if not is_conclusive and self._is_behind(reply, known, is_deleted=before is None):
+            # A reply with a revision is newer than any context, because the keyspace was switched to CP.
+            if not is_conclusive and reply.rev is None and self._is_behind(reply, known, is_deleted=before is None):
                 return False
             self._deleted.pop(key, None)
             if not count:

@@ -32,7 +32,7 @@ from kvbus.client.api.watch import (
 )
 from kvbus.client.failures import Unreachable
 from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes
-from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.core.keyspace import DEFAULT_KEYSPACE, SWITCHED
 from kvbus.errors import (
     BadRequest,
     ClientError,
@@ -439,7 +439,7 @@ class Watches:
                     f"this client cannot reach {name}, and the node at {feed.address} is too old to relay a watch; "
                     "upgrade kvbus there, or make the members' client addresses reachable"
                 )
-        elif isinstance(error, _PERMANENT_ERRORS):
+        elif isinstance(error, _PERMANENT_ERRORS) and error.details.get("cause") != SWITCHED:
             running.watch.fail(error)
             return
         running.feeds.remove(feed)
@@ -453,7 +453,8 @@ class Watches:
 
 def _is_older(mode: str, one: bytes | None, other: bytes | None) -> bool:
     """Return whether the context ``one`` is older than ``other``. Return False if the contexts cannot be compared."""
-    reader = _context_reader(mode)
+    # A watch that began in a CP keyspace sees contexts only after the keyspace was switched to AP.
+    reader = _context_reader("ap" if mode == "cp" else mode)
     if reader is None:
         return False
     known = reader.dots(other or b"")

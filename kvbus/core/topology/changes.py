@@ -312,13 +312,12 @@ def set_keyspace(document: Document, keyspace: Keyspace) -> Document:
 
 def drop_keyspace(document: Document, keyspace: Keyspace) -> Document:
     """Remove a keyspace. Each member deletes the keyspace's records when it learns the document."""
+    if document.switch is not None and document.switch.target.name == keyspace.name:
+        document = document.without_switch()
     return replace(
         document.next(),
         keyspaces=tuple(each for each in document.keyspaces if each.name != keyspace.name),
-        dropped=(
-            *document.dropped,
-            DroppedKeyspace(keyspace.name, keyspace.generation, keyspace.mode, keyspace.rev_base),
-        ),
+        dropped=(*document.dropped, DroppedKeyspace.of(keyspace)),
         features=tuple(sorted({*document.features, DROP_KEYSPACE})),
     )
 
@@ -371,8 +370,11 @@ def _reject_witness(member: Member) -> None:
 
 
 def with_new_goal(document: Document, entries: tuple[Entry, ...]) -> Document:
-    """Return the next document with ``entries`` and the intended placement that follows from them."""
-    return replace(document.next(), entries=entries, goal=_goal(document, entries))
+    """Return the next document with ``entries`` and the intended placement that follows from them.
+
+    This cancels a switch of modes, which relies on a fixed placement.
+    """
+    return replace(document.without_switch().next(), entries=entries, goal=_goal(document, entries))
 
 
 def _goal(document: Document, entries: Sequence[Entry]) -> Rows:

@@ -13,10 +13,11 @@ import json
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
+from itertools import count
 from typing import Any, NamedTuple, cast
 from zlib import crc32
 
-from kvbus.core.keyspace import DroppedKeyspace, Keyspace
+from kvbus.core.keyspace import CANCELLED, SWITCHED, DroppedKeyspace, Keyspace
 from kvbus.core.topology.features import COPYSETS, FEATURES, MODE_PREFIX, gated_values, is_allowed
 from kvbus.core.topology.member import Member
 from kvbus.core.types import Epoch, NodeIndex
@@ -46,6 +47,20 @@ class Move(NamedTuple):
     target: NodeIndex
     source: NodeIndex | None
     epoch: Epoch
+
+
+class Switch(NamedTuple):
+    """A switch of modes in progress. See :mod:`kvbus.core.topology.switch`.
+
+    Attributes:
+        target: The keyspace's next generation, in the new mode.
+        run_id: The id that the command has chosen for the switch.
+        frozen_in: The epoch in which the current freeze began, or 0 while the keyspace serves requests.
+    """
+
+    target: Keyspace
+    run_id: str
+    frozen_in: int = 0
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -104,6 +119,7 @@ class Document:
 
     The list is never shortened, because a member that was down may return with their records at any time.
     """
+    switch: Switch | None = None
     _encoded: bytes = field(default=b"", init=False, repr=False, compare=False)
 
     @property
@@ -113,7 +129,37 @@ class Document:
 
     def generation_of(self, name: str) -> int:
         """Return the generation of the keyspace that has, or will next have, this name."""
-        return sum(each.name == name for each in self.dropped)
+        return _generation_of(name, self.dropped)
+
+    def was_switched(self, name: str) -> bool:
+        """Return whether the keyspace that has this name took over from its previous generation in a switch."""
+        causes = [each.cause for each in self.dropped if each.name == name and each.cause != CANCELLED]
+        return causes[-1:] == [SWITCHED]
+
+    def file_modes(self, name: str) -> list[str]:
+        """Return the modes that a configuration file may name for a keyspace whose first generation was switched.
+
+        The first mode is the one with which the cluster was created. The list is empty for any other keyspace.
+        """
+        dropped = [each for each in self.dropped if each.name == name and each.cause != CANCELLED]
+        if not dropped or dropped[0].cause != SWITCHED:
+            return []
+        return list(dict.fromkeys(each.mode for each in (*dropped, *self.keyspaces) if each.name == name))
+
+    def switch_to(self, name: str, generation: int) -> Switch | None:
+        """Return the switch in progress if its target has this name and generation."""
+        switch = self.switch
+        return switch if switch and (switch.target.name, switch.target.generation) == (name, generation) else None
+
+    def without_switch(self) -> Document:
+        """Return this document with its switch cancelled, if it has one. The epoch is unchanged."""
+        if self.switch is None:
+            return self
+        return replace(self, switch=None, dropped=(*self.dropped, DroppedKeyspace.of(self.switch.target, CANCELLED)))
+
+    def retained_modes(self) -> list[str]:
+        """Return the modes that the members run for dropped keyspaces and for the target of a switch."""
+        return [each.mode for each in self.dropped] + ([self.switch.target.mode] if self.switch else [])
 
     def keyspaces_with(self, others: Mapping[str, Keyspace]) -> dict[str, Keyspace]:
         """Return the document's keyspaces by name, plus the keyspaces in ``others`` that have not been dropped."""
@@ -216,6 +262,7 @@ class Document:
         for owners, goal in zip(self.owners, self.goal, strict=True):
             assert len(set(owners)) == len(owners), "a node holds at most one replica of a partition"
             assert len(eligible.intersection(goal)) == len(goal), "the goal has distinct members that stay"
+        assert self.switch is None or (self.owners == self.goal and not self.moves), "no replica moves during a switch"
         for partition, move in self.moves.items():
             assert move.target in self.owners[partition], "the target of a move is an owner"
             assert move.source not in self.owners[partition], "the source of a move is no longer an owner"
@@ -258,7 +305,8 @@ class Document:
             **({"keyspaces": [_keyspace_fields(each) for each in self.keyspaces]} if self.keyspaces else {}),
             **({"raft_groups": self.raft_groups} if self.raft_groups else {}),
             **({"features": self.features} if self.features else {}),
-            **({"dropped": [each._asdict() for each in self.dropped]} if self.dropped else {}),
+            **({"dropped": [_dropped_fields(each) for each in self.dropped]} if self.dropped else {}),
+            **({"switch": _switch_fields(self.switch)} if self.switch else {}),
             **({"founding_replicas": self.founding_replicas} if self.founding_replicas else {}),
         }
         return json.dumps({**fields, "check": _checksum(fields)}).encode()
@@ -314,22 +362,43 @@ def decode_document(data: bytes) -> Document:
             least=Epoch(int(cast("int", fields["least"]))),
             grown=Epoch(int(cast("int", fields["grown"]))),
             keyspaces=tuple(
-                _keyspace(each, dropped) for each in cast("list[dict[str, object]]", fields.get("keyspaces", []))
+                _keyspace(each, _generation_of(str(each["name"]), dropped))
+                for each in cast("list[dict[str, object]]", fields.get("keyspaces", []))
             ),
             raft_groups=cast("int | None", fields.get("raft_groups")),
             features=features,
             dropped=dropped,
+            switch=_switch(cast("dict[str, Any]", fields["switch"])) if "switch" in fields else None,
             founding_replicas=cast("int | dict[str, int] | None", fields.get("founding_replicas")),
         )
     except (KeyError, TypeError, AttributeError, RecursionError) as error:
         raise ValueError(f"invalid topology document: {error!r}") from error
 
 
+def _generation_of(name: str, dropped: Iterable[DroppedKeyspace]) -> int:
+    # A cancelled switch drops a generation that is higher than the current one.
+    generations = {each.generation for each in dropped if each.name == name}
+    return next(generation for generation in count() if generation not in generations)
+
+
+def _dropped_fields(dropped: DroppedKeyspace) -> dict[str, object]:
+    return {name: value for name, value in dropped._asdict().items() if name != "cause" or value}
+
+
+def _switch_fields(switch: Switch) -> dict[str, object]:
+    target, run_id, frozen_in = switch
+    return {"target": _keyspace_fields(target), "generation": target.generation, "run": run_id, "frozen_in": frozen_in}
+
+
+def _switch(fields: Mapping[str, Any]) -> Switch:
+    return Switch(_keyspace(fields["target"], int(fields["generation"])), str(fields["run"]), int(fields["frozen_in"]))
+
+
 def _keyspace_fields(keyspace: Keyspace) -> dict[str, object]:
     return {name: getattr(keyspace, name) for name in KEYSPACE_SETTINGS} | gated_values(keyspace)
 
 
-def _keyspace(fields: Mapping[str, object], dropped: Iterable[DroppedKeyspace]) -> Keyspace:
+def _keyspace(fields: Mapping[str, object], generation: int) -> Keyspace:
     gated: dict[str, Any] = {name: value for name, value in fields.items() if name not in KEYSPACE_SETTINGS}
     if unknown := [f"{name} = {value!r}" for name, value in gated.items() if not is_allowed(name, value)]:
         raise ValueError(f"keyspace {fields['name']} has unknown settings ({', '.join(unknown)}); upgrade kvbus")
@@ -340,7 +409,7 @@ def _keyspace(fields: Mapping[str, object], dropped: Iterable[DroppedKeyspace]) 
         w=cast("int | str", fields["w"]),
         availability=str(fields["availability"]),
         conflicts=str(fields["conflicts"]),
-        generation=sum(each.name == fields["name"] for each in dropped),
+        generation=generation,
         **gated,
     )
 

@@ -50,6 +50,7 @@ COPYSETS = "copysets"
 PRUNE_CLOCKS = "prune_clocks"
 SHORT_RECEIPTS = "short_receipts"
 CLUSTER_TIME = "cluster_time"
+SWITCH_MODE = "switch_mode"
 
 WATCH_RELAY = "watch_relay"
 FEATURES: dict[str, Feature] = {
@@ -70,6 +71,7 @@ FEATURES: dict[str, Feature] = {
     PRUNE_CLOCKS: Feature(),
     SHORT_RECEIPTS: Feature(),
     CLUSTER_TIME: Feature(),
+    SWITCH_MODE: Feature(),
 }
 """The features of this version. Their names are sent to peers and stored, so they must never change."""
 MODE_PREFIX = "mode:"

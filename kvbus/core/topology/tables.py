@@ -16,6 +16,7 @@ from kvbus.core.topology.changes import pending_moves
 from kvbus.core.topology.document import Document, Entry
 from kvbus.core.topology.features import COPYSETS
 from kvbus.core.topology.member import Member, MemberHealth
+from kvbus.core.topology.switch import origin_spaces
 from kvbus.core.types import Epoch, NodeIndex, NodeMask
 
 
@@ -35,6 +36,7 @@ class Topology:
         group_of: The index in ``groups`` of each partition's :class:`ReplicaSet`. Operations on different partitions
             with the same replicas can share a batch.
         dropped_spaces: The numbers that dropped keyspaces had in engine keys.
+        origin_spaces: The result of :func:`kvbus.core.topology.switch.origin_spaces`.
         raft_group_of: The Raft group of each partition.
         raft_owners: The Raft replicas of each partition, with the preferred leader first. Nodes in ``leader_dc``
             precede all others.
@@ -138,6 +140,7 @@ class Topology:
         self.members = tuple(entry.member for entry in state.entries)
         self.replicas = state.replicas
         self.dropped_spaces = frozenset(each.space for each in state.dropped)
+        self.origin_spaces = origin_spaces(state)
         self.owners = state.owners
         self.member_mask: NodeMask = mask_of(state.current_members())
         self.index.clear()

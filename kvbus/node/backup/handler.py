@@ -144,6 +144,8 @@ class BackupHandler:
         pin.used_at, pin.waiting = now, (call, now + _PENDING_SECONDS)
 
     def _take_snapshot(self, pin_id: bytes, pin: Pin, keyspace: Keyspace, prepared: Prepared) -> None:
+        if keyspace.space in self._context.topology.dropped_spaces:
+            prepared = Prepared((), reason=f"keyspace {keyspace.name} was dropped or switched to another mode")
         pin.prepared = prepared
         if self.pins.get(pin_id) is not pin or not prepared.partitions:
             return

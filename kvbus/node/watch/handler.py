@@ -16,7 +16,7 @@ from typing import cast
 
 from kvbus.core.capabilities import BUILT_IN, Capabilities
 from kvbus.core.change_log import ChangeLog
-from kvbus.core.keyspace import DEFAULT_KEYSPACE, ENGINE_HEAD_BYTES, Keyspace, keyspace_dropped
+from kvbus.core.keyspace import DEFAULT_KEYSPACE, ENGINE_HEAD_BYTES, SWITCHED, Keyspace, keyspace_dropped
 from kvbus.core.operations import WATCH
 from kvbus.core.request import DEADLINE_SHARE, DEFAULT_DEADLINE_MS, NodeRequest, Options, ScanRequest
 from kvbus.core.tick import Effects, Tick
@@ -79,6 +79,8 @@ class WatchHandler:
         # No change up to this sequence number concerns a waiting watch.
         self._checked_up_to: int = 0
         self._leader_check_at = 0.0
+        # The generation of each switched keyspace, and the first sequence number that this node issued for it.
+        self._switched_at: dict[str, tuple[int, int]] = {}
         # When the recording of changes stops, and the time of the next timeout or periodic check.
         self._idle_at = self._wake_at = inf
 
@@ -104,6 +106,9 @@ class WatchHandler:
         prefix = cast("bytes", fields.get("prefix", b""))
         self._change_log.set_recording(True)
         self._idle_at = now + _IDLE_SECONDS
+        is_new = keyspace.generation != self._switched_at.get(keyspace.name, (0, 0))[0]
+        if is_new and self._topology.state.was_switched(keyspace.name):
+            self._switched_at[keyspace.name] = keyspace.generation, self._change_log.last
         position, deadline_ms = fields.get("position"), cast("int", fields.get("deadline_ms") or DEFAULT_DEADLINE_MS)
         if position is None:
             return [
@@ -122,6 +127,8 @@ class WatchHandler:
         seconds = min(cast("int", fields.get("wait_ms", max_wait_ms)), max_wait_ms) / 1000
         partition_prefixes = PartitionPrefixes.of(keyspace, partitions)
         sequence = self._sequence_in(cast("bytes", position))
+        if 0 <= sequence < self._switched_at.get(keyspace.name, (0, 0))[1]:
+            raise _switched(keyspace.name)
         needs_leader = self._capabilities[keyspace.mode].uses_raft_groups
         watch = Watch(
             next(self._ids), request.call, keyspace, partition_prefixes, prefix, sequence, now + seconds, needs_leader
@@ -182,7 +189,10 @@ class WatchHandler:
         }
         for watch in self._waiting.all():
             if watch.keyspace.space in self._topology.dropped_spaces:
-                self._fail(watch, keyspace_dropped(watch.keyspace.name), out)
+                name = watch.keyspace.name
+                self._fail(
+                    watch, _switched(name) if self._topology.state.was_switched(name) else keyspace_dropped(name), out
+                )
             elif watch.partition_prefixes.partitions & ~local_partitions[watch.keyspace.name]:
                 self._fail(watch, StaleEpoch(_MOVED), out)
 
@@ -258,6 +268,15 @@ class WatchHandler:
             raise BadRequest("position must be the bytes of an earlier reply")
         is_from_this_process = position[:8] == self._position(0)[:8]
         return int.from_bytes(position[8:], "big") if is_from_this_process else -1
+
+
+def _switched(name: str) -> UnknownKeyspace:
+    """Return the error for a watch that began before a switch of modes.
+
+    Earlier clients cannot compare the versions of two modes. They treat this error as permanent, whereas current
+    clients see ``cause`` and resynchronize.
+    """
+    return UnknownKeyspace(f"keyspace {name} was switched to another mode; watch it again", details={"cause": SWITCHED})
 
 
 def _check_placement(keyspace: Keyspace, client_placement: object) -> None:

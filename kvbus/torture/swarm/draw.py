@@ -8,7 +8,7 @@ from random import Random
 
 from kvbus.config.data_centres import WITNESS, Sites
 from kvbus.torture.nemesis import Nemesis, rounded
-from kvbus.torture.plan import BOTH_MODES, SWARM, WORKLOADS, Fault, Plan
+from kvbus.torture.plan import BOTH_MODES, SWARM, SWITCH_EVENTS, SWITCH_STEPS, WORKLOADS, Fault, Plan
 
 _SIZES = (1, 2, 3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 7, 8, 10)
 _DENSITIES = (0.15, 0.25, 0.4)
@@ -52,6 +52,7 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
     if nodes >= _MIN_NODES_WITH_WRONG_CLOCK and "clocks" not in features and rng.random() < 1 / 3:
         faults += SwarmNemesis(rng, plan).wrong_clocks()
     faults += _draw_backups(seed, seconds, faults)
+    faults += _draw_switches(plan, faults)
     # The bank and the typed workload have their own random streams too.
     if plan.mode != "ap" and Random(f"bank {seed}").random() < 0.5:
         plan = replace(plan, workloads=(*plan.workloads, "bank"))
@@ -80,6 +81,23 @@ def _draw_backups(seed: int, seconds: float, faults: list[Fault]) -> list[Fault]
     late = [max(0.0, fault.at - 0.3) for fault in faults if fault.kind == "heal"]
     times = [rng.choice(late) if late and rng.random() < 0.5 else rng.uniform(0.0, seconds) for _ in range(count)]
     return [Fault(rounded(at), "backup") for at in times]
+
+
+def _draw_switches(plan: Plan, faults: list[Fault]) -> list[Fault]:
+    """Schedule switches of modes for a third of the seeds, again with a separate random generator."""
+    rng = Random(f"switches {plan.seed}")
+    count = rng.randint(3, 5) if rng.random() < 1 / 3 else 0
+    # Hints and siblings exist just after a network partition has healed.
+    healed = [fault.at + 0.2 for fault in faults if fault.kind == "heal"]
+    times = [
+        rng.choice(healed) if healed and rng.random() < 0.3 else rng.uniform(0.0, plan.seconds) for _ in range(count)
+    ]
+    events = [("none" if rng.random() < 0.4 else rng.choice(SWITCH_EVENTS[1:])) for _ in times]
+    steps, nodes = (*SWITCH_STEPS, "freeze", "commit", "commit"), plan.names()[: plan.nodes]
+    return [
+        Fault(rounded(at), "switch", {"step": rng.choice(steps), "event": event, "node": rng.choice(nodes)})
+        for at, event in zip(times, events, strict=True)
+    ]
 
 
 def _layout(rng: Random, nodes: int) -> str:

@@ -29,6 +29,7 @@ from kvbus.torture.swarm.items import WATCHED_PREFIX, Items
 from kvbus.torture.swarm.operator import Operator
 from kvbus.torture.swarm.scratch import SCRATCH_FAULTS, Scratch
 from kvbus.torture.swarm.session import Session
+from kvbus.torture.swarm.switching import SWITCHED_KEYSPACE, Switching
 from kvbus.torture.swarm.typed import TYPED_RATE_SHARE, Typed
 from kvbus.torture.workloads.registers import CLIENT_TIMEOUT_SECONDS, RegisterClient
 from kvbus.torture.workloads.watcher import Watcher
@@ -126,6 +127,7 @@ class SwarmScenario:
         )
         self._has_backups = any(fault.kind == "backup" for fault in plan.faults)
         self._bank: Bank | None = None
+        self._switching: Switching | None = None
         self._typed: list[Typed] = []
         self._end = 0.0
         self._recovery_failure = ""
@@ -146,7 +148,11 @@ class SwarmScenario:
             return
         if "typed" in plan.workloads and not self._open_typed():
             return
+        if any(fault.kind == "switch" for fault in plan.faults) and not self._open_switched():
+            return
         self._end = timeline.now + plan.seconds
+        if self._switching is not None:
+            self._switching.start(self._end)
         for typed in self._typed:
             typed.start(self._end)
         if self._bank is not None:
@@ -161,7 +167,9 @@ class SwarmScenario:
             self._scratch = Scratch(plan, world, self._clients)
             self._scratch.start(self._end)
         for fault in plan.faults:
-            actor = self._scratch if self._scratch is not None and fault.kind in SCRATCH_FAULTS else operator
+            actor = {"switch": self._switching, **dict.fromkeys(SCRATCH_FAULTS, self._scratch)}.get(
+                fault.kind
+            ) or operator
             action = self._backups.take if fault.kind == "backup" else partial(actor.apply, fault)
             timeline.at(timeline.now + fault.at, action)
         timeline.run(plan.seconds + CLIENT_TIMEOUT_SECONDS)
@@ -171,6 +179,10 @@ class SwarmScenario:
         operator.replace_corrupt_directories()
         if not self._recover("after corrupt directories were emptied"):
             return
+        if self._switching is not None:
+            self._switching.switch_without_faults()
+            if not self._recover("after the last switch"):
+                return
         if self._has_backups:
             self._backups.run_drill()
         operator.restart_all()
@@ -193,6 +205,8 @@ class SwarmScenario:
             self._scratch.read_all()
         if self._bank is not None:
             self._bank.read_all()
+        if self._switching is not None:
+            self._switching.read_all()
         timeline.run(CLIENT_TIMEOUT_SECONDS + _POLL_SECONDS)
         self._stop_when_quiet()
 
@@ -215,6 +229,7 @@ class SwarmScenario:
             self._check_replication(),
             *([self._scratch.verdict()] if self._scratch is not None else []),
             *([self._bank.verdict()] if self._bank is not None else []),
+            *([self._switching.verdict()] if self._switching is not None else []),
             operator.clocks.verdict(),
         ]
         has_served_wrong_time = operator.clocks.has_served_wrong_time
@@ -261,6 +276,13 @@ class SwarmScenario:
             self._world.change_members("admin.keyspace", {"name": name, "mode": mode, "typed": True})
             self._operator.modes[name] = [mode]
         return self._recover("after the typed keyspaces were added")
+
+    def _open_switched(self) -> bool:
+        """Add the keyspace that is switched, and return whether the cluster is stable afterwards."""
+        errors = (*_EXPECTED_ERRORS, *self._errors_of_corruption())
+        self._switching = Switching(self._plan, self._world, self._clients, self._operator, errors)
+        self._switching.add_keyspace()
+        return self._recover("after the switched keyspace was added")
 
     def _errors_of_corruption(self) -> list[str]:
         return ["corrupt"] if any(fault.kind == "corrupt_table" for fault in self._plan.faults) else []
@@ -311,6 +333,8 @@ class SwarmScenario:
             return f"{', '.join(down)} did not start"
         if world.pending_admin_commands:
             return f"{world.pending_admin_commands} admin commands were neither applied nor refused"
+        if topology.state.switch is not None or (self._switching is not None and self._switching.running):
+            return "a switch of modes was neither committed nor cancelled"
         if moves := pending_moves(topology.state):
             return f"rebalancing did not finish: {len(moves)} replicas have not moved"
         if leaving := world.leaving():
@@ -364,7 +388,8 @@ class SwarmScenario:
         return all(verdict.ok is not False for verdict in self._convergence())
 
     def _convergence(self) -> list[Verdict]:
-        verdicts = ((name, digests_converged(self._world.digests(name))) for name in self._operator.modes)
+        names = [*self._operator.modes, *([SWITCHED_KEYSPACE] if self._switching is not None else [])]
+        verdicts = ((name, digests_converged(self._world.digests(name))) for name in names)
         return [_in_keyspace(name, verdict) for name, verdict in verdicts]
 
 

@@ -89,8 +89,9 @@ class Scratch:
 
     def _has_dropped_records(self, name: str) -> bool:
         engine = self._world.processes[name].engine
+        spaces = [each.space for each in self._world.topology.state.dropped if each.name == _NAME]
         try:
-            return any(next(engine.scan(*key_range(space)), None) for space in self._world.topology.dropped_spaces)
+            return any(next(engine.scan(*key_range(space)), None) for space in spaces)
         except CorruptionError:
             return True
 

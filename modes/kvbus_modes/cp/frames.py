@@ -29,6 +29,8 @@ TRANSACTION = 0x2D
 REBUILD_REQUEST = 0x2E
 REBUILD_GRANT = 0x2F
 
+LOAD = "load"
+"""The kind of the writes that fill the target of a switch of modes."""
 FORWARD_KINDS = {
     "incr": INCREMENT,
     "update": INCREMENT,
@@ -76,6 +78,8 @@ class GroupRequest(NamedTuple):
 
     Increments all have the same key. ``values`` holds their amounts as text, and ``expected`` holds their idempotency
     ids. In a typed keyspace, increments and edits have the kind ``update``, and ``values`` holds the encoded writes.
+
+    A ``load`` is a put whose ``expected`` holds the expiry time of each key (u64), or None if the key has no TTL.
 
     A transaction has the rows that :mod:`kvbus_modes.cp.requests.transactions` describes.
 

@@ -41,6 +41,7 @@ from kvbus_modes.cp.requests.put_batching import PutBatcher
 from kvbus_modes.cp.requests.read_index_reads import ReadIndexReads
 from kvbus_modes.cp.requests.router import Router
 from kvbus_modes.cp.requests.scans import OrderedScans, Scans
+from kvbus_modes.cp.switch import CpSwitcher
 
 _TOKEN_NAME = "rev"
 _TICK_JOB = "raft"
@@ -148,6 +149,10 @@ class CpMode(Mode):
     def exporter(self) -> CpExporter:
         """Return the part of the mode that supports backups."""
         return self._exporter
+
+    def switcher(self) -> CpSwitcher:
+        """Return the part of the mode that supports switching a keyspace's mode."""
+        return CpSwitcher(self._context.topology, self._locators, self._replicas, self._dispatcher, self._exporter)
 
     def leaders(self) -> Mapping[int, NodeIndex]:
         """Return the leader of each partition whose leader this node knows."""

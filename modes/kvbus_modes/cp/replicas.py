@@ -75,7 +75,12 @@ class Replicas:
         self.groups: dict[int, Group] = {}
         self.leader_transfer = LeaderTransfer(context, self.groups)
 
-        self.receipt_keys = ReceiptKeys(context.topology.partitions, context.all_support, context.peer_supports)
+        self.receipt_keys = ReceiptKeys(
+            context.topology.partitions,
+            context.all_support,
+            context.peer_supports,
+            lambda: context.topology.origin_spaces,
+        )
         self.snapshots = Snapshots(
             context.engine,
             self.groups,
@@ -104,7 +109,7 @@ class Replicas:
         self._expiry_collector = ExpiryCollector(
             context.engine, self.snapshots.user_prefixes, self.corrupt_replicas.suspect
         )
-        self._receipt_collector = ReceiptCollector(context.engine, self.snapshots.user_prefixes, self.receipt_keys)
+        self._receipt_collector = ReceiptCollector(context.engine, self.snapshots.receipt_heads, self.receipt_keys)
         # The groups whose committed entries this node cannot apply.
         self._apply_blocked: dict[int, None] = {}
         # Whether the logs are within their memory budget. If they are not, a replica that cannot apply its entries

@@ -126,7 +126,7 @@ def test_hellos_round_trip() -> None:
 def test_a_field_of_another_type_is_rejected(name: str, value: object) -> None:
     if name == "joined" and value is True:
         value = 1
-    if name in ("former_ids", "features") and value == []:
+    if name in ("former_ids", "features", "other_agreements") and value == []:
         value = [1]
     with pytest.raises(PeerProtocolError, match=name):
         decode_hello(bytes([HELLO]) + dumps({**_fields(PEER), name: value}))

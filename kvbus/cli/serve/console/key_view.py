@@ -19,6 +19,8 @@ from kvbus.gateway.http.responses import json_content
 async def key_view(call: Call, survey: Survey) -> dict[str, object]:
     """Read a key and describe it. A key that does not exist has no values."""
     keyspace, key = call.arguments["keyspace"], call.arguments["key"]
+    # The user's description may be from before a switch of modes.
+    await call.user.refresh()
     settings = await call.user.keyspace(keyspace)
     mode, nodes = str(settings["mode"]), node_views(survey.topology, "")
     reply = await call.user.client.get(

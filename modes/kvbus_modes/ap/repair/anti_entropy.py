@@ -81,8 +81,10 @@ class AntiEntropy:
         self._list_ids = (frames.numbers([context.incarnation, number]) for number in itertools.count())
         spaces = [each.space for each in keyspaces.values()]
         # Some requests concern no keys but must still name an AP keyspace. They use this keyspace number, which may
-        # belong to a dropped keyspace.
-        self.any_space = (spaces or [each.space for each in context.topology.state.dropped])[0]
+        # belong to a dropped keyspace, or to the target of a switch of modes.
+        state = context.topology.state
+        spaces += [each.space for each in state.dropped] + ([state.switch.target.space] if state.switch else [])
+        self.any_space = spaces[0]
         self._cross_dc_pairs = CrossDcPairs(context.me, context.topology)
         self._shared = self._shared_partitions()
         self.trees = MerkleTrees(replica, context.prunable_actors)

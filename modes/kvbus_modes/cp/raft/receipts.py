@@ -8,16 +8,19 @@ engine key has one of two forms:
   form. A cluster with 65,536 partitions also needs it, because its heads have no spare bit.
 
 A leader looks for both forms, and writes the short form once every member supports it.
+
+A keyspace whose mode was switched keeps its receipts in the short form under the number of its *origin*, which is the
+generation before the first switch. An id therefore counts only once even after a switch to AP and back.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from itertools import chain, islice
 from struct import pack
 
-from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES
+from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES, space_of_key
 from kvbus.core.topology.features import SHORT_RECEIPTS
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError
@@ -36,6 +39,7 @@ class ReceiptKeys:
     """Builds and recognizes the keys of receipts in a cluster with this number of ``partitions``.
 
     ``all_support`` and ``peer_supports`` are the functions of :class:`kvbus.ports.mode.ModeContext`.
+    ``origin_spaces`` returns the current ``Topology.origin_spaces``.
     """
 
     def __init__(
@@ -43,18 +47,23 @@ class ReceiptKeys:
         partitions: int,
         all_support: Callable[[str], bool] = lambda feature: True,
         peer_supports: Callable[[NodeIndex, str], bool] = lambda peer, feature: True,
+        origin_spaces: Callable[[], Mapping[int, int]] = dict,
     ) -> None:
         self._has_short_form = partitions <= _MAX_PARTITIONS_WITH_SPARE_BIT
         self._all_support, self._peer_supports = all_support, peer_supports
+        self._origin_spaces = origin_spaces if self._has_short_form else dict[int, int]
 
     def candidates(self, key: bytes, request_id: bytes, time_ms: int) -> list[bytes]:
         """Return the key for a new receipt, followed by the other keys at which a receipt may already exist.
 
         For an increment, ``key`` is the counter's engine key. For a transaction, it is the partition's head.
         """
+        origin = origins.get(space_of_key(key)) if (origins := self._origin_spaces()) else None
+        if origin is not None:
+            key = pack(">I", origin) + key[_FLAG_BYTE:]
         digest = blake2b(pack("<I", len(key)) + key + request_id, digest_size=16).digest()
         hour, prefixes = time_ms // _HOUR_MS, self.prefixes(key[:ENGINE_HEAD_BYTES])
-        if self._all_support(SHORT_RECEIPTS):
+        if origin is not None or self._all_support(SHORT_RECEIPTS):
             prefixes.reverse()
         # Also look in the next hour, because the previous leader's clock may have been ahead of this node's clock.
         return [prefix + pack(">I", each) + digest for prefix in prefixes for each in (hour, hour - 1, hour + 1)]
@@ -66,6 +75,15 @@ class ReceiptKeys:
     def extra_heads(self, head: bytes) -> list[bytes]:
         """Return the heads, besides ``head`` itself, under which that partition's receipts are stored."""
         return [_toggle_flag(head)] if self._has_short_form else []
+
+    def origin_heads(self, partitions: Sequence[int]) -> list[bytes]:
+        """Return the heads of ``partitions`` in the origins of switched keyspaces."""
+        origins = dict.fromkeys(self._origin_spaces().values())
+        return [pack(">IH", origin, partition) for origin in origins for partition in partitions]
+
+    def outlives_generation(self, key: bytes) -> bool:
+        """Return whether an engine key belongs to the receipt of a switched keyspace."""
+        return self._is_short(key) and space_of_key(key) in self._origin_spaces().values()
 
     def is_receipt(self, key: bytes) -> bool:
         """Return whether an engine key belongs to a receipt."""

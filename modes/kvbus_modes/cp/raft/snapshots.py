@@ -181,7 +181,11 @@ class Snapshots:
         dropped = self._topology.dropped_spaces
         if not dropped or dropped.isdisjoint(map(space_of_key, keys)):
             return keys, records
-        positions = [at for at, key in enumerate(keys) if space_of_key(key) not in dropped]
+        positions = [
+            at
+            for at, key in enumerate(keys)
+            if space_of_key(key) not in dropped or self.receipt_keys.outlives_generation(key)
+        ]
         return [keys[at] for at in positions], [records[at] for at in positions]
 
     # ── the leader ──
@@ -427,7 +431,19 @@ class Snapshots:
 
     def key_prefixes(self, group_id: int) -> Sequence[bytes]:
         """Return the prefixes under which the engine stores the group's records."""
-        return self._prefixes.get(group_id, ())
+        prefixes = self._prefixes.get(group_id, ())
+        if not self._topology.origin_spaces:
+            return prefixes
+        retained = [each for head in self._origin_heads(group_id) for each in self.receipt_keys.extra_heads(head)]
+        return list(dict.fromkeys([*prefixes, *retained]))
+
+    def receipt_heads(self, group_id: int) -> Sequence[bytes]:
+        """Return the heads of the partitions whose receipts the group stores."""
+        return list(dict.fromkeys([*self.user_prefixes(group_id), *self._origin_heads(group_id)]))
+
+    def _origin_heads(self, group_id: int) -> list[bytes]:
+        group_of = self._topology.raft_group_of
+        return self.receipt_keys.origin_heads([at for at, group in enumerate(group_of) if group == group_id])
 
     def user_prefixes(self, group_id: int) -> Sequence[bytes]:
         """Return the prefixes of the group's user keys, which are one head for each keyspace and partition."""

@@ -9,7 +9,7 @@ from kvbus.consensus.log import GroupLog
 from kvbus.core.transaction import TXN
 from kvbus.ports.engine import Engine
 from kvbus.ports.mode import Limits
-from kvbus_modes.cp.frames import GroupRequest
+from kvbus_modes.cp.frames import LOAD, GroupRequest
 from kvbus_modes.cp.raft.entries import Change, expiry_of, read_record
 from kvbus_modes.cp.raft.receipts import ReceiptKeys
 from kvbus_modes.cp.requests.counters import PendingRecords, increment_results, increments
@@ -56,7 +56,8 @@ def build_proposals(
     proposals: list[Proposal] = []
     pending_records: PendingRecords | None = None
     for index, request in enumerate(requests, log.last_index + 1):
-        change = _combine([request], time_ms)
+        is_load = request.group_request.kind == LOAD
+        change = _load_change(request.group_request, time_ms) if is_load else _combine([request], time_ms)
         proposals.append(Proposal(log.term, [request], change is not None and change.is_unconditional))
         if change is None:
             pending_records = pending_records or PendingRecords(
@@ -81,6 +82,15 @@ def build_proposals(
         if pending_records is not None:
             pending_records.add(entries[-1:])
     return entries, proposals
+
+
+def _load_change(request: GroupRequest, time_ms: int) -> Change:
+    expiries = [int.from_bytes(each or b"", "little") for each in request.expected]
+    earliest_ms = min(filter(None, expiries), default=0)
+    unconditional = [None] * len(expiries)
+    return Change(
+        request.keys, request.values, unconditional, time_ms, earliest_ms, False, expiries * bool(earliest_ms)
+    )
 
 
 def _keep_ttl_change(request: GroupRequest, pending_records: PendingRecords, time_ms: int) -> Change:

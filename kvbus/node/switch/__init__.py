@@ -1,0 +1,1 @@
+"""A node's part in switching a keyspace to another mode."""
