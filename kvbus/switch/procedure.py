@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-from kvbus.backup.steps import AdminRequest, Discover, Parallel, Procedure, Reply, Sleep, single
+from kvbus.backup.steps import AdminRequest, Discover, Parallel, Procedure, Reply, Sleep
 from kvbus.backup.survey import Survey, survey_members
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology.document import Document, decode_document
@@ -153,8 +153,7 @@ class ModeSwitch:
         raise BadRequest("another command is switching a keyspace; wait until it has finished")
 
     def _check_each(self) -> Procedure[list[Reply]]:
-        requests = [single(AdminRequest(node, "switch_check", {}, _CHECK_DEADLINE_MS)) for node in self._members]
-        replies: list[Reply | ClientError] = yield Parallel(requests)
+        replies: list[Reply | ClientError] = yield Parallel([*map(_check, self._members)])
         errors = {
             node: each for node, each in zip(self._members, replies, strict=True) if isinstance(each, ClientError)
         }
@@ -270,8 +269,7 @@ class ModeSwitch:
     def _await_members(self) -> Procedure[None]:
         """Give the members a moment to learn of the commit, so that the user's next command finds the new mode."""
         for _ in range(_CONFIRM_POLLS // 10):
-            requests = [single(AdminRequest(node, "switch_check", {}, _CHECK_DEADLINE_MS)) for node in self._members]
-            replies = yield Parallel(requests)
+            replies = yield Parallel([*map(_check, self._members)])
             if any(isinstance(each, ClientError) for each in replies) or not any(map(_is_switching, replies)):
                 return
             yield Sleep(_CONFIRM_SECONDS)
@@ -285,6 +283,13 @@ class ModeSwitch:
             "keep the last write of each",
             details={"keys": keys},
         )
+
+
+def _check(node: str) -> Procedure[Reply | ClientError]:
+    """Send ``admin.switch_check``. Send it again if the node was just applying a topology change."""
+    request = AdminRequest(node, "switch_check", {}, _CHECK_DEADLINE_MS)
+    reply: Reply | ClientError = yield request
+    return (yield request) if isinstance(reply, StaleEpoch) else reply
 
 
 def _confirmation(copier: Copier, node: str, frozen_in: int) -> Procedure[bool]:

@@ -262,7 +262,8 @@ class Document:
         for owners, goal in zip(self.owners, self.goal, strict=True):
             assert len(set(owners)) == len(owners), "a node holds at most one replica of a partition"
             assert len(eligible.intersection(goal)) == len(goal), "the goal has distinct members that stay"
-        assert self.switch is None or (self.owners == self.goal and not self.moves), "no replica moves during a switch"
+            assert self.switch is None or set(owners) == set(goal), "no move is planned during a switch"
+        assert self.switch is None or not self.moves, "no replica moves during a switch"
         for partition, move in self.moves.items():
             assert move.target in self.owners[partition], "the target of a move is an owner"
             assert move.source not in self.owners[partition], "the source of a move is no longer an owner"

@@ -25,10 +25,10 @@ from kvbus.torture.swarm.session import Session, outcome_of
 SWITCHED_KEYSPACE = "switched"
 _QUORUMS = {"r": "quorum", "w": "quorum"}
 _RATE, _BUSY_RATE = 6.0, 40.0
-"""The requests per second between switches, and during the first seconds of a switch."""
+"""The requests per second between switches, and after the beginning of a copy or of a commit."""
 _BUSY_SECONDS = 1.0
 _REGISTERS, _INCREMENTS_PER_COUNTER = 2, 30
-_OUTAGE_SECONDS = 1.5
+_OUTAGE_SECONDS, _RETRY_SECONDS = 1.5, 1.0
 
 
 class InterruptibleDriver(SimulatedDriver):
@@ -90,17 +90,25 @@ class Switching:
         self._run_operations(_RATE, lambda: end)
 
     def apply(self, fault: Fault) -> None:
-        """Run a command that switches to the other mode. The fault's ``event`` occurs when it reaches ``step``."""
-        driver, params = InterruptibleDriver(self._world, self._rng), fault.params
+        """Run a command that switches to the other mode, and repeat it while it is refused before its copy begins.
+
+        The fault's ``event`` occurs when the command first reaches ``step``.
+        """
+        driver, params, steps = InterruptibleDriver(self._world, self._rng), fault.params, list[str]()
 
         def before_step(name: str) -> None:
-            if name == params["step"]:
-                driver.before_step = lambda name: None
+            if name == params["step"] and name not in steps:
                 self._disturb(driver, str(params["event"]), str(params["node"]))
+            if name in ("track", "commit"):
+                self._work_hard(_BUSY_SECONDS)
+            steps.append(name)
+
+        def on_error(error: ClientError) -> None:
+            if "track" not in steps and (retry_at := self._session.now + _RETRY_SECONDS) < self._end:
+                self._world.timeline.at(retry_at, partial(self.apply, fault))
 
         driver.before_step = before_step
-        self._switch(driver, lambda error: None)
-        self._work_hard(_BUSY_SECONDS)
+        self._switch(driver, on_error)
 
     def switch_without_faults(self) -> None:
         """Run a command that must succeed."""
