@@ -70,4 +70,4 @@ def test_large_values_and_a_large_hash_stay_within_the_memory_bounds(nodes):
         assert client.hgetall("index") == fields
         assert client.delete(*keys) == len(keys)
         assert peak_bytes(gateway.process.pid) < GATEWAY_BYTES
-    assert max(map(peak_bytes, nodes.pids())) < NODE_BYTES
+    assert max(map(peak_bytes, nodes.pids)) < NODE_BYTES
