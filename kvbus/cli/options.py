@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from kvbus.cli.output import Output
+from kvbus.cli.output import Output, note_deadline_option
 from kvbus.core.quorum import LEVELS
 
 _WHERE = "Connection"
@@ -104,7 +104,10 @@ TtlOption = Annotated[
     int | None, typer.Option("--ttl-ms", min=1, max=1 << 46, help="Expire the value after this many milliseconds.")
 ]
 DeadlineOption = Annotated[
-    int, typer.Option("--deadline-ms", min=1, max=600_000, help="Request timeout in milliseconds.")
+    int,
+    typer.Option(
+        "--deadline-ms", min=1, max=600_000, help="Request timeout in milliseconds.", callback=note_deadline_option
+    ),
 ]
 ReceiptOption = Annotated[
     bool, typer.Option("--receipt", help="Show which replicas responded and the resulting guarantee.")

@@ -36,6 +36,9 @@ _MIN_WIDTH = 8
 _PROGRESS_AFTER_SECONDS = 1.0
 _PRINTERS = ("rich.", "typer.", "kvbus.cli.error_handling")
 
+_LONGER_DEADLINE = "set a longer deadline_ms"
+_commands_with_deadline: list[typer.Context] = []
+
 
 class Output(StrEnum):
     """The output formats that ``-o`` accepts."""
@@ -98,6 +101,20 @@ def report_errors(output: Output, unusable: int = EXIT_ERROR) -> Generator[None]
         raise typer.Exit(EXIT_ERROR) from error
 
 
+def note_deadline_option(context: typer.Context, deadline_ms: int) -> int:
+    """Record that the running command has ``--deadline-ms``, so that its errors may suggest that option."""
+    _commands_with_deadline.append(context)
+    context.call_on_close(_commands_with_deadline.clear)
+    return deadline_ms
+
+
+def _with_possible_advice(message: str) -> str:
+    """Adapt the client's advice after a timeout, which names an argument of the Python API."""
+    if _commands_with_deadline:
+        return message.replace(_LONGER_DEADLINE, "set a longer --deadline-ms")
+    return message.replace(f", {_LONGER_DEADLINE}", "").replace(f" or {_LONGER_DEADLINE}", "")
+
+
 def print_error(error: KvbusError, output: Output = Output.TABLE) -> None:
     """Print an error as one line on standard error, or as JSON on standard output."""
     if output is Output.JSON:
@@ -130,13 +147,13 @@ def _is_about_output(error: OSError) -> bool:
 
 def _error_map(error: KvbusError) -> dict[str, object]:
     if isinstance(error, ClientError):
-        known = {"code": _code(error), "message": error.message, "definite": error.definite}
+        known = {"code": _code(error), "message": _with_possible_advice(error.message), "definite": error.definite}
         return known | {name: value for name, value in error.details.items() if name not in known}
     return {"code": "config" if isinstance(error, ConfigError) else "failed", "message": str(error), "definite": True}
 
 
 def _line(error: KvbusError) -> str:
-    message = " ".join(str(error).split())
+    message = _with_possible_advice(" ".join(str(error).split()))
     if not isinstance(error, ClientError):
         return f"kvbus: {message}"
     fate = "" if error.definite else "; the outcome is unknown"

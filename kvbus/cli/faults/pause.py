@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kvbus.cli.cluster.local import FolderOption, NameArgument, print_node_result
+from kvbus.cli.connection import listens
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import Output, report_errors
 from kvbus.errors import ConfigError
@@ -33,6 +34,11 @@ def resume(name: NameArgument, folder: FolderOption, output: OutputOption = Outp
 
 def _running(cluster_folder: ClusterFolder, name: str) -> LocalNode:
     node = cluster_folder.node(name)
+    if not node.is_running() and listens(node.client):
+        raise ConfigError(
+            f"{node.client} belongs to a process that kvbus cluster has not started, such as kvbus node; "
+            "pause and resume that process with kill -STOP and kill -CONT"
+        )
     if not node.is_running():
         raise ConfigError(
             f"{name} is not running; "

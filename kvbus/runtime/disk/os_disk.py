@@ -216,7 +216,8 @@ class OfflineFolder(OsFolder):
             self.close()
             raise ConfigError(
                 f"{self._root} is used by a running node, which modifies it continuously: "
-                "stop the node first (kvbus cluster stop NAME), or use a copy that was made while it was stopped"
+                "stop the node first (kvbus cluster stop NAME) or, if it runs through kvbus node, stop its process or "
+                "service; or use a copy that was made while it was stopped"
             ) from error
 
     def close(self) -> None:
