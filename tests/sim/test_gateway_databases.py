@@ -121,3 +121,10 @@ def test_the_first_refusal_of_each_kind_is_logged(cluster):
         ("one", "needs_typed"),
         *(("typed", kind) for kind in ("sorted sets", "value_size")),
     ]
+
+
+def test_refusals_count_as_errors(cluster):
+    with simulated_gateway(cluster) as gateway:
+        gateway.connect("default").pipeline(*REFUSED_BY_DEFAULT)
+        labels = {"protocol": "redis", "code": "ERR"}
+        assert gateway.metrics.registry.get_sample_value("kvbus_gateway_errors_total", labels) == 6

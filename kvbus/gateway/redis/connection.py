@@ -223,7 +223,7 @@ class RedisConnection(asyncio.Protocol):
                     self._read_keys -= reply.read_keys
                     reply = reply.reply
                 replies.popleft()
-                if type(reply) is RedisError:
+                if isinstance(reply, RedisError):
                     self._metrics.errors.labels(_PROTOCOL, reply.code).inc()
                 parts.append(data := encode(reply, is_resp3))
                 size += len(data)
