@@ -184,9 +184,9 @@ def resolve_params(
         UnicodeEncodeError: A string cannot be encoded as UTF-8.
         BadRequest: A number is outside the range that a request can carry.
     """
-    for name in options:
-        if name not in allowed:
-            raise TypeError(f"{operation}() takes no option {name!r}; it takes {', '.join(sorted(allowed))}")
+    if not allowed.issuperset(options):
+        name = next(name for name in options if name not in allowed)
+        raise TypeError(f"{operation}() takes no option {name!r}; it takes {', '.join(sorted(allowed))}")
     keyspace = options.get("keyspace") or defaults.keyspace
     deadline_ms = options.get("deadline_ms")
     if deadline_ms is None:
@@ -195,19 +195,20 @@ def resolve_params(
         raise TypeError("keyspace must be a str and deadline_ms a positive int")
     if deadline_ms > MAX_DEADLINE_MS:
         raise BadRequest(f"deadline_ms must be an integer from 1 to {MAX_DEADLINE_MS}")
+    fields: list[tuple[str, object]] = []
     for name, value in options.items():
+        if value is None or value is False or name == "deadline_ms":
+            continue
         # Fail here, because a value that cannot be encoded would block every operation that is sent with it.
         if isinstance(value, str):
             value.encode()
-        elif not isinstance(value, _NUMBERS) and value is not None:
+        elif not isinstance(value, _NUMBERS):
             raise TypeError(f"{name} must be a number or str, not {type(value).__name__}")
-        if type(value) is int and not 0 <= value < 1 << 64:
+        elif type(value) is int and not 0 <= value < 1 << 64:
             raise BadRequest(f"{name} must be an unsigned integer of 64 bits")
-    fields = [
-        (name, value)
-        for name, value in sorted(options.items())
-        if value is not None and value is not False and name not in ("keyspace", "deadline_ms")
-    ]
+        if name != "keyspace":
+            fields.append((name, value))
+    fields.sort()
     return RequestParams(keyspace, deadline_ms, (*defaults.options, *fields))
 
 

@@ -28,6 +28,7 @@ from kvbus.errors import BadRequest
 from kvbus.wire.typed_fields import WireValue, to_wire
 
 PROTOCOL_VERSION = 1
+_NO_KEYS = ()
 
 Text = bytes | str
 """A key or a value. A ``str`` is stored as UTF-8 and is returned as ``bytes``."""
@@ -194,13 +195,15 @@ def txn(
 ) -> Request:
     """Build a transaction, which is routed by its first key. ``idempotency_key`` is its optional idempotency key."""
     params = resolve_params(defaults, options, TXN_OPTIONS, "txn") if options else defaults
-    arrays = {
-        "expect": tuple((to_bytes(key, "key"), _unsigned(rev, "a revision")) for key, rev in _pairs(expect, "expect")),
-        "put": tuple(_txn_put(key, value) for key, value in _pairs(put, "put")),
-        "delete": _txn_keys(delete, "delete"),
-        "get": _txn_keys(get, "get"),
-    }
-    fields: Options = tuple((name, items) for name, items in arrays.items() if items)
+    fields: Options = ()
+    if expect is not None and (revisions := [_txn_revision(key, rev) for key, rev in _pairs(expect, "expect")]):
+        fields += (("expect", tuple(revisions)),)
+    if put is not None and (puts := [_txn_put(key, value) for key, value in _pairs(put, "put")]):
+        fields += (("put", tuple(puts)),)
+    if delete is not _NO_KEYS and (deletes := _txn_keys(delete, "delete")):
+        fields += (("delete", deletes),)
+    if get is not _NO_KEYS and (gets := _txn_keys(get, "get")):
+        fields += (("get", gets),)
     if not fields:
         raise BadRequest("a transaction needs at least one key in expect, put, delete or get")
     if idempotency_key is not None:
@@ -211,13 +214,14 @@ def txn(
 
 def transaction_keys(params: RequestParams) -> list[bytes]:
     """Return the distinct keys of a transaction."""
-    keys: list[bytes] = []
+    keys: dict[bytes, None] = {}
     for name, items in params.options:
-        if name in ("expect", "put"):
-            keys += [item[0] for item in cast("Iterable[tuple[bytes]]", items)]
+        if name in ("put", "expect"):
+            for item in cast("Iterable[tuple[bytes]]", items):
+                keys[item[0]] = None
         elif name in ("delete", "get"):
-            keys += cast("Iterable[bytes]", items)
-    return list(dict.fromkeys(keys))
+            keys |= dict.fromkeys(cast("Iterable[bytes]", items))
+    return list(keys)
 
 
 def _pairs(mapping: object, name: str) -> Iterable[tuple[object, object]]:
@@ -226,6 +230,10 @@ def _pairs(mapping: object, name: str) -> Iterable[tuple[object, object]]:
     if not isinstance(mapping, Mapping):
         raise TypeError(f"{name} must be a dict, not {type(mapping).__name__}")
     return cast("Mapping[object, object]", mapping).items()
+
+
+def _txn_revision(key: object, rev: object) -> tuple[bytes, int]:
+    return to_bytes(key, "key"), _unsigned(rev, "a revision")
 
 
 def _txn_put(key: object, value: object) -> tuple[object, ...]:

@@ -322,18 +322,18 @@ class ClientMachine:
                 self.unmatched_replies += 1
             return
         operations = self._close(request_id).frame.operations
-        count = len(operations)
+        count, kind = len(operations), operations[0].kind
         is_pinned = _is_pinned(operations[0])
         try:
-            results = outcomes("watch" if is_pinned else operations[0].kind, count, count > 1, reply)
+            results = outcomes("watch" if is_pinned else kind, count, count > 1, reply)
         except MalformedReply as error:
             results = [Internal(f"{address} sent a reply that breaks the protocol: {error}") for _ in operations]
-        if operations[0].kind == "incr" and isinstance(total := results[0], int):
+        if kind == "incr" and isinstance(total := results[0], int):
             (self._typed.add if reply.get("typed") is True else self._typed.discard)(operations[0].params.keyspace)
             results = [*request.frame.numbers(total)]
-        if reply.get("degraded") is True and operations[0].kind in WRITES:
+        if reply.get("degraded") is True and kind in WRITES:
             self.degraded_writes += sum(not isinstance(outcome, ClientError) for outcome in results)
-        if operations[0].kind == "topology" and self._discovery is not None:
+        if kind == "topology" and self._discovery is not None:
             self._discovery.observe(results[0])
         if request.raft_group is not None:
             self._update_leader_hints(request.raft_group, address, reply, results[0])
