@@ -108,7 +108,7 @@ def test_minority_rejects_increments() -> None:
 def test_increment_ids_are_removed_within_three_hours() -> None:
     cluster = SimulatedCluster(3, KEYSPACES)
     counted(cluster, b"hot", [b"%d" % number for number in range(20)])
-    cluster.wait_converged()
+    cluster.sleep(1)
     processes = cluster.world.processes.values()
     held = sum(process.engine.stats()["keys"] for process in processes)
     for process in processes:

@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 from typer.testing import CliRunner
 
-from kvbus import BadRequest, RequestTimeout, TooLarge, TxnConflict, Unsupported
+from kvbus import BadRequest, ClientError, RequestTimeout, TooLarge, TxnConflict, Unsupported
 from kvbus.cli.data import txn as txn_command
 from kvbus.cli.demo.transfer import transfer_twice
 from kvbus.cli.main import app
@@ -278,6 +278,24 @@ def test_keep_ttl_waits_for_an_older_member_even_while_it_is_down(monkeypatch):
         client.txn(put={"k": "v"}, keep_ttl=True)
     client.cas("k", "w", rev=client.txn(put={"k": "v"}).rev, keep_ttl=True)
     assert client.get("k").value == b"w"
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_transactions_that_a_full_disk_rejected_are_invisible_to_later_ones(nodes):
+    keyspace = Keyspace(name="default", mode="cp", n=nodes, r=1, w=1)
+    world = World(nodes, seed=1, partitions=4, raft_groups=1, keyspaces={"default": keyspace})
+    world.settle()
+    world.timeline.run(4)
+    client = world.client(leader(world))
+    for capacity_bytes in (0, 0, None):
+        for process in world.processes.values():
+            process.disk.capacity_bytes = capacity_bytes
+        if capacity_bytes == 0:
+            with pytest.raises(ClientError):
+                client.txn(put={"k": "lost" * 2000}, id="same")
+    world.timeline.run(10)
+    reply = client.txn(put={"k": "new"}, get=["k"], id="same")
+    assert (reply.reads[0].value, reply.replayed, client.get("k").value) == (None, False, b"new")
 
 
 def test_only_the_last_increment_of_an_entry_has_a_revision(world, client):

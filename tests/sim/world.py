@@ -49,10 +49,12 @@ class World:
     """
 
     def __init__(self, nodes: int = 3, *, seed: int = 0, replicas: int = 3, plugin: ModePlugin | None = None,
-                 limits: Limits | None = None, partitions: int = 16, **keyspace: Any) -> None:  # fmt: skip
+                 limits: Limits | None = None, partitions: int = 16, features: tuple[str, ...] = (),
+                 **keyspace: Any) -> None:  # fmt: skip
         self.rng, self.time, self.digest = Random(seed), Timeline(), sha256()
         self.network = Network(self.time, self.rng, self.deliver)
         self.plugin, self.limits = plugin or mode_plugin("ap"), limits or Limits()
+        self._features = features
         self.keyspace = Keyspace(name="default", mode=self.plugin.name, n=min(replicas, nodes), **keyspace)
         members = [Member(name=f"n{i + 1}", client="", peer="", gossip="") for i in range(nodes)]
         self.topology = Topology.first(
@@ -85,8 +87,10 @@ class World:
         config = replace(self._config, name=f"n{i + 1}")
         identity = NodeIdentity(cluster="sim", name=config.name, layout="", node_id="", incarnation=self.starts[i])
         built = assemble(config, self.topology, identity, engine, Metrics(), find_mode=lambda name: self.plugin)
-        # These nodes exchange no hellos. A node whose peers announce no features trusts its own clock.
-        built.handshake.features.update({each.name: () for each in config.members if each.name != config.name})
+        # These nodes exchange no hellos. A node whose peers lack ``cluster_time`` trusts its own clock.
+        built.handshake.features.update(
+            {each.name: self._features for each in config.members if each.name != config.name}
+        )
         self.nodes[i], self._request_parsers[i] = built.node, built.request_parser
         del self.down[i]
         for j in self.nodes:

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from itertools import count
-from math import inf
 
 from kvbus.consensus.group import Group
 from kvbus.core.keyspace import Keyspace
@@ -92,19 +91,17 @@ class CpMode(Mode):
 
     def step(self, tick: Tick, out: Effects) -> None:
         """Process one tick's input and add all resulting effects to ``out``."""
-        now = tick.now
+        now, replicas, reads = tick.now, self._replicas, self._read_index_reads
         if self._sweep_at is None:
-            self._replicas.start(now)
+            replicas.start(now)
             self._catching_up = list(self.groups.values())
             self._sweep_at = now
         elif tick.topology_changed:
-            for group_id in self._replicas.rebalancer.apply_topology(now, self._replicas.output):
+            for group_id in replicas.rebalancer.apply_topology(now, replicas.output):
                 self._dispatcher.replica_moved(group_id, now, out)
-        self._replicas.process_tick(tick, out)
-        if tick.links:
-            self._handle_link_changes(tick, out)
+        replicas.process_tick(tick, out)
         if tick.links or tick.topology_changed or tick.append_failed:
-            self._read_index_reads.sweep(now, out, expire_all=True)
+            self._handle_disruptions(tick, out)
         for peer, frame in tick.frames:
             try:
                 self._handle_frame(peer, frame, now, out)
@@ -115,7 +112,7 @@ class CpMode(Mode):
             self._router.route(*self._calls.unread.popleft(), now, out)
         for columns in tick.requests:
             self._start_operations(columns, now, out)
-        if self._put_batcher.due_at < inf:
+        if self._put_batcher.count:
             self._route_batched_puts(now, out)
         for scan in tick.scans:
             self._start_scan(scan, now, out)
@@ -123,14 +120,19 @@ class CpMode(Mode):
             self._transfer_all_leaderships(now)
         if now >= self._sweep_at:
             self._sweep_at = now + _SWEEP_SECONDS
-            self._read_index_reads.sweep(now, out)
+            reads.sweep(now, out)
             self._dispatcher.sweep(now, out)
-        self._flush(now, out)
-        if self._put_batcher.due_at < inf and self._route_batched_puts(now, out):
-            self._flush(now, out)
-        out.wake(min(self._replicas.poll_at, self._replicas.background_at, self._put_batcher.due_at))
-        if self._dispatcher.in_flight or self._calls.pending or tick.is_stopping:
-            out.wake(now if self._calls.unread else self._sweep_at)
+        if reads.confirmed:
+            reads.finish(now, out)
+        self._dispatcher.flush(now, out)
+        if self._put_batcher.count:
+            self._release_batched_puts(now, out)
+        if reads.unhedged:
+            reads.hedge(now, out)
+        wake_at = replicas.poll_at if replicas.poll_at < replicas.background_at else replicas.background_at
+        if self._calls.pending or self._dispatcher.in_flight or tick.is_stopping:
+            wake_at = now if self._calls.unread else min(wake_at, self._sweep_at)
+        out.wake(wake_at)
 
     def jobs(self) -> Mapping[str, float]:
         """Return a periodic job, which ensures that a node without any other input still receives a tick."""
@@ -249,17 +251,26 @@ class CpMode(Mode):
         # A keyspace may be dropped while its writes are queued.
         return self._limits.get(space, self._context.limits)
 
-    def _handle_link_changes(self, tick: Tick, out: Effects) -> None:
+    def _handle_disruptions(self, tick: Tick, out: Effects) -> None:
+        """Handle changed links, a new topology or a failed append."""
+        if tick.append_failed:
+            self._dispatcher.append_failed()
         if lost_peers := [peer for peer, is_up in tick.links if not is_up]:
             # The peers may reconnect with a different version of kvbus.
             self._read_index_reads.read_index_peers &= ~mask_of(lost_peers)
             self._dispatcher.links_lost(lost_peers, tick.now, out)
-        self._forward_server.send_unsent(tick.now, out)
+        if tick.links:
+            self._forward_server.send_unsent(tick.now, out)
+        self._read_index_reads.sweep(tick.now, out, expire_all=True)
 
-    def _flush(self, now: float, out: Effects) -> None:
-        if self._read_index_reads.confirmed:
-            self._read_index_reads.finish(now, out)
-        self._dispatcher.flush(now, out)
+    def _release_batched_puts(self, now: float, out: Effects) -> None:
+        """Propose the batched puts if the writes that this step has completed make them due."""
+        if self._route_batched_puts(now, out):
+            if self._read_index_reads.confirmed:
+                self._read_index_reads.finish(now, out)
+            self._dispatcher.flush(now, out)
+        else:
+            out.wake(self._put_batcher.due_at)
 
     def _handle_frame(self, peer: NodeIndex, frame: bytes, now: float, out: Effects) -> None:
         header = unpack_head(frame)

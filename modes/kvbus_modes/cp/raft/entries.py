@@ -43,7 +43,7 @@ _TOUCHES = 3
 _PER_KEY_EXPIRIES = 4
 _ABSENT = ABSENT.to_bytes(4, "little")
 _NO_CONDITION = pack_column([None])
-"""The end of an entry that has one unconditional write, as clients cause that do not batch."""
+"""The end of an entry with one unconditional write, which is the usual entry if clients do not batch."""
 _REVISION = Struct("<Q")
 REVISION_BYTES = _REVISION.size
 _EXPIRES = 1 << 63
@@ -52,6 +52,9 @@ IMPOSSIBLE_REVISION = _EXPIRES
 
 Outcome: TypeAlias = int | ClientError
 """The result of a write: the index of its entry, or the error that prevented it."""
+
+Writes: TypeAlias = dict[bytes, tuple[bytes | None, int]]
+"""Unconditional writes. Each key has its value, or None for a delete, and its expiry time."""
 
 
 class Change(NamedTuple):
@@ -82,6 +85,15 @@ class Change(NamedTuple):
         return head + pack_full_column(self.keys) + pack_column(self.values) + pack_column(self.expected)
 
 
+def change_of(writes: Writes, time_ms: int) -> Change:
+    """Return the change for ``writes``. It has a column of expiry times only if the puts need different ones."""
+    values, expiries = zip(*writes.values(), strict=True) if writes else ((), ())
+    put_expiries = {expiry for value, expiry in writes.values() if value is not None}
+    earliest = min(filter(None, put_expiries), default=0)
+    per_key = expiries if len(put_expiries) > 1 else ()
+    return Change(list(writes), values, [None] * len(writes), time_ms, earliest, False, per_key)
+
+
 def decode(entry: bytes) -> Change:
     """Decode a log entry.
 
@@ -93,7 +105,9 @@ def decode(entry: bytes) -> Change:
     if entry[0] == _VERSION and entry.endswith(_NO_CONDITION):
         _, time_ms, expires_at_ms, count, key_bytes = _ONE_KEY_HEAD.unpack_from(entry)
         key_end = _ONE_KEY_HEAD.size + key_bytes
-        if count == 1 and _ONE_ITEM.unpack_from(entry, key_end)[1] == len(value := entry[key_end + 8 : -8]):
+        value = entry[key_end + _ONE_ITEM.size : -len(_NO_CONDITION)]
+        # The length of the value differs for a delete, and for an expected revision that merely looks like the end.
+        if count == 1 and _ONE_ITEM.unpack_from(entry, key_end)[1] == len(value):
             return Change([entry[_ONE_KEY_HEAD.size : key_end]], [value], [None], time_ms, expires_at_ms)
     if entry[0] not in (1, _VERSION, _TOUCHES, _PER_KEY_EXPIRIES):
         raise ValueError(f"a log entry of version {entry[0]}; this software knows versions 1 to 4")
@@ -126,7 +140,8 @@ def expiry_of(record: bytes) -> int:
     return _REVISION.unpack_from(record, REVISION_BYTES)[0] if expires else 0
 
 
-def _record(index: int, value: bytes, expires_at_ms: int) -> bytes:
+def make_record(index: int, value: bytes, expires_at_ms: int) -> bytes:
+    """Return the record that the entry at ``index`` stores for ``value``."""
     if not expires_at_ms:
         return _REVISION.pack(index) + value
     return _REVISION.pack(index | _EXPIRES) + _REVISION.pack(expires_at_ms) + value
@@ -161,7 +176,7 @@ class Applied(NamedTuple):
     @property
     def removed(self) -> list[bytes]:
         """The keys that the entries remove."""
-        return [key for key, record in self.records.items() if not record]
+        return [] if all(self.records.values()) else [key for key, record in self.records.items() if not record]
 
 
 def apply(
@@ -179,11 +194,11 @@ def apply(
             expires_at_ms = min(expires_at_ms, change.expires_at_ms)
         if change.expiries:
             for key, value, expiry in zip(change.keys, change.values, change.expiries, strict=True):
-                records[key] = b"" if value is None else _record(index, value, expiry)
+                records[key] = b"" if value is None else make_record(index, value, expiry)
             outcomes.append([index] * len(change.keys))
             continue
         if not conditional or change.is_unconditional:
-            head = _record(index, b"", change.expires_at_ms)
+            head = make_record(index, b"", change.expires_at_ms)
             for key, value in zip(change.keys, change.values, strict=True):
                 records[key] = b"" if value is None else head + value
             outcomes.append([index] * len(change.keys))
@@ -199,10 +214,10 @@ def apply(
                     entry_outcomes.append(conflict(revision))
                     continue
                 if change.is_touch:
-                    records[key] = _record(revision, current[0], change.expires_at_ms)
+                    records[key] = make_record(revision, current[0], change.expires_at_ms)
                     entry_outcomes.append(index)
                     continue
-            records[key] = b"" if value is None else _record(index, value, change.expires_at_ms)
+            records[key] = b"" if value is None else make_record(index, value, change.expires_at_ms)
             entry_outcomes.append(index)
         outcomes.append(entry_outcomes)
     return Applied(records, outcomes, expires_at_ms)

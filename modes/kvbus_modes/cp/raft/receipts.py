@@ -16,6 +16,7 @@ generation before the first switch. An id therefore counts only once even after 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from hashlib import blake2b
 from itertools import chain, islice
 from struct import pack
@@ -52,6 +53,9 @@ class ReceiptKeys:
         self._has_short_form = partitions <= _MAX_PARTITIONS_WITH_SPARE_BIT
         self._all_support, self._peer_supports = all_support, peer_supports
         self._origin_spaces = origin_spaces if self._has_short_form else dict[int, int]
+        # The members' features are checked once for all receipts of a step.
+        self._checked_at_ms: int | None = None
+        self._writes_short_form = False
 
     def candidates(self, key: bytes, request_id: bytes, time_ms: int) -> list[bytes]:
         """Return the key for a new receipt, followed by the other keys at which a receipt may already exist.
@@ -62,11 +66,11 @@ class ReceiptKeys:
         if origin is not None:
             key = pack(">I", origin) + key[_FLAG_BYTE:]
         digest = blake2b(pack("<I", len(key)) + key + request_id, digest_size=16).digest()
-        hour, prefixes = time_ms // _HOUR_MS, self.prefixes(key[:ENGINE_HEAD_BYTES])
-        if origin is not None or self._all_support(SHORT_RECEIPTS):
-            prefixes.reverse()
-        # Also look in the next hour, because the previous leader's clock may have been ahead of this node's clock.
-        return [prefix + pack(">I", each) + digest for prefix in prefixes for each in (hour, hour - 1, hour + 1)]
+        if time_ms != self._checked_at_ms:
+            self._checked_at_ms, self._writes_short_form = time_ms, self._all_support(SHORT_RECEIPTS)
+        is_short = origin is not None or self._writes_short_form
+        prefixes = _hour_prefixes(key[:ENGINE_HEAD_BYTES], time_ms // _HOUR_MS, self._has_short_form, is_short)
+        return [prefix + digest for prefix in prefixes]
 
     def prefixes(self, head: bytes) -> list[bytes]:
         """Return the prefixes that precede the names of a partition's receipts, with the long form first."""
@@ -102,6 +106,16 @@ class ReceiptKeys:
 
     def _is_short(self, key: bytes) -> bool:
         return self._has_short_form and key[_FLAG_BYTE] >= _FLAG
+
+
+@lru_cache(maxsize=256)
+def _hour_prefixes(head: bytes, hour: int, has_short_form: bool, writes_short_form: bool) -> list[bytes]:
+    """Return the keys at which a partition's valid receipts may be, without the hash. The first is for new ones."""
+    forms = [head + AFTER_KEYS, _toggle_flag(head)][: 1 + has_short_form]
+    if writes_short_form:
+        forms.reverse()
+    # Also look in the next hour, because the previous leader's clock may have been ahead of this node's clock.
+    return [form + pack(">I", each) for form in forms for each in (hour, hour - 1, hour + 1)]
 
 
 def _toggle_flag(head: bytes) -> bytes:

@@ -12,7 +12,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import cast
 
-from kvbus.core.keyspace import Keyspace, partition_of_key
+from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace, partition_of_key
 from kvbus.core.locator import Locator
 from kvbus.core.metrics import Metrics
 from kvbus.core.request import DEADLINE_SHARE, Receipt, RequestColumns, ScanRequest
@@ -144,15 +144,16 @@ def _increments(
 def _transactions(
     columns: RequestColumns, locator: Locator, group_of: Sequence[int]
 ) -> Iterator[tuple[RequestColumns, GroupRequest]]:
-    """Yield one request for each transaction."""
+    """Yield one request for each transaction. The keys of a transaction must share a partition."""
     keyspace, deadline_ms = locator.keyspace, int(columns.options.deadline_ms * DEADLINE_SHARE)
     for at, call in enumerate(cast("list[TransactionCall]", columns.calls)):
-        engine_keys = locator.engine_keys(call.transaction.keys)
-        keys, values, expected = transactions.request_rows(call.transaction, keyspace, engine_keys)
+        head = locator.engine_keys(call.transaction.keys[:1])[0][:ENGINE_HEAD_BYTES]
+        keys, values, expected = transactions.request_rows(call.transaction, keyspace, head)
         if keyspace.rev_base:
             expected = expected_indexes(expected, keyspace.rev_base)
         group = group_of[partition_of_key(keys[0])]
-        yield columns.select([at]), GroupRequest(TXN, keyspace.space, group, keys, values, expected, deadline_ms)
+        part = columns if len(columns.calls) == 1 else columns.select([at])
+        yield part, GroupRequest(TXN, keyspace.space, group, keys, values, expected, deadline_ms)
 
 
 class Calls:
@@ -256,7 +257,7 @@ class Calls:
                 valid.append(at)
             else:
                 self.complete(columns.select([at]), 0, started_at, [error], 0, now, out)
-        return columns.select(valid)
+        return columns if len(valid) == len(columns.calls) else columns.select(valid)
 
     def _complete_transactions(
         self, columns: RequestColumns, results: Sequence[OperationResult], seconds: float, out: Effects

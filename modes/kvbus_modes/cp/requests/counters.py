@@ -20,7 +20,7 @@ from collections.abc import Callable, Sequence
 from kvbus.core.typed.writes import incremented
 from kvbus.errors import BadRequest, ClientError
 from kvbus_modes.cp.frames import GroupRequest, OperationResult, Success
-from kvbus_modes.cp.raft.entries import Change, apply, expiry_of, read_record
+from kvbus_modes.cp.raft.entries import Change, Writes, apply, expiry_of, make_record, read_record
 from kvbus_modes.cp.raft.receipts import ReceiptKeys
 
 GetRecords = Callable[[Sequence[bytes]], Sequence[bytes | None]]
@@ -31,21 +31,37 @@ _BEFORE_ANY_EXPIRY_MS = 0
 
 
 class PendingRecords:
-    """A view of a group's records as they will be after ``entries``, which start at index ``first``, are applied."""
+    """A view of a group's records as they will be after ``entries``, which start at index ``first``, are applied.
+
+    Attributes:
+        next_index: The index of the first entry that the view does not include completely.
+    """
 
     def __init__(self, entries: Sequence[bytes], first: int, get_records: GetRecords) -> None:
         self._get_records = get_records
-        self._next_index = first
+        self.next_index = first
         self._records: dict[bytes, bytes] = {}
         self.add(entries)
 
     def add(self, entries: Sequence[bytes]) -> None:
-        """Extend the view with entries that are about to be appended."""
-        self._records |= apply(entries, self._next_index, self.get_records).records
-        self._next_index += len(entries)
+        """Extend the view with the next entries."""
+        if entries:
+            self._records |= apply(entries, self.next_index, self.get_records).records
+            self.next_index += len(entries)
 
-    def get_records(self, keys: Sequence[bytes]) -> list[bytes | None]:
+    def add_writes(self, writes: Writes) -> None:
+        """Extend the view with a part of the next entry. Call :meth:`end_entry` after its last part."""
+        for key, (value, expires_at_ms) in writes.items():
+            self._records[key] = b"" if value is None else make_record(self.next_index, value, expires_at_ms)
+
+    def end_entry(self) -> None:
+        """Record that the view includes all writes of the next entry."""
+        self.next_index += 1
+
+    def get_records(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
         """Return the records at ``keys``."""
+        if self._records.keys().isdisjoint(keys):
+            return self._get_records(keys) if keys else []
         missing = [key for key in keys if key not in self._records]
         stored = dict(zip(missing, self._get_records(missing), strict=True)) if missing else {}
         return [self._records[key] if key in self._records else stored[key] for key in keys]

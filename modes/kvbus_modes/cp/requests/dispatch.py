@@ -4,7 +4,7 @@ A request is in one of four phases:
 
 - Waiting, until a leader is known. After three election timeouts without a leader, the request fails and is known to
   have had no effect.
-- Proposed, until its entry is committed. If the outcome depends on the data, the entry must also be applied on this
+- Proposed, until its entry is committed. If the entry has conditions, it must also be applied on this
   node. If the outcome is unknown, the request fails with ``timeout``.
 - Reading, until a majority has confirmed that this node is still the leader. Only confirmations that were requested
   after the read arrived count.
@@ -33,10 +33,10 @@ from kvbus_modes.cp import frames
 from kvbus_modes.cp.frames import GroupRequest, NotLeader, OperationResult
 from kvbus_modes.cp.raft.entries import Outcome, expiry_of, is_removed, removal
 from kvbus_modes.cp.replicas import TIMING, Replicas
-from kvbus_modes.cp.requests.counters import GetRecords, PendingRecords
+from kvbus_modes.cp.requests.counters import GetRecords
 from kvbus_modes.cp.requests.engine_reads import read_from_engine
 from kvbus_modes.cp.requests.pending import OnResponse, PendingRequest, Phase
-from kvbus_modes.cp.requests.proposals import LimitsOf, Proposal, build_proposals
+from kvbus_modes.cp.requests.proposals import LimitsOf, Proposal, ProposalBuilder
 
 LEADERLESS_SECONDS = 3 * TIMING.election_seconds
 _RETRY_SECONDS = 0.02
@@ -48,7 +48,7 @@ class Dispatcher:
     def __init__(
         self, links: Links, topology: Topology, replicas: Replicas, batch_ids: Iterator[int], limits_of: LimitsOf
     ) -> None:
-        self._limits_of = limits_of
+        self._builder = ProposalBuilder(replicas.engine, replicas.receipt_keys, limits_of)
         self._links = links
         self._me = links.me
         self._topology = topology
@@ -93,12 +93,14 @@ class Dispatcher:
         This takes a loop, because applying entries completes writes and can unblock reads.
         """
         replicas, output = self._replicas, self._output
-        self.propose(now, out)
+        if self._writes or self.paused_until:
+            self.propose(now, out)
         while True:
-            group_ids, self._groups_with_new_reads = self._groups_with_new_reads, {}
-            for group_id in group_ids:
-                if group_id in replicas.groups:
-                    replicas.tick(group_id, now)
+            if self._groups_with_new_reads:
+                group_ids, self._groups_with_new_reads = self._groups_with_new_reads, {}
+                for group_id in group_ids:
+                    if group_id in replicas.groups:
+                        replicas.tick(group_id, now)
             while output.groups_to_apply:
                 self._apply_committed(now, out)
             replicas.send_output(now, out)
@@ -131,6 +133,7 @@ class Dispatcher:
         """Apply a group's committed entries, and complete the requests that were waiting for them."""
         if (outcomes := self._replicas.apply(group, now)) is None:
             return
+        self._builder.forget(group.group_id)
         if proposals := self._proposed[group.group_id]:
             for index, entry_outcomes in enumerate(outcomes, group.log.applied_index + 1 - len(outcomes)):
                 if (proposal := proposals.pop(index, None)) is not None:
@@ -155,7 +158,8 @@ class Dispatcher:
                 single: list[OperationResult] = [(index, [])]
                 for request in proposal.requests:
                     if request.request_id in self.in_flight:
-                        self._complete(request, single * len(request.group_request.keys), proposal.term, now, out)
+                        results = request.results or single * len(request.group_request.keys)
+                        self._complete(request, results, proposal.term, now, out)
             elif index > group.log.applied_index:
                 return True
             del proposals[index]
@@ -261,12 +265,18 @@ class Dispatcher:
     def replica_moved(self, group_id: int, now: float, out: Effects) -> None:
         """Fail or redispatch the requests for a group whose replica has left this node."""
         self._writes.pop(group_id, None)
+        self._builder.forget(group_id)
         for request in [each for each in self.in_flight.values() if each.group_request.group == group_id]:
             if request.phase is Phase.PROPOSED and request.is_write:
                 self._fail(request, _unknown_outcome("the replica has moved to another node"), now, out)
             elif request.phase is not Phase.FORWARDED:
                 request.results = None
                 self._dispatch(request, now, out)
+
+    def append_failed(self) -> None:
+        """Forget the entries that a full disk may have removed from the logs."""
+        for group_id in self._replicas.groups:
+            self._builder.forget(group_id)
 
     def links_lost(self, peers: Sequence[NodeIndex], now: float, out: Effects) -> None:
         """Retry the reads that were forwarded to ``peers``. Forwarded writes fail, because their outcome is unknown."""
@@ -356,22 +366,17 @@ class Dispatcher:
                 requests = self._reject_unconfirmed_expiries(group, requests, now, out)
                 if not requests:
                     return
-            entries, proposals = build_proposals(
-                requests,
-                group.log,
-                self._replicas.engine,
-                self._replicas.receipt_keys,
-                self._replicas.wall_ms,
-                self._limits_of,
-            )
+            entries, proposals = self._builder.build(requests, group, self._replicas.wall_ms)
             first = group.propose(entries, self._output)
         except CorruptionError as error:
+            self._builder.forget(group.group_id)
             # Nothing was written, so the requests can keep waiting for the next leader.
             if not self._handle_corruption(group, now):
                 for request in requests:
                     self._fail(request, Corrupt(str(error)), now, out)
             return
         except ReadOnly as error:
+            self._builder.forget(group.group_id)
             # Nothing was written, and another member may have free disk space.
             is_transferring = self._replicas.leader_transfer.transfer_away(group.group_id, now, self._output)
             for request in requests:
@@ -393,10 +398,7 @@ class Dispatcher:
         Raises:
             CorruptionError: A record is corrupt. No write has been failed.
         """
-        log = group.log
-        pending_records = PendingRecords(
-            log.entries(log.applied_index + 1, log.last_index), log.applied_index + 1, self._replicas.engine.multi_get
-        )
+        pending_records = self._builder.pending_records(group)
         rejected = [
             request
             for request in requests

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from kvbus.consensus.log import GroupLog
+from kvbus.consensus.group import Group
 from kvbus.core.transaction import TXN
 from kvbus.ports.engine import Engine
 from kvbus.ports.mode import Limits
 from kvbus_modes.cp.frames import LOAD, GroupRequest
-from kvbus_modes.cp.raft.entries import Change, expiry_of, read_record
+from kvbus_modes.cp.raft.entries import Change, Writes, change_of, expiry_of, read_record
 from kvbus_modes.cp.raft.receipts import ReceiptKeys
 from kvbus_modes.cp.requests.counters import PendingRecords, increment_results, increments
 from kvbus_modes.cp.requests.pending import PendingRequest
@@ -35,53 +36,108 @@ class Proposal:
     is_unconditional: bool = False
 
 
-def build_proposals(
-    requests: Sequence[PendingRequest],
-    log: GroupLog,
-    engine: Engine,
-    receipt_keys: ReceiptKeys,
-    time_ms: int,
-    limits_of: LimitsOf,
-) -> tuple[list[bytes], list[Proposal]]:
-    """Return the entries to append to ``log`` and a proposal for each.
+class ProposalBuilder:
+    """Builds the entries of the groups that this node leads."""
 
-    This also sets the ``results`` of increments, updates and transactions.
+    def __init__(self, engine: Engine, receipt_keys: ReceiptKeys, limits_of: LimitsOf) -> None:
+        self._engine, self._receipt_keys, self._limits_of = engine, receipt_keys, limits_of
+        # Each group's view of its unapplied entries, with the term and the applied index for which it is valid. Without
+        # this cache, every step would decode those entries again.
+        self._views: dict[int, tuple[tuple[int, int], PendingRecords]] = {}
 
-    Raises:
-        CorruptionError: A record that determines the content of an entry is corrupt.
-    """
-    if (combined := _combine(requests, time_ms)) is not None:
-        return [combined.encode()], [Proposal(log.term, requests, combined.is_unconditional)]
-    entries: list[bytes] = []
-    proposals: list[Proposal] = []
-    pending_records: PendingRecords | None = None
-    for index, request in enumerate(requests, log.last_index + 1):
-        is_load = request.group_request.kind == LOAD
-        change = _load_change(request.group_request, time_ms) if is_load else _combine([request], time_ms)
-        proposals.append(Proposal(log.term, [request], change is not None and change.is_unconditional))
-        if change is None:
-            pending_records = pending_records or PendingRecords(
-                log.entries(log.applied_index + 1, log.last_index) + entries, log.applied_index + 1, engine.multi_get
+    def pending_records(self, group: Group) -> PendingRecords:
+        """Return a leader's records as they will be after the last entry of its log.
+
+        Raises:
+            CorruptionError: A record on which an unapplied entry depends is corrupt.
+        """
+        log = group.log
+        position = log.term, log.applied_index
+        valid_at, view = self._views.get(group.group_id, (None, None))
+        if view is None or valid_at != position:
+            view = PendingRecords((), position[1] + 1, self._engine.multi_get)
+            self._views[group.group_id] = position, view
+        if view.next_index <= log.last_index:
+            view.add(log.entries(view.next_index, log.last_index))
+        return view
+
+    def forget(self, group_id: int) -> None:
+        """Discard a group's view. This is required if the entries from :meth:`build` do not stay in the log."""
+        self._views.pop(group_id, None)
+
+    def build(
+        self, requests: Sequence[PendingRequest], group: Group, time_ms: int
+    ) -> tuple[list[bytes], list[Proposal]]:
+        """Return the entries to append to the log of ``group``, and a proposal for each.
+
+        This also sets the ``results`` of increments, updates and transactions.
+
+        Raises:
+            CorruptionError: A record that determines the content of an entry is corrupt.
+        """
+        term = group.log.term
+        if (change := _combine(requests, time_ms)) is not None:
+            return [change.encode()], [Proposal(term, requests, change.is_unconditional)]
+        entries: list[bytes] = []
+        proposals: list[Proposal] = []
+        view: PendingRecords | None = None
+        queue = deque(requests)
+        while queue:
+            sharing = [queue.popleft()]
+            kind = sharing[0].group_request.kind
+            change = _load_change(sharing[0].group_request, time_ms) if kind == LOAD else _combine(sharing, time_ms)
+            if change is None:
+                view = view or self.pending_records(group)
+                view.add(entries[view.next_index - group.log.last_index - 1 :])
+                if kind == TXN:
+                    change = self._evaluate_transactions(sharing, queue, view, time_ms)
+                else:
+                    change = self._evaluate(sharing[0], view, time_ms)
+            entries.append(change.encode())
+            proposals.append(Proposal(term, sharing, change.is_unconditional))
+        return entries, proposals
+
+    def _evaluate(self, request: PendingRequest, view: PendingRecords, time_ms: int) -> Change:
+        """Return the change for a write that depends on its key's record."""
+        group_request, index = request.group_request, view.next_index
+        if group_request.kind == "keep_ttl":
+            return _keep_ttl_change(group_request, view, time_ms)
+        if group_request.kind == "update":
+            max_bytes = self._limits_of(group_request.space).collection_bytes
+            change, request.results = evaluate_updates(
+                group_request, view, self._receipt_keys, index, time_ms, max_bytes
             )
-            if request.group_request.kind == "keep_ttl":
-                change = _keep_ttl_change(request.group_request, pending_records, time_ms)
-            elif request.group_request.kind == TXN:
-                max_bytes = limits_of(request.group_request.space).transaction_bytes
-                change, request.results = evaluate(
-                    request.group_request, pending_records, receipt_keys, index, time_ms, max_bytes
-                )
-            elif request.group_request.kind == "update":
-                max_bytes = limits_of(request.group_request.space).collection_bytes
-                change, request.results = evaluate_updates(
-                    request.group_request, pending_records, receipt_keys, index, time_ms, max_bytes
-                )
-            else:
-                change, numbers = increments(request.group_request, pending_records, receipt_keys, time_ms)
-                request.results = increment_results(change, numbers, index)
-        entries.append(change.encode())
-        if pending_records is not None:
-            pending_records.add(entries[-1:])
-    return entries, proposals
+            return change
+        change, numbers = increments(group_request, view, self._receipt_keys, time_ms)
+        request.results = increment_results(change, numbers, index)
+        return change
+
+    def _evaluate_transactions(
+        self, sharing: list[PendingRequest], queue: deque[PendingRequest], view: PendingRecords, time_ms: int
+    ) -> Change:
+        """Return the change for the transaction in ``sharing``. Move those from ``queue`` that can share its entry."""
+        combined: Writes = {}
+        size_bytes = 0
+        while True:
+            request = sharing[-1]
+            max_bytes = self._limits_of(request.group_request.space).transaction_bytes
+            writes, request.results = evaluate(
+                request.group_request, view, self._receipt_keys, view.next_index, time_ms, max_bytes
+            )
+            view.add_writes(writes)
+            combined |= writes
+            if not queue or (following := queue[0].group_request).kind != TXN:
+                break
+            size_bytes = (size_bytes or _size_bytes(request.group_request)) + _size_bytes(following)
+            if size_bytes > _MAX_COMBINED_BYTES or not combined.keys().isdisjoint(following.keys[:-1]):
+                break
+            sharing.append(queue.popleft())
+        view.end_entry()
+        return change_of(combined, time_ms)
+
+
+def _size_bytes(request: GroupRequest) -> int:
+    return sum(map(len, request.keys)) + sum(map(len, filter(None, request.values)))
 
 
 def _load_change(request: GroupRequest, time_ms: int) -> Change:

@@ -4,10 +4,11 @@ In a group of up to three replicas, the leader and any other replica form a majo
 are still in the same term after a read has arrived. No newer leader can then have been elected before the read, so the
 leader's commit index includes every acknowledged write.
 
-To *confirm* a read, a follower therefore asks its leader for the term and the commit index, and a leader asks its
-followers for their terms. The local replica serves the read once it has applied its log up to the leader's commit
-index. Gets that arrive together share one round trip, even if they belong to different groups. One page of a scan also
-needs only one round trip for all its groups.
+To *confirm* a read, a follower therefore asks its leader for the term and the commit index, and a leader asks a
+follower for its term. The leader asks the follower that has recently responded first, and *hedges* by asking the other
+one too if the response is late. The local replica serves the read once it has applied its log up to the
+leader's commit index. Gets that arrive together share one round trip, even if they belong to different groups. One page
+of a scan also needs only one round trip for all its groups.
 
 Reads that cannot take this path fall back to the leader, like writes (see :mod:`.dispatch`).
 
@@ -39,6 +40,9 @@ from kvbus_modes.cp.requests.router import Router
 
 _MAX_REPLICAS = 3
 _FALLBACK_SECONDS = 0.5
+_HEDGE_SECONDS = 0.005
+_RACE_SECONDS = 0.1
+"""The interval at which a leader asks all followers at once, to find the one that responds first."""
 
 
 class ReadIndex(NamedTuple):
@@ -76,6 +80,8 @@ class _Read:
     started_at: float
     indexes: Sequence[int] = ()
     wall_ms: int = 0
+    sole_peer: NodeIndex | None = None
+    """The only one of several ``peers`` that has been asked so far."""
 
 
 class ReadIndexReads:
@@ -83,6 +89,7 @@ class ReadIndexReads:
 
     Attributes:
         awaiting_confirmation: The reads that are waiting for a peer's response.
+        unhedged: Those of them for which a further peer can be asked, from the oldest to the newest.
         confirmed: The reads that are waiting for the local replica to catch up.
         read_index_peers: The peers that have announced READ_INDEX support on their current link.
     """
@@ -100,6 +107,9 @@ class ReadIndexReads:
         self._replicas, self._dispatcher, self._router, self._calls = replicas, dispatcher, router, calls
         self._batch_ids = batch_ids
         self.awaiting_confirmation: dict[int, _Read] = {}
+        self.unhedged: dict[int, _Read] = {}
+        # For each set of followers, the one that has responded first, and the time until which it is asked alone.
+        self._fastest: dict[tuple[NodeIndex, ...], tuple[NodeIndex, float]] = {}
         self.confirmed: list[_Read] = []
         self.read_index_peers: NodeMask = 0
 
@@ -155,8 +165,27 @@ class ReadIndexReads:
         batch = next(self._batch_ids)
         self.awaiting_confirmation[batch] = read
         frame = self._frame(frames.READ_INDEX, batch, read.groups)
+        fastest = self._fastest.get(read.peers)
+        if fastest is not None and read.started_at < fastest[1]:
+            read.sole_peer, self.unhedged[batch] = fastest[0], read
+            out.send_peer(fastest[0], frame)
+            return
         for peer in read.peers:
             out.send_peer(peer, frame)
+
+    def hedge(self, now: float, out: Effects) -> None:
+        """Ask the other followers to confirm the reads whose response is late."""
+        while self.unhedged:
+            batch, read = next(iter(self.unhedged.items()))
+            if now < read.started_at + _HEDGE_SECONDS:
+                out.wake(read.started_at + _HEDGE_SECONDS)
+                return
+            del self.unhedged[batch]
+            self._fastest.pop(read.peers, None)
+            frame = self._frame(frames.READ_INDEX, batch, read.groups)
+            for peer in read.peers:
+                if peer != read.sole_peer:
+                    out.send_peer(peer, frame)
 
     def _confirming_peers(self, group_id: int, usable: NodeMask) -> tuple[NodeIndex, ...]:
         """Return the peers in ``usable`` that can each confirm a local read."""
@@ -191,12 +220,16 @@ class ReadIndexReads:
         if len(fields) != 1 + 2 * len(read.groups):
             raise PeerProtocolError(f"a READ_INDEX_ANSWER does not cover the {len(read.groups)} requested groups")
         del self.awaiting_confirmation[head.batch]
+        was_race = len(read.peers) > 1 and self.unhedged.pop(head.batch, None) is None
         if head.epoch == self._topology.epoch:
             read.indexes = list(map(self._read_index, read.groups, fields[1::2], fields[2::2]))
         if read.indexes and all(read.indexes):
             read.wall_ms = fields[0] if fields[2] else self._replicas.wall_ms
             self.confirmed.append(read)
+            if was_race:
+                self._fastest[read.peers] = peer, now + _RACE_SECONDS
         else:
+            self._fastest.pop(read.peers, None)
             self._fall_back_to_leader(read, now, out)
 
     def _read_index(self, group_id: int, term: int, commit: int) -> int:
@@ -280,6 +313,7 @@ class ReadIndexReads:
         self.awaiting_confirmation = {
             batch: read for batch, read in self.awaiting_confirmation.items() if keeps_waiting(read)
         }
+        self.unhedged = {batch: read for batch, read in self.unhedged.items() if batch in self.awaiting_confirmation}
         self.confirmed = list(filter(keeps_waiting, self.confirmed))
 
     def _frame(self, kind: int, batch: int, numbers: Sequence[int]) -> bytes:

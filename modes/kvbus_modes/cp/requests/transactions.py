@@ -1,9 +1,10 @@
-"""Transactions. The leader evaluates a transaction and proposes its writes as one unconditional entry.
+"""Transactions. The leader evaluates a transaction and proposes its writes in one unconditional entry.
 
 As with increments (see :mod:`.counters`), the leader evaluates against the records as they will be when the entry is
 applied. The result is valid only if that entry commits. Every transaction therefore has an entry and waits for it, even
 if it only reads or its conditions fail. The entry also deletes the keys that the transaction found expired, so that
-they cannot reappear under a leader whose clock is behind.
+they cannot reappear under a leader whose clock is behind. Transactions that arrive together share an entry
+if none uses a key that an earlier one writes.
 
 A transaction travels as a ``GroupRequest`` with one row per key and a final row for the transaction itself. Source:
 PEER_PROTOCOL.md, "CP frames". As in other requests, revisions appear only in ``expected`` and as the first item of each
@@ -15,12 +16,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from struct import Struct, pack
 
-from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace, escaped
+from kvbus.core.keyspace import Keyspace, escaped
 from kvbus.core.placement.tags import tag_of
-from kvbus.core.transaction import Transaction, TransactionCall
+from kvbus.core.transaction import Transaction, TransactionCall, Write
 from kvbus.errors import BadRequest, ClientError, Conflict, TooLarge
 from kvbus_modes.cp.frames import GroupRequest, OperationResult, Success
-from kvbus_modes.cp.raft.entries import REVISION_BYTES, Change, expiry_of, read_record
+from kvbus_modes.cp.raft.entries import REVISION_BYTES, Writes, expiry_of, read_record
 from kvbus_modes.cp.raft.receipts import ReceiptKeys
 from kvbus_modes.cp.requests.counters import PendingRecords, read_receipt
 
@@ -28,11 +29,14 @@ _ACTION = Struct("<BQ")
 """The start of a key's row: the flags and the TTL. The value of a put follows."""
 _GET, _PUT, _DELETE, _KEEP_TTL = 1, 2, 4, 8
 _COMMITTED, _REPLAYED, _CONFLICT = b"committed", b"replayed", b"conflict"
+_NO_WRITE = Write(None)
 _DISPLAYED_KEY_BYTES = 64
 
 
 def placement_error(transaction: Transaction, keyspace: Keyspace) -> ClientError | None:
     """Return the error for a transaction whose keys are not guaranteed to share a partition."""
+    if len(transaction.keys) == 1 or keyspace.placement == "one":
+        return None
     first, tag = transaction.keys[0], tag_of(keyspace.placement, transaction.keys[0])
     other = next((key for key in transaction.keys if tag_of(keyspace.placement, key) != tag), None)
     if other is None:
@@ -49,28 +53,28 @@ def placement_error(transaction: Transaction, keyspace: Keyspace) -> ClientError
 
 
 def request_rows(
-    transaction: Transaction, keyspace: Keyspace, engine_keys: Sequence[bytes]
+    transaction: Transaction, keyspace: Keyspace, head: bytes
 ) -> tuple[list[bytes], list[bytes | None], list[bytes | None]]:
-    """Return the columns ``keys``, ``values`` and ``expected`` of a transaction's ``GroupRequest``."""
+    """Return the columns ``keys``, ``values`` and ``expected`` of a transaction's ``GroupRequest``.
+
+    ``head`` is the prefix of the engine keys in the transaction's partition.
+    """
+    keys, writes, reads = transaction.keys, transaction.writes, dict.fromkeys(transaction.reads, _GET)
     actions: list[bytes | None] = []
-    expected: list[bytes | None] = []
-    reads = dict.fromkeys(transaction.reads, _GET)
-    for key in transaction.keys:
-        flags, write, revision = reads.get(key, 0), transaction.writes.get(key), transaction.expected.get(key)
-        if write is None:
-            actions.append(_ACTION.pack(flags, 0))
-        elif write.value is None:
-            actions.append(_ACTION.pack(flags | _DELETE, 0))
+    for key in keys:
+        value, ttl_ms, keep_ttl = writes.get(key, _NO_WRITE)
+        if value is not None:
+            actions.append(_ACTION.pack(reads.get(key, 0) | _PUT | _KEEP_TTL * keep_ttl, ttl_ms) + value)
         else:
-            actions.append(_ACTION.pack(flags | _PUT | _KEEP_TTL * write.keep_ttl, write.ttl_ms) + write.value)
-        expected.append(None if revision is None else revision.to_bytes(REVISION_BYTES, "little"))
+            actions.append(_ACTION.pack(reads.get(key, 0) | _DELETE * (key in writes), 0))
+    revisions = {key: revision.to_bytes(REVISION_BYTES, "little") for key, revision in transaction.expected.items()}
     scoped_id = None
     if transaction.once is not None:
         # Prefix the idempotency id with the hash tag, because transactions on other tags in the same partition may use
         # the same id.
         tag = tag_of(keyspace.placement, transaction.keys[0])
         scoped_id = pack("<I", len(tag)) + tag + transaction.once
-    return [*engine_keys, engine_keys[0][:ENGINE_HEAD_BYTES]], [*actions, scoped_id], [*expected, None]
+    return [*map(head.__add__, keys), head], [*actions, scoped_id], [*map(revisions.get, keys), None]
 
 
 def evaluate(
@@ -80,47 +84,51 @@ def evaluate(
     index: int,
     time_ms: int,
     max_bytes: int,
-) -> tuple[Change, list[OperationResult]]:
-    """Return a transaction's entry, which will have the log index ``index``, and the result of each row.
+) -> tuple[Writes, list[OperationResult]]:
+    """Return a transaction's writes for the entry with the log index ``index``, and the result of each row.
 
-    The transaction may read ``max_bytes`` of values.
+    The transaction may read ``max_bytes`` of values. A key that it only overwrites is not read, and has revision 0.
     """
-    keys, scoped_id = request.keys[:-1], request.values[-1]
+    keys, scoped_id, conditions = request.keys, request.values[-1], request.expected
     actions = [action or b"" for action in request.values[:-1]]
-    conditions = request.expected[:-1]
-    receipts = [] if scoped_id is None else receipt_keys.candidates(request.keys[-1], scoped_id, time_ms)
-    records = pending_records.get_records([*keys, *receipts])
-    current = [read_record(record, time_ms) for record in records[: len(keys)]]
-    # Maps each key of the entry to its value and its expiry time.
-    writes: dict[bytes, tuple[bytes | None, int]] = {
-        key: (None, 0)
-        for key, record, (revision, _) in zip(keys, records, current, strict=False)
-        if record and not revision
-    }
-    first_revision = max((read_receipt(record)[0] for record in records[len(keys) :]), default=0)
-    if not first_revision and any(
-        condition is not None and int.from_bytes(condition, "little") != revision
-        for condition, (revision, _) in zip(conditions, current, strict=True)
-    ):
-        is_wanted = [bool(action[0] & _GET or each) for action, each in zip(actions, conditions, strict=True)]
-        rows = _with_values(current, is_wanted, max_bytes) or [(revision, []) for revision, _ in current]
-        return _change(writes, time_ms), [*rows, (0, [_CONFLICT])]
-    rows = _with_values(current, [bool(action[0] & _GET) for action in actions], max_bytes)
-    if not rows and not first_revision:
+    observed = [at for at, action in enumerate(actions) if action[0] & (_GET | _KEEP_TTL) or conditions[at]]
+    receipts = [] if scoped_id is None else receipt_keys.candidates(keys[-1], scoped_id, time_ms)
+    records = pending_records.get_records([*map(keys.__getitem__, observed), *receipts])
+    current: list[Success] = [(0, [])] * len(actions)
+    writes: Writes = {}
+    kept_expiries: dict[bytes, int] = {}
+    is_conflict = False
+    for at, record in zip(observed, records, strict=False):
+        revision, _ = current[at] = read_record(record, time_ms)
+        if record and not revision:
+            writes[keys[at]] = None, 0
+        elif record and actions[at][0] & _KEEP_TTL:
+            kept_expiries[keys[at]] = expiry_of(record)
+        if (condition := conditions[at]) and int.from_bytes(condition, "little") != revision:
+            is_conflict = True
+    receipt = next(filter(None, records[len(observed) :]), None)
+    if is_conflict and not receipt:
+        is_wanted = [bool(action[0] & _GET or each) for action, each in zip(actions, conditions, strict=False)]
+        return writes, [*(_with_values(current, is_wanted, max_bytes) or _without_values(current)), (0, [_CONFLICT])]
+    rows = _with_values(current, [bool(action[0] & _GET) for action in actions], max_bytes) if observed else current
+    if receipt:
+        return writes, [*(rows or _without_values(current)), (read_receipt(receipt)[0], [_REPLAYED])]
+    if not rows:
         error = TooLarge(f"a transaction may read {max_bytes} bytes of values, and nothing was written; get fewer keys")
-        return _change(writes, time_ms), [error] * len(request.keys)
-    if first_revision:
-        rows = rows or [(revision, []) for revision, _ in current]
-        return _change(writes, time_ms), [*rows, (first_revision, [_REPLAYED])]
-    revision = 0
-    for key, action, record, (exists, _) in zip(keys, actions, records, current, strict=False):
+        return writes, [error] * len(keys)
+    revision = expiry = 0
+    for key, action in zip(keys, actions, strict=False):
         flags, ttl_ms = _ACTION.unpack_from(action)
-        if flags & (_PUT | _DELETE):
-            expiry = expiry_of(record) if flags & _KEEP_TTL and record and exists else ttl_ms and time_ms + ttl_ms
-            writes[key] = action[_ACTION.size :] if flags & _PUT else None, expiry
-            revision = index
-    receipt = receipts[0] if receipts and revision else None
-    return _change(writes, time_ms, receipt), [*rows, (revision, [_COMMITTED])]
+        if flags & _PUT:
+            expiry = kept_expiries[key] if key in kept_expiries else ttl_ms and time_ms + ttl_ms
+            writes[key], revision = (action[_ACTION.size :], expiry), index
+        elif flags & _DELETE:
+            writes[key], revision = (None, 0), index
+    if receipts and revision:
+        # The receipt detects a retry. It needs no value, because its revision is that of the transaction. Its expiry
+        # time is ignored, so it takes that of a put, which usually saves the entry a column of expiry times.
+        writes[receipts[0]] = b"", expiry
+    return writes, [*rows, (revision, [_COMMITTED])]
 
 
 def settle(call: TransactionCall, results: Sequence[OperationResult]) -> str:
@@ -130,18 +138,22 @@ def settle(call: TransactionCall, results: Sequence[OperationResult]) -> str:
         call.refuse(0, last)
         return last.code
     revision, (status,) = last
-    rows = {key: row for key, row in zip(transaction.keys, results, strict=False) if isinstance(row, tuple)}
     if status == _CONFLICT:
-        call.refuse(0, _conflict(transaction, rows))
+        call.refuse(0, _conflict(transaction, _rows(transaction, results)))
         return Conflict.code
-    call.fields = {
-        "values": [rows[key][1] for key in transaction.reads],
-        "revs": [rows[key][0] for key in transaction.reads],
-    }
+    call.fields = {"values": [], "revs": []}
+    if transaction.reads:
+        rows = _rows(transaction, results)
+        call.fields["values"] = [rows[key][1] for key in transaction.reads]
+        call.fields["revs"] = [rows[key][0] for key in transaction.reads]
     if status == _REPLAYED:
         call.fields["replayed"] = True
     call.settle(0, revision or None)
     return "ok"
+
+
+def _rows(transaction: Transaction, results: Sequence[OperationResult]) -> dict[bytes, Success]:
+    return {key: row for key, row in zip(transaction.keys, results, strict=False) if isinstance(row, tuple)}
 
 
 def _with_values(current: Sequence[Success], is_wanted: Sequence[bool], max_bytes: int) -> list[Success]:
@@ -150,17 +162,8 @@ def _with_values(current: Sequence[Success], is_wanted: Sequence[bool], max_byte
     return rows if sum(len(values[0]) for _, values in rows if values) <= max_bytes else []
 
 
-def _change(writes: dict[bytes, tuple[bytes | None, int]], time_ms: int, receipt: bytes | None = None) -> Change:
-    """Return the entry for ``writes``. It has a column of expiry times only if the puts need different ones."""
-    keys, values = list(writes), [value for value, _ in writes.values()]
-    put_expiries = {expiry: None for value, expiry in writes.values() if value is not None}
-    earliest = min(filter(None, put_expiries), default=0)
-    expiries = [expiry for _, expiry in writes.values()]
-    if receipt is not None:
-        # The receipt is the record that detects a retry of this transaction. It needs no value, because a retry needs
-        # only the transaction's revision, which is also the revision of the receipt.
-        keys, values, expiries = [*keys, receipt], [*values, b""], [*expiries, 0]
-    return Change(keys, values, [None] * len(keys), time_ms, earliest, False, expiries if len(put_expiries) > 1 else ())
+def _without_values(current: Sequence[Success]) -> list[Success]:
+    return [(revision, []) for revision, _ in current]
 
 
 def _conflict(transaction: Transaction, rows: dict[bytes, Success]) -> Conflict:
