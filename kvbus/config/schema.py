@@ -228,6 +228,21 @@ def read_settings(path: Path, environ: Mapping[str, str]) -> tuple[Settings, Ori
         raise _first_problem(error, origin) from None
 
 
+def read_keyspaces(path: Path) -> dict[str, KeyspaceSection]:
+    """Read only the ``[keyspaces]`` of the file at ``path``. Other sections may be absent, but not misspelt.
+
+    Raises:
+        ConfigError: The file cannot be read, or a key is unknown or invalid. The message names the key.
+    """
+    tables = {
+        key: each for key, each in read_toml(path).items() if key not in Settings.model_fields or key == "keyspaces"
+    }
+    try:
+        return Settings.model_validate({**tables, "node": {"name": "any", "data_dir": "any"}}).keyspaces
+    except ValidationError as error:
+        raise _first_problem(error, Origin(path, {})) from None
+
+
 def read_toml(path: Path) -> dict[str, object]:
     """Parse a TOML file.
 

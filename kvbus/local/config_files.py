@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import cast
 
 from kvbus.config.data_centres import Sites
 from kvbus.config.loader import load_config
-from kvbus.config.schema import read_toml
+from kvbus.config.schema import KeyspaceSection, read_toml
+from kvbus.core.capabilities import CONSISTENCY_SETTINGS
 from kvbus.errors import ConfigError
 from kvbus.local.folder import ClusterFolder, LocalNode
 from kvbus.local.toml_writer import toml_text
+from kvbus.plugins import mode_name
 from kvbus.security.new_keys import make_cluster
 from kvbus.system.text_files import decoded
 
@@ -38,6 +40,7 @@ def write_configs(
     insecure: bool = False,
     secure: bool = False,
     sites: Sites | None = None,
+    frozen: Collection[str] = (),
 ) -> None:
     """Write and validate each node's ``config.toml``.
 
@@ -52,17 +55,18 @@ def write_configs(
             networks.
         secure: Whether to secure the cluster. Credentials are generated unless they already exist.
         sites: The data centre of each node of a new cluster.
+        frozen: The keyspaces whose sections stay as they are.
 
     Raises:
         ConfigError: A setting is invalid, or ``extra`` contains a generated setting. All files are unchanged.
         OSError: A file cannot be written. All files are unchanged.
     """
-    added = {} if extra is None else _read_extra_settings(extra)
+    added = _requested(mode, extra)
+    if frozen:
+        added["keyspaces"] = {name: each for name, each in _table(added, "keyspaces").items() if name not in frozen}
     if sites is not None:
         added = _merged({"cluster": {"replicas": dict(sites.replicas)}}, added)
     placement = _placement(nodes)
-    if mode is not None:
-        added = _merged(added, {"keyspaces": {"default": {"mode": mode}}})
     if secure:
         added = _merged(added, {"security": {"keys": f"../{KEYS}"}})
         keys = nodes[0].folder.parent / KEYS
@@ -89,6 +93,38 @@ def write_configs(
             with suppress(OSError):
                 directory.rmdir()
         raise
+
+
+def _requested(mode: str | None, extra: Path | None) -> dict[str, object]:
+    added = {} if extra is None else _read_extra_settings(extra)
+    return added if mode is None else _merged(added, {"keyspaces": {"default": {"mode": mode}}})
+
+
+def requested_keyspaces(mode: str | None, extra: Path | None) -> dict[str, KeyspaceSection]:
+    """Return the keyspace settings among the arguments of :func:`write_configs`, which must have accepted them."""
+    sections = _table(_requested(mode, extra), "keyspaces")
+    return {name: KeyspaceSection.model_validate(section) for name, section in sections.items()}
+
+
+def configured_modes(node: LocalNode) -> dict[str, str]:
+    """Return the mode of each keyspace in a node's file, or nothing if the file is missing."""
+    if not Path(node.config).is_file():
+        return {}
+    sections = _table(read_toml(Path(node.config)), "keyspaces")
+    return {name: mode_name(str(_table(sections, name).get("mode", _MODE))) for name in sections}
+
+
+def write_switched(nodes: Sequence[LocalNode], switched: Mapping[str, KeyspaceSection]) -> None:
+    """Write the new settings of keyspaces whose modes have been switched. Their other settings carry over."""
+    for node in nodes:
+        settings = read_toml(Path(node.config))
+        sections = dict(_table(settings, "keyspaces"))
+        for name in [name for name in switched if name in sections]:
+            kept = {key: value for key, value in _table(sections, name).items() if key not in CONSISTENCY_SETTINGS}
+            sections[name] = kept | switched[name].model_dump(exclude_unset=True)
+        staged = Path(node.config).with_suffix(".toml.new")
+        _write(staged, toml_text({**settings, "keyspaces": sections}))
+        staged.replace(node.config)
 
 
 def _read_extra_settings(extra: Path) -> dict[str, object]:

@@ -168,6 +168,48 @@ def change(
         say(f"keyspace {name} already has mode {mode}{'; updated its settings' * (bool(given) and not preview)}")
 
 
+@app.command("apply")
+def apply_file(
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="A configuration file.", show_default=False)],
+    preview: Annotated[bool, typer.Option("--preview", help="Show the plan, but change nothing.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    siblings: Annotated[
+        Siblings, typer.Option(help="In a switch to cp: stop at keys with siblings, or keep the newest value of each.")
+    ] = Siblings.STOP,
+    folder: FolderOption = None,
+    connect: ConnectOption = None,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Make the keyspaces match a configuration file.
+
+    The command shows a plan and asks for confirmation. It then adds keyspaces, changes settings and switches modes. A
+    setting that the file omits returns to its default. No keyspace is ever dropped.
+    """
+    from kvbus.cli.cluster import apply
+    from kvbus.config.schema import read_keyspaces
+
+    show, keeps_newest = print_stderr if output is Output.JSON else say, siblings is Siblings.NEWEST
+    with report_errors(output):
+        if not file.exists():
+            raise ConfigError(f"{file} does not exist; name a configuration file")
+        if not (wanted := read_keyspaces(file)):
+            raise ConfigError(f"{file} defines no keyspace; add a section such as [keyspaces.default]")
+        with connected(folder, connect, DEFAULT_KEYSPACE, "topology") as connection:
+            steps = apply.plan(connection, wanted)
+            apply.show_plan(connection, steps, show, keeps_newest=keeps_newest)
+            if unlisted := [name for name in connection.keyspaces if name not in wanted]:
+                show(f"Keyspaces that the file omits stay as they are: {', '.join(unlisted)}")
+            if not steps:
+                show(f"the keyspaces already match {file}")
+            elif not preview:
+                if not yes:
+                    apply.confirm()
+                apply.perform(connection, steps, show, keeps_newest=keeps_newest)
+    if output is Output.JSON:
+        applied = bool(steps) and not preview
+        print_json({"steps": [step._asdict() for step in steps], "unlisted": unlisted, "applied": applied})
+
+
 @app.command()
 def drop(
     name: NameArgument,

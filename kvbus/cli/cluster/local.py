@@ -3,23 +3,28 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import Output, print_json, print_stderr, report_errors, say, table, waiting
 from kvbus.config.data_centres import Sites
+from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.topology.document import Document
-from kvbus.errors import ConfigError
+from kvbus.errors import ConfigError, KvbusError
 from kvbus.local.folder import PORTS_PER_NODE, STOP_SECONDS, ClusterFolder, LocalNode, planned_node
 from kvbus.local.membership import departed, newest_document
 from kvbus.local.ports import DEFAULT_BASE_PORT, check_ports, ephemeral_overlap, free_base_port
 from kvbus.system.shell_quoting import own_command, shell_word
+
+if TYPE_CHECKING:
+    from kvbus.config.schema import KeyspaceSection
 
 app = typer.Typer(help="Run a cluster of nodes on this machine.", no_args_is_help=True)
 
@@ -60,14 +65,19 @@ def up(
         str | None,
         typer.Option(help="Nodes per data centre, instead of --nodes: east=3,west=3 or east=2,west=2,north=witness"),
     ] = None,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="Apply --mode and --config to existing keyspaces without confirmation.")
+    ] = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Start a cluster and wait until it is ready.
 
     If the directory contains a stopped cluster, this command restarts it. The cluster keeps its data, and it keeps
-    every setting that you do not override with an option.
+    every setting that you do not override with an option. If --mode or --config changes the mode of a keyspace with
+    data, the command asks for confirmation and then switches the keyspace.
     """
-    from kvbus.local.config_files import relocated_nodes
+    from kvbus.local.config_files import configured_modes, relocated_nodes, requested_keyspaces, write_configs
+    from kvbus.local.launch import StartError
 
     with report_errors(output):
         mode = None if mode is None else _installed_mode(mode)
@@ -77,9 +87,25 @@ def up(
             sites = None if dcs is None else _sites(cluster_folder, dcs, nodes)
             count = nodes if sites is None else len(sites.dcs)
             saved_configs = {path: path.read_bytes() for node in before if (path := Path(node.config)).is_file()}
+            old_modes = configured_modes(before[0]) if before and (mode or config) else {}
             chosen = _prepare_nodes(cluster_folder, count, mode, base_port, config, secure=secure, sites=sites)
-            with _rollback_on_failure(cluster_folder, before, saved_configs):
-                _launch(cluster_folder, chosen)
+            wanted = requested_keyspaces(mode, config) if before else {}
+            new_modes = configured_modes(chosen[0]) if wanted else {}
+            switches = [name for name in wanted if name in old_modes and old_modes[name] != new_modes[name]]
+            may_apply = yes or sys.stdin.isatty()
+            try:
+                with _rollback_on_failure(cluster_folder, before, saved_configs, switches):
+                    _launch(cluster_folder, chosen)
+            except StartError:
+                if not (switches and may_apply):
+                    raise
+                # The nodes accept another mode only for an empty keyspace. They start with the old one and switch.
+                with _rollback_on_failure(cluster_folder, before, saved_configs):
+                    write_configs(chosen, mode=mode, extra=config, environ=os.environ, secure=secure, frozen=switches)
+                    _launch(cluster_folder, chosen)
+            # The cluster can differ from the request only if a file does, or if a stored topology overrides the files.
+            if wanted and (switches or newest_document(chosen) is not None):
+                _apply_keyspaces(cluster_folder, wanted, may_apply=may_apply, is_confirmed=yes)
         if output is Output.JSON:
             _print_nodes(cluster_folder.nodes(), output)
             return
@@ -87,6 +113,38 @@ def up(
         say(f"{names} ready in {folder}; the first serves clients at {chosen[0].client}")
         say(f"  {own_command()} put greeting hello --dir {shell_word(folder)}")
         say(f"  {own_command()} get greeting --dir {shell_word(folder)}")
+
+
+def _apply_keyspaces(
+    cluster_folder: ClusterFolder, wanted: Mapping[str, KeyspaceSection], *, may_apply: bool, is_confirmed: bool
+) -> None:
+    """Make the running cluster's keyspaces match ``wanted``. Unless ``may_apply``, only report that they differ."""
+    from kvbus.cli.cluster import apply
+    from kvbus.cli.connection import connected
+    from kvbus.local.config_files import write_switched
+
+    try:
+        with connected(cluster_folder.folder, None, DEFAULT_KEYSPACE, "topology") as connection:
+            steps = apply.plan(connection, wanted, keeps_omitted=True)
+            if steps and not may_apply:
+                names = ", ".join(dict.fromkeys(step.keyspace for step in steps))
+                raise ConfigError(f"kvbus keyspace has changed {names}, which takes precedence; add --yes to override")
+            if steps:
+                apply.show_plan(connection, steps, print_stderr, keeps_newest=False)
+                if not is_confirmed:
+                    apply.confirm()
+                apply.perform(connection, steps, print_stderr, keeps_newest=False)
+    except KvbusError as error:
+        if may_apply:
+            print_stderr(
+                f"the cluster in {cluster_folder.folder} is running, but its keyspaces differ from the request"
+            )
+            raise
+        print_stderr(f"the cluster keeps its keyspace settings: {error}")
+    else:
+        switched = {step.keyspace: wanted[step.keyspace] for step in steps if step.action == "switch"}
+        if switched:
+            write_switched(cluster_folder.nodes(), switched)
 
 
 def _installed_mode(given: str) -> str:
@@ -103,9 +161,15 @@ def _installed_mode(given: str) -> str:
 
 @contextmanager
 def _rollback_on_failure(
-    cluster_folder: ClusterFolder, before: Sequence[LocalNode], saved_configs: Mapping[Path, bytes]
+    cluster_folder: ClusterFolder,
+    before: Sequence[LocalNode],
+    saved_configs: Mapping[Path, bytes],
+    switches: Sequence[str] = (),
 ) -> Generator[None]:
-    """Restore the previous ports and settings if the nodes fail to start with the new ones."""
+    """Restore the previous ports and settings if the nodes fail to start with the new ones.
+
+    ``switches`` names the keyspaces whose modes the new settings change.
+    """
     from kvbus.local.launch import StartError
 
     try:
@@ -123,6 +187,8 @@ def _rollback_on_failure(
                 path.write_bytes(content)
         if isinstance(error, StartError) and before:
             fix = f"start them individually with: kvbus cluster start NAME --dir {shell_word(cluster_folder.folder)}"
+            if switches:
+                fix = f"to switch the mode of {', '.join(switches)} with its data, repeat the command with --yes"
             raise StartError(f"{error}. All nodes were stopped again; {fix}") from error
         raise
 

@@ -1,0 +1,150 @@
+"""The plan of ``kvbus keyspace apply``: the steps that make a cluster's keyspaces match a configuration file.
+
+Source: docs/reference/configuration.md, "Applying a file".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Literal, NamedTuple
+
+from kvbus.config.schema import KeyspaceSection
+from kvbus.core.capabilities import CONSISTENCY_SETTINGS, Capabilities
+from kvbus.core.keyspace import Keyspace
+from kvbus.errors import ConfigError
+
+Settings = Mapping[str, object]
+"""A keyspace's settings by name, as in the reply to ``hello``."""
+
+_DEFAULTS = Keyspace(name="")
+_PERMANENT = ("placement", "typed")
+_QUORUMS = ("r", "w")
+
+
+class Step(NamedTuple):
+    """One change to one keyspace.
+
+    Attributes:
+        settings: The values that the step sets. Those of an ``add`` or a ``switch`` include the mode.
+        previous: The values that a ``set`` or a ``switch`` replaces.
+    """
+
+    action: Literal["add", "set", "switch"]
+    keyspace: str
+    settings: Settings
+    previous: Settings
+
+
+def plan_keyspaces(
+    wanted: Mapping[str, KeyspaceSection],
+    current: Mapping[str, Settings],
+    modes: Mapping[str, Capabilities],
+    *,
+    keeps_omitted: bool = False,
+) -> list[Step]:
+    """Return the steps from ``current`` to ``wanted``: first the additions, then the changes, then the switches.
+
+    Args:
+        wanted: The file's keyspaces.
+        current: The cluster's keyspaces. Those that ``wanted`` lacks stay as they are.
+        modes: The capabilities of the known modes.
+        keeps_omitted: Whether a setting that a section omits keeps its value. Otherwise it returns to its default.
+
+    Raises:
+        ConfigError: A difference cannot be applied. The message names every such difference.
+    """
+    steps: list[Step] = []
+    problems: list[str] = []
+    for name, section in wanted.items():
+        existing = current.get(name)
+        settings = _target(section, existing, keeps_omitted)
+        if found := list(_problems(section, settings, existing, modes)):
+            problems += [f"[keyspaces.{name}] {problem}" for problem in found]
+            continue
+        capabilities = modes[str(settings["mode"])]
+        own_steps = _steps(name, settings, existing, capabilities)
+        is_in_use = any(each["mode"] == settings["mode"] for each in current.values())
+        if own_steps and is_in_use and not capabilities.opens_keyspaces:
+            problems.append(f"[keyspaces.{name}] mode {settings['mode']} cannot add or change keyspaces at run time")
+        steps += own_steps
+    if problems:
+        raise ConfigError(f"{'. '.join(problems)}. Nothing was changed")
+    return sorted(steps, key=lambda step: ("add", "set", "switch").index(step.action))
+
+
+def _target(section: KeyspaceSection, existing: Settings | None, keeps_omitted: bool) -> dict[str, object]:
+    """Return the settings that a keyspace should have. A setting that is absent is left to the cluster."""
+    given = section.model_dump(exclude_unset=True)
+    if existing is None:
+        return {"mode": section.mode, **given}
+    if keeps_omitted:
+        return {"mode": existing["mode"], **given}
+    defaults = {key: getattr(_DEFAULTS, key) for key in KeyspaceSection.model_fields}
+    if _replicas(existing) > _DEFAULTS.n:
+        # The default quorums do not overlap among so many replicas, so an omission must not lower them.
+        del defaults["r"], defaults["w"]
+    if section.typed:
+        del defaults["conflicts"]
+    return defaults | given
+
+
+def _problems(
+    section: KeyspaceSection, settings: Settings, existing: Settings | None, modes: Mapping[str, Capabilities]
+) -> Iterator[str]:
+    mode = str(settings["mode"])
+    if (capabilities := modes.get(mode)) is None:
+        yield f"mode: no mode {mode!r} is known; choose one of: {', '.join(modes)}"
+        return
+    for key in capabilities.rejected_settings(section.model_fields_set):
+        yield f"{key}: {capabilities.describe_settings(mode)}; remove this setting"
+    if section.placement != "keys" and not capabilities.supports_placement:
+        yield f"placement: mode {mode} supports only placement keys; remove this setting"
+    if section.typed and not capabilities.supports_typed:
+        yield f"typed: mode {mode} has no typed keyspaces; remove this setting"
+    if settings.get("typed", (existing or {}).get("typed")) and "conflicts" in section.model_fields_set:
+        yield "conflicts: a typed keyspace merges concurrent writes by their type; remove this setting"
+    for key in _PERMANENT:
+        if existing is not None and key in settings and settings[key] != (value := _value(existing, key)):
+            yield (
+                f"{key}: the keyspace has {setting_text(key, value)}, which is permanent; write that in the file, or "
+                "copy the data into a new keyspace with kvbus dump and load"
+            )
+
+
+def _steps(name: str, settings: Settings, existing: Settings | None, capabilities: Capabilities) -> list[Step]:
+    accepted = {
+        key: value for key, value in settings.items() if key in capabilities.settings or key not in CONSISTENCY_SETTINGS
+    }
+    # Older nodes reject the fields that they do not know, so a new keyspace gets no explicit defaults.
+    unusual = {key: value for key, value in accepted.items() if key in _QUORUMS or value != getattr(_DEFAULTS, key)}
+    if existing is None:
+        return [Step("add", name, {"mode": settings["mode"], **unusual}, {})]
+    is_switch = settings["mode"] != existing["mode"]
+    changeable = ("value_bytes",) if is_switch else (*capabilities.settings, "value_bytes")
+    changed = {key: accepted[key] for key in changeable if key in accepted and _differs(existing, key, accepted[key])}
+    steps = [Step("set", name, changed, {key: _value(existing, key) for key in changed})] if changed else []
+    if is_switch:
+        of_mode = {key: value for key, value in unusual.items() if key in CONSISTENCY_SETTINGS}
+        steps.append(Step("switch", name, {"mode": settings["mode"], **of_mode}, {"mode": existing["mode"]}))
+    return steps
+
+
+def _differs(existing: Settings, key: str, value: object) -> bool:
+    if key in _QUORUMS and isinstance(value, int):
+        # The nodes report quorums that are capped at the replication factor.
+        value = min(value, _replicas(existing))
+    return value != _value(existing, key)
+
+
+def _value(existing: Settings, key: str) -> object:
+    return existing.get(key, getattr(_DEFAULTS, key))
+
+
+def _replicas(existing: Settings) -> int:
+    return int(str(existing["n"]))
+
+
+def setting_text(key: str, value: object) -> str:
+    """Return a setting as it is written in a configuration file."""
+    text = f'"{value}"' if isinstance(value, str) else str(value).lower()
+    return f"{key} = {text}"

@@ -1,0 +1,36 @@
+"""``kvbus keyspace apply`` and ``kvbus cluster up --mode`` on node processes with data."""
+
+from __future__ import annotations
+
+from kvbus.client import Client
+from tests.live.local_cluster import local_cluster, run_kvbus
+
+
+def test_a_cluster_with_data_follows_up_and_apply(tmp_path):
+    with local_cluster(tmp_path, settings="[keyspaces.default]\ntyped = true\n") as cluster:
+        place = ("--dir", str(tmp_path))
+
+        def state():
+            with Client(cluster.addresses) as client:
+                keyspaces = client.hello()["keyspaces"]
+                return {name: each["mode"] for name, each in keyspaces.items()}, client.members("set")
+
+        with Client(cluster.addresses) as client:
+            client.add("set", "a")
+        cluster.command("down")
+        refused = run_kvbus("cluster", "up", "--mode", "cp", *place)
+        assert (refused.returncode, "repeat the command with --yes" in refused.stderr) == (1, True)
+        cluster.command("up", "--mode", "cp", "--yes")
+        assert state() == ({"default": "cp"}, {b"a"})
+        # The other nodes still run with the files from before the switch.
+        cluster.stop("n2")
+        cluster.start("n2")
+        cluster.wait_until_whole()
+
+        (file := tmp_path / "wanted.toml").write_text(
+            '[keyspaces.default]\ntyped = true\n[keyspaces.bank]\nmode = "cp"\n'
+        )
+        applied = run_kvbus("keyspace", "apply", str(file), "--yes", *place)
+        assert applied.returncode == 0, applied.stderr
+        assert "already match" in run_kvbus("keyspace", "apply", str(file), *place).stdout
+        assert state() == ({"default": "ap", "bank": "cp"}, {b"a"})
