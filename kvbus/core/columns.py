@@ -109,11 +109,7 @@ def _unpack_present(data: bytes, lengths: tuple[int, ...], start: int) -> tuple[
         raise ColumnError(f"column of {count} items at {start} is cut short")
     if count > _FEW and lengths[0] and lengths.count(lengths[0]) == count:
         return [item for (item,) in iter_unpack(f"{lengths[0]}s", data[start:end])], end
-    items: list[bytes] = []
-    for length in lengths:
-        begin, start = start, start + length
-        items.append(data[begin:start])
-    return items, end
+    return [data[start : (start := start + length)] for length in lengths], end
 
 
 @lru_cache(maxsize=2048)

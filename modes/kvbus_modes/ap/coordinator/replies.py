@@ -46,7 +46,7 @@ class Replies:
         """Send a call's reply to the client, or to the peer that forwarded it."""
         origin = call.origin
         if isinstance(origin, ClientOrigin):
-            out.reply(call)
+            out.replies.append(call)
             return
         head = pack_head(FORWARD_ANSWER, space=0, batch=origin.batch, epoch=self._topology.epoch)
         out.send_peer(NodeIndex(origin.peer), head + encode_reply(call, self._reply_bytes))

@@ -125,19 +125,18 @@ def overwrite(
         if current is not None and context != b"" and len(current) >= _PEEK_BYTES and not (value is None and expiry):
             head, last_server, epoch, counter, flags, stored, seen_head, seen_server, seen_epoch, seen = _peek(current)
             if head == ONE_SIBLING and last_server == server and floor <= epoch < next_epoch and counter < MAX_COUNTER:
-                is_usual = (
+                usual_context = None
+                if (
                     seen_epoch == epoch
                     and seen_server == server
                     and stored == _ONE_ENTRY_BYTES
                     and flags != EXPIRING
                     and seen_head == VECTOR_OF_ONE
-                )
+                ):
+                    usual_context = VECTOR_OF_ONE + current[DOT_BEGIN:DOT_END]
                 if context is None:
-                    if is_usual and seen == counter - 1:
-                        context = VECTOR_OF_ONE + current[DOT_BEGIN:DOT_END]
-                    else:
-                        context = joined_vector(current) or b""
-                if is_usual and context == VECTOR_OF_ONE + current[DOT_BEGIN:DOT_END]:
+                    context = (seen == counter - 1 and usual_context) or joined_vector(current) or b""
+                if context == usual_context:
                     before, after = VECTOR_OF_ONE, b""
                 else:
                     at = _advanced_entry_at(current, flags, stored, context)
