@@ -6,7 +6,7 @@ DEALER. Only the handshake is answered on the socket on which it arrived.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from struct import Struct
 from struct import error as struct_error
@@ -36,8 +36,6 @@ FILLS = 1
 _HEAD = Struct("<BB2xIQQ")
 HEAD_BYTES = _HEAD.size
 _pack_head, _unpack_head = _HEAD.pack, _HEAD.unpack_from
-_new_tuple = tuple.__new__
-"""Creates a named tuple without running its constructor, which is written in Python."""
 
 
 class Head(NamedTuple):
@@ -48,6 +46,10 @@ class Head(NamedTuple):
     space: int
     batch: int
     epoch: int
+
+
+_new_head: Callable[[type[Head], tuple[int, ...]], Head] = vars(tuple)["__new__"]
+"""Creates a ``Head`` without running the named tuple's constructor, which is written in Python."""
 
 
 def pack_head(kind: int, *, space: int, batch: int, epoch: Epoch, flags: int = 0) -> bytes:
@@ -62,7 +64,7 @@ def unpack_head(frame: bytes) -> Head:
         PeerProtocolError: The frame is shorter than a header, or its reserved bytes are not zero.
     """
     try:
-        head = _new_tuple(Head, _unpack_head(frame))
+        head = _new_head(Head, _unpack_head(frame))
     except struct_error:
         raise PeerProtocolError(f"a frame of {len(frame)} bytes is shorter than a header") from None
     if frame[2] or frame[3]:

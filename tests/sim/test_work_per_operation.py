@@ -1,0 +1,77 @@
+"""A lone put or get costs a bounded amount of work in the three nodes, and idle components do none of it.
+
+The work is counted in calls of Python functions, which depend little on the version of Python.
+"""
+
+import sys
+from collections import Counter
+from statistics import median_low
+
+import pytest
+
+from kvbus.core.keyspace import Keyspace
+from kvbus.node.group_commit import GroupCommit
+from kvbus.node.machine import Node
+from kvbus.sim.world import World
+from kvbus.wire.client_replies import encode_reply
+from kvbus.wire.client_requests import RequestParser
+
+# The entry points of the code that a real node shares with a simulated one.
+ENTRY_POINTS = {
+    function.__code__
+    for function in (
+        Node.step, RequestParser.add, RequestParser.drain_into, encode_reply,
+        GroupCommit.report, GroupCommit.has_result, GroupCommit.begin,
+    )
+}  # fmt: skip
+
+
+def calls_during(action):
+    """Run ``action``, and count the calls below the entry points by file. The simulated disk is not counted."""
+    calls, counted = Counter(), set()
+
+    def profile(frame, event, _):
+        code = frame.f_code
+        is_simulator = "/kvbus/sim/" in code.co_filename
+        if event == "return":
+            counted.discard(frame)
+        elif event == "call" and (code in ENTRY_POINTS or frame.f_back in counted) and not is_simulator:
+            counted.add(frame)
+            calls[code.co_filename] += 1
+
+    previous = sys.getprofile()
+    sys.setprofile(profile)
+    try:
+        action()
+    finally:
+        sys.setprofile(previous)
+    return calls
+
+
+def typical_calls(op):
+    """Return the calls of the median operation, which no periodic job has interrupted."""
+    world = World(3, keyspaces={"default": Keyspace(name="default", n=3, r=2, w=2)}, repair_seconds=600)
+    world.settle()
+    world.timeline.run(3)
+    client = world.client("n1")
+    for _ in range(2):
+        client.put(b"key", b"value")
+
+    def operate():
+        if op == "put":
+            client.put(b"key", b"value")
+        else:
+            assert client.get(b"key").value == b"value"
+        world.timeline.run(0.002)
+
+    samples = [calls_during(operate) for _ in range(9)]
+    total = median_low(calls.total() for calls in samples)
+    return next(calls for calls in samples if calls.total() == total)
+
+
+@pytest.mark.parametrize(("op", "max_calls"), [("put", 370), ("get", 160)])
+def test_lone_operation_makes_few_calls_and_visits_no_idle_component(op, max_calls):
+    calls = typical_calls(op)
+    assert max_calls // 2 < calls.total() <= max_calls
+    idle = ("/node/watch/", "/node/backup/", "/cluster/membership", "/cluster/gossip", "/ap/repair/", "corrupt_records")
+    assert [path for path in calls if any(part in path for part in idle)] == []
