@@ -1,14 +1,33 @@
 """The keyspace setting ``value_bytes``."""
 
+import asyncio
 import json
+from contextlib import nullcontext
 from functools import partial
+from random import Random
+from types import SimpleNamespace
 
 import pytest
+from starlette.requests import Request
 
+from kvbus.backup.manifest import Manifest
+from kvbus.backup.procedure import Backup, BackupOptions
+from kvbus.backup.restore import Restore
+from kvbus.backup.survey import survey_members
+from kvbus.backup.targets import Target, prepare_targets
+from kvbus.core.typed.values import TypedValue
 from kvbus.errors import BadRequest, TooLarge
+from kvbus.gateway.http import keys
+from kvbus.gateway.http.operation import Call
+from kvbus.gateway.users import User
 from kvbus.sim.world import World
+from kvbus.torture.swarm.backup_driver import SimulatedDriver
+from kvbus.transfer.dump_info import Dumps, with_dump_info
+from kvbus.transfer.records import Record
 from kvbus_modes.cp.requests import engine_reads
 from tests.sim.old_members import run_old_version
+from tests.sim.redis_gateway import AwaitableClient
+from tests.sim.test_backup import perform
 from tests.sim.test_members import ask, refusal
 
 MIB = 1 << 20
@@ -123,3 +142,70 @@ def test_an_unused_limit_leaves_no_trace_in_the_topology():
 def test_an_invalid_limit_is_refused(limit):
     with pytest.raises(BadRequest, match="value_bytes must be an integer from 0 to 1048576"):
         cluster(1).client().admin("keyspace", {"name": "pages", "value_bytes": limit})
+
+
+def restore_targets(world, name):
+    """Back up ``pages``, and return the warnings of the checks and the preparation of its restore into ``name``."""
+    driver, warnings = SimulatedDriver(world, Random(1)), []
+    entries = perform(world, Backup(BackupOptions(run_id=b"run"), lambda done, total: None).run(), driver)
+    written = Manifest(cluster="sim", taken_at_ms=0, is_point_in_time=False, keyspaces=entries)
+    manifest = Manifest.decode(written.encode())
+    backup, survey = manifest.keyspaces["pages"], perform(world, survey_members(), driver)
+    restore = Restore(
+        repository=SimpleNamespace(read_page=dict(zip(backup.objects, driver.pages(backup), strict=True)).get),
+        manifest=manifest,
+        targets=[Target(name, "pages", backup)],
+        prefix=b"",
+        overwrite=False,
+        if_absent=False,
+        clock=lambda: 0,
+        open_client=None,
+        warn=warnings.append,
+        track_progress=lambda *names: nullcontext(lambda done, total: None),
+    )
+    perform(world, prepare_targets(restore._verify(survey, 10_240), survey, 0, 0), driver)
+    return warnings
+
+
+@pytest.mark.parametrize("value", [bytes(80_000), TypedValue(members=frozenset([bytes(80_000)]))], ids=["plain", "set"])
+def test_a_restore_has_room_for_the_values_of_its_backup(value):
+    world = cluster(1, mode="cp", typed=True, value_bytes=100_000)
+    world.client(keyspace="pages").put(b"k", value)
+    assert restore_targets(world, "same") == []
+    assert world.client().hello()["keyspaces"]["same"]["value_bytes"] == 100_000
+
+    configure(world, value_bytes=100)
+    (warning,) = restore_targets(world, "raised")
+    assert warning.endswith("kvbus keyspace set raised --value-bytes 100")
+    world.client(keyspace="raised").put(b"k", value)
+    with pytest.raises(TooLarge, match=r"run kvbus keyspace set pages --value-bytes 800\d\d$"):
+        restore_targets(world, "pages")
+
+
+def test_a_dump_records_the_limit_for_its_load():
+    ((record,),) = with_dump_info([[Record(b"k", ())]], {"pages": {"mode": "ap", "value_bytes": MIB}})
+    dumps = Dumps()
+    dumps.add(record.info, True)
+    assert dumps.advice("pages") == "add it (kvbus keyspace add pages --mode ap --value-bytes 1048576)"
+    (notice,) = dumps.notices({"pages": {"mode": "ap"}}, "default", 1)
+    assert notice.endswith("kvbus keyspace set pages --value-bytes 1048576")
+
+
+def test_the_http_gateway_follows_the_limit_at_once():
+    world = cluster(1)
+
+    async def put(user, size):
+        async def receive():
+            return {"type": "http.request", "body": bytes(size)}
+
+        request = Request({"type": "http", "headers": []}, receive)
+        return (await keys.PUT.handle(Call(request, user, {"keyspace": "pages", "key": b"k"}))).status_code
+
+    async def run():
+        user = User("shop", AwaitableClient(world.client()))
+        with pytest.raises(TooLarge, match="kvbus keyspace set pages --value-bytes"):
+            await put(user, MIB)
+        configure(world, value_bytes=MIB)
+        assert await put(user, MIB) == 204
+
+    asyncio.run(run())
