@@ -24,6 +24,8 @@ from kvbus.sim.world import World
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
 from kvbus.transfer.dump_info import Dumps, with_dump_info
 from kvbus.transfer.records import Record
+from kvbus.wire.peer_frames import MAX_FRAME_BYTES
+from kvbus_modes.ap.coordinator import writes
 from kvbus_modes.cp.requests import engine_reads
 from tests.sim.old_members import run_old_version
 from tests.sim.redis_gateway import AwaitableClient
@@ -209,3 +211,19 @@ def test_the_http_gateway_follows_the_limit_at_once():
         assert await put(user, MIB) == 204
 
     asyncio.run(run())
+
+
+def test_an_acknowledgement_has_room_for_a_full_record_of_each_key(monkeypatch):
+    client, counts, original = (
+        cluster(typed=True, value_bytes=MIB).client("n1", keyspace="pages"),
+        [],
+        writes.WriteBatch,
+    )
+
+    def recording(batch_id, versions, *rest, **options):
+        counts.append(len(versions.records))
+        return original(batch_id, versions, *rest, **options)
+
+    monkeypatch.setattr(writes, "WriteBatch", recording)
+    client.put_many({b"%d" % number: b"v" for number in range(100)}, raise_on_error=True)
+    assert 0 < max(counts) * MIB < MAX_FRAME_BYTES

@@ -56,7 +56,10 @@ from kvbus_modes.ap.versions.siblings import has_dot, merge
 _FRAME_BYTES = 8 << 20
 """A larger batch is split into several frames, because a frame over 32 MiB would be dropped."""
 _TYPED_FRAME_KEYS = 256
-"""The most keys in a frame of a typed keyspace. An acknowledgement may hold a whole record for each key."""
+"""The most keys in a frame of a typed keyspace. An acknowledgement may hold a whole record for each key.
+
+For the same reason, a frame has fewer keys if the keyspace allows large values.
+"""
 
 _NOTHING_TO_DELETE = (
     "too few intact replicas of the key remain to determine which versions to delete; "
@@ -245,7 +248,9 @@ class WriteCoordinator:
             previous = previous and list(dict(zip(keys, previous, strict=True)).values())
             keys = list(distinct)
         payload = write_payload(keys, records)
-        if (len(payload) > _FRAME_BYTES and len(keys) > 1) or (keyspace.typed and len(keys) > _TYPED_FRAME_KEYS):
+        if (len(payload) > _FRAME_BYTES and len(keys) > 1) or (
+            keyspace.typed and (len(keys) > _TYPED_FRAME_KEYS or len(keys) * keyspace.value_bytes > _FRAME_BYTES)
+        ):
             for half in (range(len(keys) // 2), range(len(keys) // 2, len(keys))):
                 chosen = [index for index, row in enumerate(rows) if row in half] if rows else half
                 self._replicate(versions.select(chosen), keyspace, requirement, now, out)
