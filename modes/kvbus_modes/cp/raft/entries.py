@@ -88,7 +88,7 @@ class Change(NamedTuple):
 def change_of(writes: Writes, time_ms: int) -> Change:
     """Return the change for ``writes``. It has a column of expiry times only if the puts need different ones."""
     values, expiries = zip(*writes.values(), strict=True) if writes else ((), ())
-    put_expiries = {expiry for value, expiry in writes.values() if value is not None}
+    put_expiries = {expiry: None for value, expiry in writes.values() if value is not None}
     earliest = min(filter(None, put_expiries), default=0)
     per_key = expiries if len(put_expiries) > 1 else ()
     return Change(list(writes), values, [None] * len(writes), time_ms, earliest, False, per_key)
