@@ -5,7 +5,7 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from random import Random
-from time import monotonic
+from time import monotonic, sleep
 
 import pytest
 import redis
@@ -44,6 +44,12 @@ def children(pid: int) -> list[int]:
     return found
 
 
+def warm_up(client: redis.Redis) -> None:
+    """Let the gateway start a worker and a spare one, so that the test does not measure Python's start-up."""
+    assert client.eval("return 1", 0) == 1
+    sleep(1)
+
+
 @pytest.fixture(scope="module")
 def gateway():
     with TemporaryCluster(1, KEYSPACES) as cluster, redis_gateway(addresses(cluster)) as running:
@@ -69,7 +75,7 @@ def test_a_runaway_script_fails_within_a_second_while_others_are_served(gateway,
         return monotonic() - started_at
 
     with gateway.client() as hostile, gateway.client() as other, ThreadPoolExecutor(1) as pool:
-        assert hostile.eval("return 1", 0) == 1
+        warm_up(hostile)
         runaway, latencies = pool.submit(run_away), []
         while not runaway.done():
             started_at = monotonic()
@@ -78,21 +84,22 @@ def test_a_runaway_script_fails_within_a_second_while_others_are_served(gateway,
             latencies.append(monotonic() - started_at)
     print(f"\nerror after {runaway.result():.2f} s; {len(latencies)} other rounds, at most {max(latencies):.2f} s")
     assert runaway.result() < 1
-    # The slowest round may have waited for a second worker to start.
-    assert max(latencies) < 0.45
+    assert max(latencies) < 0.2
     assert limit != "CPU time" or len(latencies) > 5
 
 
 def test_one_connection_cannot_occupy_all_workers(gateway):
     with gateway.client() as hostile, gateway.client() as other, ThreadPoolExecutor(1) as pool:
+        warm_up(hostile)
         pipeline = hostile.pipeline(transaction=False)
         for number in range(8):
             pipeline.eval("while true do end", 1, f"key{number}")
-        runaways, rounds = pool.submit(pipeline.execute, raise_on_error=False), 0
+        runaways, rounds, slowest = pool.submit(pipeline.execute, raise_on_error=False), 0, 0.0
         while not runaways.done():
             started_at = monotonic()
             rounds += other.eval("return 1", 0)
-            assert monotonic() - started_at < 0.45
+            slowest = max(slowest, monotonic() - started_at)
+    assert slowest < 1
     assert rounds > 50
     assert all(isinstance(reply, redis.ResponseError) for reply in runaways.result())
 

@@ -7,6 +7,7 @@ import signal
 from hashlib import sha1
 
 import pytest
+from structlog.testing import capture_logs
 
 from kvbus.errors import RequestTimeout, Unauthorized
 from kvbus.gateway.redis.scripts import cache
@@ -105,7 +106,7 @@ def test_return_values_follow_the_rules_of_redis(redis, value, resp2, resp3):
         ("error({err = 'MINE went wrong'})", Fails("^MINE went wrong script")),
         ("error()", Fails("^ERR unknown error")),
         ("coroutine.yield(1)", Fails("attempt to yield")),
-        ("bit.band(1)", Fails("does not have this library")),
+        ("bit.band(1)", Fails("has no Lua library bit")),
         ("(", Fails("^ERR Error compiling script")),
         ("cjson.encode({1, 'a/\\n\\255', {}, {k = cjson.null}, 0.5})", b'[1,"a\\/\\n\xff",{},{"k":null},0.5]'),
         ("cjson.encode({[1] = true, [3] = 1e15})", b"[true,null,1e+15]"),
@@ -297,13 +298,30 @@ def test_a_script_that_exceeds_its_cpu_time_writes_nothing_and_delays_nobody(gat
     redis.received.clear()
     assert gateway.connect("typed")("INCR other") == 1
     assert redis.received == b""
-    assert redis.replies(1) == [Fails("500 ms of CPU time")]
+    assert redis.replies(1) == [Fails("250 ms of CPU time")]
     assert redis("EVAL", ADD, 1, "k") == b"1"
 
 
 def test_a_script_that_exceeds_its_memory_writes_nothing(redis):
+    # On a busy machine, the time limit may apply first. The sandbox's unit tests check the message.
     script = "redis.call('SET', KEYS[1], 1); local s = 'x'; while true do s = s .. s end"
-    assert redis("EVAL", script, 1, "k") == Fails("bytes of memory")
+    assert redis("EVAL", script, 1, "k") == Fails("nothing was written")
+    assert redis("EVAL", ADD, 1, "k") == b"1"
+
+
+def test_refusals_are_logged_even_if_the_script_catches_them(cluster):
+    scripts = ["redis.pcall('LPUSH', 'k', 1)", "redis.pcall('KEYS', '*')", "pcall(function() return bit end)"]
+    scripts += ["local t = string.rep('x', 1e5); for i = 1, 50 do t = {t, t} end return t"]
+    with simulated_gateway(cluster) as gateway, capture_logs() as logs:
+        gateway.connect().pipeline(*[("EVAL", script, 0) for script in scripts])
+    kinds = [each["kind"] for each in logs if each["event"] == "redis_refused"]
+    assert kinds == ["lists", "script_command", "script_library", "script_limit"]
+
+
+def test_a_script_that_crashes_lua_fails_alone(redis):
+    # The pattern matcher of Lua 5.1 recurses without a limit.
+    script = "redis.call('SET', KEYS[1], 1); string.find(string.rep('a', 1e6), string.rep('a?', 1e6))"
+    assert redis("EVAL", script, 1, "k") == Fails("nothing was written")
     assert redis("EVAL", ADD, 1, "k") == b"1"
 
 
@@ -316,9 +334,9 @@ def test_an_idle_worker_that_has_died_is_replaced(gateway, redis):
     assert redis("EVAL", "return 2", 0) == 2
 
 
-def test_a_transaction_whose_script_misses_the_deadline_writes_nothing(cluster):
+def test_a_transaction_whose_scripts_miss_the_deadline_writes_nothing(cluster):
     with simulated_gateway(cluster, deadline_ms=500) as gateway:
         redis = gateway.connect("typed")
-        replies = redis.pipeline("MULTI", "SET late 1", ("EVAL", ENDLESS, 0), "EXEC")
+        replies = redis.pipeline("MULTI", "SET late 1", *[("EVAL", ENDLESS, 0)] * 2, "EXEC")
         assert replies[-1] == Fails("^TRYAGAIN the gateway is busy")
     assert cluster.client().get("late", keyspace="typed").values == []

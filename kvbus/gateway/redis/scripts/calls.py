@@ -40,8 +40,11 @@ class Calls:
             return self._run(arguments)
         except RedisError as error:
             if error.kind:
-                self._refusals.setdefault(error.kind, error.message)
+                self.record_refusal(error.kind, error.message)
             return error.as_reply()
+
+    def record_refusal(self, kind: str, message: str) -> None:
+        self._refusals.setdefault(kind, message)
 
     def result(self, reply: bytes) -> Result:
         if self.undeclared:
@@ -88,7 +91,8 @@ class Calls:
             case b"PING" | b"ECHO" | b"TIME", _:
                 raise RedisError(_WRONG_ARITY)
             case name, _ if name in FORBIDDEN:
-                raise RedisError(f"This command is not allowed from script; send {shown(name)} outside of the script")
+                message = f"This command is not allowed from script; send {shown(name)} outside of the script"
+                raise RedisError(message, kind="script_command")
             case _:
                 error = unsupported(arguments[0])
                 raise RedisError(f"Unknown command called from script: {error.message}", kind=error.kind)

@@ -15,12 +15,18 @@ import cbor2
 
 from kvbus.gateway.redis.view import Entry
 
-CPU_LIMIT_MS = 500
+CPU_LIMIT_MS = 250
+ELAPSED_LIMIT_MS = 750
+"""This limit applies first only if the machine is overloaded."""
 MEMORY_LIMIT_BYTES = 64 << 20
 MAX_FRAME_BYTES = 16 << 20
 LENGTH = Struct("<I")
 
-CPU_EXCEEDED = f"the script has used more than {CPU_LIMIT_MS} ms of CPU time, and nothing was written; split its work"
+LIMIT_KIND = "script_limit"
+TIME_EXCEEDED = (
+    f"the script has taken more than {CPU_LIMIT_MS} ms of CPU time or {ELAPSED_LIMIT_MS} ms in all, "
+    "and nothing was written; split its work"
+)
 MEMORY_EXCEEDED = f"the script needs more than {MEMORY_LIMIT_BYTES} bytes of memory, and nothing was written"
 FRAME_EXCEEDED = (
     f"the script's keys, or its reply and its writes, have more than {MAX_FRAME_BYTES} bytes, and nothing was written"

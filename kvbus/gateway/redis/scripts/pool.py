@@ -13,9 +13,9 @@ import cbor2
 import structlog
 
 from kvbus.gateway.redis.scripts.messages import (
-    CPU_EXCEEDED,
     LENGTH,
     MAX_FRAME_BYTES,
+    TIME_EXCEEDED,
     LimitExceeded,
     Request,
     Result,
@@ -36,6 +36,8 @@ class Pool:
 
     def __init__(self) -> None:
         self._slots = asyncio.Semaphore(MAX_WORKERS)
+        self._starting = asyncio.Lock()
+        self._busy = 0
         self._idle: list[Process] = []
         self._stopping: set[asyncio.Task[object]] = set()
 
@@ -54,6 +56,8 @@ class Pool:
             except BaseException:
                 self._stop(worker)
                 raise
+            finally:
+                self._busy -= 1
             (self._stop if result.is_last else self._idle.append)(worker)
             return result
 
@@ -64,21 +68,21 @@ class Pool:
         await asyncio.gather(*self._stopping)
 
     async def _take_worker(self) -> Process:
-        while self._idle:
-            if (worker := self._idle.pop()).returncode is None:
-                return worker
-            self._stop(worker)
-        environment = {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ}
-        environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, sys.path))
-        try:
-            # In its own session, a worker does not receive the terminal's Ctrl-C.
-            return await asyncio.create_subprocess_exec(
-                sys.executable, "-P", "-m", _WORKER_MODULE,
-                stdin=PIPE, stdout=PIPE, env=environment, start_new_session=True,
-            )  # fmt: skip
-        except OSError as error:
-            structlog.get_logger().error("script_worker_not_started", reason=str(error))
-            raise WorkerFailed(f"the gateway cannot start a process for the script: {error.strerror}") from None
+        """Return an idle worker. A spare one starts early, so that the next script need not wait behind a slow one."""
+        async with self._starting:
+            for worker in [each for each in self._idle if each.returncode is not None]:
+                self._idle.remove(worker)
+                self._stop(worker)
+            while len(self._idle) < min(2, MAX_WORKERS - self._busy):
+                try:
+                    self._idle.insert(0, await _start_worker())
+                except OSError as error:
+                    structlog.get_logger().error("script_worker_not_started", reason=str(error))
+                    if self._idle:
+                        break
+                    raise WorkerFailed(f"the gateway cannot start a process for the script: {error.strerror}") from None
+            self._busy += 1
+            return self._idle.pop()
 
     def _stop(self, worker: Process) -> None:
         assert worker.stdin is not None
@@ -92,6 +96,15 @@ class Pool:
         task.add_done_callback(self._stopping.discard)
 
 
+async def _start_worker() -> Process:
+    environment = {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ}
+    environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, sys.path))
+    # In its own session, a worker does not receive the terminal's Ctrl-C.
+    return await asyncio.create_subprocess_exec(
+        sys.executable, "-P", "-m", _WORKER_MODULE, stdin=PIPE, stdout=PIPE, env=environment, start_new_session=True
+    )
+
+
 async def _exchange(worker: Process, request: bytes) -> Result:
     assert worker.stdin is not None
     assert worker.stdout is not None
@@ -102,7 +115,7 @@ async def _exchange(worker: Process, request: bytes) -> Result:
         return Result(*cbor2.loads(await worker.stdout.readexactly(size)))
     except asyncio.IncompleteReadError:
         status = await worker.wait()
-    if status == -signal.SIGPROF:
-        raise LimitExceeded(CPU_EXCEEDED)
+    if -status in (signal.SIGPROF, signal.SIGALRM):
+        raise LimitExceeded(TIME_EXCEEDED)
     structlog.get_logger().warning("script_worker_exited", status=status)
     raise WorkerFailed(f"the script's process has exited with status {status}, and nothing was written")

@@ -191,7 +191,7 @@ end
 local MISSING_LIBRARIES = { bit = true, cmsgpack = true, struct = true }
 environment = read_only(setmetatable(globals, {
   __index = function(_, name)
-    local hint = MISSING_LIBRARIES[name] and "; the kvbus gateway does not have this library" or ""
+    local hint = MISSING_LIBRARIES[name] and "; " .. ask("refuse_library", name) or ""
     error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'" .. hint, 2)
   end,
 }))

@@ -16,10 +16,10 @@ from kvbus.gateway.redis.scripts.cjson import JsonError, decode_json, encode_jso
 from kvbus.gateway.redis.scripts.conversion import ReplyEncoder, contents, error_line, to_argument, to_lua
 from kvbus.gateway.redis.scripts.lua import State
 from kvbus.gateway.redis.scripts.messages import (
-    CPU_EXCEEDED,
     CPU_LIMIT_MS,
     MEMORY_EXCEEDED,
     MEMORY_LIMIT_BYTES,
+    TIME_EXCEEDED,
     LimitExceeded,
     Request,
     Result,
@@ -29,7 +29,7 @@ _PRELUDE: bytes = State().execute(
     b"return string.dump(assert(loadstring(..., '=sandbox')))",
     files("kvbus.gateway.redis.scripts").joinpath("sandbox.lua").read_bytes(),
 )
-_VOID_RUN_SECONDS = 0.1
+_VOID_RUN_SECONDS = 0.05
 """A run that has used an undeclared key stops after this CPU time, because it may be waiting for that key's value."""
 
 
@@ -109,6 +109,10 @@ class _Sandbox:
             case b"start" | b"finish":
                 # lupa aborts the process if one of its own allocations fails, so only the script has a limit.
                 self._memory_limit_bytes = MEMORY_LIMIT_BYTES if function == b"start" else 0
+            case b"refuse_library":
+                message = f"the kvbus gateway has no Lua library {arguments[0].decode()}; rewrite the script without it"
+                self._calls.record_refusal("script_library", message)
+                return message.encode()
             case b"setresp":
                 self._is_resp3 = arguments[0] == 3
             case b"sha1hex":
@@ -133,5 +137,5 @@ class _Sandbox:
         if self._calls.undeclared:
             return seconds > _VOID_RUN_SECONDS or self._calls.has_too_many_keys
         if seconds > CPU_LIMIT_MS / 1000:
-            raise LimitExceeded(CPU_EXCEEDED)
+            raise LimitExceeded(TIME_EXCEEDED)
         return False

@@ -9,7 +9,7 @@ from time import monotonic
 
 from kvbus.gateway.redis.replies import Encoded, RedisError, Reply
 from kvbus.gateway.redis.scripts.cache import ScriptCache, Source
-from kvbus.gateway.redis.scripts.messages import LimitExceeded, Request, Result, pack_entry, unpack_entry
+from kvbus.gateway.redis.scripts.messages import LIMIT_KIND, LimitExceeded, Request, Result, pack_entry, unpack_entry
 from kvbus.gateway.redis.scripts.pool import Pool, WorkerFailed
 from kvbus.gateway.redis.view import KeyspaceRefusal, View
 
@@ -31,7 +31,7 @@ class Attempt:
         deadline: The monotonic time by which the scripts must finish.
         denial: The cluster's ``NOPERM`` for an earlier attempt, which every command that writes now gets.
         undeclared: The keys that must be read as well. If there are any, the attempt is void.
-        refusals: The commands that the keyspace's settings did not allow.
+        refusals: The refusals to log, including those that a script has caught.
     """
 
     deadline: float
@@ -64,7 +64,10 @@ class Script:
         """Run the script and apply its changes to the view, or raise ``ScriptsBusy``."""
         try:
             result = await self._run_in_worker(view, attempt)
-        except (LimitExceeded, WorkerFailed) as error:
+        except LimitExceeded as error:
+            attempt.refusals.append(KeyspaceRefusal(str(error), kind=LIMIT_KIND))
+            return RedisError(str(error))
+        except WorkerFailed as error:
             return RedisError(str(error))
         except TimeoutError:
             raise ScriptsBusy("the gateway is busy with other scripts, and nothing was written", "TRYAGAIN") from None

@@ -11,7 +11,9 @@ import cbor2
 from kvbus.gateway.redis.replies import RedisError, encode
 from kvbus.gateway.redis.scripts.messages import (
     CPU_LIMIT_MS,
+    ELAPSED_LIMIT_MS,
     LENGTH,
+    LIMIT_KIND,
     MEMORY_EXCEEDED,
     MEMORY_LIMIT_BYTES,
     LimitExceeded,
@@ -21,8 +23,8 @@ from kvbus.gateway.redis.scripts.messages import (
 )
 from kvbus.gateway.redis.scripts.sandbox import run_script
 
-_KILL_AFTER_SECONDS = 1.1 * CPU_LIMIT_MS / 1000
-"""The sandbox stops Lua code at the limit. A little later, SIGPROF kills a worker that is stuck in a C function."""
+# The sandbox stops Lua code at the CPU limit. The signals of these timers kill a worker that is stuck in a C function.
+_TIMER_SECONDS = {signal.ITIMER_PROF: 1.1 * CPU_LIMIT_MS / 1000, signal.ITIMER_REAL: ELAPSED_LIMIT_MS / 1000}
 _ADDRESS_SPACE_BYTES = 5 * MEMORY_LIMIT_BYTES
 
 
@@ -37,8 +39,9 @@ def restrict_process() -> None:
         current, _ = resource.getrlimit(kind)
         limit = limit if current == resource.RLIM_INFINITY else min(limit, current)
         resource.setrlimit(kind, (limit, limit))
-    signal.signal(signal.SIGPROF, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGPROF])
+    for number in (signal.SIGPROF, signal.SIGALRM):
+        signal.signal(number, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [number])
     # A service manager may signal all processes of the gateway, which still needs its workers while it stops.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
 
@@ -50,7 +53,9 @@ def _serve(request: Request) -> bytes:
         message = str(error)
     except MemoryError:
         message = MEMORY_EXCEEDED
-    return frame(Result(encode(RedisError(message), request.is_resp3), {}, is_last=True))
+    return frame(
+        Result(encode(RedisError(message), request.is_resp3), {}, refusals=[(LIMIT_KIND, message)], is_last=True)
+    )
 
 
 def main() -> None:
@@ -58,9 +63,11 @@ def main() -> None:
     requests, results = sys.stdin.buffer, sys.stdout.buffer
     while header := requests.read(LENGTH.size):
         request = Request(*cbor2.loads(requests.read(*LENGTH.unpack(header))))
-        signal.setitimer(signal.ITIMER_PROF, _KILL_AFTER_SECONDS)
+        for timer, seconds in _TIMER_SECONDS.items():
+            signal.setitimer(timer, seconds)
         result = _serve(request)
-        signal.setitimer(signal.ITIMER_PROF, 0)
+        for timer in _TIMER_SECONDS:
+            signal.setitimer(timer, 0)
         results.write(result)
         results.flush()
 
