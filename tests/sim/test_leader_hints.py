@@ -9,7 +9,7 @@ from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import default_params
 from kvbus.client.machine import state_machine
 from kvbus.core.keyspace import Keyspace
-from kvbus.errors import ClientError
+from kvbus.errors import ClientError, RequestTimeout
 from kvbus.node.admin import AdminRequests
 from kvbus.sim.client import SimClient
 from kvbus.sim.world import World
@@ -156,3 +156,14 @@ def test_increments_keep_their_order_while_the_leader_is_being_learned(monkeypat
         with client.pipeline() as pipeline:
             results = [pipeline.incr(key) for _ in range(40)]
         assert [result.result() for result in results] == list(range(1, 41))
+
+
+def test_write_at_a_partitioned_leader_fails_as_soon_as_a_forwarded_write_would():
+    world = RecordingWorld()
+    client = connected_client(world)
+    leader, started_at = world.leader(b"k"), world.timeline.now
+    world.partition(f"{leader}|{','.join(name for name in world.names if name != leader)}")
+    with pytest.raises(RequestTimeout):
+        client.put(b"k", b"v")
+    # A link is lost after at most two seconds of silence.
+    assert world.timeline.now - started_at < 2.1

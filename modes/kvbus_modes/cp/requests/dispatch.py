@@ -303,7 +303,9 @@ class Dispatcher:
                 # A write that is held back by a backup's pause is already queued, and must not be queued a second time.
                 if now >= request.retry_at and request.request_id not in queued:
                     self._dispatch(request, now, out)
-            elif request.phase is not Phase.FORWARDED and self._is_leaderless(request.group_request.group, now):
+            elif request.phase is not Phase.FORWARDED and (
+                self._is_leaderless(request.group_request.group, now) or self._is_stranded(request)
+            ):
                 self._abort(request, "too few members of the partition can be reached", now, out)
 
     def proposed_count(self) -> int:
@@ -439,6 +441,17 @@ class Dispatcher:
 
     def _is_leaderless(self, group_id: int, now: float) -> bool:
         return now - self._replicas.groups[group_id].leader_active_at(now) >= LEADERLESS_SECONDS
+
+    def _is_stranded(self, request: PendingRequest) -> bool:
+        """Return whether this node has proposed a write, and has since lost both its leadership and its majority.
+
+        The write then fails as early as a forwarded write, so that a client that chose the leader waits no longer.
+        """
+        group_id = request.group_request.group
+        if not request.is_write or self._replicas.groups[group_id].role is Role.LEADER:
+            return False
+        voters, reachable = self._topology.raft_voters[group_id], self._links.reachable()
+        return sum(reachable >> voter & 1 for voter in voters) <= len(voters) // 2
 
     def _abort(self, request: PendingRequest, cause: str, now: float, out: Effects) -> None:
         if request.is_write and request.phase is not Phase.WAITING:
