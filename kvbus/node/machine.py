@@ -16,7 +16,7 @@ No stage modifies a tick. A stage that has something to add or remove returns a 
 no copy.
 
 Most ticks have only requests, frames for the modes and the result of a commit. Such a tick skips the first three stages
-unless a timer is due, and it skips the last stage unless a watch or a backup is in progress.
+unless a timer is due, and it skips the last stage unless a switch, a watch or a backup is in progress.
 """
 
 from __future__ import annotations
@@ -162,6 +162,8 @@ class Node:
         self._control_at = -inf
         # Whether ``_step_observers`` has work. Only ``_step_control`` can give it any.
         self._has_observers = True
+        # The wake-up time that each mode requested in its latest step. It is used only if there are several modes.
+        self._mode_wake_at: dict[str, float] = {}
         self._update_routes()
         self._update_unsupported()
 
@@ -350,12 +352,37 @@ class Node:
             out.published += self.gossip.run_round(self.topology, self.links.reachable())
 
     def _step_each_mode(self, tick: Tick, out: Effects) -> None:
-        if tick.events or tick.requests or tick.frames:
-            for name, part in self._split(tick).items():
-                self.modes[name].step(part, out)
-        else:
-            for mode in self.modes.values():
-                mode.step(tick, out)
+        """Step several modes. If all input is for one mode and no timer is due, step only that mode."""
+        mode_wake_at, wake_at = self._mode_wake_at, out.wake_at
+        for name, part in self._mode_ticks(tick).items():
+            out.wake_at = None
+            self.modes[name].step(part, out)
+            mode_wake_at[name] = inf if (requested := out.wake_at) is None else requested
+        # The caller keeps only the earliest wake-up time, so the request of a skipped mode must be repeated.
+        out.wake_at = wake_at
+        if (earliest := min(mode_wake_at.values(), default=inf)) < inf:
+            out.wake(earliest)
+
+    def _mode_ticks(self, tick: Tick) -> dict[str, Tick]:
+        """Return the tick of each mode that needs a step."""
+        if tick.events:
+            return self._split(tick)
+        if not (tick.frames or tick.requests):
+            return dict.fromkeys(self.modes, tick)
+        if (
+            tick.persisted is None
+            and not self._has_observers
+            and tick.now < min(self._mode_wake_at.values(), default=inf)
+        ):
+            names: dict[str | None, None] = {}
+            for columns in tick.requests:
+                names[self._mode_of[columns.keyspace]] = None
+            for _, frame in tick.frames:
+                names[self._frame_modes.get(frame[0]) if frame else None] = None
+            name, *others = names
+            if name is not None and not others:
+                return {name: tick}
+        return self._split(tick)
 
     def _split(self, tick: Tick) -> dict[str, Tick]:
         """Split the tick into one tick per mode. Every mode receives the events about links and commits."""

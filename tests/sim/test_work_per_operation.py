@@ -6,15 +6,19 @@ The work is counted in calls of Python functions, which depend little on the ver
 import sys
 from collections import Counter
 from statistics import median_low
+from types import SimpleNamespace
 
 import pytest
 
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.tick import Effects, SparseTick
 from kvbus.node.group_commit import GroupCommit
 from kvbus.node.machine import Node
 from kvbus.sim.world import World
 from kvbus.wire.client_replies import encode_reply
 from kvbus.wire.client_requests import RequestParser
+from kvbus.wire.peer_frames import pack_head
+from kvbus_modes.ap.frames import NO_FAILURES, WRITE_ACK
 
 # The entry points of the code that a real node shares with a simulated one.
 ENTRY_POINTS = {
@@ -75,3 +79,30 @@ def test_lone_operation_makes_few_calls_and_visits_no_idle_component(op, max_cal
     assert max_calls // 2 < calls.total() <= max_calls
     idle = ("/node/watch/", "/node/backup/", "/cluster/membership", "/cluster/gossip", "/ap/repair/", "corrupt_records")
     assert [path for path in calls if any(part in path for part in idle)] == []
+
+
+def test_idle_mode_is_skipped_and_keeps_its_timer():
+    keyspaces = {"default": Keyspace(name="default", n=3, r=2, w=2), "cp": Keyspace(name="cp", mode="cp", n=3)}
+    world = World(3, keyspaces=keyspaces, repair_seconds=600)
+    world.settle()
+    world.timeline.run(3)
+    node = world.processes["n1"].node
+    now, wall_ms = world.processes["n1"].clock.read()
+    due_at, steps = now + 1e-6, []
+
+    def step_idle_mode(tick, out):
+        steps.append(tick.now)
+        out.wake(due_at)
+
+    def step_with_ap_frame(at):
+        tick, out = SparseTick(at, wall_ms), Effects()
+        tick.frames.append((1, pack_head(WRITE_ACK, space=0, batch=1, epoch=1) + NO_FAILURES))
+        node.step(tick, out)
+        return out
+
+    node.modes["cp"] = SimpleNamespace(step=step_idle_mode)
+    node.step(SparseTick(now, wall_ms), Effects())
+    assert step_with_ap_frame(now).wake_at == due_at
+    assert steps == [now]
+    step_with_ap_frame(due_at)
+    assert steps == [now, due_at]
