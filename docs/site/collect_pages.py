@@ -18,6 +18,7 @@ _OTHER_FILES = {
     "docs/site/style.css": "style.css",
     "docs/site/logo.svg": "logo.svg",
     "README.md": "getting-started/overview.md",
+    "examples/README.md": "guides/examples.md",
     "compose/README.md": "operations/docker-compose.md",
     "CHANGELOG.md": "reference/changelog.md",
     "SECURITY.md": "reference/security-policy.md",

@@ -1,0 +1,74 @@
+"""The programs in ``examples/`` run as their README says, and print what it shows."""
+
+import re
+import shlex
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from kvbus.local.temporary import TemporaryCluster
+
+EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
+README = (EXAMPLES / "README.md").read_text(encoding="utf-8")
+
+
+@pytest.fixture(scope="module")
+def programs(tmp_path_factory):
+    """Return a folder with the programs, which have the addresses of a cluster with the README's keyspaces."""
+    folder = tmp_path_factory.mktemp("examples")
+    with TemporaryCluster() as cluster:
+        first, second = (cluster.nodes[name].client.removeprefix("tcp://") for name in ("n1", "n2"))
+        for command in re.findall(r"^\$ (kvbus keyspace .*)", README, re.MULTILINE):
+            subprocess.run([*shlex.split(command), "--connect", first], check=True, capture_output=True)
+        for path in EXAMPLES.glob("*.py"):
+            text = path.read_text(encoding="utf-8").replace("127.0.0.1:7400", first).replace("127.0.0.1:7410", second)
+            assert ":74" not in text
+            (folder / path.name).write_text(text, encoding="utf-8")
+        yield folder
+
+
+def run(*arguments, folder):
+    result = subprocess.run([sys.executable, *arguments], cwd=folder, capture_output=True, text=True, timeout=120)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
+@pytest.mark.parametrize("name", ["cart.py", "bank_transfer.py"])
+def test_program_prints_what_the_readme_shows_also_when_it_runs_again(programs, name):
+    shown = README.partition(f"$ python examples/{name}\n")[2].partition("```")[0]
+    assert [run(name, folder=programs), run(name, folder=programs)] == [shown, shown]
+
+
+def test_second_candidate_takes_over_with_a_higher_token(programs):
+    with ExitStack() as stack:
+
+        def start(name):
+            command = [sys.executable, "leader_election.py", name]
+            process = stack.enter_context(subprocess.Popen(command, cwd=programs, stdout=subprocess.PIPE, text=True))
+            stack.callback(process.kill)
+            assert process.stdout.readline() == f"{name} is a candidate\n"
+            return process
+
+        def token(process):
+            return int(process.stdout.readline().partition(" is the leader, with the fencing token ")[2])
+
+        blue = start("blue")
+        first_token, green = token(blue), start("green")
+        blue.send_signal(signal.SIGINT)
+        assert blue.wait(30) == 0
+        assert token(green) > first_token
+
+
+@pytest.mark.parametrize("mode", ["real", "sim"])
+def test_example_test_passes(programs, mode):
+    assert "1 passed" in run("-m", "pytest", "-q", "test_ticket_shop.py", "--kvbus-mode", mode, folder=programs)
+
+
+def test_each_example_is_short_and_listed():
+    for path in EXAMPLES.glob("*.py"):
+        assert len(path.read_text(encoding="utf-8").splitlines()) < 80
+        assert f"]({path.name})" in README
