@@ -37,7 +37,7 @@ def with_dump_info(pages: Iterable[list[Record]], keyspaces: Keyspaces) -> Itera
 
 
 def _settings(reported: Mapping[str, object]) -> Settings:
-    names = ("mode", "placement", "typed", "value_bytes", "n", "rev_base")
+    names: tuple[str, ...] = ("mode", "placement", "typed", "value_bytes", "n", "rev_base")
     names += default_capabilities(str(reported["mode"])).settings
     return cast("Settings", {name: reported[name] for name in names if name in reported})
 

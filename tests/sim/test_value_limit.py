@@ -214,16 +214,13 @@ def test_the_http_gateway_follows_the_limit_at_once():
 
 
 def test_an_acknowledgement_has_room_for_a_full_record_of_each_key(monkeypatch):
-    client, counts, original = (
-        cluster(typed=True, value_bytes=MIB).client("n1", keyspace="pages"),
-        [],
-        writes.WriteBatch,
-    )
+    client = cluster(typed=True, value_bytes=MIB).client("n1", keyspace="pages")
+    counts, original = [], writes.WriteCoordinator._send
 
-    def recording(batch_id, versions, *rest, **options):
-        counts.append(len(versions.records))
-        return original(batch_id, versions, *rest, **options)
+    def send(self, batch, *rest):
+        counts.append(len(batch.columns.keys))
+        original(self, batch, *rest)
 
-    monkeypatch.setattr(writes, "WriteBatch", recording)
+    monkeypatch.setattr(writes.WriteCoordinator, "_send", send)
     client.put_many({b"%d" % number: b"v" for number in range(100)}, raise_on_error=True)
     assert 0 < max(counts) * MIB < MAX_FRAME_BYTES

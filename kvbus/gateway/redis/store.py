@@ -20,10 +20,10 @@ from kvbus.core.placement.tags import tag_of
 from kvbus.core.typed.values import TypedValue
 from kvbus.core.typed.writes import MAX_COLLECTION_BYTES
 from kvbus.errors import BadRequest, ClientError, TooLarge, Unsupported
+from kvbus.gateway.redis.refusals import RefusalLog
 from kvbus.gateway.redis.replies import MAX_REPLY_BYTES
 from kvbus.gateway.redis.retries import retry, retry_each
 from kvbus.gateway.redis.view import Edit, Entry, Increment, KeyspaceInfo, Put, Touch, Update, Value
-from kvbus.gateway.refusals import RefusalLog
 from kvbus.gateway.users import Description, User
 
 MIN_READ_KEYS = 64
