@@ -88,21 +88,23 @@ def _cluster(python: str, folder: Path, options: argparse.Namespace) -> Generato
         cluster.run("cluster", "down")
 
 
-def _key(number: int) -> str:
+def key_of(number: int) -> str:
+    """Return the key of the record with this number."""
     return f"user:{number:09}"
 
 
-def _write_records(path: Path, keys: int) -> None:
+def write_records(path: Path, keys: int) -> None:
+    """Write a file for ``kvbus load``."""
     rng = Random(1)
     with path.open("w", encoding="utf-8") as file:
         for number in range(keys):
-            print(json.dumps({"key": _key(number), "value": rng.randbytes(_VALUE_BYTES // 2).hex()}), file=file)
+            print(json.dumps({"key": key_of(number), "value": rng.randbytes(_VALUE_BYTES // 2).hex()}), file=file)
 
 
 def _p99_ms(client: Client, keys: int, is_running: Callable[[], bool]) -> float:
     rng, latencies = Random(2), list[float]()
     while is_running():
-        key, started_at = _key(rng.randrange(keys)), perf_counter()
+        key, started_at = key_of(rng.randrange(keys)), perf_counter()
         client.get(key)
         latencies.append(perf_counter() - started_at)
         sleep(_GET_PAUSE_SECONDS)
@@ -112,7 +114,7 @@ def _p99_ms(client: Client, keys: int, is_running: Callable[[], bool]) -> float:
 def _get_latencies(cluster: Cluster, keys: int, location: Path) -> tuple[float, float]:
     """Return the p99 of gets in milliseconds, without and with a backup."""
     with Client(cluster.nodes("client")) as client:
-        client.get(_key(0))
+        client.get(key_of(0))
         end = monotonic() + _IDLE_SECONDS
         idle = _p99_ms(client, keys, lambda: monotonic() < end)
         backup = cluster.start("backup", str(location))
@@ -134,7 +136,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     with TemporaryDirectory(prefix="kvbus-backup-") as name:
         folder = Path(name)
         records, location = folder / "records.jsonl", folder / "backups"
-        _write_records(records, options.keys)
+        write_records(records, options.keys)
         with _cluster(options.baseline, folder / "baseline", options) as cluster:
             costs["load"] = cluster.measure("load", str(records))
             cluster.settle()

@@ -17,7 +17,7 @@ from kvbus import Client
 from kvbus.errors import KvbusError, Unsupported
 from kvbus.local.folder import ClusterFolder
 from kvbus.local.launch import readiness, start_stopped
-from tests.live.local_cluster import LocalCluster
+from tests.live.local_cluster import LocalCluster, run_kvbus
 from tests.live.ports import free_base_port
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -218,3 +218,16 @@ def test_incr_is_refused_until_the_last_member_supports_it(tmp_path):
         upgrade(cluster, "n3")
         with Client(cluster.addresses, keyspace="bank") as client:
             assert [client.incr(b"%d" % number) for number in range(40)] == [1] * 40
+
+
+def test_switch_of_modes_is_refused_and_names_the_member_that_is_not_upgraded(tmp_path):
+    with old_cluster(tmp_path, LATEST_RELEASE) as cluster:
+        command = ("keyspace", "set", "default", "--mode", "cp", "--yes", "--dir", str(cluster.folder))
+        upgrade(cluster, "n1")
+        upgrade(cluster, "n3")
+        refused = run_kvbus(*command)
+        assert refused.returncode == 1
+        assert "the version of kvbus on n2 cannot switch modes" in refused.stderr
+        assert not any(cluster.folder.rglob("topology.json"))
+        upgrade(cluster, "n2")
+        assert run_kvbus(*command).returncode == 0

@@ -24,7 +24,8 @@ def demo(
     """Run a guided tour on a temporary local cluster.
 
     The tour loads data, makes concurrent updates, kills and restarts a node, creates a network partition, merges a
-    shopping cart, transfers money in a transaction, and finally kills all owners of a key.
+    shopping cart, transfers money in a transaction, switches a keyspace from AP to CP, and finally kills
+    all owners of a key.
     """
     from rich.console import Console
 
@@ -46,7 +47,7 @@ def _scale(console: Console) -> list[Measurement]:
 
 
 def _all(console: Console, started_at: float) -> list[Measurement]:
-    from kvbus.cli.demo import basics, cart, network_partition, sloppy_quorum, transfer
+    from kvbus.cli.demo import basics, cart, network_partition, sloppy_quorum, switch, transfer
     from kvbus.cli.demo.availability import KEYSPACES, AvailabilityTable
     from kvbus.local.temporary import TemporaryCluster
 
@@ -54,7 +55,13 @@ def _all(console: Console, started_at: float) -> list[Measurement]:
     availability = AvailabilityTable()
     keyspaces = {name: {"mode": mode.lower()} for mode, name in KEYSPACES.items()}
     with TemporaryCluster(
-        3, {**keyspaces, transfer.KEYSPACE: transfer.SETTINGS, cart.KEYSPACE: cart.SETTINGS}
+        3,
+        {
+            **keyspaces,
+            transfer.KEYSPACE: transfer.SETTINGS,
+            cart.KEYSPACE: cart.SETTINGS,
+            switch.KEYSPACE: switch.SETTINGS,
+        },
     ) as cluster:
         measured = [Measurement("three nodes ready after", f"{perf_counter() - started_at:.1f} s")]
         measured += basics.load_and_verify(cluster, console)
@@ -63,6 +70,7 @@ def _all(console: Console, started_at: float) -> list[Measurement]:
         measured += basics.restart_node(cluster, console)
         measured += network_partition.run(cluster, console, availability)
         measured += transfer.run(cluster, console)
+        measured += switch.run(cluster, console)
     return measured + sloppy_quorum.run(console)
 
 

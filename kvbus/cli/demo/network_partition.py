@@ -20,7 +20,7 @@ from kvbus.core.faults.partition_spec import parse_partition
 from kvbus.local.launch import readiness
 from kvbus.local.temporary import TemporaryCluster
 
-_SIDES = "n1 | n2,n3"
+SIDES = "n1 | n2,n3"
 _KEY = b"cart-in-a-cut"
 _TIMEOUT_SECONDS = 15.0
 _POLL_SECONDS = 0.02
@@ -31,24 +31,24 @@ def run(cluster: TemporaryCluster, console: Console, availability: AvailabilityT
 
     Afterwards, the AP keyspace has the writes of both sides, and the CP keyspace has only the majority's write.
     """
-    console.print(f"[bold]5  Partition the network[/]  {_SIDES}\n")
+    console.print(f"[bold]5  Partition the network[/]  {SIDES}\n")
     with cluster.client("n1") as client:
         cart.create(client)
     started_at = perf_counter()
-    cluster.cut(parse_partition(_SIDES, list(cluster.nodes)))
+    cluster.cut(parse_partition(SIDES, list(cluster.nodes)))
     with ExitStack() as clients:
         minority, majority = (
             {mode: clients.enter_context(cluster.client(node, keyspace=name)) for mode, name in KEYSPACES.items()}
             for node in ("n1", "n2")
         )
         first = _timed(lambda: minority["AP"].put(_KEY, b"beer"))
-        _wait_for_links(cluster, "down")
+        wait_for_links(cluster, "down")
         noticed = perf_counter() - started_at
         _probe_both_sides(console, minority, majority, availability)
         cart.change_on_both_sides(minority["AP"], majority["AP"])
         started_at = perf_counter()
         cluster.heal()
-        _wait_for_links(cluster, "up")
+        wait_for_links(cluster, "up")
         healed = perf_counter() - started_at
         _wait_for_convergence(cluster)
         equal = perf_counter() - started_at
@@ -108,7 +108,7 @@ def _spent(started_at: float) -> str:
     return f"{(perf_counter() - started_at) * 1000:.1f} ms"
 
 
-def _wait_for_links(cluster: TemporaryCluster, state: str) -> None:
+def wait_for_links(cluster: TemporaryCluster, state: str) -> None:
     """Wait until the links between n1 and the other nodes are in ``state`` in both directions."""
     deadline = monotonic() + _TIMEOUT_SECONDS
     while not all(
@@ -116,7 +116,7 @@ def _wait_for_links(cluster: TemporaryCluster, state: str) -> None:
     ):
         if monotonic() > deadline:
             raise DemoFailed(
-                f"demo check failed: the links between {_SIDES} are {state} within {_TIMEOUT_SECONDS:.0f} s"
+                f"demo check failed: the links between {SIDES} are {state} within {_TIMEOUT_SECONDS:.0f} s"
             )
         sleep(_POLL_SECONDS)
 

@@ -1,4 +1,4 @@
-"""Step 7 of the demo: sloppy quorum and hinted handoff when all owners of a key are down."""
+"""Step 8 of the demo: sloppy quorum and hinted handoff when all owners of a key are down."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _POLL_SECONDS = 0.05
 
 def run(console: Console) -> list[Measurement]:
     """Write and read a key on five nodes while all its owners are down, then wait for hinted handoff."""
-    console.print("[bold]7  Kill all owners of a key[/]  five nodes, three replicas")
+    console.print("[bold]8  Kill all owners of a key[/]  five nodes, three replicas")
     with TemporaryCluster(5) as cluster:
         with cluster.client("n1") as client:
             client.put(_KEY, b"beer")

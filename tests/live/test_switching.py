@@ -1,0 +1,211 @@
+"""``kvbus keyspace set --mode`` on real processes: applications keep running, and faults change nothing."""
+
+import asyncio
+import json
+import signal
+import subprocess
+import sys
+import threading
+from contextlib import contextmanager
+from itertools import count
+from time import monotonic, sleep
+
+import pytest
+
+from kvbus import AsyncClient, Client
+from kvbus.errors import ClientError
+from kvbus.local.launch import readiness
+from tests.live.http_gateway import http_gateway
+from tests.live.local_cluster import local_cluster, run_kvbus
+from tests.live.redis_gateway import PATIENT, redis_gateway
+
+pytestmark = pytest.mark.timeout(300)
+DEADLINE_MS = 20_000
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with local_cluster(tmp_path_factory.mktemp("switching")) as running:
+        yield running
+
+
+def kvbus(cluster, *arguments, status=0):
+    done = run_kvbus(*arguments, "--dir", str(cluster.folder))
+    assert done.returncode == status, done.stdout + done.stderr
+    return done
+
+
+def switch(cluster, name, mode, *options, status=0):
+    return kvbus(cluster, "keyspace", "set", name, "--mode", mode, "--yes", *options, status=status)
+
+
+def modes(cluster, name):
+    replies = []
+    for node in cluster.names:
+        with cluster.connect(node) as wire:
+            replies.append(wire.ask(op="hello", v=1)["keyspaces"][name]["mode"])
+    return set(replies)
+
+
+def is_whole(cluster):
+    reports = [readiness(cluster.node(name).http) for name in cluster.names]
+    return all(each.get("ready") and set(each["members"].values()) == {"up"} for each in reports)
+
+
+def wait_until(is_done, seconds=30):
+    deadline = monotonic() + seconds
+    while not is_done():
+        assert monotonic() < deadline
+        sleep(0.01)
+
+
+@contextmanager
+def repeating(*actions):
+    """Call each action with 0, 1, 2, … in a thread of its own. No call may fail."""
+    is_over, failures, calls = threading.Event(), [], dict.fromkeys(actions, 0)
+
+    def run(action):
+        for step in count():
+            if is_over.wait(0.01):
+                return
+            try:
+                action(step)
+            except Exception as error:
+                failures.append(f"{action.__name__}: {error!r}")
+            calls[action] += 1
+
+    threads = [threading.Thread(target=run, args=(action,)) for action in actions]
+    for thread in threads:
+        thread.start()
+    try:
+        wait_until(lambda: all(calls.values()))
+        yield calls
+    finally:
+        is_over.set()
+        for thread in threads:
+            thread.join()
+    assert failures == []
+
+
+def test_clients_watches_and_the_gateway_follow_switches_in_both_directions(cluster):
+    kvbus(cluster, "keyspace", "add", "shop", "--typed", "--placement", "tags")
+    seen, loop = {}, asyncio.new_event_loop()
+    with (
+        Client(cluster.addresses, keyspace="shop", deadline_ms=DEADLINE_MS) as client,
+        Client(cluster.addresses, keyspace="shop") as watcher,
+        watcher.watch(b"watched", beat_s=0.05) as changes,
+        redis_gateway(cluster.addresses, "--db", "0=shop", *PATIENT) as gateway,
+        gateway.client() as redis,
+        http_gateway(cluster.addresses) as http,
+    ):
+        async_client = AsyncClient(cluster.addresses, keyspace="shop", deadline_ms=DEADLINE_MS)
+
+        def blocking(step):
+            client.put(b"watched", b"%d" % step)
+            assert client.get(b"watched").value == b"%d" % step
+            assert client.incr(b"counter") == step + 1
+
+        def asynchronous(step):
+            async def put_and_get():
+                await async_client.put_many({b"a": b"%d" % step, b"b": b"%d" % step})
+                return [reply.value for reply in await async_client.get_many([b"a", b"b"])]
+
+            assert loop.run_until_complete(put_and_get()) == [b"%d" % step] * 2
+
+        def over_redis(step):
+            assert redis.set("redis", step)
+            assert redis.get("redis") == b"%d" % step
+            assert redis.incr("visits") == step + 1
+
+        def over_http(step):
+            assert http("PUT", "/v1/kv/shop/http", b"%d" % step).status == 204
+            assert http("GET", "/v1/kv/shop/http").body == b"%d" % step
+
+        def watch(step):
+            while (change := next(changes)).key is not None:
+                assert int(change.value) >= seen.get(change.key, 0)
+                seen[change.key] = int(change.value)
+
+        with repeating(blocking, asynchronous, over_redis, over_http, watch) as calls:
+            for mode in ("cp", "ap", "cp"):
+                switch(cluster, "shop", mode)
+                before = dict(calls)
+                wait_until(lambda before=before: all(calls[each] > before[each] + 3 for each in calls if each != watch))
+                wait_until(lambda before=before: seen[b"watched"] > before[blocking])
+        assert redis.set("lock", "me", nx=True)
+        loop.run_until_complete(async_client.close())
+        loop.close()
+
+
+@pytest.mark.parametrize("fault", ["killed command", "interrupted command", "killed member", "partition"])
+def test_interrupted_switch_changes_nothing_and_can_be_repeated(cluster, fault):
+    name, values = fault.replace(" ", "-"), {b"%d" % number: b"v" for number in range(20_000)}
+    first, second = ("ap", "cp") if fault in ("killed command", "partition") else ("cp", "ap")
+    kvbus(cluster, "keyspace", "add", name, "--mode", first)
+    command = [sys.executable, "-m", "kvbus", "keyspace", "set", name, "--mode", second, "--yes"]
+    with Client(cluster.addresses, keyspace=name, deadline_ms=DEADLINE_MS) as client, cluster.connect("n1") as wire:
+        client.put_many(values)
+        uncertain = set()
+
+        def write(step):
+            key, value = b"%d" % step, None if step % 2 else b"new"
+            uncertain.add(key)
+            try:
+                reply = client.delete(key) if value is None else client.put(key, value)
+            except ClientError:
+                return
+            if not reply.degraded:
+                uncertain.remove(key)
+                values[key] = value
+
+        with repeating(write):
+            with subprocess.Popen([*command, "--dir", str(cluster.folder)], stderr=subprocess.PIPE, text=True) as run:
+                wait_until(lambda: wire.ask(op="admin.switch_check").get("switching") == name)
+                if fault == "killed member":
+                    cluster.kill("n3")
+                elif fault == "partition":
+                    kvbus(cluster, "partition", "n1,n2 | n3")
+                else:
+                    run.send_signal(signal.SIGKILL if fault == "killed command" else signal.SIGINT)
+                message = run.communicate()[1]
+            assert run.returncode
+            assert fault == "killed command" or f"{name} keeps its mode" in message, message
+            cluster.start("n3") if fault == "killed member" else kvbus(cluster, "heal")
+            wait_until(lambda: is_whole(cluster))
+            assert modes(cluster, name) == {first}
+            switch(cluster, name, second, "--siblings", "newest")
+        assert modes(cluster, name) == {second}
+        found = {entry.key: entry.value for entry in client.scan(with_values=True) if entry.key not in uncertain}
+    assert found == {key: value for key, value in values.items() if value and key not in uncertain}
+    kvbus(cluster, "keyspace", "drop", name, "--yes")
+
+
+def test_round_trip_gives_the_same_dump_and_an_earlier_backup_can_be_restored(cluster, tmp_path):
+    def dump(name):
+        records = [json.loads(line) for line in kvbus(cluster, "dump", "--ks", name).stdout.splitlines()]
+        return [
+            {field: each[field] for field in each if field not in ("ctx", "rev", "ttl_ms")}
+            for each in records
+            if "key" in each
+        ]
+
+    kvbus(cluster, "keyspace", "add", "trip")
+    with Client(cluster.addresses, keyspace="trip") as client:
+        client.put_many({b"%d" % number: b"v" for number in range(100)})
+        client.put(b"session", b"v", ttl_ms=3_600_000)
+        client.put(b"cart", b"apple")
+        client.put(b"cart", b"pear", ctx=b"")
+        refused = switch(cluster, "trip", "cp", status=1)
+        assert "siblings: cart\n" in refused.stderr
+        client.put(b"cart", b"apple, pear", cl="all")
+    before = dump("trip")
+    kvbus(cluster, "backup", str(tmp_path), "--ks", "trip")
+    assert "linearizable" in kvbus(cluster, "keyspace", "set", "trip", "--mode", "cp", "--preview").stdout
+    assert "add --yes" in kvbus(cluster, "keyspace", "set", "trip", "--mode", "cp", status=1).stderr
+    assert modes(cluster, "trip") == {"ap"}
+    switch(cluster, "trip", "cp")
+    assert "kvbus keyspace set trip --mode ap" in kvbus(cluster, "restore", str(tmp_path), status=1).stderr
+    kvbus(cluster, "restore", str(tmp_path), "--ks", "trip", "--into", "earlier")
+    switch(cluster, "trip", "ap")
+    assert (len(before), dump("trip")) == (102, before)
+    assert sorted(each["key"] for each in dump("earlier")) == sorted(each["key"] for each in before)
