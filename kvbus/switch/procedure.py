@@ -27,7 +27,7 @@ Phase = Literal["copy", "freeze", "done"]
 MAX_LISTED_SIBLINGS = 1000
 """The switch stops as soon as it has found more keys with siblings than this."""
 _CHECK_DEADLINE_MS, _CHANGE_DEADLINE_MS, _FROZEN_DEADLINE_MS = 2000, 5000, 2000
-_WAIT_POLLS, _WAIT_SECONDS = 60, 0.25
+_WAIT_POLLS, _SLOW_POLLS, _WAIT_SECONDS = 60, 120, 0.25
 _CONFIRM_POLLS, _CONFIRM_SECONDS = 500, 0.01
 _FEW_KEYS = 256
 """The keyspace is frozen after a round that copied at most this many keys."""
@@ -196,6 +196,7 @@ class ModeSwitch:
             self._progress("copy", len(routes), len(routes))
             if attempt:
                 yield Sleep(_FREEZE_BACKOFF_SECONDS)
+            yield from self._await_slow_requests(copier)
             yield from self._catch_up(copier)
             self._progress("freeze", len(routes), len(routes))
             copier.deadline_ms = _FROZEN_DEADLINE_MS
@@ -213,7 +214,7 @@ class ModeSwitch:
                 sources, writers = survey.offers(survey.keyspaces[target.name]["mode"]), survey.offers(target.mode)
                 if len(sources) == len(writers) == survey.partitions:
                     return self._routes(survey, sources, writers)
-            elif any(isinstance(error, RequestTimeout) for error in survey.errors.values()):
+            elif not all(isinstance(error, StaleEpoch) for error in survey.errors.values()):
                 raise NoQuorum(f"a switch needs every member{survey.missing_replies_text()}")
             yield Sleep(_WAIT_SECONDS)
         raise NoQuorum("some partitions have no Raft leader, or a member is not ready")
@@ -226,6 +227,17 @@ class ModeSwitch:
             Route((sources[at][0],) if has_leaders else tuple(self._members), writers[at][at % len(writers[at])])
             for at in range(survey.partitions)
         ]
+
+    def _await_slow_requests(self, copier: Copier) -> Procedure[None]:
+        """Wait while a member has a slow request in flight. A freeze would have to wait for that request."""
+        slow: list[str] = []
+        for _ in range(_SLOW_POLLS):
+            replies = yield from gather(copier.request(node, "confirm") for node in self._members)
+            if not (slow := [node for node, reply in zip(self._members, replies, strict=True) if reply["slow"]]):
+                return
+            yield Sleep(_WAIT_SECONDS)
+            yield from copier.copy_changes()
+        raise Overloaded(f"requests on {', '.join(slow)} take too long for a short pause; switch at a quieter time")
 
     def _catch_up(self, copier: Copier) -> Procedure[None]:
         """Copy changes until few are left, and stop the switch if siblings remain."""

@@ -184,7 +184,7 @@ def test_round_trip_gives_the_same_dump_and_an_earlier_backup_can_be_restored(cl
     def dump(name):
         records = [json.loads(line) for line in kvbus(cluster, "dump", "--ks", name).stdout.splitlines()]
         return [
-            {field: each[field] for field in each if field not in ("ctx", "rev", "ttl_ms")}
+            {field: each[field] for field in each if field not in ("ttl_ms", "dumped_at_ms")}
             for each in records
             if "key" in each
         ]
@@ -207,5 +207,6 @@ def test_round_trip_gives_the_same_dump_and_an_earlier_backup_can_be_restored(cl
     assert "kvbus keyspace set trip --mode ap" in kvbus(cluster, "restore", str(tmp_path), status=1).stderr
     kvbus(cluster, "restore", str(tmp_path), "--ks", "trip", "--into", "earlier")
     switch(cluster, "trip", "ap")
-    assert (len(before), dump("trip")) == (102, before)
+    assert dump("trip") == before
+    assert len(before) == 102
     assert sorted(each["key"] for each in dump("earlier")) == sorted(each["key"] for each in before)

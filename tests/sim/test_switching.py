@@ -1,6 +1,7 @@
 """Switching a keyspace between AP and CP: the data, the pause, interruptions and the configuration files."""
 
 from dataclasses import replace
+from itertools import islice
 from math import inf
 from random import Random
 
@@ -14,7 +15,7 @@ from kvbus.sim.world import World
 from kvbus.switch.procedure import ModeSwitch, SiblingsFound, SwitchOptions
 from kvbus.torture.swarm.switching import InterruptibleDriver
 from tests.sim.old_members import run_old_version
-from tests.sim.rebalancing import wait_for
+from tests.sim.rebalancing import finish, leave, wait_for
 from tests.sim.test_backup import back_up
 from tests.sim.test_members import ask, refusal
 
@@ -33,8 +34,8 @@ def cluster(mode, nodes=3, *, partitions=4, values=VALUES, **settings):
     return world
 
 
-def served(world, name="n1"):
-    return world.processes[name].node.keyspaces["default"]
+def served(world, name=None):
+    return world.processes[name or world.members()[0]].node.keyspaces["default"]
 
 
 class Command:
@@ -85,7 +86,7 @@ def connect(world, node):
 
 def holders(world, generation):
     start, end = key_range(space_of("default", generation))
-    return [name for name, each in world.processes.items() if next(each.engine.scan(start, end), None)]
+    return [name for name in world.members() if next(world.processes[name].engine.scan(start, end), None)]
 
 
 def assert_no_protocol_errors(world):
@@ -207,7 +208,9 @@ def test_member_confirms_only_after_its_admitted_writes_have_finished(mode, bega
         process.node.step = step
         request(replies, "mput", keys=[b"%d" % each for each in numbers], values=[b"v" for _ in numbers])
 
-    switch(world, {began: write_slowly})
+    phases = switch(world, {began: write_slowly}).phases
+    # The command does not freeze the keyspace while it can see such a write.
+    assert began == "freeze" or phases["done"] - phases["freeze"] < 0.3
     wait_for(world, lambda: bool(replies))
     assert replies[0]["errors"] == []
     assert len(read(world)) == len(numbers)
@@ -422,3 +425,51 @@ def test_pause_does_not_grow_with_the_data(mode):
         phases = switch(world).phases
         pauses.append(phases["done"] - phases["freeze"])
     assert max(pauses) < 0.3
+
+
+def test_member_that_dies_before_the_copy_stops_the_switch_at_once():
+    world = cluster("ap")
+    command = Command(world, {"backup": lambda command: world.kill("n3")})
+    started_at = world.timeline.now
+    with pytest.raises(NoQuorum, match="needs every member .no reply from n3"):
+        command.finish()
+    assert world.timeline.now < started_at + 5
+
+
+def test_receipts_of_a_switched_keyspace_reach_a_new_member_and_end_with_a_drop():
+    world = cluster("cp", 1, values={})
+    assert ask(world, "n1", "incr", key=b"counter", once=b"id")["number"] == 1
+    switch(world)
+    world.join("n2")
+    wait_for(world, lambda: "n2" in world.processes and not world.is_rebalancing())
+    leave(world, "n1")
+    finish(world)
+    assert holders(world, 0) == ["n2"]
+    switch(world)
+    assert ask(world, "n2", "incr", key=b"counter", once=b"id")["number"] == 1
+    assert ask(world, "n2", "admin.keyspace", name="other")["ok"]
+    assert ask(world, "n2", "admin.drop_keyspace", name="default")["ok"]
+    assert holders(world, 0) == []
+
+
+@MODES
+def test_watch_resynchronizes_and_a_position_from_before_the_switch_is_rejected(mode):
+    world = cluster(mode, values={b"kept": b"1", b"deleted": b"1"})
+    position = ask(world, "n1", "watch")["position"]
+    with world.client() as client, world.client() as writer, client.watch(beat_s=0.5) as changes:
+        state = {}
+
+        def catch_up(expected):
+            for change in islice(changes, 100):
+                state[change.key] = change.values
+                if {key: values for key, values in state.items() if values} == expected:
+                    return True
+            return False
+
+        assert catch_up({b"kept": [b"1"], b"deleted": [b"1"]})
+        switch(world)
+        writer.put(b"kept", b"2")
+        writer.delete(b"deleted")
+        assert catch_up({b"kept": [b"2"]})
+    # Earlier clients cannot compare the versions of two modes, and stop at this error.
+    assert refusal(ask(world, "n1", "watch", position=position))[0] == "unknown_keyspace"

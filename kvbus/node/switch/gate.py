@@ -23,6 +23,7 @@ _DEADLINE_STEP_MS = 50
 """Waiting time is rounded up to this step, so that requests keep equal deadlines and can be batched."""
 _MODE_OPTIONS = ("r", "w", "pr", "pw", "cl", "receipt", "explain", "stale", "ttl_ms", "expires_at_ms", "keep_ttl")
 _RETRY_AFTER_MS = 20
+_SLOW_SECONDS = 0.5
 
 
 class SwitchGate:
@@ -34,8 +35,8 @@ class SwitchGate:
         self.is_active = False
         # The name and the source's generation of the keyspace whose calls are tracked.
         self._tracked: tuple[str, int] | None = None
-        # The admitted calls of that keyspace that have no reply yet.
-        self._in_flight: dict[Call, None] = {}
+        # The admitted calls of that keyspace that have no reply yet, with the times of their admission.
+        self._in_flight: dict[Call, float] = {}
         # The admitted calls of the mode's other keyspaces. They are tracked only until the operations that began before
         # the switch have finished, and the field is None from then on.
         self._others: dict[Call, None] | None = None
@@ -59,6 +60,10 @@ class SwitchGate:
         """Whether every call that was admitted to the keyspace has been answered."""
         return self._others is None and not self._in_flight
 
+    def has_slow_calls(self, now: float) -> bool:
+        """Return whether a call has been in flight for so long that it would probably prolong a freeze."""
+        return self._others is not None or now > next(iter(self._in_flight.values()), now) + _SLOW_SECONDS
+
     def pending(self) -> int:
         """Return the number of held operations."""
         return self._held_operations
@@ -74,7 +79,7 @@ class SwitchGate:
         admitted = [(each.keyspace, each.calls) for each in tick.requests]
         for keyspace, calls in admitted + [(each.keyspace, [each.call]) for each in tick.scans]:
             if keyspace == name:
-                self._in_flight |= dict.fromkeys(calls)
+                self._in_flight |= dict.fromkeys(calls, tick.now)
             elif self._others is not None and self._keyspaces[keyspace].mode == self._keyspaces[name].mode:
                 self._others |= dict.fromkeys(calls)
         return tick

@@ -259,8 +259,12 @@ class SwitchHandler:
 
     def _confirm(self, copy: _Copy, request: NodeRequest, tick: Tick, out: Effects) -> Reply:
         """Report the freeze that this node confirms. The node acts only on documents that are on its disk."""
-        frozen_in = copy.switch.frozen_in
-        return {"epoch": self._context.topology.epoch, "frozen_in": frozen_in, "drained": self._gate.is_drained}
+        return {
+            "epoch": self._context.topology.epoch,
+            "frozen_in": copy.switch.frozen_in,
+            "drained": self._gate.is_drained,
+            "slow": self._gate.has_slow_calls(tick.now),
+        }
 
     def _barrier(self, copy: _Copy, request: NodeRequest, tick: Tick, out: Effects) -> None:
         if copy.barrier is not None:
