@@ -119,7 +119,7 @@ async def _switch_under_load(cluster: Cluster, folder: Path, mode: str, keys: in
 
 def _settled_disk_mib(cluster: Cluster, folder: Path, max_table_mib: float) -> tuple[float, float]:
     """Flush the memtables, and wait until the tables fit into ``max_table_mib`` or the time is up."""
-    cluster.run("flush")
+    cluster.run("flush", "--wait")
     deadline = monotonic() + _SETTLE_SECONDS
     while (sizes := _disk_mib(folder))[0] > max_table_mib and monotonic() < deadline:
         sleep(1.0)

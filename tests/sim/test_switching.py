@@ -1,7 +1,6 @@
 """Switching a keyspace between AP and CP: the data, the pause, interruptions and the configuration files."""
 
 from dataclasses import replace
-from itertools import islice
 from math import inf
 from random import Random
 
@@ -17,6 +16,8 @@ from kvbus.torture.swarm.switching import InterruptibleDriver
 from tests.sim.old_members import run_old_version
 from tests.sim.rebalancing import finish, leave, wait_for
 from tests.sim.test_backup import back_up
+from tests.sim.test_client_watches import read as read_watch
+from tests.sim.test_client_watches import start as start_watch
 from tests.sim.test_members import ask, refusal
 
 VALUES = {b"key-%d" % number: b"value-%d" % number for number in range(50)}
@@ -431,7 +432,7 @@ def test_member_that_dies_before_the_copy_stops_the_switch_at_once():
     world = cluster("ap")
     command = Command(world, {"backup": lambda command: world.kill("n3")})
     started_at = world.timeline.now
-    with pytest.raises(NoQuorum, match="needs every member .no reply from n3"):
+    with pytest.raises(NoQuorum, match=r"needs every member \(no reply from n3"):
         command.finish()
     assert world.timeline.now < started_at + 5
 
@@ -456,20 +457,14 @@ def test_receipts_of_a_switched_keyspace_reach_a_new_member_and_end_with_a_drop(
 def test_watch_resynchronizes_and_a_position_from_before_the_switch_is_rejected(mode):
     world = cluster(mode, values={b"kept": b"1", b"deleted": b"1"})
     position = ask(world, "n1", "watch")["position"]
-    with world.client() as client, world.client() as writer, client.watch(beat_s=0.5) as changes:
-        state = {}
-
-        def catch_up(expected):
-            for change in islice(changes, 100):
-                state[change.key] = change.values
-                if {key: values for key, values in state.items() if values} == expected:
-                    return True
-            return False
-
-        assert catch_up({b"kept": [b"1"], b"deleted": [b"1"]})
-        switch(world)
-        writer.put(b"kept", b"2")
-        writer.delete(b"deleted")
-        assert catch_up({b"kept": [b"2"]})
+    watch = start_watch(world.open_shell("n1"))
+    world.timeline.run(2)
+    assert dict(read_watch(watch)) == {b"kept": b"1", b"deleted": b"1"}
+    switch(world)
+    with world.client() as client:
+        client.put(b"kept", b"2")
+        client.delete(b"deleted")
+    world.timeline.run(2)
+    assert dict(read_watch(watch)) == {b"kept": b"2", b"deleted": None}
     # Earlier clients cannot compare the versions of two modes, and stop at this error.
     assert refusal(ask(world, "n1", "watch", position=position))[0] == "unknown_keyspace"
