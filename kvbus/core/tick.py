@@ -30,10 +30,11 @@ class _NoEvents(list[Any]):
     def _refuse(self, *_: object) -> NoReturn:
         raise TypeError("this attribute of a SparseTick has not been set; assign a list to it")
 
-    append = extend = insert = __setitem__ = _refuse
-
-    def __iadd__(self, items: Iterable[Any]) -> list[Any]:
+    def _new_list(self, items: Iterable[Any]) -> list[Any]:
         return list(items)
+
+    append = extend = insert = __setitem__ = _refuse
+    __iadd__: Any = _new_list
 
 
 _NO_EVENTS: list[Any] = _NoEvents()

@@ -414,7 +414,7 @@ class Node:
             if self.topology.dropped_spaces:
                 requests = self._admission.reject_dropped(requests, out)
             if requests:
-                released = SparseTick(tick.now, tick.wall_ms)
+                released: Tick = SparseTick(tick.now, tick.wall_ms)
                 released.requests = requests
                 if tick.is_stopping:
                     released.is_stopping = True
