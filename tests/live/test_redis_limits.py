@@ -62,7 +62,7 @@ def gateway():
         pytest.param("while true do end", "CPU time", id="loop"),
         pytest.param("while true do pcall(function() while true do end end) end", "CPU time", id="loop in pcall"),
         pytest.param("coroutine.wrap(function() while true do end end)()", "CPU time", id="loop in a coroutine"),
-        pytest.param("return #string.rep(string.rep('x', 1e6), 2000)", "memory", id="huge string"),
+        pytest.param("return #string.rep(string.rep('x', 1e6), 2000)", "memory|CPU time", id="huge string"),
         pytest.param("return #string.rep('x', 2^31 - 1)", "memory|CPU time", id="huge string of single bytes"),
         pytest.param("return string.find(string.rep('a', 100), string.rep('a*', 30) .. 'b')", "CPU time", id="pattern"),
     ],

@@ -11,6 +11,7 @@ from structlog.testing import capture_logs
 
 from kvbus.errors import RequestTimeout, Unauthorized
 from kvbus.gateway.redis.scripts import cache
+from kvbus.gateway.redis.scripts import script as script_module
 from kvbus.gateway.redis.scripts.calls import FORBIDDEN
 from kvbus.gateway.redis.session_commands import SESSION_COMMANDS
 from kvbus.gateway.users import User
@@ -323,6 +324,13 @@ def test_a_script_that_crashes_lua_fails_alone(redis):
     script = "redis.call('SET', KEYS[1], 1); string.find(string.rep('a', 1e6), string.rep('a?', 1e6))"
     assert redis("EVAL", script, 1, "k") == Fails("nothing was written")
     assert redis("EVAL", ADD, 1, "k") == b"1"
+
+
+def test_the_unsent_replies_of_a_connection_are_limited(redis, monkeypatch):
+    monkeypatch.setattr(script_module, "MAX_UNSENT_BYTES", 25_000)
+    large = ("EVAL", "return redis.call('INCR', KEYS[1]) and string.rep('x', 10000)", 1, "k")
+    assert redis.pipeline(*[large] * 3, "GET k") == [b"x" * 10_000] * 2 + [Fails("unsent replies"), b"2"]
+    assert [redis(*large) for _ in range(3)] == [b"x" * 10_000] * 3
 
 
 def test_an_idle_worker_that_has_died_is_replaced(gateway, redis):

@@ -65,8 +65,8 @@ def _cache(session: Session) -> ScriptCache:
 def _script(
     session: Session, source: Source, keys: list[bytes] | None, arguments: list[bytes], is_read_only: bool
 ) -> Script:
-    pool, turn = session.service.script_pool, session.script_turn
-    return Script(pool, _cache(session), turn, source, keys, arguments, is_read_only, session.is_resp3)
+    pool, quota = session.service.script_pool, session.script_quota
+    return Script(pool, _cache(session), quota, source, keys, arguments, is_read_only, session.is_resp3)
 
 
 def _run_in_gateway(view: View, arguments: list[bytes]) -> NoReturn:

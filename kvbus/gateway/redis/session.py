@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from inspect import isawaitable
 from typing import NamedTuple
@@ -14,6 +13,7 @@ from kvbus.gateway.redis.commands.table import COMMANDS, Command, unsupported
 from kvbus.gateway.redis.job import GET, INCREMENT, OTHER, SET, Call, Job, Pending, Transaction
 from kvbus.gateway.redis.replies import RedisError, Reply, arity_error, status
 from kvbus.gateway.redis.retries import error_reply
+from kvbus.gateway.redis.scripts.script import Quota
 from kvbus.gateway.redis.service import Database, Service
 from kvbus.gateway.redis.view import MAX_KEY_BYTES
 from kvbus.gateway.users import User
@@ -69,7 +69,7 @@ class Session:
         self.rejection: RedisError | None = None
         """The first error that makes the next ``EXEC`` fail."""
         self.watched: dict[bytes, int] = {}
-        self.script_turn = asyncio.Lock()
+        self.script_quota = Quota()
 
     @property
     def database(self) -> Database:

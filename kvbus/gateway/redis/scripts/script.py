@@ -6,6 +6,7 @@ import asyncio
 from dataclasses import dataclass, field
 from random import getrandbits
 from time import monotonic
+from weakref import WeakKeyDictionary
 
 from kvbus.gateway.redis.replies import Encoded, RedisError, Reply
 from kvbus.gateway.redis.scripts.cache import ScriptCache, Source
@@ -13,6 +14,8 @@ from kvbus.gateway.redis.scripts.messages import LIMIT_KIND, LimitExceeded, Requ
 from kvbus.gateway.redis.scripts.pool import Pool, WorkerFailed
 from kvbus.gateway.redis.view import KeyspaceRefusal, View
 
+MAX_UNSENT_BYTES = 128 << 20
+_SMALL_REPLY_BYTES = 4096
 _READ_ONLY = "ERR Write commands are not allowed from read-only scripts."
 _COMPILE_ERROR = b"-ERR Error compiling script"
 # A script can invent error codes, which must not become labels of a metric.
@@ -40,19 +43,38 @@ class Attempt:
     refusals: list[KeyspaceRefusal] = field(default_factory=list[KeyspaceRefusal])
 
 
-@dataclass(slots=True)
+class Quota:
+    """The share of one connection: one worker at a time, and a bounded size of replies that have not been sent."""
+
+    def __init__(self) -> None:
+        self.turn = asyncio.Lock()
+        # The connection drops a job, and with it the script, when it sends the reply.
+        self._unsent: WeakKeyDictionary[Script, int] = WeakKeyDictionary()
+
+    def reserve(self, script: Script, reply_bytes: int) -> None:
+        """Count the reply of a script's latest run, or raise ``LimitExceeded``."""
+        self._unsent.pop(script, None)
+        if reply_bytes > _SMALL_REPLY_BYTES:
+            if sum(self._unsent.values()) + reply_bytes > MAX_UNSENT_BYTES:
+                raise LimitExceeded(
+                    f"the unsent replies of this connection's scripts exceed {MAX_UNSENT_BYTES} bytes, "
+                    "and nothing was written; send shorter pipelines"
+                )
+            self._unsent[script] = reply_bytes
+
+
+@dataclass(slots=True, eq=False, weakref_slot=True)
 class Script:
     """A script with its arguments. It may run several times, but only one run is committed.
 
     Attributes:
-        turn: The connection's lock, with which one client cannot occupy all workers.
         keys: The declared keys, or None if the script is only compiled.
         seed: It is the same for each run, so that a script which chooses keys at random finds them in its next run.
     """
 
     pool: Pool
     cache: ScriptCache
-    turn: asyncio.Lock
+    quota: Quota
     source: Source
     keys: list[bytes] | None
     arguments: list[bytes]
@@ -64,6 +86,7 @@ class Script:
         """Run the script and apply its changes to the view, or raise ``ScriptsBusy``."""
         try:
             result = await self._run_in_worker(view, attempt)
+            self.quota.reserve(self, len(result.reply))
         except LimitExceeded as error:
             attempt.refusals.append(KeyspaceRefusal(str(error), kind=LIMIT_KIND))
             return RedisError(str(error))
@@ -98,5 +121,5 @@ class Script:
             {key: pack_entry(entry) for key, entry in view.entries.items()},
             view.now_ms,
         )
-        async with asyncio.timeout(seconds), self.turn:
+        async with asyncio.timeout(seconds), self.quota.turn:
             return await self.pool.run(request)
