@@ -50,7 +50,7 @@ def gateway(nodes):
 
 
 def test_redis_cli_prints_the_transcript_of_the_manual(gateway):
-    steps = gateway.example("console", 1).split("$ redis-cli ")[1:]
+    steps = gateway.example("console").split("$ redis-cli ")[1:]
     assert steps
     for step in steps:
         arguments, _, printed = step.partition("\n")
@@ -83,6 +83,19 @@ def test_redis_py_works(gateway, protocol):
         with pytest.raises(redis.ResponseError, match="value_bytes"):
             client.set("page", b"x" * 100_000)
         assert (client.get("stock"), client.info()["server_name"]) == (b"2", "kvbus")
+
+
+def test_scripts_run_under_the_role_of_their_connection(nodes, gateway):
+    with (
+        redis_gateway(nodes.addresses, *PATIENT, key=str(nodes.folder / "keys/reader.key")) as read_only,
+        read_only.client() as reader,
+        gateway.client() as writer,
+    ):
+        assert writer.eval("return redis.call('MSET', KEYS[1], 1, 'second', 2)", 1, "first") == b"OK"
+        assert reader.eval("return redis.call('MGET', KEYS[1], 'second')", 1, "first") == [b"1", b"2"]
+        with pytest.raises(redis.exceptions.NoPermissionError, match="has the role read"):
+            reader.eval("return redis.call('INCR', KEYS[1])", 1, "first")
+        assert writer.get("first") == b"1"
 
 
 def test_ioredis_works(gateway):

@@ -19,7 +19,7 @@ KEYSPACES = {"default": {**SESSIONS, "value_bytes": 1 << 20}}
 NODE_MIB = 2 * 256 + 150
 """Twice the default memory budget plus the overhead. Source: docs/operations/deploying.md."""
 GATEWAY_MIB = 300
-"""Source: docs/reference/redis.md, "Memory"."""
+"""Source: docs/reference/gateway.md, "Memory"."""
 
 
 def addresses(cluster: TemporaryCluster) -> list[str]:

@@ -527,8 +527,8 @@ def test_metrics_have_no_label_from_a_client(gateway, redis):
 
 
 def test_manual_lists_every_command():
-    page = (CHECKOUT / "docs/guides/gateway.md").read_text(encoding="utf-8")
-    table = page.partition("### Commands")[2].partition("\n### ")[0]
+    page = (CHECKOUT / "docs/reference/gateway.md").read_text(encoding="utf-8")
+    table = page.partition("## Commands")[2].partition("\n## ")[0]
     listed = set(re.findall(r"`([A-Z_]+)", table))
     assert {name.decode() for name in (*COMMANDS, *SESSION_COMMANDS)} - listed == set()
 

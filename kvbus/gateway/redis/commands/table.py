@@ -1,6 +1,6 @@
 """The table of the commands on keys, and the error for every other command.
 
-Source: docs/guides/gateway.md, "Commands".
+Source: docs/reference/gateway.md, "Commands".
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ def unsupported(name: bytes) -> RedisError:
     reason = (
         f"the kvbus gateway has no {feature}"
         if feature
-        else "docs/guides/gateway.md lists the kvbus gateway's commands"
+        else "docs/reference/gateway.md lists the kvbus gateway's commands"
     )
     # Any other name may be a key or a value that a client has sent by mistake, so it must stay out of the log.
     return RedisError(f"unknown command '{shown(name)}': {reason}", kind=(feature or "").partition(";")[0])
