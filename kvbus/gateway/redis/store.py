@@ -261,11 +261,10 @@ class Store:
         unused_key = b"{%b}%b" % (tag, idempotency_key.hex().encode())
         if tag_of(placement, unused_key) != tag:
             return "unknown"
-        attempts = 0
+        attempts: list[int] = []
 
         async def send(timeout_ms: int) -> TxnReply:
-            nonlocal attempts
-            attempts += 1
+            attempts.append(timeout_ms)
             return await self._client.txn(
                 delete=[unused_key], id=idempotency_key, keyspace=self._name, deadline_ms=timeout_ms
             )
@@ -275,7 +274,7 @@ class Store:
         except ClientError:
             return "unknown"
         # After a retry, the id may have been used by the fence itself.
-        return "fenced" if not reply.replayed else "committed" if attempts == 1 else "unknown"
+        return "fenced" if not reply.replayed else "committed" if len(attempts) == 1 else "unknown"
 
     async def increment(self, keyspace: KeyspaceInfo, key: bytes, by: int, deadline: float) -> int:
         idempotency_key = urandom(_ID_BYTES) if keyspace.is_cp else None
