@@ -25,9 +25,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 OVERSIZED = ("Very big payload in GET/SET", "Very big payload random access")
 # This test uses a whole second of CPU time, which exceeds the limit of a script.
 TOO_SLOW = "Measures elapsed time os.clock()"
-REFUSED = re.compile(
-    r"(?:command|wrong arguments for) '([\w ]+)': (?:the kvbus|docs/)|has no Lua library (\w+)"
-)
+REFUSED = re.compile(r"(?:command|wrong arguments for) '([\w ]+)': (?:the kvbus|docs/)|has no Lua library (\w+)")
 
 
 @pytest.fixture(scope="module")
