@@ -74,11 +74,11 @@ MUTANTS = [
     ),
     Mutant(
         "switch-majority-confirms", "a member that missed the freeze keeps serving", majority_confirms,
-        by=("switched",), theme=SWARM,
+        test=f"{_TESTS}test_member_that_misses_the_freeze_stops_the_switch",
     ),
     Mutant(
         "switch-serves-reads", "a frozen member returns an old value", reads_are_not_paused,
-        test=f"{_TESTS}test_member_that_misses_the_commit_serves_no_old_value",
+        by=("switched",), theme=SWARM,
     ),
     Mutant(
         "switch-does-not-drain", "a write is acknowledged after the last pass", confirms_before_draining,

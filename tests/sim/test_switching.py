@@ -13,6 +13,8 @@ from kvbus.node.switch.handler import FREEZE_SECONDS, LEASE_SECONDS
 from kvbus.sim.world import World
 from kvbus.switch.procedure import ModeSwitch, SiblingsFound, SwitchOptions
 from kvbus.torture.swarm.switching import InterruptibleDriver
+from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
+from kvbus_modes.ap.repair.hinted_handoff import HintedHandoff
 from tests.sim.old_members import run_old_version
 from tests.sim.rebalancing import finish, leave, wait_for
 from tests.sim.test_backup import back_up
@@ -218,7 +220,8 @@ def test_member_confirms_only_after_its_admitted_writes_have_finished(mode, bega
 
 
 def test_write_that_only_a_fallback_node_holds_is_copied(monkeypatch):
-    monkeypatch.setattr("kvbus_modes.ap.repair.hinted_handoff.HintedHandoff.start_due_tasks", lambda *arguments: None)
+    for repairer in (HintedHandoff, AntiEntropy):
+        monkeypatch.setattr(repairer, "start_due_tasks", lambda *arguments: None)
     world = cluster("ap", 5, partitions=1, values={})
     stranger = next(name for at, name in enumerate(world.names) if at not in world.topology.owners[0])
     world.partition(stranger)
@@ -226,6 +229,7 @@ def test_write_that_only_a_fallback_node_holds_is_copied(monkeypatch):
     assert ask(world, stranger, "put", key=b"k", value=b"v")["degraded"]
     world.heal()
     world.timeline.run(5)
+    assert holders(world, 0) == [stranger]
     switch(world)
     assert read(world) == {b"k": b"v"}
 

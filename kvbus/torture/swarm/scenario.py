@@ -180,6 +180,9 @@ class SwarmScenario:
         if not self._recover("after corrupt directories were emptied"):
             return
         if self._switching is not None:
+            self._switching.run_refused()
+            if not self._recover("after the postponed switches"):
+                return
             self._switching.switch_without_faults()
             if not self._recover("after the last switch"):
                 return

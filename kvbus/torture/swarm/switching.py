@@ -28,7 +28,7 @@ _RATE, _BUSY_RATE = 6.0, 40.0
 """The requests per second between switches, and after the beginning of a copy or of a commit."""
 _BUSY_SECONDS = 1.0
 _REGISTERS, _INCREMENTS_PER_COUNTER = 2, 30
-_OUTAGE_SECONDS, _RETRY_SECONDS = 1.5, 1.0
+_OUTAGE_SECONDS, _RETRY_SECONDS, _REFUSED_SECONDS = 1.5, 1.0, 4.0
 
 
 class InterruptibleDriver(SimulatedDriver):
@@ -73,6 +73,7 @@ class Switching:
         self._session = Session(world, clients, self._rng, SWITCHED_KEYSPACE, "")
         self._is_typed, self._first_mode = self._rng.random() < 0.6, self._rng.choice(("ap", "cp"))
         self._history: list[SwitchedOperation] = []
+        self._refused: list[Fault] = []
         self._deletable: list[str] = []
         self._repeatable: list[SwitchedOperation] = []
         self._increments = self._commands = self.running = 0
@@ -104,11 +105,27 @@ class Switching:
             steps.append(name)
 
         def on_error(error: ClientError) -> None:
-            if "track" not in steps and (retry_at := self._session.now + _RETRY_SECONDS) < self._end:
+            if "track" in steps:
+                return
+            if (retry_at := self._session.now + _RETRY_SECONDS) < self._end:
                 self._world.timeline.at(retry_at, partial(self.apply, fault))
+            else:
+                self._refused.append(fault)
 
         driver.before_step = before_step
         self._switch(driver, on_error)
+
+    def run_refused(self) -> None:
+        """Run up to two of the commands that the faults have kept from starting, one after the other, under load."""
+        refused, timeline = (
+            sorted(self._refused, key=lambda fault: fault.params["event"] == "none"),
+            self._world.timeline,
+        )
+        # After a command has died, the next one would only wait for the members to cancel its switch.
+        for fault in [fault for fault in refused if fault.params["event"] != "die"][:2]:
+            self.start(timeline.now + _REFUSED_SECONDS)
+            self.apply(fault)
+            timeline.run(_REFUSED_SECONDS)
 
     def switch_without_faults(self) -> None:
         """Run a command that must succeed."""
