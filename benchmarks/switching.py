@@ -113,7 +113,10 @@ async def _switch_under_load(cluster: Cluster, folder: Path, mode: str, keys: in
             raise RuntimeError(f"the switch to {mode} failed: {output.result()[0].decode()}")
         run.report = json.loads(output.result()[0])
         replies = await client.get_many(list(run.written))
-        run.lost = sum(reply.values != [value] for reply, value in zip(replies, run.written.values(), strict=True))
+        run.lost = sum(
+            isinstance(reply, ClientError) or reply.values != [value]
+            for reply, value in zip(replies, run.written.values(), strict=True)
+        )
     return run
 
 

@@ -428,8 +428,8 @@ class ChangeRequests:
 
 def _reserved_spaces(document: Document) -> dict[int, str]:
     """Return the names of the dropped keyspaces and of a switch's target, by their numbers in engine keys."""
-    target = [document.switch.target] if document.switch else []
-    return {each.space: each.name for each in (*document.dropped, *target)}
+    target = {document.switch.target.space: document.switch.target.name} if document.switch else {}
+    return {each.space: each.name for each in document.dropped} | target
 
 
 def _text(fields: Mapping[str, object], name: str, default: str | None = None) -> str:

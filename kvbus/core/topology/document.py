@@ -144,7 +144,8 @@ class Document:
         dropped = [each for each in self.dropped if each.name == name and each.cause != CANCELLED]
         if not dropped or dropped[0].cause != SWITCHED:
             return []
-        return list(dict.fromkeys(each.mode for each in (*dropped, *self.keyspaces) if each.name == name))
+        current = [each.mode for each in self.keyspaces if each.name == name]
+        return list(dict.fromkeys([each.mode for each in dropped] + current))
 
     def switch_to(self, name: str, generation: int) -> Switch | None:
         """Return the switch in progress if its target has this name and generation."""

@@ -161,7 +161,7 @@ class Switching:
     def _modes(self) -> dict[int, str]:
         dropped = self._world.topology.state.dropped
         served = [each for each in dropped if each.name == SWITCHED_KEYSPACE and each.cause != CANCELLED]
-        return {each.generation: each.mode for each in (*served, self._current())}
+        return {each.generation: each.mode for each in served} | {self._current().generation: self._current().mode}
 
     def _has_old(self, name: str) -> bool:
         """Return whether a member has user keys of a dropped generation. Receipts outlive their generation."""
