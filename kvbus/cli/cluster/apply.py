@@ -84,8 +84,8 @@ def perform(connection: ClusterConnection, steps: Sequence[Step], show: Show, *,
                 show(f"{'added' if step.action == 'add' else 'updated'} keyspace {step.keyspace}")
         except BaseException:
             print_stderr(
-                f"stopped at keyspace {step.keyspace}, after {done} of {len(steps)} steps; the completed steps remain in "
-                "effect"
+                f"stopped at keyspace {step.keyspace}, after {done} of {len(steps)} steps; the completed steps remain "
+                "in effect"
             )
             raise
 
