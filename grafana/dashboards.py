@@ -32,7 +32,7 @@ def overview() -> Dashboard:
         "overview",
         "Overview",
         "Cluster health, throughput, errors and latency.",
-        number("Nodes", "Nodes that respond to Prometheus scrapes.", "count(kvbus_build_info)"),
+        number("Nodes up", "Nodes that respond to Prometheus scrapes.", "count(kvbus_build_info)"),
         number(
             "Members down",
             "Members that most nodes consider down.",

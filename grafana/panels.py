@@ -165,7 +165,8 @@ def _finish(
 
 
 def _thresholds(warn: float | None, alarm: float | None) -> dashboard.ThresholdsConfig:
-    steps = [model.Threshold(value=None, color="green")]
+    # Green means "healthy", so a value without limits has a neutral colour.
+    steps = [model.Threshold(value=None, color="blue" if warn is None and alarm is None else "green")]
     steps += [model.Threshold(value=warn, color="yellow")] if warn is not None else []
     steps += [model.Threshold(value=alarm, color="red")] if alarm is not None else []
     return dashboard.ThresholdsConfig().mode(model.ThresholdsMode.ABSOLUTE).steps(steps)
