@@ -22,6 +22,7 @@ Rows = dict[tuple[str, ...], dict[str, Figures]]
 _SYSTEMS = {"kvbus": "AP", "kvbus CP": "CP", "etcd": "etcd"}
 _COLOURS = {"AP": "#0072b2", "CP": "#009e73", "etcd": "#999999"}
 _CLIENTS = {"packed": "Python client", "bare DEALERs": "Plain sockets"}
+_UNBATCHED_CLIENTS = {"small clients": "Plain sockets", "blocking": "Python client", "no pipelining": "Redis gateway"}
 _FIGURES = ("ops_per_second", "p50_us", "p99_us")
 _BAR_HEIGHT = 0.27
 
@@ -31,7 +32,7 @@ def _summary(samples: Sequence[Figures]) -> Figures:
     return {**summary, "errors": sum(sample["errors"] for sample in samples)}
 
 
-def closed_loop_rows(result: dict[str, Any]) -> Rows:
+def closed_loop_rows(result: dict[str, Any], clients: dict[str, str] = _CLIENTS) -> Rows:
     """Return the medians of each workload of kvbus, together with those of the matching workload of etcd."""
     medians = {
         (each["system"], each["way"], each["op"], each["outstanding"]): _summary(each["rounds"])
@@ -39,7 +40,7 @@ def closed_loop_rows(result: dict[str, Any]) -> Rows:
         if each["rounds"]
     }
     rows: Rows = {}
-    for way, client in _CLIENTS.items():
+    for way, client in clients.items():
         for op in ("put", "mput", "get"):
             for in_flight in sorted({key[3] for key in medians}):
                 keys = {name: (system, way, op, in_flight) for system, name in _SYSTEMS.items()}
@@ -102,27 +103,22 @@ def _panel(axes: Any, title: str, rows: dict[str, dict[str, Figures]], figure: s
     axes.spines[["top", "right", "bottom"]].set_visible(False)
 
 
-def draw(closed_loop: Rows, slow_disks: Rows, path: Path) -> None:
-    """Draw the throughput, the latency of single requests and the latency with slow disks, as far as measured."""
+def draw(unbatched: Rows, batched: Rows, slow_disks: Rows, path: Path) -> None:
+    """Draw throughput with and without batches, single requests and a stalled disk, as far as they were measured."""
     pyplot = import_module("matplotlib.pyplot")
-    busy = {
-        f"{op}, {in_flight} in flight\n{client}": by_system
-        for (client, op, in_flight), by_system in closed_loop.items()
-        if in_flight == "64" and op != "mput"
-    }
-    single = {op: by_system for (_, op, in_flight), by_system in closed_loop.items() if in_flight == "1"}
-    disks = {f"{case}\n{op}": by_system for (case, op), by_system in slow_disks.items()}
-    delayed = {label: by_system for label, by_system in disks.items() if "stall" not in label}
-    stalled = {label: by_system for label, by_system in disks.items() if "stall" in label}
+    many = {f"{op}, {count} clients\n{client}": row for (client, op, count), row in unbatched.items() if count != "1"}
+    single = {f"{op}\n{client}": row for (client, op, count), row in unbatched.items() if count == "1"}
+    batches = {op: row for (client, op, count), row in batched.items() if (client, count) == (_CLIENTS["packed"], "64")}
+    stalled = {op: row for (case, op), row in slow_disks.items() if "stall" in case}
     panels = [
-        ("Operations per second (higher is better)", busy, "ops_per_second"),
-        ("Slow disks: p50 latency in ms", delayed, "p50_us"),
-        ("One request in flight: p50 latency in ms", single, "p50_us"),
-        ("Stalled disk: p99 latency in ms", stalled, "p99_us"),
+        ("Many clients with one request each: operations per second", many, "ops_per_second"),
+        ("One client with one request: p50 latency in ms", single, "p50_us"),
+        ("One client with 64 requests in flight: operations per second", batches, "ops_per_second"),
+        ("One of three disks stalls for 3 s: p99 latency in ms", stalled, "p99_us"),
     ]
     # A fixed salt and no date make the file reproducible.
     pyplot.rcParams.update({"svg.hashsalt": "kvbus", "svg.fonttype": "none", "font.size": 9})
-    picture, grid = pyplot.subplots(2, 2, figsize=(11, 6), height_ratios=(2, 1), layout="constrained")
+    picture, grid = pyplot.subplots(2, 2, figsize=(11, 6), height_ratios=(3, 2), layout="constrained")
     for axes, (title, rows, figure) in zip(grid.flat, panels, strict=True):
         if rows:
             _panel(axes, title, rows, figure)
@@ -145,16 +141,17 @@ def main() -> None:
     arguments = parser.parse_args()
     try:
         result = json.loads(arguments.result.read_text(encoding="utf-8"))
-        closed_loop, slow_disks = closed_loop_rows(result), slow_disk_rows(result)
+        unbatched, batched = closed_loop_rows(result, _UNBATCHED_CLIENTS), closed_loop_rows(result)
+        slow_disks = slow_disk_rows(result)
     except (OSError, ValueError, KeyError, TypeError) as error:
         sys.exit(f"cannot read {arguments.result} ({error}); write it with python -m benchmarks --json FILE")
-    if closed_loop:
-        for figures in (_FIGURES[:1], _FIGURES[1:]):
-            print(markdown(("Client", "Operation", "In flight"), closed_loop, figures))
+    for rows, concurrency in ((unbatched, "Clients"), (batched, "In flight")):
+        for figures in (_FIGURES[:1], _FIGURES[1:]) if rows else ():
+            print(markdown(("Client", "Operation", concurrency), rows, figures))
     if slow_disks:
         print(markdown(("Disks", "Operation"), slow_disks, _FIGURES[1:]))
     try:
-        draw(closed_loop, slow_disks, arguments.output)
+        draw(unbatched, batched, slow_disks, arguments.output)
     except ModuleNotFoundError as error:
         sys.exit(f"the plot was not drawn ({error}); install matplotlib with pip install --group bench")
 
