@@ -14,7 +14,7 @@ from kvbus import BadRequest, NoQuorum, TypedValue
 from kvbus.backup.manifest import Manifest
 from kvbus.backup.page_writer import PageWriter
 from kvbus.backup.procedure import Backup, BackupOptions
-from kvbus.backup.restore import _plain_bytes
+from kvbus.backup.restore import _oversize_bytes
 from kvbus.backup.survey import survey_members
 from kvbus.backup.targets import Target, check_targets, prepare_targets
 from kvbus.cli.cluster import keyspace
@@ -24,6 +24,7 @@ from kvbus.cli.main import app
 from kvbus.cli.output import Output
 from kvbus.cli.transfer import dump, load
 from kvbus.core.keyspace import Keyspace
+from kvbus.ports.mode import Limits
 from kvbus.sim.world import World
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
 from kvbus_modes.ap.versions.siblings import merge
@@ -199,7 +200,8 @@ def test_set_that_merged_beyond_64_kib_can_be_loaded_and_restored(world, tmp_pat
     client.delete("big")
     writer = PageWriter(awaitable(client), "merged", b"", if_absent=False, from_typed=True, into_typed=True)
     for page in driver.pages(entry):
-        assert [_plain_bytes(Target("merged", "merged", entry), b"big", value) for value in page.values] == [0]
+        target = Target("merged", "merged", entry)
+        assert [_oversize_bytes(target, b"big", value, Limits()) for value in page.values] == [0]
         asyncio.run(writer.write(page))
     assert client.members("big") == members
 

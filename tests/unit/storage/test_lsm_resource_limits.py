@@ -152,10 +152,10 @@ def test_writes_continue_in_a_new_segment_when_a_file_cannot_grow(monkeypatch: p
     engine, worker = opened(disk, OPTIONS, clock)
     append = CommitLog.append
 
-    def append_up_to_a_limit(log: CommitLog, kinds: Sequence[Kind], payloads: Sequence[bytes]) -> None:
-        if log.segment_bytes + sum(map(len, payloads)) > 10_000:
+    def append_up_to_a_limit(log: CommitLog, batches: Sequence[tuple[Kind, bytes, object]]) -> None:
+        if log.segment_bytes + sum(len(payload) for _, payload, _ in batches) > 10_000:
             raise OSError(EFBIG, "File too large")
-        append(log, kinds, payloads)
+        append(log, batches)
 
     monkeypatch.setattr(CommitLog, "append", append_up_to_a_limit)
     engine.apply([b"large"], [bytes(20_000)])
