@@ -140,4 +140,5 @@ class ModeRegistry:
             operations,
             keyspace.typed,
             self._context.limits.in_keyspace(keyspace.value_bytes),
+            self._context.topology.state.was_switched(keyspace.name),
         )

@@ -39,6 +39,8 @@ class ServedKeyspace(NamedTuple):
     typed: bool = False
     limits: Limits | None = None
     """The limits in this keyspace. None selects the node's limits."""
+    was_switched: bool = False
+    """Whether the keyspace got its mode in a switch."""
 
 
 def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> Options:
@@ -58,6 +60,8 @@ def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> 
             # A false flag or a null token is equivalent to an omitted field.
             asks = value is not None and value is not False
             if asks and name != "deadline_ms" and name in _FIELDS[op] and option not in served:
+                if name == "cl" and _is_watch_reread(fields, op, keyspace):
+                    return options_of({**fields, "cl": None}, op, keyspace)
                 # If touch is unsupported, a client falls back to rewriting the value. Naming the field shows the client
                 # that only this field is unsupported, so it does not fall back.
                 details = {"field": name} if op == "touch" else {}
@@ -85,6 +89,16 @@ def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> 
         keep_ttl=request_fields.flag(fields, "keep_ttl"),
         with_leader=request_fields.flag(fields, "with_leader"),
     )
+
+
+def _is_watch_reread(fields: Mapping[str, object], op: str, keyspace: ServedKeyspace) -> bool:
+    """Return whether this is the read of all replicas that a watch of version 0.1.0 sends after a switch to CP.
+
+    Such a watch takes a revision for an older state than its last context. It withholds the key until this read has
+    succeeded, and it ignores the read's errors. A linearizable read is as conclusive as a read of all replicas.
+    """
+    is_reread = op == "mget" and fields["cl"] == "all" and fields.get("with_ttl") is True
+    return is_reread and keyspace.was_switched and keyspace.mode == "cp"
 
 
 def _call_name(op: str, fields: Mapping[str, object]) -> str:

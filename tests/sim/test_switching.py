@@ -472,3 +472,19 @@ def test_watch_resynchronizes_and_a_position_from_before_the_switch_is_rejected(
     assert dict(read_watch(watch)) == {b"kept": b"2", b"deleted": None}
     # Earlier clients cannot compare the versions of two modes, and stop at this error.
     assert refusal(ask(world, "n1", "watch", position=position))[0] == "unknown_keyspace"
+
+
+def test_read_with_which_an_earlier_clients_watch_resolves_an_unknown_version_is_served_after_a_switch_to_cp():
+    # A watch of version 0.1.0 that resynchronizes after the switch takes each revision for an older state. It delivers
+    # the key only after this read has succeeded, and it ignores the read's errors.
+    reread = {"keys": [b"key-1"], "cl": "all", "with_ttl": True}
+    assert refusal(ask(cluster("cp"), "n1", "mget", **reread))[0] == "unsupported"
+    world = cluster("ap")
+    switch(world)
+    world.kill("n2")
+    world.start("n2")
+    world.timeline.run(5)
+    for node in ("n1", "n2"):
+        assert ask(world, node, "mget", **reread) == ask(world, node, "mget", keys=[b"key-1"], with_ttl=True)
+        for other in ({"with_ttl": False}, {"cl": "one"}, {"r": 3}):
+            assert refusal(ask(world, node, "mget", **reread | other))[0] == "unsupported"
