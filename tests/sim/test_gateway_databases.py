@@ -128,3 +128,22 @@ def test_refusals_count_as_errors(cluster):
         gateway.connect("default").pipeline(*REFUSED_BY_DEFAULT)
         labels = {"protocol": "redis", "code": "ERR"}
         assert gateway.metrics.registry.get_sample_value("kvbus_gateway_errors_total", labels) == 6
+
+
+@pytest.mark.parametrize("command", ["SET", "APPEND"])
+def test_a_refusal_by_the_nodes_is_logged(cluster, command):
+    with cluster.client() as client:
+        client.admin("keyspace", {"name": "typed", "value_bytes": 50_000})
+        with simulated_gateway(cluster) as gateway, capture_logs() as logs:
+            redis = gateway.connect("typed")
+            assert redis("SET", "k", bytes(40_000)) == OK
+            client.admin("keyspace", {"name": "typed", "value_bytes": 20_000})
+            assert redis(command, "k", bytes(30_000 if command == "SET" else 1)) == Fails("^ERR a value may have")
+    assert [each["kind"] for each in events(logs, "redis_refused")] == ["request_size"]
+
+
+def test_an_oversized_transaction_is_logged(cluster):
+    with simulated_gateway(cluster) as gateway, capture_logs() as logs:
+        items = (each for number in range(110) for each in (f"k{number}", bytes(10_000)))
+        assert gateway.connect()("MSET", *items) == Fails("^ERR a transaction may have")
+    assert [each["kind"] for each in events(logs, "redis_refused")] == ["request_size"]

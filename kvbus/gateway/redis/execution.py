@@ -143,6 +143,7 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
             if isinstance(error, SETTINGS_ERRORS):
                 await _confirm_settings(store, keyspace)
             failure = error_reply(error, is_write=any(job.writes for job in jobs))
+            store.record_refusal(failure)
             if is_script_denied and denial is None:
                 # Only the nodes know the role. The next run tells the script which of its commands are not allowed.
                 denial = failure

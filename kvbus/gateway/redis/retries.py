@@ -8,14 +8,14 @@ from time import monotonic
 from typing import TypeVar
 
 from kvbus.client.failures import Unreachable
-from kvbus.errors import ClientError, NoQuorum, Overloaded, ShuttingDown, StaleEpoch, Unauthorized, WrongType
+from kvbus.errors import ClientError, NoQuorum, Overloaded, ShuttingDown, StaleEpoch, TooLarge, Unauthorized, WrongType
 from kvbus.gateway.redis.replies import RedisError, wrong_type
 
 T = TypeVar("T")
 Item = TypeVar("Item")
 
 SHORTEST_ATTEMPT_SECONDS = 0.1
-_LONGEST_REPEATABLE_ATTEMPT_MS = 1000
+_FIRST_ATTEMPT_SECONDS = 1.0
 # Only requests with equal timeouts can share a frame.
 _TIMEOUT_STEP_MS = 50
 _FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS = 0.02, 0.1
@@ -34,14 +34,15 @@ async def retry_each(
     After an unknown outcome, an item is sent again only if ``is_repeatable``. Only a success can then replace that
     outcome, because a later rejection says nothing about the earlier attempt.
     """
-    outcomes = list(await send(list(items), _timeout_ms(deadline, is_repeatable)))
+    started_at = monotonic()
+    outcomes = list(await send(list(items), _timeout_ms(started_at, deadline, is_repeatable)))
     failed: list[int] = [index for index, outcome in enumerate(outcomes) if isinstance(outcome, ClientError)]
     failed = [index for index in failed if _should_retry(outcomes[index], is_repeatable)]
     pause = _FIRST_PAUSE_SECONDS
     while failed and monotonic() + pause + SHORTEST_ATTEMPT_SECONDS < deadline:
         await asyncio.sleep(pause)
         pause = min(2 * pause, _LONGEST_PAUSE_SECONDS)
-        retried = await send([items[index] for index in failed], _timeout_ms(deadline, is_repeatable))
+        retried = await send([items[index] for index in failed], _timeout_ms(started_at, deadline, is_repeatable))
         for index, outcome in zip(failed, retried, strict=True):
             earlier = outcomes[index]
             if not isinstance(outcome, ClientError) or (isinstance(earlier, ClientError) and earlier.definite):
@@ -73,6 +74,8 @@ def error_reply(error: ClientError, *, is_write: bool) -> RedisError:
         return RedisError(f"the cluster is unavailable, and nothing was written ({error.message})", "TRYAGAIN")
     if isinstance(error, WrongType):
         return wrong_type()
+    if isinstance(error, TooLarge):
+        return RedisError(error.message, kind="request_size")
     return RedisError(error.message, "NOPERM" if isinstance(error, Unauthorized) else "ERR")
 
 
@@ -80,7 +83,12 @@ def _should_retry(outcome: object, is_repeatable: bool) -> bool:
     return isinstance(outcome, ClientError) and (isinstance(outcome, _TEMPORARY) if outcome.definite else is_repeatable)
 
 
-def _timeout_ms(deadline: float, is_repeatable: bool) -> int:
-    """Return the timeout of one attempt. A repeatable request leaves time to try again if a node does not respond."""
-    left_ms = max(1, int((deadline - monotonic()) * 1000) // _TIMEOUT_STEP_MS) * _TIMEOUT_STEP_MS
-    return min(left_ms, _LONGEST_REPEATABLE_ATTEMPT_MS) if is_repeatable else left_ms
+def _timeout_ms(started_at: float, deadline: float, is_repeatable: bool) -> int:
+    """Return the timeout of one attempt of a request that was first sent at ``started_at``.
+
+    A repeatable request leaves time to try again if a node does not respond. Each attempt may take as long as all
+    earlier ones together, because a cluster that is merely slow would never answer within a fixed timeout.
+    """
+    now = monotonic()
+    seconds = min(deadline - now, max(_FIRST_ATTEMPT_SECONDS, now - started_at)) if is_repeatable else deadline - now
+    return max(1, int(seconds * 1000) // _TIMEOUT_STEP_MS) * _TIMEOUT_STEP_MS

@@ -111,6 +111,7 @@ class Scheduler:
                 fail(error_reply(error, is_write=False))
 
         def fail(reply: RedisError) -> None:
+            self.store.record_refusal(reply)
             for group in groups:
                 if not group[0].is_done:
                     self._finish(group, reply)
@@ -146,11 +147,22 @@ class Scheduler:
             writes = [self._set_once(keyspace, part) for part in parts]
             # A single write needs no task of its own.
             await (writes[0] if len(writes) == 1 else asyncio.gather(*writes))
+        elif sum([len(group[-1].value) for group in groups]) > MAX_BYTES:
+            # Each part waits for its own share of the write budget.
+            await asyncio.gather(*(self._set_each(keyspace, part) for part in _transactions(groups)))
         elif groups:
-            items = [(group[0].keys[0], group[-1].value) for group in groups]
-            replies = await self.store.put(keyspace, items, groups[0][-1].ttl_ms, _deadline(groups))
-            for group, reply in zip(groups, replies, strict=True):
-                self._finish(group, error_reply(reply, is_write=True) if isinstance(reply, ClientError) else OK)
+            await self._set_each(keyspace, groups)
+
+    async def _set_each(self, keyspace: KeyspaceInfo, groups: list[Group]) -> None:
+        items = [(group[0].keys[0], group[-1].value) for group in groups]
+        replies = await self.store.put(keyspace, items, groups[0][-1].ttl_ms, _deadline(groups))
+        for group, reply in zip(groups, replies, strict=True):
+            self._finish(group, self._write_error(reply) if isinstance(reply, ClientError) else OK)
+
+    def _write_error(self, error: ClientError) -> RedisError:
+        reply = error_reply(error, is_write=True)
+        self.store.record_refusal(reply)
+        return reply
 
     def _without_oversized(self, keyspace: KeyspaceInfo, groups: list[Group]) -> Iterator[Group]:
         """Pass the groups with an oversized value to the general path, which reports it, and yield the others."""
@@ -169,7 +181,7 @@ class Scheduler:
             if isinstance(error, SETTINGS_ERRORS) and (current := await self.store.changed(keyspace)):
                 await self._set(current, groups)
                 return
-            reply = error_reply(error, is_write=True)
+            reply = self._write_error(error)
         for group in groups:
             self._finish(group, reply)
 

@@ -7,6 +7,7 @@ unknown outcome, so that clients do not notice a failover and no write is applie
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from math import inf
 from os import urandom
@@ -19,12 +20,13 @@ from kvbus.client.replies import GetReply, PutReply, TxnConflict, TxnReply
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.typed.values import TypedValue
 from kvbus.core.typed.writes import MAX_COLLECTION_BYTES
-from kvbus.errors import BadRequest, ClientError, TooLarge, Unsupported
+from kvbus.errors import BadRequest, ClientError, Overloaded, TooLarge, Unsupported
 from kvbus.gateway.redis.refusals import RefusalLog
 from kvbus.gateway.redis.replies import MAX_REPLY_BYTES
 from kvbus.gateway.redis.retries import retry, retry_each
 from kvbus.gateway.redis.view import Edit, Entry, Increment, KeyspaceInfo, Put, Touch, Update, Value
 from kvbus.gateway.users import Description, User
+from kvbus.gateway.write_budget import WriteBudget
 
 MIN_READ_KEYS = 64
 """The number of keys that may be read at once under any value limit, so that pipelines of small values stay fast."""
@@ -32,6 +34,8 @@ _READ_BYTES = 16 << 20
 _ID_BYTES = 16
 _REPLY_SECONDS = 0.1
 """The part of a command's time that is reserved for noticing a timeout and sending the reply."""
+_WRITE_SHARE = 0.25
+"""The part of a command's time that a large write must have left when it stops waiting for other large writes."""
 _FEATURE_RETRY_SECONDS = 10.0
 """After older nodes have rejected ``keep_ttl`` in a transaction, the store does without it for this long."""
 
@@ -62,6 +66,7 @@ class Store:
         self._client = user.client
         self._name = keyspace
         self._keep_ttl_refused_until = -inf
+        self._write_budget = WriteBudget()
 
     def deadline(self) -> float:
         """Return the deadline of a command that starts now."""
@@ -154,7 +159,11 @@ class Store:
                 batch, raise_on_error=False, keyspace=self._name, deadline_ms=timeout_ms, ttl_ms=ttl_ms
             )
 
-        return await retry_each(send, items, deadline, is_repeatable=not keyspace.is_cp)
+        try:
+            async with self._reserve(sum(len(value) for _, value in items), deadline):
+                return await retry_each(send, items, deadline, is_repeatable=not keyspace.is_cp)
+        except Overloaded as error:
+            return [error.as_answer()] * len(items)
 
     async def delete(
         self, keyspace: KeyspaceInfo, keys: Sequence[bytes], deadline: float
@@ -171,16 +180,24 @@ class Store:
     async def put_once(self, items: Mapping[bytes, bytes], ttl_ms: int | None, deadline: float) -> None:
         """Write keys that share a tag in a CP keyspace."""
         idempotency_key = urandom(_ID_BYTES)
-        await retry(
-            lambda timeout_ms: self._client.txn(
-                put=items, id=idempotency_key, ttl_ms=ttl_ms, keyspace=self._name, deadline_ms=timeout_ms
-            ),
-            deadline,
-            is_repeatable=True,
-        )
+        async with self._reserve(sum(map(len, items.values())), deadline):
+            await retry(
+                lambda timeout_ms: self._client.txn(
+                    put=items, id=idempotency_key, ttl_ms=ttl_ms, keyspace=self._name, deadline_ms=timeout_ms
+                ),
+                deadline,
+                is_repeatable=True,
+            )
 
     async def commit(self, entries: Mapping[bytes, Entry], deadline: float) -> None:
         """Write the changed entries to a CP keyspace, or raise ``Conflict`` if an observed key has changed."""
+        async with self._reserve(sum(_size(entry.value) for entry in entries.values() if entry.is_written), deadline):
+            await self._commit(entries, deadline)
+
+    def _reserve(self, size: int, deadline: float) -> AbstractAsyncContextManager[None]:
+        return self._write_budget.reserve(size, deadline - _WRITE_SHARE * self.timeout_seconds)
+
+    async def _commit(self, entries: Mapping[bytes, Entry], deadline: float) -> None:
         # The expiry time of every existing key is kept, because a touch can add one without changing the revision.
         kept = {key for key, entry in entries.items() if entry.is_written and entry.keeps_ttl and entry.rev}
         if kept and monotonic() >= self._keep_ttl_refused_until:
