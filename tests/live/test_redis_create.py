@@ -3,19 +3,14 @@
 from __future__ import annotations
 
 import os
-import re
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
 from tests.live.local_cluster import LocalCluster, run_kvbus
 from tests.live.ports import free_base_port
 from tests.live.redis_gateway import PATIENT, redis_gateway
-
-MIB = 1 << 20
-# A node needs twice its memory budget, plus 150 MiB.
-NODE_BYTES, GATEWAY_BYTES = (2 * 256 + 150) * MIB, 400 * MIB
+from tests.live.test_redis_limits import GATEWAY_MIB, NODE_MIB, peak_mib
 
 
 @pytest.fixture(scope="module")
@@ -34,10 +29,6 @@ def nodes(tmp_path_factory):
 def creating_gateway(nodes, keyspace):
     key = str(nodes.folder / "keys/admin.key")
     return redis_gateway(nodes.addresses, "--db", f"0={keyspace}", "--create", *PATIENT, key=key)
-
-
-def peak_bytes(pid):
-    return int(re.search(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text())[1]) << 10
 
 
 def test_two_gateways_that_start_at_once_share_the_new_keyspace(nodes):
@@ -69,5 +60,7 @@ def test_large_values_and_a_large_hash_stay_within_the_memory_bounds(nodes):
         assert client.hset("index", mapping=fields) == len(fields)
         assert client.hgetall("index") == fields
         assert client.delete(*keys) == len(keys)
-        assert peak_bytes(gateway.process.pid) < GATEWAY_BYTES
-    assert max(map(peak_bytes, nodes.pids)) < NODE_BYTES
+        nodes_mib, gateway_mib = [*map(peak_mib, nodes.pids)], peak_mib(gateway.process.pid)
+    print(f"\nnodes: {nodes_mib} MiB; gateway: {gateway_mib} MiB")
+    assert max(nodes_mib) < NODE_MIB
+    assert gateway_mib < GATEWAY_MIB
