@@ -211,8 +211,10 @@ class AdminRequests:
             node.info.client_domain,
         )
         raft_keyspaces = [name for name, ks in node.keyspaces.items() if node.capabilities[ks.mode].uses_raft_groups]
-        if raft_keyspaces and topology.raft_groups < topology.partitions:
-            reply["raft_groups"] = dict.fromkeys(raft_keyspaces, topology.raft_groups)
+        if raft_keyspaces:
+            reply["raft_keyspaces"] = raft_keyspaces
+            if topology.raft_groups < topology.partitions:
+                reply["raft_groups"] = dict.fromkeys(raft_keyspaces, topology.raft_groups)
         if placements := {name: ks.placement for name, ks in node.keyspaces.items() if ks.placement != "keys"}:
             reply["placements"] = placements
         # A mode that does not inherit from the ``Mode`` protocol may lack this method.

@@ -14,6 +14,8 @@ from kvbus.node.admin import AdminRequests
 from kvbus.sim.client import SimClient
 from kvbus.sim.world import World
 from kvbus.wire.cbor import decode_map
+from tests.sim.rebalancing import finish
+from tests.sim.test_switching import switch
 
 KEYSPACES = {
     "default": Keyspace(name="default", mode="cp", n=3, r=2, w=2),
@@ -35,9 +37,9 @@ class RecordingWorld(World):
         self.requests.append((self.name_of(node), decode_map(body)))
         super().deliver(node, client, session_number, body)
 
-    def leader(self, key):
-        voter = next(name for name in self.voters("default", key) if self.processes[name].is_up)
-        return self.name_of(self.processes[voter].node.modes["cp"].leaders()[self.partition_of("default", key)])
+    def leader(self, key, keyspace="default"):
+        voter = next(name for name in self.voters(keyspace, key) if self.processes[name].is_up)
+        return self.name_of(self.processes[voter].node.modes["cp"].leaders()[self.partition_of(keyspace, key)])
 
     def put_all(self, client):
         """Write every key, and return the keys that did not go to their leader."""
@@ -167,3 +169,70 @@ def test_write_at_a_partitioned_leader_fails_as_soon_as_a_forwarded_write_would(
         client.put(b"k", b"v")
     # A link is lost after at most two seconds of silence.
     assert world.timeline.now - started_at < 2.1
+
+
+def test_increments_keep_their_order_if_the_leader_stalls(monkeypatch):
+    monkeypatch.setattr(state_machine, "MAX_FRAMES_IN_FLIGHT", 16)
+    world = RecordingWorld()
+    client = connected_client(world)
+    client.get(b"k")
+    home, deliver = world.requests[-1][0], world.deliver
+    key = next(key for key in KEYS if world.leader(key) != home)
+    leader = world.leader(key)
+
+    def stall_at_the_second_request(*arguments):
+        deliver(*arguments)
+        if len(world.requests) == 2:
+            world.pause(leader)
+            world.timeline.at(world.timeline.now + 0.7, lambda: world.resume(leader))
+
+    monkeypatch.setattr(world, "deliver", stall_at_the_second_request)
+    world.requests.clear()
+    with client.pipeline() as pipeline:
+        # The leader queues increments with different options, so a forwarded one could overtake them.
+        results = [pipeline.incr(key, ttl_ms=60_000 + number) for number in range(40)]
+    assert [result.result() for result in results] == list(range(1, 41))
+
+
+def test_hints_follow_the_replicas_to_new_members():
+    world = RecordingWorld()
+    client = connected_client(world)
+    for name in ("n4", "n5", "n6"):
+        world.join(name)
+        world.timeline.run(2)
+    finish(world)
+    world.timeline.run(35)
+    for _ in range(3):
+        world.put_all(client)
+        world.timeline.run(1.1)
+    assert not world.put_all(client)
+
+
+@pytest.mark.parametrize("raft_groups", [8, 16])
+def test_routing_follows_a_switch_of_modes(raft_groups):
+    world = RecordingWorld(raft_groups=raft_groups)
+    client = connected_client(world)
+
+    def put_all_after_a_switch():
+        switch(world)
+        # The client refreshes its topology every 30 s.
+        world.timeline.run(31)
+        world.put_all(client)
+        return world.put_all(client)
+
+    put_all_after_a_switch()
+    assert len({name for name, _ in world.requests}) == 1, "AP writes stay on one node"
+    assert not put_all_after_a_switch()
+
+
+def test_writes_go_to_the_leader_in_a_keyspace_that_is_added_later():
+    world = RecordingWorld(raft_groups=16)
+    client = connected_client(world)
+    world.change_members("admin.keyspace", {"name": "bank", "mode": "cp"})
+    world.timeline.run(31)
+    client.ping()
+    world.timeline.run(1)
+    world.requests.clear()
+    for key in KEYS:
+        client.put(key, b"v", keyspace="bank")
+    assert [name for name, _ in world.requests] == [world.leader(key, "bank") for key in KEYS]

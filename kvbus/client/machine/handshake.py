@@ -47,7 +47,6 @@ class Handshakes:
         cluster: The cluster name of the first node that the client used, or None until it has used one.
         is_due: Whether a hello is waiting to be sent.
         batch_keys: The maximum number of operations in a batch, which is within the nodes' limit.
-        raft_keyspaces: The keyspaces that use Raft groups, according to the latest hello.
         reports_leaders: The addresses of the verified nodes that accept the request field ``with_leader``.
     """
 
@@ -55,7 +54,6 @@ class Handshakes:
         self.cluster: str | None = None
         self.is_due = False
         self.batch_keys, self._frame_keys = FRAME_KEYS, frame_keys
-        self.raft_keyspaces: set[str] = set()
         self.reports_leaders: set[str] = set()
         self._client_name = client_name
         self._seeds = frozenset(seeds)
@@ -140,7 +138,6 @@ class Handshakes:
             del self._pending[address]
             self._verified[address] = identity
             self._learn_limits(reply)
-            self.raft_keyspaces = _raft_keyspaces(reply)
             if reply.get("with_leader") is True:
                 self.reports_leaders.add(address)
         return reason
@@ -186,18 +183,6 @@ class Handshakes:
             batch_keys = cast("Mapping[str, object]", limits).get("batch_keys")
             if type(batch_keys) is int and batch_keys > 0:
                 self.batch_keys = min(self._frame_keys, batch_keys)
-
-
-def _raft_keyspaces(hello: Fields) -> set[str]:
-    modes = {name for name, mode in _maps(hello, "modes").items() if mode.get("uses_raft_groups") is True}
-    return {name for name, keyspace in _maps(hello, "keyspaces").items() if str(keyspace.get("mode")) in modes}
-
-
-def _maps(hello: Fields, field: str) -> dict[str, Fields]:
-    """Return the entries of a field that maps names to maps."""
-    entries = hello.get(field)
-    items = cast("Fields", entries).items() if isinstance(entries, Mapping) else ()
-    return {name: cast("Fields", entry) for name, entry in items if isinstance(entry, Mapping)}
 
 
 def _other_cluster(actual: str, expected: str) -> str:

@@ -30,14 +30,14 @@ class LeaderHints:
         self._leaders: dict[int, str] = {}
         self._refresh_at: dict[int, float] = {}
 
-    def apply_topology(self, table: RoutingTable, raft_keyspaces: Container[str]) -> None:
-        """Update the nodes and keyspaces. ``raft_keyspaces`` applies if the table does not list the CP keyspaces."""
-        self.keyspaces = table.raft_keyspaces or (raft_keyspaces if table.leaders else ())
-        self._addresses = table.addresses
+    def apply_topology(self, table: RoutingTable) -> None:
+        """Record the keyspaces, nodes and leaders that ``table`` names, and drop the hints whose replica has moved.
 
-    def adopt(self, table: RoutingTable) -> None:
-        """Record the leaders that ``table`` names."""
-        self._leaders |= table.leaders
+        No reply would correct such a hint, because a node reports only the leaders of its own groups.
+        """
+        self.keyspaces, self._addresses = table.raft_keyspaces, table.addresses
+        leaders = self._leaders | table.leaders
+        self._leaders = {group: address for group, address in leaders.items() if address in table.owners(group)}
 
     def leader(self, group: int, now: float) -> str | None:
         """Return the address for a write to ``group``, or None if the leader is unknown, unusable or remote."""

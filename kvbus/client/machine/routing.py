@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import cast
 
 from kvbus.client.api.member_id import MemberId
@@ -33,11 +33,12 @@ class RoutingTable:
         dcs: The data centre of each address.
         placements: The placement of each keyspace whose placement is not ``keys``.
         leaders: The leader of each partition's Raft group as an index into ``nodes``, or None if it is unknown.
+        raft_keyspaces: The CP keyspaces. Nodes of version 0.1.0 name them only in ``raft_groups``, if at all.
 
     Attributes:
         addresses: The client address of each node, or an empty string.
         leaders: The addresses of the known leaders, by partition.
-        raft_keyspaces: The keyspaces in ``raft_groups``.
+        raft_keyspaces: The keyspaces that are known to use Raft groups.
         groups: The client addresses of the replicas in each replica set.
         sizes: The number of partitions of each replica set.
         members: The identities of the nodes, by client address.
@@ -54,11 +55,12 @@ class RoutingTable:
         dcs: Mapping[str, str] = NO_DCS,
         placements: Mapping[str, str] = NO_PLACEMENTS,
         leaders: Sequence[int | None] = (),
+        raft_keyspaces: Iterable[str] = (),
     ) -> None:
         self.epoch = epoch
         self.addresses = [address for address, _ in nodes]
         self.leaders = {partition: nodes[node][0] for partition, node in enumerate(leaders) if node is not None}
-        self.raft_keyspaces = frozenset(raft_groups)
+        self.raft_keyspaces = frozenset((*raft_groups, *raft_keyspaces))
         self.dcs = dcs
         self._placements = placements
         self.members = {address: member for address, member in nodes if address}
@@ -91,9 +93,10 @@ class RoutingTable:
         members = [_member(node) for node in cast("list[object]", nodes)]
         dcs = {address: _dc(node) for (address, _), node in zip(members, cast("list[object]", nodes), strict=True)}
         rows = [_row(row, len(members)) for row in cast("list[object]", owners)]
+        epoch = epoch if isinstance(epoch, int) else 0
         try:
             groups, leaders = _raft_groups(reply, len(rows)), _leaders(reply, len(members))
-            return cls(epoch if isinstance(epoch, int) else 0, members, rows, groups, dcs, _placements(reply), leaders)
+            return cls(epoch, members, rows, groups, dcs, _placements(reply), leaders, _raft_keyspaces(reply))
         except ValueError as error:
             raise MalformedReply(str(error)) from error
 
@@ -102,6 +105,10 @@ class RoutingTable:
         if len(self.groups) == 1:
             return 0
         return self._group_of[self.first_partition(keyspace, key)]
+
+    def owners(self, partition: int) -> tuple[str, ...]:
+        """Return the client addresses of a partition's owners. The result is empty if there is no such partition."""
+        return self.groups[self._group_of[partition]] if partition < len(self._group_of) else ()
 
     def first_partition(self, keyspace: str, key: bytes) -> int:
         """Return the first partition of the key's Raft group, or the key's own partition in an AP keyspace."""
@@ -121,6 +128,11 @@ def _raft_groups(reply: Fields, partitions: int) -> dict[str, int]:
             raise MalformedReply(f"raft_groups must be numbers from 1 to {partitions}")
         counts[keyspace] = count
     return counts
+
+
+def _raft_keyspaces(reply: Fields) -> list[str]:
+    names = reply.get("raft_keyspaces")
+    return [name for name in cast("list[object]", names) if isinstance(name, str)] if isinstance(names, list) else []
 
 
 def _leaders(reply: Fields, nodes: int) -> list[int | None]:

@@ -159,6 +159,8 @@ class ClientMachine:
         self._delayed: list[Operation] = []
         self._key_orders = KeyOrders()
         self._in_flight: dict[int, _Request] = {}
+        # The id of the latest increment request, by keyspace and key. A sweep removes the completed ones.
+        self._latest_increments: dict[tuple[str, bytes | None], int] = {}
         self._open_operations = 0
         # A lower bound on the number of operations that may still be admitted. It avoids counting them in each flush.
         self._room = 0
@@ -267,6 +269,7 @@ class ClientMachine:
             if address is None or len(in_flight) >= MAX_FRAMES_IN_FLIGHT:
                 unsent += operations
                 continue
+            request_id = self._next_id = self._next_id + 1
             raft_group, with_leader = None, False
             if first.kind in WRITES:
                 if first.kind == "put":
@@ -274,8 +277,10 @@ class ClientMachine:
                 if first.params.keyspace in hints.keyspaces and table is not None and (key := _only_key(frame)):
                     raft_group = table.first_partition(first.params.keyspace, key)
                     address = hints.leader(raft_group, now) or address
+                if first.kind == "incr":
+                    address = self._route_increment(first, request_id, address, now)
+                if raft_group is not None:
                     with_leader = address in self._handshakes.reports_leaders and hints.should_refresh(raft_group, now)
-            request_id = self._next_id = self._next_id + 1
             body = frame.encode(request_id, now, with_leader)
             if len(body) > REQUEST_BYTES:
                 for operation in operations:
@@ -289,6 +294,16 @@ class ClientMachine:
             self._waiting[:0] = unsent
         if too_large:
             self._unblock_each(too_large)
+
+    def _route_increment(self, increment: Operation, request_id: int, preferred: str, now: float) -> str:
+        """Return the node that has the key's previous increment in flight, or else ``preferred``.
+
+        A long series of increments takes several flushes, and it keeps its order only on one connection.
+        """
+        name = increment.params.keyspace, increment.key
+        previous = self._in_flight.get(self._latest_increments.get(name, 0))
+        self._latest_increments[name] = request_id
+        return previous.address if previous is not None and self.links.is_usable(previous.address, now) else preferred
 
     def received(self, address: str, body: bytes, now: float) -> None:
         """Process one reply, and complete or retry each of its operations."""
@@ -396,6 +411,8 @@ class ClientMachine:
             self._waiting += self._key_orders.ended(request.frame.operations)
         if self._leader_hints.keyspaces:
             self._forget_silent_leaders(now)
+        if latest := self._latest_increments:
+            self._latest_increments = {name: number for name, number in latest.items() if number in self._in_flight}
         self._admit(now)
         if self._waiting:
             self._handshakes.check_due(now)
@@ -487,14 +504,10 @@ class ClientMachine:
         return address
 
     def _update_leader_hints(self, raft_group: int, address: str, reply: Fields, outcome: Outcome) -> None:
-        """Learn from the reply to a CP write.
-
-        A new leader is ignored while operations are waiting. They may be the rest of a series of increments that is
-        partly in flight, and such a series keeps its order only on one connection.
-        """
+        """Learn from the reply to a CP write."""
         if isinstance(outcome, NoQuorum | RequestTimeout | ShuttingDown):
             self._leader_hints.forget(address)
-        elif "leader" in reply and not self._waiting:
+        elif "leader" in reply:
             self._leader_hints.learn(raft_group, reply["leader"])
 
     def _forget_silent_leaders(self, now: float) -> None:
@@ -578,9 +591,7 @@ class ClientMachine:
             self._locality.set_data_centres(table.dcs)
             self.links.local = self._locality.local
             self._choose_coordinators(table)
-            self._leader_hints.apply_topology(table, self._handshakes.raft_keyspaces)
-            if not self._waiting:
-                self._leader_hints.adopt(table)
+            self._leader_hints.apply_topology(table)
             # Keep connections with requests in flight, because a node that has left still replies to them.
             busy_addresses = [request.address for request in self._in_flight.values()]
             for address in self.links.set_members((*table.members, *busy_addresses)):
