@@ -200,4 +200,5 @@ def test_watch_reverts_a_state_from_an_unreachable_node_only_if_the_state_is_los
 
 def test_contexts_of_an_unknown_mode_are_never_considered_older():
     assert not watches._is_older("not-installed", b"1", b"2")
-    assert not watches._is_older("cp", b"1", b"2")
+    # A CP keyspace has revisions and no contexts.
+    assert not watches._is_older("cp", None, None)
