@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from mmap import mmap
+
 from tests.sim.redis_gateway import simulated_cluster, simulated_gateway
+
+BALLAST_MIB = 64
 
 
 def info(redis, *sections):
@@ -20,8 +24,11 @@ def test_info_describes_the_gateway_process():
         assert float(before["used_cpu_user"]) > 0
 
         other.close()
-        ballast = b"x" * (64 << 20)
-        after = info(redis)
-        assert int(after["used_memory"]) - int(before["used_memory"]) > len(ballast) // 2
+        # A new mapping always adds resident memory, whereas the allocator may reuse what earlier tests have freed.
+        with mmap(-1, BALLAST_MIB << 20) as ballast:
+            for _ in range(BALLAST_MIB):
+                ballast.write(b"x" * (1 << 20))
+            after = info(redis)
+        assert int(after["used_memory"]) - int(before["used_memory"]) > (BALLAST_MIB << 20) // 2
         assert (after["connected_clients"], after["total_connections_received"]) == ("1", "2")
         assert set(info(redis, "CLIENTS")) == {"connected_clients", "maxclients", "blocked_clients"}
