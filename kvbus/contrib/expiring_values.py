@@ -10,7 +10,7 @@ from hashlib import sha256
 from typing import Any, TypeVar
 
 from kvbus.client import Client, GetReply, Siblings
-from kvbus.errors import ClientError, Conflict, RequestTimeout, TooLarge
+from kvbus.errors import ClientError, Conflict, RequestTimeout, TooLarge, Unsupported
 
 FOR_EVER_MS = 1 << 46
 """The longest TTL that a request can carry, about two thousand years."""
@@ -256,7 +256,8 @@ class ExpiringValues:
                 self._client.cas(stored_key, None, rev=reply.rev)
             except Conflict:
                 reply = self._client.get(stored_key)
-            except RequestTimeout:
+            except (RequestTimeout, Unsupported):
+                # A keyspace refuses the ``cas`` if it has been switched to AP since the read.
                 break
             else:
                 return True

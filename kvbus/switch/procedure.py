@@ -20,7 +20,16 @@ from kvbus.backup.survey import Survey, survey_members
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology.document import Document, decode_document
 from kvbus.core.topology.switch import is_committed
-from kvbus.errors import BadRequest, ClientError, NoQuorum, Overloaded, RequestTimeout, StaleEpoch, Unsupported
+from kvbus.errors import (
+    BadRequest,
+    ClientError,
+    NoQuorum,
+    Overloaded,
+    RequestTimeout,
+    StaleEpoch,
+    Unauthorized,
+    Unsupported,
+)
 from kvbus.switch.copier import PARTITION_BYTES, Copier, Route, gather, outcome_of
 
 Phase = Literal["copy", "freeze", "done"]
@@ -162,6 +171,8 @@ class ModeSwitch:
                 f"the version of kvbus on {', '.join(outdated)} cannot switch modes; upgrade kvbus there, then retry"
             )
         for node, error in errors.items():
+            if isinstance(error, Unauthorized):
+                raise Unauthorized(f"a switch needs credentials with the role admin; {node} reports: {error.message}")
             kind = NoQuorum if isinstance(error, RequestTimeout) else type(error)
             raise kind(f"a switch needs every member, and {node} cannot take part: {error.message}", definite=True)
         return [each for each in replies if not isinstance(each, ClientError)]

@@ -6,9 +6,10 @@ from random import Random
 
 import pytest
 
+from kvbus.contrib.expiring_values import ExpiringValues
 from kvbus.core.keyspace import Keyspace, key_range, space_of
 from kvbus.core.typed.values import TypedValue
-from kvbus.errors import BadRequest, ClientError, NoQuorum, Unsupported
+from kvbus.errors import BadRequest, ClientError, NoQuorum, Unauthorized, Unsupported
 from kvbus.node.switch.handler import FREEZE_SECONDS, LEASE_SECONDS
 from kvbus.sim.world import World
 from kvbus.switch.procedure import ModeSwitch, SiblingsFound, SwitchOptions
@@ -488,3 +489,41 @@ def test_read_with_which_an_earlier_clients_watch_resolves_an_unknown_version_is
         assert ask(world, node, "mget", **reread) == ask(world, node, "mget", keys=[b"key-1"], with_ttl=True)
         for other in ({"with_ttl": False}, {"cl": "one"}, {"r": 3}):
             assert refusal(ask(world, node, "mget", **reread | other))[0] == "unsupported"
+
+
+@MODES
+@pytest.mark.parametrize("ttl_ms", [None, 600_000])
+@pytest.mark.parametrize("is_present", [True, False])
+def test_modify_reads_again_if_a_switch_comes_between_its_read_and_its_write(mode, ttl_ms, is_present):
+    world = cluster(mode)
+    with world.client(deadline_ms=60_000) as client, world.client() as other:
+        if is_present:
+            client.put(b"cart", b"apple", ttl_ms=ttl_ms)
+
+        def add_pear(values):
+            if served(world).mode == mode:
+                switch(world)
+                other.put(b"cart", b"plum", ttl_ms=ttl_ms)
+            return b",".join([*values, b"pear"])
+
+        client.modify(b"cart", add_pear)
+        reply = client.get(b"cart", with_ttl=True)
+    assert (reply.values, reply.ttl_ms is None) == ([b"plum,pear"], ttl_ms is None)
+
+
+def test_cache_deletes_a_value_if_a_switch_to_ap_follows_its_read(monkeypatch):
+    world = cluster("cp")
+    with world.client() as client:
+        get = client.get
+        monkeypatch.setattr(client, "get", lambda key: (get(key), switch(world))[0])
+        assert ExpiringValues(client, str).delete("key-1")
+    assert b"key-1" not in read(world)
+
+
+def test_missing_permission_is_not_blamed_on_a_member():
+    options = SwitchOptions(run_id="run", keyspace="default", generation=0, mode="cp")
+    check = ModeSwitch(options, lambda phase, done, total: None).check()
+    next(check)
+    check.send({"nodes": [{"name": "n1", "status": "up"}]})
+    with pytest.raises(Unauthorized, match=r"^a switch needs credentials with the role admin.*shop has the role write"):
+        check.send([Unauthorized("shop has the role write, and admin.switch_check needs admin")])

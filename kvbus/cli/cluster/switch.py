@@ -53,8 +53,9 @@ class Switched:
 
     def describe(self) -> str:
         """Return the result as one line for people."""
+        keys = "1 key" if self.keys == 1 else f"{self.keys:,} keys"
         return (
-            f"switched keyspace {self.keyspace} to mode {self.mode}: {self.keys:,} keys in {self.seconds:.1f} s, with "
+            f"switched keyspace {self.keyspace} to mode {self.mode}: {keys} in {self.seconds:.1f} s, with "
             f"a pause of {self.pause_seconds:.2f} s"
         )
 

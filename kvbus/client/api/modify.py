@@ -105,6 +105,9 @@ class Modification:
         # ``_can_keep_expiry`` becomes False when a node rejects the request to keep the exact expiry time.
         # ``_expiry_field`` is the name of the field that made this request in the last write.
         self._can_keep_expiry, self._expiry_field = True, ""
+        # The node's refusal of the last write, and whether that write named a revision. A new read shows whether a
+        # switch of modes has caused the refusal.
+        self._refused: tuple[Unsupported, bool] | None = None
         self._value = b""
         self._attempts = 0
         self._waited = 0.0
@@ -164,6 +167,7 @@ class Modification:
         if isinstance(outcome, PutReply):
             self.reply = outcome
         elif isinstance(outcome, GetReply):
+            self._check_refusal(outcome)
             if self._waited * 1000 >= self._write_params.deadline_ms:
                 raise Unreachable("the deadline passed while the key was read, and nothing was written")
             self._read_at = now
@@ -183,9 +187,24 @@ class Modification:
             # remaining TTL instead.
             self._can_keep_expiry = False
         elif isinstance(outcome, Unsupported):
-            raise Unsupported(f"in modify, {outcome.message}", details=outcome.details)
+            self._on_unsupported(Unsupported(f"in modify, {outcome.message}", details=outcome.details))
         elif isinstance(outcome, ClientError):
             raise outcome
+
+    def _on_unsupported(self, error: Unsupported) -> None:
+        """Read again after a refused write, because the keyspace may have been switched to the other mode."""
+        if self._read_reply is None or self._waited * 1000 >= self._write_params.deadline_ms:
+            raise error
+        self._refused, self._read_reply = (error, self._read_reply.rev is not None), None
+
+    def _check_refusal(self, reply: GetReply) -> None:
+        """Raise the refusal of the last write, unless ``reply`` comes from another mode than the previous read."""
+        if self._refused is None:
+            return
+        (error, had_revision), self._refused = self._refused, None
+        if had_revision == (reply.rev is not None):
+            raise error
+        self._can_keep_expiry = True
 
     def _schedule_retry(self, rejection: ClientError) -> None:
         """Schedule a new read after an exponential backoff. Calls that have waited longer back off less."""

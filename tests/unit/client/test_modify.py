@@ -176,8 +176,11 @@ def test_queue_timeout_is_a_definite_conflict_with_advice() -> None:
 def test_unsupported_option_error_mentions_modify() -> None:
     change = modify(receipt=True)
     after_read(change, 7)
+    change.on_outcome(Unsupported("cas has no receipt in keyspaces of mode cp; send it without"), 0.02)
+    # A second read shows that the keyspace has not been switched to another mode.
+    assert change.request(Operation, 0.02).kind == "get"
     with pytest.raises(Unsupported, match="in modify, cas has no receipt"):
-        change.on_outcome(Unsupported("cas has no receipt in keyspaces of mode cp; send it without"), 0.0)
+        change.on_outcome(read([b"a"], 8), 0.03)
 
 
 def test_other_errors_are_not_retried() -> None:
