@@ -1,15 +1,20 @@
 """Switching a keyspace between AP and CP: the data, the pause, interruptions and the configuration files."""
 
+import asyncio
 from dataclasses import replace
 from math import inf
 from random import Random
 
 import pytest
 
+from kvbus.cli.serve.console.key_view import key_view
+from kvbus.cli.status.survey import Survey
 from kvbus.contrib.expiring_values import ExpiringValues
 from kvbus.core.keyspace import Keyspace, key_range, space_of
 from kvbus.core.typed.values import TypedValue
 from kvbus.errors import BadRequest, ClientError, NoQuorum, Unauthorized, Unsupported
+from kvbus.gateway.http.operation import Call
+from kvbus.gateway.users import User
 from kvbus.node.switch.handler import FREEZE_SECONDS, LEASE_SECONDS
 from kvbus.sim.world import World
 from kvbus.switch.procedure import ModeSwitch, SiblingsFound, SwitchOptions
@@ -18,6 +23,7 @@ from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
 from kvbus_modes.ap.repair.hinted_handoff import HintedHandoff
 from tests.sim.old_members import run_old_version
 from tests.sim.rebalancing import finish, leave, wait_for
+from tests.sim.redis_gateway import AwaitableClient
 from tests.sim.test_backup import back_up
 from tests.sim.test_client_watches import read as read_watch
 from tests.sim.test_client_watches import start as start_watch
@@ -527,3 +533,14 @@ def test_missing_permission_is_not_blamed_on_a_member():
     check.send({"nodes": [{"name": "n1", "status": "up"}]})
     with pytest.raises(Unauthorized, match=r"^a switch needs credentials with the role admin.*shop has the role write"):
         check.send([Unauthorized("shop has the role write, and admin.switch_check needs admin")])
+
+
+@MODES
+def test_console_shows_a_key_whose_keyspace_is_switched_just_before_the_read(mode):
+    world = cluster(mode)
+    with world.client() as client:
+        survey = Survey("n1", client.hello(), client.topology(), [], {})
+        user = User("default", AwaitableClient(client))
+        user.client.before["get"] = lambda: switch(world)
+        view = asyncio.run(key_view(Call(None, user, {"keyspace": "default", "key": b"key-1"}), survey))
+    assert (view["values"], view["rev"] is None) == (["value-1"], mode == "cp")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import cast
 
 from kvbus.cli.connection import keyspace_capabilities, node_views, vector_clock
@@ -18,9 +19,13 @@ from kvbus.gateway.http.responses import json_content
 
 async def key_view(call: Call, survey: Survey) -> dict[str, object]:
     """Read a key and describe it. A key that does not exist has no values."""
-    keyspace, key = call.arguments["keyspace"], call.arguments["key"]
-    # The user's description may be from before a switch of modes.
+    # The user's description may be from before a switch of modes, and a switch may also end during the read.
     await call.user.refresh()
+    return await call.user.with_current_settings(partial(_describe_key, call, survey))
+
+
+async def _describe_key(call: Call, survey: Survey) -> dict[str, object]:
+    keyspace, key = call.arguments["keyspace"], call.arguments["key"]
     settings = await call.user.keyspace(keyspace)
     mode, nodes = str(settings["mode"]), node_views(survey.topology, "")
     reply = await call.user.client.get(
