@@ -9,7 +9,7 @@ import structlog
 
 from kvbus.client.aio.client import AsyncClient
 from kvbus.core.keyspace import MAX_VALUE_BYTES
-from kvbus.errors import BadRequest, ClientError, ConfigError, Unauthorized, UnknownKeyspace
+from kvbus.errors import BadRequest, ClientError, ConfigError, Unauthorized, UnknownKeyspace, Unsupported
 from kvbus.gateway.redis.store import keyspace_info
 from kvbus.gateway.redis.view import KeyspaceInfo
 from kvbus.gateway.settings import Settings
@@ -79,8 +79,11 @@ class Databases:
         except (BadRequest, Unauthorized) as error:
             if keyspace in (description := await self._user.describe(fresh=True)).keyspaces:
                 return description
+            if "no field" in error.message:
+                # Only an upgraded node can name the members that lack the feature.
+                raise Unsupported("all members must support the feature value_bytes; upgrade kvbus on them") from error
             fix = (
-                "--create needs credentials with the role admin for all keyspaces; give them with --key, or let an "
+                "--create needs credentials with the role admin; give them with kvbus --key FILE gateway …, or let an "
                 f"administrator run: kvbus keyspace add {shell_word(keyspace)} {_ADD_OPTIONS}"
                 if isinstance(error, Unauthorized)
                 else f"correct --db {number}"

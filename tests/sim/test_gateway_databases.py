@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from structlog.testing import capture_logs
 
-from kvbus.errors import ConfigError, NoQuorum, Unauthorized
+from kvbus.errors import BadRequest, ConfigError, NoQuorum, Unauthorized
 from kvbus.gateway import databases
 from kvbus.gateway.databases import Databases
 from kvbus.gateway.settings import Address, Settings
@@ -71,7 +71,9 @@ def test_creation_uses_the_first_credentials_that_allow_it(cluster):
     shop, admin = AwaitableClient(cluster.client()), AwaitableClient(cluster.client())
     denial = raising(Unauthorized("shop has the role write, and admin.keyspace needs admin"))
     shop.before["admin"] = denial
-    with pytest.raises(ConfigError, match=r"shop has the role write.*--key.* kvbus keyspace add redis --mode cp"):
+    with pytest.raises(
+        ConfigError, match=r"shop has the role write.*kvbus --key FILE gateway.* keyspace add redis --mode cp"
+    ):
         asyncio.run(starting(shop).prepare())
     shop.before["admin"] = denial
     assert asyncio.run(starting(shop, creators=[shop, admin]).prepare())
@@ -92,6 +94,16 @@ def test_creation_is_repeated_while_the_cluster_is_not_ready(cluster, monkeypatc
     with capture_logs() as logs:
         asyncio.run(starting(client).keep_trying())
     assert [each["event"] for each in logs] == ["keyspace_creation_postponed", "keyspace_created", "redis_database"]
+
+
+def test_creation_waits_for_the_upgrade_of_a_node_that_does_not_know_value_bytes(cluster):
+    client = AwaitableClient(cluster.client())
+    client.before["admin"] = raising(BadRequest("admin.keyspace has no field 'value_bytes'"))
+    start = starting(client)
+    with capture_logs() as logs:
+        assert not asyncio.run(start.prepare())
+    assert "upgrade kvbus" in events(logs, "keyspace_creation_postponed")[0]["reason"]
+    assert asyncio.run(start.prepare())
 
 
 def test_the_start_up_log_agrees_with_the_refusals(cluster):
