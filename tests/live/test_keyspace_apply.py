@@ -25,7 +25,6 @@ def test_a_cluster_with_data_follows_up_and_apply(tmp_path):
         # The other nodes still run with the files from before the switch.
         cluster.stop("n2")
         cluster.start("n2")
-        cluster.wait_until_whole()
 
         (file := tmp_path / "wanted.toml").write_text(
             '[keyspaces.default]\ntyped = true\n[keyspaces.bank]\nmode = "cp"\n'
