@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from time import monotonic
@@ -20,6 +20,7 @@ from kvbus.cli.options import (
 )
 from kvbus.cli.output import EXIT_ERROR, EXIT_NOT_FOUND, Output, no_match_message, print_stderr, report_errors
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.errors import Unsupported
 from kvbus.transfer.background import request_thread
 
 _DEADLINE_MS = 30_000
@@ -84,7 +85,12 @@ def dump(
             )
             for name in keyspaces
         }
-        with open_output(output) as target, _progress(connection) as reached, request_thread() as thread:
+        with (
+            _explain_switch(connection, keyspaces),
+            open_output(output) as target,
+            _progress(connection) as reached,
+            request_thread() as thread,
+        ):
             target.write(head)
             pages = record_pages(scans, thread, all_keyspaces, plain, reached)
             for page in (
@@ -103,6 +109,21 @@ def dump(
     if is_degraded:
         print_stderr("degraded: too few replicas answered, so the dump may be incomplete")
         raise typer.Exit(EXIT_ERROR)
+
+
+@contextmanager
+def _explain_switch(connection: ClusterConnection, keyspaces: Sequence[str]) -> Generator[None]:
+    """Name a switch of modes as the cause if a keyspace stops accepting the options of the dump's scan."""
+    try:
+        yield
+    except Unsupported as error:
+        current = cast("Mapping[str, Mapping[str, object]]", connection.client.hello()["keyspaces"])
+        for name in keyspaces:
+            if name in current and current[name]["mode"] != connection.keyspaces[name]["mode"]:
+                raise Unsupported(
+                    f"{name} was switched to another mode during the dump, so the dump is incomplete; run it again"
+                ) from error
+        raise
 
 
 @contextmanager
