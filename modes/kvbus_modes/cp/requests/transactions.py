@@ -13,7 +13,7 @@ result.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from struct import Struct, pack
 
 from kvbus.core.keyspace import Keyspace, escaped
@@ -31,6 +31,7 @@ _GET, _PUT, _DELETE, _KEEP_TTL = 1, 2, 4, 8
 _COMMITTED, _REPLAYED, _CONFLICT = b"committed", b"replayed", b"conflict"
 _NO_WRITE = Write(None)
 _DISPLAYED_KEY_BYTES = 64
+_KEYS_PER_READ = 32
 
 
 def placement_error(transaction: Transaction, keyspace: Keyspace) -> ClientError | None:
@@ -93,20 +94,30 @@ def evaluate(
     actions = [action or b"" for action in request.values[:-1]]
     observed = [at for at, action in enumerate(actions) if action[0] & (_GET | _KEEP_TTL) or conditions[at]]
     receipts = [] if scoped_id is None else receipt_keys.candidates(keys[-1], scoped_id, time_ms)
-    records = pending_records.get_records([*map(keys.__getitem__, observed), *receipts])
+    records = _read_in_slices(pending_records, [*map(keys.__getitem__, observed), *receipts])
     current: list[Success] = [(0, [])] * len(actions)
     writes: Writes = {}
     kept_expiries: dict[bytes, int] = {}
     is_conflict = False
+    read_bytes = observed_bytes = 0
     for at, record in zip(observed, records, strict=False):
-        revision, _ = current[at] = read_record(record, time_ms)
+        revision, values = read_record(record, time_ms)
+        # A success returns the values that are read, and a conflict also those that have a condition. Once either sum
+        # exceeds the limit, that reply has no values, so further ones need not be kept.
+        is_read = actions[at][0] & _GET
+        if values and (read_bytes <= max_bytes if is_read else conditions[at] and observed_bytes <= max_bytes):
+            observed_bytes += len(values[0])
+            read_bytes += len(values[0]) if is_read else 0
+        else:
+            values = []
+        current[at] = revision, values
         if record and not revision:
             writes[keys[at]] = None, 0
         elif record and actions[at][0] & _KEEP_TTL:
             kept_expiries[keys[at]] = expiry_of(record)
         if (condition := conditions[at]) and int.from_bytes(condition, "little") != revision:
             is_conflict = True
-    receipt = next(filter(None, records[len(observed) :]), None)
+    receipt = next(filter(None, records), None)
     if is_conflict and not receipt:
         is_wanted = [bool(action[0] & _GET or each) for action, each in zip(actions, conditions, strict=False)]
         return writes, [*(_with_values(current, is_wanted, max_bytes) or _without_values(current)), (0, [_CONFLICT])]
@@ -154,6 +165,12 @@ def settle(call: TransactionCall, results: Sequence[OperationResult]) -> str:
 
 def _rows(transaction: Transaction, results: Sequence[OperationResult]) -> dict[bytes, Success]:
     return {key: row for key, row in zip(transaction.keys, results, strict=False) if isinstance(row, tuple)}
+
+
+def _read_in_slices(pending_records: PendingRecords, keys: Sequence[bytes]) -> Iterator[bytes | None]:
+    """Yield the records at ``keys``. Reading all at once could take a gigabyte if the values are large."""
+    for first in range(0, len(keys), _KEYS_PER_READ):
+        yield from pending_records.get_records(keys[first : first + _KEYS_PER_READ])
 
 
 def _with_values(current: Sequence[Success], is_wanted: Sequence[bool], max_bytes: int) -> list[Success]:
