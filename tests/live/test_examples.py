@@ -47,6 +47,8 @@ def test_program_prints_what_the_readme_shows_also_when_it_runs_again(programs, 
 
 def test_second_candidate_takes_over_with_a_higher_token(programs):
     with ExitStack() as stack:
+        # A shell that runs the tests in the background ignores SIGINT, and the candidates would inherit that.
+        stack.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.default_int_handler))
 
         def start(name):
             command = [sys.executable, "leader_election.py", name]
