@@ -223,6 +223,9 @@ class Operator:
     def _remove(self, name: str, fields: Mapping[str, object], via: str) -> None:
         def done(reply: object = None) -> None:
             self._removals[name] -= 1
+            if fields.get("lost"):
+                # The node may have accepted a write without a quorum since the last poll.
+                self.losses.weak_writes_after = self._world.timeline.now
 
         self._removals[name] += 1
         self._world.change_members("admin.leave", fields, done, via=via, refused=done)
