@@ -95,6 +95,14 @@ def test_machines_added_later_join_with_the_existing_settings(tmp_path: Path) ->
     assert files(folder) == before
 
 
+def test_machines_added_later_keep_the_data_centre_of_the_leaders(tmp_path: Path) -> None:
+    init(tmp_path, "n1@east=10.0.0.1,n2@east=10.0.0.2,n3@east=10.0.0.3")
+    for path in tmp_path.glob("n?/kvbus.toml"):
+        path.write_text(path.read_text("utf-8").replace("[cluster]\n", '[cluster]\nleader_dc = "east"\n'), "utf-8")
+    init(tmp_path, "n4@west=10.0.0.4")
+    assert [load_config(tmp_path / name / "kvbus.toml", {}).leader_dc for name in ("n1", "n4")] == ["east", "east"]
+
+
 def test_machines_replaced_in_turn_join_the_current_members(tmp_path: Path) -> None:
     init(tmp_path, THREE)
     for name, host in (("n3", "db3"), ("n2", "10.0.0.12"), ("n1", "10.0.0.11")):

@@ -240,9 +240,11 @@ def _join_plan(configs: NodeFiles, nodes: Sequence[Node], *, has_fewer_nodes: bo
     # A new machine may reuse the address of a force-removed member, so do not join through a new node's address.
     join_addresses = [client for name, client in clients.items() if name not in (*names, *dead) and client not in new]
     shared = {name: table for name, table in existing.items() if name not in ("node", "listen", "cluster")}
+    # The members compare these settings. A joining node gets the others of the section from the topology.
+    compared = {name: cluster[name] for name in ("name", "leader_dc") if name in cluster}
     return Plan(
         nodes,
-        {"cluster": {"name": cluster["name"], "join": join_addresses}, **shared},
+        {"cluster": {**compared, "join": join_addresses}, **shared},
         join_addresses,
         orphans=[name for name in dead if machine_of[name] in replaced],
         may_have_orphans=has_fewer_nodes and not replaced <= set(machine_of.values()),
