@@ -133,12 +133,14 @@ class ChangeTracker:
         unfinished = {prefix: each for prefix, each in self.tracked_trees.items() if each.reached < each.end}
         for retained in (self.tracked_trees, unfinished, {}):
             self.tracked_trees = retained
+            # Requests wait for this loop over tens of thousands of keys, so it avoids the call of ``_is_counted``.
+            reached = {prefix: each.reached for prefix, each in retained.items()}
             self.replaced = {
                 key: fingerprint(key, record)
                 if isinstance(record, bytes) and len(record) > _RECORD_OVERHEAD_BYTES
                 else record
-                for key, record in self.replaced.items()
-                if self._is_counted(key)
+                for key, record in (self.replaced.items() if retained else ())
+                if key < reached.get(key[:ENGINE_HEAD_BYTES], b"")
             }
             records = [record for record in self.replaced.values() if isinstance(record, bytes)]
             self._replaced_bytes = sum(map(len, records)) + _RECORD_OVERHEAD_BYTES * len(self.replaced)
