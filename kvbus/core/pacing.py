@@ -8,6 +8,8 @@ from __future__ import annotations
 
 SLICE_SECONDS = 0.001
 """The estimated CPU time of one slice."""
+REMOVED_KEYS_PER_SLICE = 20
+"""The number of keys that a node can read from its tables, purge and commit in one slice."""
 _BATCH_SECONDS, _OPERATION_SECONDS = 0.0002, 0.00001
 """The estimated CPU time of a batch of client operations, and of each operation in it."""
 _OPERATION_BYTES = 128

@@ -69,6 +69,27 @@ def test_background_work_follows_the_load_and_the_setting(seconds, mode):
     assert limited > 400 * 2 * SLICE_SECONDS / 0.1
 
 
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_the_removal_of_a_moved_replica_stays_within_the_share(mode, monkeypatch):
+    # A node needs this much CPU time to read a key, purge it and commit the purge.
+    key_seconds, share = 40e-6, 0.25
+    world = loaded(mode, 4, share)
+    source = world.owners("default", b"any")[0]
+    engine, purges = world.processes[source].node.engine, []
+    purge = type(engine).purge
+
+    def recording_purge(self, keys):
+        if self is engine and len(keys) > 100:
+            purges.append((world.timeline.now, len(keys)))
+        return purge(self, keys)
+
+    monkeypatch.setattr(type(engine), "purge", recording_purge)
+    world.change_members("admin.leave", {"name": source})
+    world.timeline.run(60, until=lambda: len(purges) >= 12)
+    times, counts = zip(*purges, strict=True)
+    assert sum(counts[:-1]) * key_seconds / (times[-1] - times[0]) < share
+
+
 def share_of_a_core(pacer, batches_per_second):
     now, slices, batches = 0.0, 0, 0
     while now < 10:

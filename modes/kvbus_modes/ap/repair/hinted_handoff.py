@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Generator, Mapping, Sequence
 
 from kvbus.core.keyspace import AFTER_ALL, Keyspace, partition_of_key
+from kvbus.core.pacing import REMOVED_KEYS_PER_SLICE
 from kvbus.core.quorum import mask_of
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.types import NodeIndex, NodeMask
@@ -200,7 +201,9 @@ class HintedHandoff:
                 self._replica.remove({key: record for key, record in pairs if key not in written_keys})
                 self._background_tasks.has_written = True
                 start = pairs[-1][0] + b"\0"
-                yield None
+                # The removal has taken several time slices, so the task pauses for each of them.
+                for _ in range(max(1, len(pairs) // REMOVED_KEYS_PER_SLICE)):
+                    yield None
             yield from self._send_rest(prefix, written_keys)
         finally:
             self._replica.changes.watched.pop(prefix, None)

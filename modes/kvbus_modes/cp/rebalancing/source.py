@@ -18,6 +18,7 @@ from math import inf
 
 from kvbus.consensus.group import Group, Role
 from kvbus.consensus.log import GroupLog
+from kvbus.core.pacing import REMOVED_KEYS_PER_SLICE
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.topology.changes import may_be_source
@@ -32,13 +33,13 @@ from kvbus_modes.cp.rebalancing.frames import FINAL, IS_LEADER, LOST_VOTES, MORE
 
 _MAX_ENTRIES, _MAX_BYTES = 1024, 1 << 20
 _REMOVAL_BATCH_KEYS = 128
-"""The number of keys removed in one step, which takes about a millisecond."""
+"""The number of keys removed in one step."""
 _MAX_TOMBSTONES = 200_000
 """After this many keys, a range deletion removes the rest, because a later scan would have to skip every tombstone.
 
 Smaller groups avoid the range deletion, which blocks on an fsync and empties the row cache.
 """
-_REMOVAL_SLICES = 2
+_FULL_BATCH_SLICES, _LAST_BATCH_SLICES = _REMOVAL_BATCH_KEYS // REMOVED_KEYS_PER_SLICE, 2
 """The cost of one removal step and its commit, in time slices of the pacer, which throttles background work."""
 _DISK_FULL_SECONDS = 0.1
 """The pause after a full disk has rejected a removal."""
@@ -251,11 +252,12 @@ class TransferSource:
                 # Remove the log first, so that partly removed data is never mistaken for the applied state.
                 self._open_log(group_id, 0).remove()
                 out.commit = True
-                if self._purge_batch(group_id):
+                if is_last := self._purge_batch(group_id):
                     del self.pending_removals[group_id]
                     self._corrupt_until.pop(group_id, None)
                     self.known_empty[group_id], self._removal = None, None
-                self._remove_at = self._snapshots.pacer.charge(now, _REMOVAL_SLICES)
+                slices = _LAST_BATCH_SLICES if is_last else _FULL_BATCH_SLICES
+                self._remove_at = self._snapshots.pacer.charge(now, slices)
 
     def _purge_batch(self, group_id: int) -> bool:
         """Remove some of a group's records, and return whether none is left.
