@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import signal
 from hashlib import sha1
+from itertools import count
 
 import pytest
 from structlog.testing import capture_logs
 
 from kvbus.errors import RequestTimeout, Unauthorized
+from kvbus.gateway.redis import execution
 from kvbus.gateway.redis.scripts import cache
 from kvbus.gateway.redis.scripts import script as script_module
 from kvbus.gateway.redis.scripts.calls import FORBIDDEN
@@ -174,6 +176,13 @@ def test_a_script_may_wait_for_an_undeclared_key_or_choose_one_at_random(redis):
     assert redis("EVAL", "while not redis.call('GET', 'flag') do end return 1", 0) == 1
     assert redis("EVAL", "return redis.call('INCR', 'k' .. math.random(1e9))", 0) == 1
     assert redis("EVAL", "return math.random(1e9)", 0) != redis("EVAL", "return math.random(1e9)", 0)
+
+
+def test_a_script_may_name_a_key_after_the_time(redis, monkeypatch):
+    monkeypatch.setattr(execution, "time", count(1_800_000_000).__next__)
+    script = "local key = 'event:' .. redis.call('TIME')[1]; redis.call('SET', key, 1); return key"
+    assert redis("EVAL", script, 0) == b"event:1800000000"
+    assert redis("GET event:1800000000") == b"1"
 
 
 def test_the_number_of_undeclared_keys_is_limited(redis):

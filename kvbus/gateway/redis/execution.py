@@ -100,6 +100,7 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
     needed = _needed_values(jobs) if len(keys) > MIN_READ_KEYS and not has_scripts else None
     denial: RedisError | None = None
     conflicts = 0
+    repeated_ms: int | None = None
     while True:
         started_at = monotonic()
         try:
@@ -108,12 +109,16 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
             await _confirm_settings(store, keyspace)
             raise
         view = _view(keyspace, stored)
+        if repeated_ms is not None:
+            view.now_ms, repeated_ms = repeated_ms, None
         if has_scripts:
             # Half of the remaining time is reserved for the commit.
             attempt = Attempt((monotonic() + deadline) / 2, denial)
             replies = [await _run_with_scripts(job.work, view, attempt) for job in jobs]
             if attempt.undeclared:
                 keys += tuple(attempt.undeclared)
+                # A script that names a key after the time must choose the same key in its next run.
+                repeated_ms = view.now_ms
                 if len(keys) <= MAX_KEYS and monotonic() + SHORTEST_ATTEMPT_SECONDS < deadline:
                     continue
                 if len(jobs) > 1:
