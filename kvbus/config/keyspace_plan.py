@@ -95,6 +95,11 @@ def _problems(
     if (capabilities := modes.get(mode)) is None:
         yield f"mode: no mode {mode!r} is known; choose one of: {', '.join(modes)}"
         return
+    if existing is not None and mode != existing["mode"] and "mode" not in section.model_fields_set:
+        yield (
+            f"mode: the section names no mode; write {setting_text('mode', existing['mode'])} to keep it, or "
+            f"{setting_text('mode', mode)} to switch the keyspace"
+        )
     for key in capabilities.rejected_settings(section.model_fields_set):
         yield f"{key}: {capabilities.describe_settings(mode)}; remove this setting"
     if section.placement != "keys" and not capabilities.supports_placement:

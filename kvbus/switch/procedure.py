@@ -302,8 +302,8 @@ class ModeSwitch:
         count = f"more than {len(keys)}" if len(copier.siblings) > len(keys) else str(len(keys))
         return SiblingsFound(
             f"{count} {'key has' if count == '1' else 'keys have'} siblings, which mode {self._options.mode} cannot "
-            f"store, so {self._options.keyspace} was not switched; overwrite these keys, or pass --siblings newest to "
-            "keep the last write of each",
+            f"store, so {self._options.keyspace} was not switched; overwrite these keys, or keep the last write of "
+            f"each with: kvbus keyspace set {self._options.keyspace} --mode {self._options.mode} --siblings newest",
             details={"keys": keys},
         )
 

@@ -27,7 +27,7 @@ def test_a_cluster_with_data_follows_up_and_apply(tmp_path):
         cluster.start("n2")
 
         (file := tmp_path / "wanted.toml").write_text(
-            '[keyspaces.default]\ntyped = true\n[keyspaces.bank]\nmode = "cp"\n'
+            '[keyspaces.default]\nmode = "ap"\ntyped = true\n[keyspaces.bank]\nmode = "cp"\n'
         )
         applied = run_kvbus("keyspace", "apply", str(file), "--yes", *place)
         assert applied.returncode == 0, applied.stderr

@@ -97,7 +97,9 @@ def test_a_switch_that_an_old_member_prevents_stops_the_whole_plan(monkeypatch, 
 
 def test_a_second_run_continues_after_siblings_have_stopped_it(world, file):
     world.client().put(b"key-1", b"twin", ctx=b"")
-    assert "after 2 of 3 steps" in kvbus("keyspace", "apply", file, "--yes", code=1)
+    refusal = kvbus("keyspace", "apply", file, "--yes", code=1)
+    assert "after 2 of 3 steps" in refusal
+    assert "kvbus keyspace set default --mode cp --siblings newest" in refusal
     assert kvbus("keyspace", "apply", file, "--yes", "--siblings", "newest").startswith("Switch keyspace default")
     assert world.client().get(b"key-1").values == [b"twin"]
 
@@ -147,3 +149,16 @@ def test_up_starts_a_script_as_before_if_the_topology_overrides_the_files(folder
     assert folder.layouts()[1] == "cp typed"
     folder.up("--mode", "ap", "--yes")
     assert folder.layouts()[1] == "ap typed"
+
+
+def test_up_checks_new_settings_against_the_mode_after_a_switch(folder, tmp_path):
+    folder.up("--mode", "cp", "--yes")
+    kvbus("keyspace", "set", "default", "--mode", "ap", "--yes")
+    (file := tmp_path / "quorum.toml").write_text("[keyspaces.default]\nw = 3\n")
+    assert "updated keyspace default" in folder.up("--config", str(file), "--yes")
+    assert folder.layouts() == ("ap typed", "ap typed")
+
+
+def test_a_preview_without_a_switch_names_the_settings_that_it_would_change(world):
+    assert "would set w" in kvbus("keyspace", "set", "default", "--mode", "ap", "--w", "3", "--preview")
+    assert served(world).w == 2

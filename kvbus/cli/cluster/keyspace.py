@@ -165,7 +165,8 @@ def change(
     elif switched is not None:
         say(switched.describe())
     elif has_mode:
-        say(f"keyspace {name} already has mode {mode}{'; updated its settings' * (bool(given) and not preview)}")
+        change = f"; the command would set {', '.join(given)}" if preview else "; updated its settings"
+        say(f"keyspace {name} already has mode {mode}{change if given else ''}")
 
 
 @app.command("apply")

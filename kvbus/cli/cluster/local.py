@@ -87,6 +87,8 @@ def up(
             sites = None if dcs is None else _sites(cluster_folder, dcs, nodes)
             count = nodes if sites is None else len(sites.dcs)
             saved_configs = {path: path.read_bytes() for node in before if (path := Path(node.config)).is_file()}
+            if before and config:
+                _record_switches(before)
             old_modes = configured_modes(before[0]) if before and (mode or config) else {}
             chosen = _prepare_nodes(cluster_folder, count, mode, base_port, config, secure=secure, sites=sites)
             wanted = requested_keyspaces(mode, config) if before else {}
@@ -113,6 +115,19 @@ def up(
         say(f"{names} ready in {folder}; the first serves clients at {chosen[0].client}")
         say(f"  {own_command()} put greeting hello --dir {shell_word(folder)}")
         say(f"  {own_command()} get greeting --dir {shell_word(folder)}")
+
+
+def _record_switches(nodes: Sequence[LocalNode]) -> None:
+    """Write the modes of switched keyspaces to the nodes' files, against which new settings are validated."""
+    from kvbus.config.schema import KeyspaceSection
+    from kvbus.local.config_files import configured_modes, write_switched
+
+    if (document := newest_document(nodes)) is None:
+        return
+    modes = {each.name: each.mode for each in document.keyspaces if each.mode in document.file_modes(each.name)}
+    for node in nodes:
+        if outdated := [name for name, mode in configured_modes(node).items() if modes.get(name, mode) != mode]:
+            write_switched([node], {name: KeyspaceSection(mode=modes[name]) for name in outdated})
 
 
 def _apply_keyspaces(

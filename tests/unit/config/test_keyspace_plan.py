@@ -44,7 +44,7 @@ def test_additions_come_first_and_switches_last():
 
 
 def test_a_switch_to_ap_sets_the_consistency_settings():
-    (step,) = plan({"a": {"w": 1, "conflicts": "newest"}}, {"a": CP})
+    (step,) = plan({"a": {"mode": "ap", "w": 1, "conflicts": "newest"}}, {"a": CP})
     assert step.settings == {"mode": "ap", "r": 2, "w": 1, "conflicts": "newest"}
 
 
@@ -58,6 +58,7 @@ def test_an_omitted_setting_returns_to_its_default_unless_it_is_kept():
 @pytest.mark.parametrize(
     ("section", "existing", "problem"),
     [
+        ({"value_bytes": 99}, CP, 'mode: the section names no mode; write mode = "cp" to keep it'),
         ({"placement": "one"}, AP, 'placement: the keyspace has placement = "keys", which is permanent'),
         ({}, AP | {"typed": True}, "typed: the keyspace has typed = true, which is permanent"),
         ({"mode": "cp", "w": 3}, AP, "w: mode cp always uses a majority"),
