@@ -12,7 +12,7 @@ from benchmarks.harness.measurement import DiskResult, Sample, Scenario, System,
 from benchmarks.harness.processes import Children
 from benchmarks.systems.echo import Echo
 from benchmarks.systems.etcd import Etcd
-from benchmarks.systems.kvbus_cluster import Kvbus, KvbusCp, KvbusSecured, KvbusTags
+from benchmarks.systems.kvbus_cluster import Kvbus, KvbusCp, KvbusRedis, KvbusSecured, KvbusTags
 from benchmarks.systems.redis import Redis
 
 # Loading the keys triggers background work, such as log rewrites in the other systems.
@@ -40,7 +40,7 @@ class Run:
 
 def systems(children: Children) -> list[System]:
     """Return all systems that can be measured, without starting them."""
-    return [make(children) for make in (Etcd, Kvbus, KvbusCp, KvbusSecured, KvbusTags, Redis, Echo)]
+    return [make(children) for make in (Etcd, Kvbus, KvbusCp, KvbusRedis, KvbusSecured, KvbusTags, Redis, Echo)]
 
 
 def measure(

@@ -16,7 +16,7 @@ OPEN_LOOP_KEYS = 20_000
 # The run fails if a measurement overruns its duration by more than this.
 GRACE_SECONDS = 20.0
 
-SystemName = Literal["kvbus", "kvbus CP", "kvbus tags", "kvbus secured", "etcd", "echo", "redis"]
+SystemName = Literal["kvbus", "kvbus CP", "kvbus tags", "kvbus --create", "kvbus secured", "etcd", "echo", "redis"]
 Op = Literal["put", "get", "echo", "mput", "txn", "scan", "incr"]
 Way = Literal["packed", "unpacked", "with ctx", "bare DEALERs", "gateway", "small clients", "blocking", "no pipelining"]
 """How requests are sent to kvbus.

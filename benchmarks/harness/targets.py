@@ -134,6 +134,7 @@ _ONE_IN_FLIGHT_TARGETS = (
         for clients, floor, goal in ((1, 0.5, 1), (50, 1, 1.5))
         for mode, scenario in (("", _kvbus), ("CP ", _kvbus_cp))
     ),
+    _one_in_flight("gateway --create SET", Scenario("kvbus --create", "put", 50, "no pipelining"), 1, 1.5),
 )
 
 TARGETS = (

@@ -144,6 +144,17 @@ class KvbusCp(Kvbus):
         super().__init__(children, "kvbus-cp")
 
 
+class KvbusRedis(Kvbus):
+    """A separate cluster whose keyspace has the settings that ``kvbus gateway --create`` chooses."""
+
+    name: SystemName = "kvbus --create"
+    mode = "cp"
+    _keyspace_settings = '[keyspaces.default]\nmode = "cp"\nplacement = "one"\ntyped = true\nvalue_bytes = 1048576\n'
+
+    def __init__(self, children: Children) -> None:
+        super().__init__(children, "kvbus-redis")
+
+
 class KvbusSecured(Kvbus):
     """A separate AP cluster that encrypts all traffic. Only the blocking client has credentials for it."""
 
