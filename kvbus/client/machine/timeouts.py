@@ -26,9 +26,7 @@ def no_answer(operation: Operation, address: str) -> Outcome:
 
 def unknown_outcome(message: str, cause: str) -> Outcome:
     """Return the error for a write that may have been applied."""
-    return RequestTimeout(
-        f"{message}; a write may have been applied, so read the key to check", details={"cause": cause}
-    )
+    return RequestTimeout(f"{message}; a write may have been applied, or may still be", details={"cause": cause})
 
 
 def queue_timeout() -> Outcome:

@@ -69,7 +69,8 @@ async def retry(send: Callable[[int], Awaitable[T]], deadline: float, *, is_repe
 def error_reply(error: ClientError, *, is_write: bool) -> RedisError:
     """Convert the error of a request. Only ``UNKNOWN`` leaves open whether something was written."""
     if is_write and not error.definite:
-        return RedisError(f"the write may or may not be applied; read the key to find out ({error.message})", "UNKNOWN")
+        advice = "repeat it only if applying it twice is harmless"
+        return RedisError(f"the write may or may not be applied; {advice} ({error.message})", "UNKNOWN")
     if isinstance(error, _TEMPORARY) or not error.definite:
         return RedisError(f"the cluster is unavailable, and nothing was written ({error.message})", "TRYAGAIN")
     if isinstance(error, WrongType):
