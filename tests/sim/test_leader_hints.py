@@ -112,11 +112,12 @@ def test_client_that_reaches_one_node_keeps_writing(monkeypatch):
     assert {name for name, _ in world.requests} == {"n1"}
 
 
-def test_older_nodes_are_not_asked_for_the_leader(monkeypatch):
+def test_writes_stay_on_one_node_of_an_older_version(monkeypatch):
     hello = AdminRequests._hello
     monkeypatch.setattr(AdminRequests, "_hello", lambda *arguments: hello(*arguments) | {"with_leader": None})
     world = RecordingWorld()
-    assert not world.put_all(connected_client(world))
+    world.put_all(connected_client(world))
+    assert len({name for name, fields in world.requests if fields["op"] == "put"}) == 1
     assert not any("with_leader" in fields for _, fields in world.requests)
 
 

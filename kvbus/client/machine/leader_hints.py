@@ -19,13 +19,18 @@ _REFRESH_SECONDS = 1.0
 class LeaderHints:
     """One client's hints. A Raft group is identified by its first partition, and all CP keyspaces share the groups.
 
+    Args:
+        links: The state of the connections.
+        reporting: The addresses of the nodes that report leaders. A hint that names an older node is not used. Such a
+            node would never correct the hint, and when it stops, it can drop the write of a client that rarely uses it.
+
     Attributes:
         keyspaces: The keyspaces whose writes go to the leader.
     """
 
-    def __init__(self, links: NodeLinks) -> None:
+    def __init__(self, links: NodeLinks, reporting: Container[str]) -> None:
         self.keyspaces: Container[str] = ()
-        self._links = links
+        self._links, self._reporting = links, reporting
         self._addresses: list[str] = []
         self._leaders: dict[int, str] = {}
         self._refresh_at: dict[int, float] = {}
@@ -41,11 +46,10 @@ class LeaderHints:
 
     def leader(self, group: int, now: float) -> str | None:
         """Return the address for a write to ``group``, or None if the leader is unknown, unusable or remote."""
-        address = self._leaders.get(group)
-        links = self._links
-        if address is None or not links.is_usable(address, now) or (links.local and address not in links.local):
+        address, links = self._leaders.get(group, ""), self._links
+        if address not in self._reporting or not links.is_usable(address, now):
             return None
-        return address
+        return None if links.local and address not in links.local else address
 
     def should_refresh(self, group: int, now: float) -> bool:
         """Return whether the write that is being sent to ``group`` should ask for the leader."""

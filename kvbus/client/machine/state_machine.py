@@ -150,7 +150,7 @@ class ClientMachine:
         self._packing = packing
         self._handshakes = Handshakes(client_name, addresses, expected, frame_keys)
         self._locality = Locality()
-        self._leader_hints = LeaderHints(self.links)
+        self._leader_hints = LeaderHints(self.links, self._handshakes.reports_leaders)
         self._discovery = None if self._direct else TopologyDiscovery()
         self._retry_policy = RetryPolicy(self.links, self._refresh_topology, is_direct=self._direct)
         self._submitted: list[Operation] = []
