@@ -6,7 +6,8 @@ import signal
 import subprocess
 import sys
 import threading
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from itertools import count
 from time import monotonic, sleep
 
@@ -15,6 +16,8 @@ import pytest
 from kvbus import AsyncClient, Client
 from kvbus.errors import ClientError
 from kvbus.local.launch import readiness
+from kvbus.testing.history import History, Operation
+from kvbus.testing.linearizability import linearizability
 from tests.live.http_gateway import http_gateway
 from tests.live.local_cluster import local_cluster, run_kvbus
 from tests.live.redis_gateway import PATIENT, redis_gateway
@@ -71,7 +74,7 @@ def repeating(*actions):
             try:
                 action(step)
             except Exception as error:
-                failures.append(f"{action.__name__}: {error!r}")
+                failures.append(f"{action}: {error!r}")
             calls[action] += 1
 
     threads = [threading.Thread(target=run, args=(action,)) for action in actions]
@@ -137,15 +140,36 @@ def test_clients_watches_and_the_gateway_follow_switches_in_both_directions(clus
         loop.close()
 
 
+def register_history(cluster, keyspace):
+    """Return the history of one key that is written and read through every node at the same time."""
+    operations = []
+
+    def access(number, client, step):
+        operation = partial(Operation, client=number, key="register", start=monotonic(), outcome="ok")
+        if step % 2:
+            found = tuple(value.decode() for value in client.get("register").values)
+            operations.append(operation(op="get", found=found, end=monotonic()))
+        else:
+            client.put("register", value := f"{number}-{step}")
+            operations.append(operation(op="put", value=value, end=monotonic()))
+
+    with ExitStack() as stack:
+        connect = partial(Client, routing="direct", keyspace=keyspace, deadline_ms=DEADLINE_MS)
+        clients = [stack.enter_context(connect(cluster.node(name).client)) for name in cluster.names]
+        with repeating(*(partial(access, *each) for each in enumerate(clients))):
+            wait_until(lambda: len(operations) >= 200)
+    return History(tuple(sorted(operations, key=lambda each: each.start)), {})
+
+
 @pytest.mark.parametrize("fault", ["killed command", "interrupted command", "killed member", "partition"])
 def test_interrupted_switch_changes_nothing_and_can_be_repeated(cluster, fault):
     name, values = fault.replace(" ", "-"), {b"%d" % number: b"v" for number in range(20_000)}
     first, second = ("ap", "cp") if fault in ("killed command", "partition") else ("cp", "ap")
-    kvbus(cluster, "keyspace", "add", name, "--mode", first)
+    kvbus(cluster, "keyspace", "add", name, "--mode", first, "--typed")
     command = [sys.executable, "-m", "kvbus", "keyspace", "set", name, "--mode", second, "--yes"]
     with Client(cluster.addresses, keyspace=name, deadline_ms=DEADLINE_MS) as client, cluster.connect("n1") as wire:
         client.put_many(values)
-        uncertain = set()
+        uncertain, sums = {b"counter"}, []
 
         def write(step):
             key, value = b"%d" % step, None if step % 2 else b"new"
@@ -158,7 +182,11 @@ def test_interrupted_switch_changes_nothing_and_can_be_repeated(cluster, fault):
                 uncertain.remove(key)
                 values[key] = value
 
-        with repeating(write):
+        def increment(step):
+            with suppress(ClientError):
+                sums.append(client.incr(b"counter"))
+
+        with repeating(write, increment) as calls:
             with subprocess.Popen([*command, "--dir", str(cluster.folder)], stderr=subprocess.PIPE, text=True) as run:
                 wait_until(lambda: wire.ask(op="admin.switch_check").get("switching") == name)
                 if fault == "killed member":
@@ -175,8 +203,11 @@ def test_interrupted_switch_changes_nothing_and_can_be_repeated(cluster, fault):
             assert modes(cluster, name) == {first}
             switch(cluster, name, second, "--siblings", "newest")
         assert modes(cluster, name) == {second}
+        assert 0 < len(sums) <= int(client.get(b"counter").value) <= calls[increment]
         found = {entry.key: entry.value for entry in client.scan(with_values=True) if entry.key not in uncertain}
     assert found == {key: value for key, value in values.items() if value and key not in uncertain}
+    if second == "cp":
+        assert linearizability(register_history(cluster, name)).ok
     kvbus(cluster, "keyspace", "drop", name, "--yes")
 
 
