@@ -76,10 +76,11 @@ async def _run(cluster: TemporaryCluster, seconds: float, report: Report) -> Non
             tasks.create_task(_restart_all(cluster, began, seconds / 2, report))
             sample_count = round(seconds / _SAMPLE_SECONDS)
             for number in range(1, sample_count + 1):
+                ticks = _cpu_ticks()
                 await (
                     running if number == sample_count else asyncio.sleep(began + number * _SAMPLE_SECONDS - monotonic())
                 )
-                await _sample(cluster, load, monotonic() - began, report)
+                await _sample(cluster, load, monotonic() - began, _cpu_percent_since(*ticks), report)
 
 
 async def _restart_all(cluster: TemporaryCluster, began: float, after_seconds: float, report: Report) -> None:
@@ -101,7 +102,7 @@ def _restart(cluster: TemporaryCluster, name: str) -> None:
         sleep(0.1)
 
 
-async def _sample(cluster: TemporaryCluster, load: Load, seconds: float, report: Report) -> None:
+async def _sample(cluster: TemporaryCluster, load: Load, seconds: float, cpu_percent: float, report: Report) -> None:
     interval = load.take_interval()
     report["failures"] = dict(Counter(report["failures"]) + interval.failures)
     stats = await asyncio.to_thread(_stats, cluster)
@@ -116,6 +117,7 @@ async def _sample(cluster: TemporaryCluster, load: Load, seconds: float, report:
         lag_seconds={
             mode: max((each[f"{mode}_collection_lag_seconds"] for each in stats.values()), default=0) for mode in MODES
         },
+        cpu_percent={"machine": cpu_percent},
         p99_ms={
             mode: quantiles(latencies, n=100, method="inclusive")[98]
             for mode, latencies in interval.latencies_ms.items()
@@ -140,6 +142,17 @@ def _stats(cluster: TemporaryCluster) -> dict[str, dict[str, int]]:
             with suppress(ClientError), cluster.client(name, keyspace="cp-locks", deadline_ms=1000) as client:
                 stats_by_node[name] = cast("dict[str, int]", client.stats())
     return stats_by_node
+
+
+def _cpu_ticks() -> tuple[int, int]:
+    """Return the idle time and the total time of all cores. Time that is spent waiting for I/O counts as idle."""
+    ticks = [int(each) for each in Path("/proc/stat").read_text(encoding="ascii").split()[1:9]]
+    return ticks[3] + ticks[4], sum(ticks)
+
+
+def _cpu_percent_since(idle_before: int, total_before: int) -> float:
+    idle, total = _cpu_ticks()
+    return 100 - 100 * (idle - idle_before) / max(total - total_before, 1)
 
 
 def _disk_bytes(folder: Path) -> int:

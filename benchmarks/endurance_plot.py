@@ -15,22 +15,23 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import Literal, TypedDict
 
-Series = Literal["disk_mib", "memory_mib", "lag_seconds", "p99_ms"]
+Series = Literal["disk_mib", "memory_mib", "lag_seconds", "cpu_percent", "p99_ms"]
 
 _PANELS: Mapping[Series, str] = {
     "disk_mib": "Disk per node (MiB)",
     "memory_mib": "Memory per node, with its storage worker (MiB)",
     "lag_seconds": "Backlog: how long the oldest collectable record has waited (s)",
+    "cpu_percent": "CPU usage of all cores (%)",
     "p99_ms": "p99 latency of all calls (ms)",
 }
-_COLOURS = {"n1": "#009e73", "n2": "#cc79a7", "n3": "#555555", "ap": "#0072b2", "cp": "#d55e00"}
+_COLOURS = {"n1": "#009e73", "n2": "#cc79a7", "n3": "#555555", "ap": "#0072b2", "cp": "#d55e00", "machine": "#000000"}
 
 
 class Sample(TypedDict):
     """The state of the cluster ``seconds`` after the start, and the results since the previous sample.
 
-    ``disk_mib`` and ``memory_mib`` are indexed by node, and the other mappings by mode. A node that is not running has
-    no entry in ``memory_mib``.
+    ``disk_mib`` and ``memory_mib`` are indexed by node, ``cpu_percent`` has the single entry ``machine``, and the other
+    mappings are indexed by mode. A node that is not running has no entry in ``memory_mib``.
     """
 
     seconds: float
@@ -40,6 +41,7 @@ class Sample(TypedDict):
     disk_mib: dict[str, float]
     memory_mib: dict[str, float]
     lag_seconds: dict[str, float]
+    cpu_percent: dict[str, float]
     p99_ms: dict[str, float]
 
 
@@ -86,17 +88,18 @@ def summary(report: Report) -> str:
         lag = max(each["lag_seconds"][mode] for each in samples)
         p99 = median([each["p99_ms"][mode] for each in samples if mode in each["p99_ms"]] or [nan])
         lines.append(f"{mode.upper()}: highest collection lag {lag:.0f} s, median of the samples' p99 {p99:.0f} ms")
+    lines.append(f"mean CPU usage of the machine in the last third: {mean_of(parts[1], 'cpu_percent'):.0f} %")
     return "\n".join(lines)
 
 
 def draw(report: Report, path: Path) -> None:
-    """Draw one panel for each of disk, memory, backlog and latency, over a shared time axis."""
+    """Draw one panel for each of disk, memory, backlog, CPU usage and latency, over a shared time axis."""
     pyplot = import_module("matplotlib.pyplot")
     # A fixed salt and no date make the file reproducible.
     pyplot.rcParams.update({"svg.hashsalt": "kvbus", "svg.fonttype": "none", "font.size": 9})
     samples, restarts = report["samples"], report["restarts"]
     minutes = [each["seconds"] / 60 for each in samples]
-    picture, panels = pyplot.subplots(len(_PANELS), 1, figsize=(9, 8), sharex=True, layout="constrained")
+    picture, panels = pyplot.subplots(len(_PANELS), 1, figsize=(9, 9), sharex=True, layout="constrained")
     for axes, (series, title) in zip(panels, _PANELS.items(), strict=True):
         for name in dict.fromkeys(name for each in samples for name in each[series]):
             values = [each[series].get(name, nan) for each in samples]

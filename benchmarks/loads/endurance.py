@@ -11,10 +11,11 @@ from functools import partial
 from itertools import count
 from random import choice
 from time import monotonic
+from typing import NamedTuple, cast
 from uuid import uuid4
 
 from benchmarks.harness.measurement import VALUE_BYTES, BenchmarkError
-from kvbus import AsyncClient
+from kvbus import AsyncClient, PutReply
 from kvbus.errors import KvbusError
 
 MODES = ("ap", "cp")
@@ -34,6 +35,22 @@ _MAX_IN_FLIGHT = 50
 """A workload skips its turn while this many of its calls are in flight, which lowers its achieved rate."""
 
 
+class DegradedMiss(BenchmarkError):
+    """A read missed a session, and the read or the write was degraded. An AP keyspace permits this."""
+
+
+class LostSession(BenchmarkError):
+    """A read missed a session, although the read and the write both reached their quorums."""
+
+
+class _Session(NamedTuple):
+    """A session that was written. It does not expire before the monotonic time ``expires_at``."""
+
+    key: bytes
+    is_degraded: bool
+    expires_at: float
+
+
 @dataclass(slots=True)
 class Interval:
     """The results since the last sample: new sessions and call latencies by mode, and failures by cause."""
@@ -50,7 +67,7 @@ class Load:
         self._client = client
         self._addresses = list(addresses)
         self._rates = {"ap": rate, "cp": rate * _CP_SESSION_SHARE}
-        self._recent_sessions = {mode: deque[bytes](maxlen=_SESSION_BATCHES_PER_SECOND) for mode in MODES}
+        self._recent_sessions = {mode: deque[_Session](maxlen=_SESSION_BATCHES_PER_SECOND) for mode in MODES}
         self._members = {mode: deque[int]() for mode in MODES}
         self._interval = Interval()
 
@@ -102,17 +119,21 @@ class Load:
         share = self._rates[mode] / _SESSION_BATCHES_PER_SECOND
         size = int((turn + 1) * share) - int(turn * share)
         if sessions := {b"session/" + os.urandom(12).hex().encode(): os.urandom(VALUE_BYTES) for _ in range(size)}:
-            await self._client.put_many(
+            expires_at = monotonic() + SESSION_TTL_MS / 1000
+            replies = await self._client.put_many(
                 sessions, raise_on_error=True, ttl_ms=SESSION_TTL_MS, keyspace=f"{mode}-sessions"
             )
             self._interval.sessions[mode] += size
-            self._recent_sessions[mode].append(next(iter(sessions)))
+            is_degraded = cast("PutReply", replies[0]).degraded
+            self._recent_sessions[mode].append(_Session(next(iter(sessions)), is_degraded, expires_at))
 
     async def _read_session(self, mode: str, turn: int) -> None:
         if recent := self._recent_sessions[mode]:
-            key = choice(recent)
-            if not (await self._client.get(key, keyspace=f"{mode}-sessions")).values:
-                raise BenchmarkError(f"the session {key!r} is missing")
+            session = choice(recent)
+            reply = await self._client.get(session.key, keyspace=f"{mode}-sessions")
+            if not reply.values and monotonic() < session.expires_at:
+                error = DegradedMiss if session.is_degraded or reply.degraded else LostSession
+                raise error(f"the session {session.key!r} is missing")
 
     async def _enqueue(self, mode: str, turn: int) -> None:
         await self._client.put(b"job/%012d" % turn, os.urandom(VALUE_BYTES), keyspace=f"{mode}-queue")

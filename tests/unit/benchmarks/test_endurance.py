@@ -13,6 +13,7 @@ def test_summary_compares_the_last_third_with_the_middle_third_and_ignores_a_res
             disk_mib={"n1": disk, "n2": disk},
             memory_mib={"n1": 200.0} if number == 4 else {"n1": 200.0, "n2": 200.0},
             lag_seconds={"ap": number, "cp": 0},
+            cpu_percent={"machine": 10.0 * number},
             p99_ms={"ap": 7.0},
         )
         for number, disk in enumerate([1.0, 2.0, 30.0, 50.0, 55.0, 65.0], 1)
@@ -27,3 +28,4 @@ def test_summary_compares_the_last_third_with_the_middle_third_and_ignores_a_res
         "mean memory per node: 200 MiB in the middle third, 200 MiB in the last third, ratio 1.00",
         "AP: highest collection lag 6 s, median of the samples' p99 7 ms",
     ]
+    assert summary(report).endswith("mean CPU usage of the machine in the last third: 55 %")
