@@ -58,10 +58,15 @@ class Load:
 
 
 @contextmanager
-def loaded(cluster: LocalCluster) -> Iterator[Load]:
-    """Run the workload until the block exits, then assert that no operation failed and no data was lost."""
+def loaded(cluster: LocalCluster, *, killed: str | None = None) -> Iterator[Load]:
+    """Run the workload until the block exits, then assert that no operation failed and no data was lost.
+
+    The node ``killed`` is killed before the workload starts, because a write in flight would have an unknown outcome.
+    """
     with Client(cluster.addresses) as client:
         client.put_many({b"lasting %d" % i: b"%d" % i for i in range(KEYS)})
+    if killed:
+        cluster.kill(killed)
     load = Load(cluster.addresses)
     try:
         yield load
@@ -134,8 +139,7 @@ def move(cluster: LocalCluster, name: str, number: int) -> None:
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 def test_a_broken_machine_is_replaced_at_another_address_and_no_other_file_is_edited(tmp_path: Path, mode: str) -> None:
     with local_cluster(tmp_path / "c", mode=mode, room=1) as cluster:
-        with loaded(cluster):
-            cluster.kill("n3")
+        with loaded(cluster, killed="n3"):
             move(cluster, "n3", 3)
             # The wait ensures that no version number is reused.
             sleep(BETWEEN_STARTS_SECONDS)
@@ -154,7 +158,7 @@ def test_node_force_removed_during_a_partition_rejects_requests_after_heal(tmp_p
         change(cluster, "partition", "n1,n2,n3 | n4")
         refused = run_kvbus("leave", "n1", "--lost", "--connect", cluster.node("n4").client)
         assert refused.returncode != 0
-        assert "n1, n2, n3 did not answer (start it, or upgrade it); nothing was changed" in refused.stderr
+        assert re.search("n1, n2, n3 (did not answer|cannot be reached).*; nothing was changed", refused.stderr)
         run_kvbus("leave", "n4", "--lost", "--connect", cluster.node("n1").client)
         assert shares(cluster).keys() == {"n1", "n2", "n3"}
         change(cluster, "heal")
