@@ -147,6 +147,10 @@ def test_hundred_full_disks_lose_no_data_and_reuse_no_version(count: int, tmp_pa
                 assert ended == [], nodes.log(ended[0])[-3000:]
             print(f"{_FULL_DISKS} full disks in {monotonic() - begun:.0f} s")
         nodes.start({})
+        give_up = monotonic() + _RECOVERY_SECONDS
+        while errors := [error for each in writers for error in each.write(w=count)] + strict_writers[0].write():
+            assert monotonic() < give_up, f"writes did not resume: {errors[0]!r}"
+            sleep(0.5)
         for writer in writers:
             # Read all replicas, because some values may have reached only one so far.
             writer.check(plain, r=count)

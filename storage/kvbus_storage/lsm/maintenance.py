@@ -5,6 +5,8 @@ The worker runs one job at a time, and flushes take priority over compactions::
     idle ──submit──▶ busy ──result──▶ append a manifest edit, then delete the old files ──▶ idle
                        └────error──▶ delete the partial output; the next poll retries
 
+After a flush has found the disk full, one file deletion or compaction goes first, because it may free the space.
+
 If the engine's fsyncs run in the background, a result is installed only while no fsync is in flight, and the next job
 starts only when the manifest edit is durable. :meth:`Maintenance.resume_after_sync` continues this work after each
 fsync.
@@ -94,6 +96,7 @@ class Maintenance:
         # These flags mark work that was postponed because an fsync was in flight: updating the guards (the keys at
         # which tables are split), removing tables whose keys are all deleted, and starting the next job.
         self._are_guards_due = self._is_removal_due = self._is_job_due = False
+        self._flush_lacked_space = False
         self.flushes = self.compactions = 0
         self.flushed_bytes = self.compacted_bytes = 0
         self.flush_seconds = self.compaction_seconds = 0.0
@@ -142,6 +145,11 @@ class Maintenance:
         frozen_memtables = self._memtables.frozen
         if not frozen_memtables or not self._can_submit():
             return False
+        if self._flush_lacked_space:
+            self._flush_lacked_space = False
+            # Picking a compaction may edit the manifest without starting a job.
+            if self._sweep_next() or self._compact_next() or not self._can_submit():
+                return False
         frozen = frozen_memtables[-1]
         if frozen.segments[-1][0] == self._log.segment and not self._log.ensure_segment():
             # The disk has no space for the next segment, so the flush must wait. A flush deletes the memtable's
@@ -153,10 +161,10 @@ class Maintenance:
 
     def start_next_non_flush(self) -> bool:
         """Start a file deletion, ingestion or compaction if the worker is idle, and return whether one started."""
-        return self._sweep_next() or self._ingest_next() or self._compact_next()
+        return self._sweep_next() or self._ingest_next() or (not self._memtables.frozen and self._compact_next())
 
     def _compact_next(self) -> bool:
-        if self._memtables.frozen or not self._can_submit() or not self.throttle.may_compact(self._depth_to_compact):
+        if not self._can_submit() or not self.throttle.may_compact(self._depth_to_compact):
             return False
         compaction = self._pick()
         if compaction is None:
@@ -353,17 +361,20 @@ class Maintenance:
         self.flush_seconds += self._clock() - self._submitted_at
         if not self._log.running:
             return
+        failure: Exception | None = None
         if isinstance(outcome, (CorruptionError, FileNotFoundError)):
             logger.error("flushing from memory, because the log is corrupt or missing: %s", outcome)
             self._installer.failures += 1
             self._installer.remove_leftovers()
             if self._installer.is_ready():
-                self._installer.attempt(lambda: self.flush_from_memory(frozen))
+                failure = self._installer.attempt(lambda: self.flush_from_memory(frozen))
         elif isinstance(outcome, Exception):
+            failure = outcome
             self._installer.record_failure("flush", outcome)
-        else:
-            if self._installer.attempt(lambda: self._install_flush(frozen, outcome)) is None:
-                self._start_next_job()
+        elif (failure := self._installer.attempt(lambda: self._install_flush(frozen, outcome))) is None:
+            self._start_next_job()
+        if isinstance(failure, ReadOnly) or (isinstance(failure, OSError) and is_out_of_space(failure)):
+            self._flush_lacked_space = True
 
     def _on_compaction_done(self, task: CompactionTask, output_level: int, number: int, outcome: Outcome) -> None:
         # The task holds table numbers rather than tables, because a reference to an input table would delay the

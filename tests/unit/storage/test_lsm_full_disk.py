@@ -254,6 +254,35 @@ def test_flush_without_space_for_raft_carry_over_is_not_retried_on_every_poll() 
     assert engine.stats()["flushes"] == 1
 
 
+@pytest.mark.parametrize("needs_space_for", ["tables", "Raft entries"])
+@pytest.mark.parametrize("garbage", ["flushed segments", "overwritten records"])
+def test_flush_without_space_lets_the_engine_remove_its_garbage_first(garbage: str, needs_space_for: str) -> None:
+    disk, clock, rng = MemoryDisk(), Clock(), Random(1)
+    engine, worker = opened(disk, replace(OPTIONS, level0_runs=100), clock)
+    for _ in range(10):
+        engine.apply([b"a"], [rng.randbytes(300_000)])
+        engine.flush()
+    if garbage == "overwritten records":
+        settle(engine, worker)
+    if needs_space_for == "Raft entries":
+        engine.raft_log.append(7, 1, [1], [bytes(1_000_000)])
+    engine.apply([b"b"], [rng.randbytes(1_000_000 if needs_space_for == "tables" else 1)])
+    engine.flush()
+    while engine.stats()["flushes"] < 10:
+        assert worker.work()
+    if garbage == "overwritten records":
+        engine.compact()
+    state = state_of(engine)
+    fill(disk, 500_000)
+    for _ in range(10):
+        drain(worker)
+        assert state_of(opened(disk.crash(rng), OPTIONS)[0]) == state
+        clock.now_s += 2
+        engine.flush_due()
+        engine.compact_due()
+    assert (engine.stats()["frozen_memtables"], engine.stats()["read_only"]) == (0, 0)
+
+
 @pytest.mark.parametrize("number", [EMFILE, ENFILE])
 def test_job_that_runs_out_of_file_descriptors_is_retried(number: int) -> None:
     disk, clock = MemoryDisk(), Clock()
