@@ -5,7 +5,8 @@ The worker runs one job at a time, and flushes take priority over compactions::
     idle ──submit──▶ busy ──result──▶ append a manifest edit, then delete the old files ──▶ idle
                        └────error──▶ delete the partial output; the next poll retries
 
-After a flush has found the disk full, one file deletion or compaction goes first, because it may free the space.
+If a flush finds the disk full or leaves level 0 very deep, a file deletion and a compaction precede the next flush.
+Otherwise, flushes could keep these jobs from ever freeing space.
 
 If the engine's fsyncs run in the background, a result is installed only while no fsync is in flight, and the next job
 starts only when the manifest edit is durable. :meth:`Maintenance.resume_after_sync` continues this work after each
@@ -96,7 +97,8 @@ class Maintenance:
         # These flags mark work that was postponed because an fsync was in flight: updating the guards (the keys at
         # which tables are split), removing tables whose keys are all deleted, and starting the next job.
         self._are_guards_due = self._is_removal_due = self._is_job_due = False
-        self._flush_lacked_space = False
+        # These flags let a file deletion and a compaction precede the next flush.
+        self._sweeps_first = self._compacts_first = False
         self.flushes = self.compactions = 0
         self.flushed_bytes = self.compacted_bytes = 0
         self.flush_seconds = self.compaction_seconds = 0.0
@@ -145,10 +147,14 @@ class Maintenance:
         frozen_memtables = self._memtables.frozen
         if not frozen_memtables or not self._can_submit():
             return False
-        if self._flush_lacked_space:
-            self._flush_lacked_space = False
+        if self._sweeps_first:
+            self._sweeps_first = False
+            if self._sweep_next():
+                return False
+        if self._compacts_first:
+            self._compacts_first = False
             # Picking a compaction may edit the manifest without starting a job.
-            if self._sweep_next() or self._compact_next() or not self._can_submit():
+            if self._compact_next() or not self._can_submit():
                 return False
         frozen = frozen_memtables[-1]
         if frozen.segments[-1][0] == self._log.segment and not self._log.ensure_segment():
@@ -372,9 +378,11 @@ class Maintenance:
             failure = outcome
             self._installer.record_failure("flush", outcome)
         elif (failure := self._installer.attempt(lambda: self._install_flush(frozen, outcome))) is None:
+            self.throttle.record_flush(sum(meta.size_bytes for meta in outcome))
+            self._sweeps_first = self._compacts_first = self.throttle.is_compaction_starved(self._depth_to_compact)
             self._start_next_job()
         if isinstance(failure, ReadOnly) or (isinstance(failure, OSError) and is_out_of_space(failure)):
-            self._flush_lacked_space = True
+            self._sweeps_first = self._compacts_first = True
 
     def _on_compaction_done(self, task: CompactionTask, output_level: int, number: int, outcome: Outcome) -> None:
         # The task holds table numbers rather than tables, because a reference to an input table would delay the

@@ -27,6 +27,8 @@ The delay is long because every attempt fills the disk again, which affects all 
 """
 _URGENT_DEPTH_FACTOR = 3
 """The level 0 depth, as a multiple of ``level0_runs``, at which compactions ignore their rate limit."""
+_STARVED_DEPTH_FACTOR = _SLOWDOWN_DEPTH_FACTOR + _MAX_DOUBLINGS
+"""The level 0 depth, as a multiple of ``level0_runs``, beyond which writers cannot be slowed down any further."""
 
 
 class Throttle:
@@ -40,6 +42,8 @@ class Throttle:
         self._options = options
         self._clock = clock
         self._rate_limited_until = self._retry_at = self._compaction_retry_at = 0.0
+        # The input size of the last compaction, and the size of the tables that have been flushed since it started.
+        self._compaction_bytes = self._flushed_bytes = 0
         self.rest_seconds = 0.0
         self.is_low_impact = options.sync == "batch"
 
@@ -63,6 +67,17 @@ class Throttle:
     def charge_compaction(self, read_bytes: int) -> None:
         """Charge a new compaction's ``read_bytes`` against the rate limit."""
         self._rate_limited_until = self._clock() + read_bytes / self._options.compaction_bytes_s
+        self._compaction_bytes, self._flushed_bytes = read_bytes, 0
+
+    def record_flush(self, size_bytes: int) -> None:
+        """Resume compactions once flushes have found as much space as the last compaction could have needed."""
+        self._flushed_bytes += size_bytes
+        if self._flushed_bytes >= self._compaction_bytes:
+            self.resume_compactions()
+
+    def is_compaction_starved(self, depth: int) -> bool:
+        """Return whether level 0 is so deep that compactions must take turns with flushes."""
+        return depth >= _STARVED_DEPTH_FACTOR * self._options.level0_runs
 
     def delay_jobs(self) -> None:
         """Delay the next job, because a job found the disk full."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from errno import EMFILE, ENFILE
+from errno import EMFILE, ENFILE, ENOSPC
 from random import Random
 
 import pytest
@@ -281,6 +281,31 @@ def test_flush_without_space_lets_the_engine_remove_its_garbage_first(garbage: s
         engine.flush_due()
         engine.compact_due()
     assert (engine.stats()["frozen_memtables"], engine.stats()["read_only"]) == (0, 0)
+
+
+def test_compaction_resumes_once_flushes_show_that_there_is_space() -> None:
+    disk, clock, engine, worker, _ = filled(flushes=1)
+    engine.apply([b"k1"], [b"1"])
+    engine.flush()
+    while engine.stats()["flushes"] < 2:
+        assert worker.work()
+    assert worker.work(), "the flushed segment is deleted"
+    assert worker.fail(OSError(ENOSPC, "No space left on device"))
+    make_room(disk, clock, engine)
+    engine.apply([b"k1"], [bytes(20_000)])
+    engine.flush()
+    settle(engine, worker)
+    assert engine.stats()["compactions"] == 1
+
+
+def test_continuous_flushes_do_not_fill_the_disk_with_overwritten_records() -> None:
+    engine, worker = opened(MemoryDisk(), OPTIONS)
+    while engine.stats()["flushes"] < 60:
+        while engine.stats()["frozen_memtables"] < 2:
+            engine.apply([b"a"], [b"1"])
+            engine.flush()
+        assert worker.work()
+        assert engine.stats()["level0_depth"] <= 10 * OPTIONS.level0_runs
 
 
 @pytest.mark.parametrize("number", [EMFILE, ENFILE])
