@@ -138,6 +138,7 @@ def test_alerts_fire_and_clear_and_every_panel_has_data(tmp_path: Path) -> None:
                 assert run_kvbus("flush", "--wait", "--dir", str(cluster.folder)).returncode == 0
                 sleep(3)
             assert [each for each in panel_expressions("5s") if not prometheus.ask(each)] == []
-            assert [name for name in sorted(metrics_asked_for()) if not prometheus.ask(name)] == []
+            without_samples = [name for name in sorted(metrics_asked_for()) if not prometheus.ask(name)]
+            assert without_samples == ["kvbus_refused_connections_total"], "only a secured cluster refuses connections"
         finally:
             prometheus.close()

@@ -76,8 +76,10 @@ def test_watch_fails_over_to_another_node(cluster: LocalCluster) -> None:
             async def follow() -> None:
                 async for change in client.watch("moving/", beat_s=0.5):
                     if change.key is not None:
-                        assert int(change.value or b"0") >= int(known.get(change.key) or b"0")
-                        known[change.key] = change.value
+                        # A put that was in flight on a killed node can return as a sibling.
+                        newest = max(change.values, key=int, default=None)
+                        assert int(newest or b"0") >= int(known.get(change.key) or b"0")
+                        known[change.key] = newest
                     elif len(known) == 20 and set(known.values()) == {b"99"}:
                         return
 
