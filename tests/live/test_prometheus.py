@@ -45,7 +45,12 @@ class Prometheus:
         self._began = time()
         with (folder / "log").open("w") as log:
             self._process = subprocess.Popen(
-                ["prometheus", "--config.file=prometheus.yml", f"--web.listen-address={self._address}"],
+                [
+                    "prometheus",
+                    "--config.file=prometheus.yml",
+                    "--storage.tsdb.path=data",
+                    f"--web.listen-address={self._address}",
+                ],
                 cwd=folder,
                 stderr=log,
             )
