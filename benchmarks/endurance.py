@@ -18,7 +18,7 @@ from typing import Annotated, cast
 import typer
 
 from benchmarks.endurance_plot import Report, Sample, draw_or_explain, summary
-from benchmarks.harness.machine import describe_machine
+from benchmarks.harness.machine import CpuTime, describe_machine
 from benchmarks.harness.measurement import BenchmarkError
 from benchmarks.loads.endurance import KEYSPACES, MODES, Load
 from kvbus import AsyncClient, ClientError
@@ -76,11 +76,11 @@ async def _run(cluster: TemporaryCluster, seconds: float, report: Report) -> Non
             tasks.create_task(_restart_all(cluster, began, seconds / 2, report))
             sample_count = round(seconds / _SAMPLE_SECONDS)
             for number in range(1, sample_count + 1):
-                ticks = _cpu_ticks()
+                before = CpuTime.read()
                 await (
                     running if number == sample_count else asyncio.sleep(began + number * _SAMPLE_SECONDS - monotonic())
                 )
-                await _sample(cluster, load, monotonic() - began, _cpu_percent_since(*ticks), report)
+                await _sample(cluster, load, monotonic() - began, CpuTime.read().busy_percent_since(before), report)
 
 
 async def _restart_all(cluster: TemporaryCluster, began: float, after_seconds: float, report: Report) -> None:
@@ -142,17 +142,6 @@ def _stats(cluster: TemporaryCluster) -> dict[str, dict[str, int]]:
             with suppress(ClientError), cluster.client(name, keyspace="cp-locks", deadline_ms=1000) as client:
                 stats_by_node[name] = cast("dict[str, int]", client.stats())
     return stats_by_node
-
-
-def _cpu_ticks() -> tuple[int, int]:
-    """Return the idle time and the total time of all cores. Time that is spent waiting for I/O counts as idle."""
-    ticks = [int(each) for each in Path("/proc/stat").read_text(encoding="ascii").split()[1:9]]
-    return ticks[3] + ticks[4], sum(ticks)
-
-
-def _cpu_percent_since(idle_before: int, total_before: int) -> float:
-    idle, total = _cpu_ticks()
-    return 100 - 100 * (idle - idle_before) / max(total - total_before, 1)
 
 
 def _disk_bytes(folder: Path) -> int:

@@ -90,10 +90,11 @@ def thread_usage(process_ids: Sequence[int]) -> Usage | None:
 
 @dataclass(frozen=True, slots=True)
 class CpuTime:
-    """The machine's total and stolen CPU time since boot, in clock ticks."""
+    """The machine's total, stolen and idle CPU time since boot, in clock ticks. Waiting for I/O counts as idle."""
 
     all: int
     stolen: int
+    idle: int = 0
 
     @classmethod
     def read(cls) -> CpuTime:
@@ -103,7 +104,12 @@ class CpuTime:
         except OSError:
             return cls(0, 0)
         ticks = [int(field) for field in fields]
-        return cls(sum(ticks), ticks[7])
+        return cls(sum(ticks), ticks[7], ticks[3] + ticks[4])
+
+    def busy_percent_since(self, before: CpuTime) -> float:
+        """Return the CPU usage between two readings, as a percentage of all cores."""
+        elapsed = self.all - before.all
+        return 100 - 100 * (self.idle - before.idle) / elapsed if elapsed > 0 else 0.0
 
     def stolen_percent_since(self, before: CpuTime) -> float:
         """Return the CPU steal between two readings, as a percentage of all cores."""
