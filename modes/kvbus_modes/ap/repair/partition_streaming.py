@@ -16,13 +16,16 @@ from kvbus_modes.ap.merkle import Tree
 from kvbus_modes.ap.repair import anti_entropy_frames as frames
 from kvbus_modes.ap.repair.background import PeerCannotServe, PeerRequest
 from kvbus_modes.ap.repair.salvage import send_readable
-from kvbus_modes.ap.replica.store import Replica, take_slice
+from kvbus_modes.ap.replica.store import SLICE_BYTES, Replica, take_slice
 
 _BATCH_KEYS = 128
 """The number of records in one WRITE, which is about a millisecond of work for the receiver."""
 _FEW_KEYS = 512
 _BATCHES_IN_FLIGHT = 16
-"""The sender waits for an acknowledgement after this many frames."""
+"""The sender waits for an acknowledgement after this many frames, or after ``SLICE_BYTES`` of records.
+
+The limit keeps the frames of client requests from queuing behind the stream at a receiver that throttles its writes.
+"""
 
 
 def is_nearly_empty(replica: Replica, prefix: bytes) -> bool:
@@ -64,18 +67,21 @@ def send_partition(
 def _send_intact(
     replica: Replica, prefix: bytes, metrics: Metrics, frame_bytes: int
 ) -> Generator[PeerRequest, bytes, None]:
-    start, frame_count, count = prefix, 0, _BATCH_KEYS
+    start, count = prefix, _BATCH_KEYS
+    frames_in_flight = bytes_in_flight = 0
     while True:
         pairs, has_more = replica.slice(start, count)
         if not pairs:
             return
-        frame_count += 1
         records = [
             record for record in fitting_prefix([record for _, record in pairs], frame_bytes) if record is not None
         ]
         keys = [key for key, _ in pairs[: len(records)]]
         metrics.merkle_keys_repaired_total += len(keys)
-        waits = not frame_count % _BATCHES_IN_FLIGHT or not has_more
+        frames_in_flight, bytes_in_flight = frames_in_flight + 1, bytes_in_flight + sum(map(len, records))
+        waits = frames_in_flight >= _BATCHES_IN_FLIGHT or bytes_in_flight >= SLICE_BYTES or not has_more
+        if waits:
+            frames_in_flight = bytes_in_flight = 0
         count = min(_BATCH_KEYS, 2 * len(keys))
         ack = yield PeerRequest(WRITE, 0, NO_DIGEST + write_payload(keys, records), waits=waits)
         if waits and int.from_bytes(ack[:4], "little") == len(keys):
