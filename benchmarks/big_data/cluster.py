@@ -20,6 +20,7 @@ from kvbus import ClientError
 from kvbus.local.launch import readiness
 from kvbus.local.temporary import TemporaryCluster
 from kvbus.wire.handshake import INCARNATION_SECONDS
+from kvbus_storage.options import EngineOptions
 
 _LOAD_STEPS = 20
 _CATCH_UP_SECONDS = 60
@@ -51,7 +52,8 @@ def run(modes: Sequence[str], keys: int, value_bytes: int, budget_mib: int, down
         bounds.check("lost or wrong keys", sum(data.count_wrong_keys(events.addresses) for data in data_sets), 0)
     bounds.check("failed operations", events.failures, 0)
     bounds.check("catch-up, s", catch_up_seconds, _CATCH_UP_SECONDS)
-    bounds.check("memory of a node and its worker, MiB", events.peak_mib, 2 * budget_mib + BEYOND_BUDGET_MIB)
+    backlog_mib = EngineOptions(memory_bytes=budget_mib << 20).max_frozen_bytes >> 20
+    bounds.check("memory of a node and its worker, MiB", events.peak_mib, budget_mib + backlog_mib + BEYOND_BUDGET_MIB)
     return bounds
 
 
