@@ -388,7 +388,7 @@ class Maintenance:
             block_bytes=options.block_bytes,
             compression=options.compression,
             sync_bytes=SHORT_SYNC_BYTES if self.throttle.is_low_impact else LONG_SYNC_BYTES,
-            give_way=self._worker.give_way,
+            give_way=keep_on if self.throttle.is_far_behind else self._worker.give_way,
             times=dict(self.record_times),
         )
 
@@ -532,7 +532,7 @@ class Maintenance:
         """Have the worker delete obsolete files, because deleting a large file here would block the event loop."""
         if not self._catalog.obsolete_files or not self._can_submit():
             return False
-        task = self._sweeper.task(one_by_one=self.throttle.is_low_impact)
+        task = self._sweeper.task(one_by_one=self.throttle.is_low_impact, recycles=not self.throttle.is_far_behind)
         self._submit(sweep, task, partial(self._on_sweep_done, task))
         return True
 

@@ -53,7 +53,7 @@ class Sweeper:
         self._catalog = catalog
         self.flushed_segment_bytes = 0
 
-    def task(self, *, one_by_one: bool) -> SweepTask:
+    def task(self, *, one_by_one: bool, recycles: bool) -> SweepTask:
         """Return a task for all obsolete files. There must be at least one."""
         # Sort log segments last, because only the last file in the list is recycled as the next segment.
         obsolete, self._catalog.obsolete_files = self._catalog.obsolete_files, []
@@ -61,7 +61,7 @@ class Sweeper:
         return SweepTask(
             disk=self._disk,
             names=names,
-            spare=self._log.next_spare if segment_number(names[-1]) is not None else None,
+            spare=self._log.next_spare if recycles and segment_number(names[-1]) is not None else None,
             spare_bytes=min(self.flushed_segment_bytes, _MAX_SPARE_BYTES) + FILL_STEP_BYTES,
             one_by_one=one_by_one,
         )

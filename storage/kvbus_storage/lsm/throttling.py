@@ -41,7 +41,8 @@ class Throttle:
     """The write throttle and the compaction rate limiter.
 
     ``rest_seconds`` is the time that writers should pause after a commit. While ``is_low_impact`` is true, the worker
-    uses slower I/O patterns that avoid delaying the log's fsyncs.
+    uses slower I/O patterns that avoid delaying the log's fsyncs. While ``is_far_behind`` is true, the worker does not
+    yield the CPU or recycle log segments, because its speed then limits the writers.
     """
 
     def __init__(self, options: EngineOptions, clock: Callable[[], float]) -> None:
@@ -52,6 +53,7 @@ class Throttle:
         self._compaction_bytes = self._flushed_bytes = 0
         self.rest_seconds = 0.0
         self.is_low_impact = options.sync == "batch"
+        self.is_far_behind = False
 
     def update(self, frozen: int, depth: int, memory_fraction: float = 0.0) -> None:
         """Recompute the writers' pause from the number of ``frozen`` memtables and the ``depth`` of level 0.
@@ -69,6 +71,7 @@ class Throttle:
             * (min(memory_fraction, 1) - _SLOWDOWN_MEMORY_FRACTION)
             / (1 - _SLOWDOWN_MEMORY_FRACTION),
         )
+        self.is_far_behind = self.rest_seconds > 0 or self.is_compaction_starved(depth)
 
     def charge_compaction(self, read_bytes: int) -> None:
         """Charge a new compaction's ``read_bytes`` against the rate limit."""
