@@ -21,6 +21,8 @@ _STALL_SECONDS, _MAX_STALLED_SCALE = 0.3, 8
 """A window that completes nothing for this long doubles. During an overload, it stops doubling at this scale."""
 _GROWTH_FACTOR, _GROWTH_CHECKS = 1.05, 4
 """A queue is checked this many times per deadline. It does not drain if it keeps exceeding its peak by the factor."""
+_OVERLOAD_GROWTHS, _SHARED_OVERLOAD_GROWTHS = 3, 2
+"""The checks with growth after which a flow is overloaded, by itself and next to another overloaded flow."""
 _SHED_SHARE = 0.1
 """An overloaded flow refuses the requests that have waited for this share of their deadline."""
 _MIN_WAIT_SECONDS = 0.05
@@ -124,10 +126,10 @@ class Flow:
         return request
 
     def detect_overload(self, now: float, full_at: float, *, is_node_overloaded: bool) -> None:
-        """Begin an overload if requests keep arriving, and the queue is too long or has grown for a whole deadline.
+        """Begin an overload if requests keep arriving, and the queue is too long or has kept growing.
 
         ``full_at`` is the last time at which the node's queue had no room, which counts as growth. While another flow
-        is overloaded, half a deadline of growth is enough, because refused clients move between the nodes.
+        is overloaded, less growth is enough, because refused clients move between the nodes.
         """
         deadline_seconds = self.deadline_seconds
         interval = deadline_seconds / _GROWTH_CHECKS
@@ -135,7 +137,7 @@ class Flow:
             has_grown = self._operations > self._peak_operations * _GROWTH_FACTOR or full_at > self._checked_at
             self._growths = self._growths + 1 if has_grown else max(0, min(self._growths, _GROWTH_CHECKS) - 1)
             self._checked_at, self._peak_operations = now, max(self._peak_operations, self._operations)
-        is_growing = self._growths >= (_GROWTH_CHECKS // 2 if is_node_overloaded else _GROWTH_CHECKS)
+        is_growing = self._growths >= (_SHARED_OVERLOAD_GROWTHS if is_node_overloaded else _OVERLOAD_GROWTHS)
         max_wait = interval if is_growing else self._max_wait(deadline_seconds, now)
         # A single request is no burst. It has waited for other flows, as it does among thousands of blocking clients.
         is_burst = len(self.requests) > 1 and now - self.requests[-1].received_at >= interval
