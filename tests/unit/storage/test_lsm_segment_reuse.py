@@ -362,3 +362,22 @@ def test_segments_of_similar_size_do_not_grow_their_files(tmp_path: Path) -> Non
     # The third segment is the first to reuse a file.
     assert grown[0] > 600_000
     assert grown[2:] == [0, 0, 0]
+
+
+def test_worker_that_is_far_behind_zeroes_no_spare(monkeypatch: pytest.MonkeyPatch) -> None:
+    disk, depths = MemoryDisk(), []
+    engine, worker = opened(disk, replace(OPTIONS, level0_runs=1, compaction_bytes_s=1024))
+    blank = disk.blank
+
+    def record_depth(*names, size_bytes):
+        depths.append(engine.stats()["level0_depth"])
+        blank(*names, size_bytes=size_bytes)
+
+    monkeypatch.setattr(disk, "blank", record_depth)
+    for _ in range(8):
+        engine.apply([b"a"], [bytes(10_000)])
+        engine.flush()
+        drain(worker)
+    # The rate limit holds compactions back until they become urgent, at a depth of 3.
+    assert engine.stats()["compactions"] > 1
+    assert max(depths) == 2
