@@ -292,6 +292,20 @@ def test_collection_keeps_up_with_continuous_writes(bottleneck: str, monkeypatch
     assert not refused
 
 
+@pytest.mark.parametrize(("lag", "lowest", "highest"), [(300, 0.1, 0.3), (900, 0.95, 1.2)])
+def test_only_a_long_backlog_claims_the_largest_share(lag, lowest, highest, monkeypatch) -> None:
+    world = World(1, tombstone_grace_seconds=60.0, partitions=4)
+    world.settle()
+    write_expired(world, 500)
+    world.kill("n1")
+    world.timeline.run(60 + lag)
+    reported = []
+    monkeypatch.setattr(pacing.Pacer, "set_backlog", lambda *_, amount, lateness: reported.append(lateness))
+    world.start("n1")
+    world.timeline.run(35)
+    assert lowest < max(reported) < highest
+
+
 def test_lag_grows_while_collection_is_blocked_and_returns_to_zero() -> None:
     world = started()
     world.kill("n3")

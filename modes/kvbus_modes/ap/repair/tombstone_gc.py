@@ -39,8 +39,11 @@ _PART_KEYS = 192
 """A COLLECT request is sent once it has this many keys, which is about 1 ms of work for each member."""
 _PARTITIONS_PER_SLICE = 8
 """A time slice ends after this many partitions, even if each of them needed only one short read."""
-_NORMAL_LAG_JOBS, _OVERDUE_LAG_JOBS = 10, 20
-"""The lag of a collection that keeps up and of one that is far behind, in intervals of the periodic job."""
+_NORMAL_LAG_JOBS, _OVERDUE_LAG_JOBS = 10, 60
+"""The lag of a collection that keeps up and of one that is far behind, in intervals of the periodic job.
+
+The range is wide, because the backlog of a short spike costs only disk space, and removing it quickly delays clients.
+"""
 
 
 class TombstoneCollector(TwoRounds):
