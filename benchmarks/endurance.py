@@ -42,8 +42,11 @@ _READY_SECONDS = 120.0
 _STEADY_LOAD, _SPIKE_LOAD = 0.7, 3.0
 """The rates as multiples of the sustainable rate S."""
 _SPIKE_SECONDS = 120.0
-_MIN_RECOVERY_SECONDS, _MAX_RECOVERY_SECONDS = 180.0, 600.0
-"""The run ends when the backlog has returned. The last sessions of the spike join the backlog 80 s after its end."""
+_MIN_RECOVERY_SECONDS, _MAX_RECOVERY_SECONDS = 180.0, 1080.0
+"""The run ends when the backlog has been at its earlier level for a minute.
+
+The last sessions of the spike join the backlog 80 s after its end. The spare 0.3 S removes the excess within 920 s.
+"""
 _MIB = 1 << 20
 
 
