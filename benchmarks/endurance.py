@@ -21,7 +21,14 @@ import typer
 
 from benchmarks.endurance_checks import LEVEL_MINUTES, backlog_checks, checks
 from benchmarks.endurance_plot import Report, Sample, Spike, draw_or_explain, mean_of, summary
-from benchmarks.endurance_search import SEARCH_SECONDS, SEARCH_TTL_MS, START_RATE, next_rate, sustainable_rate
+from benchmarks.endurance_search import (
+    SEARCH_SECONDS,
+    SEARCH_TTL_MS,
+    START_RATE,
+    collected_keys,
+    next_rate,
+    sustainable_rate,
+)
 from benchmarks.harness import event_loop
 from benchmarks.harness.machine import CpuTime, describe_machine
 from benchmarks.harness.measurement import BenchmarkError
@@ -158,14 +165,17 @@ def _run_on_new_cluster(
 
 
 def _find_sustainable_rate() -> int:
+    collected: list[float] = []
+
     async def search(run: _Run) -> None:
         while run.seconds < SEARCH_SECONDS - _SAMPLE_SECONDS / 2:
             await run.observe("search", _SAMPLE_SECONDS)
-            run.load.rate = next_rate(run.load.rate, run.report["samples"])
+            collected.append(await asyncio.to_thread(collected_keys, run.cluster.nodes["n1"].http))
+            run.load.rate = next_rate(run.load.rate, run.report["samples"], collected)
 
     report = _new_report(START_RATE)
     _run_on_new_cluster(search, report, SEARCH_TTL_MS, None)
-    rate = sustainable_rate(report["samples"])
+    rate = sustainable_rate(report["samples"], collected)
     print(f"S is {rate:,} AP sessions per second; --rate {round(_STEADY_LOAD * rate)} skips this search", flush=True)
     return rate
 

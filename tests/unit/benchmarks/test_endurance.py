@@ -53,16 +53,24 @@ def sample_at(seconds, rate, lag=30.0, p99=50.0):
 
 @pytest.mark.parametrize("capacity", [500, 3000, 10_000])
 def test_search_includes_the_cost_of_the_collection_that_follows_later(capacity):
-    rates, samples = [0.0] * 9 + [START_RATE], []
+    rates, samples, collected = [0.0] * 9 + [START_RATE], [], []
     for seconds in range(5, int(SEARCH_SECONDS) + 1, 5):
         is_overloaded = (rates[-1] + rates[-10]) / 2 > capacity
         samples.append(sample_at(seconds, rates[-1], p99=900 if is_overloaded else 50))
-        rates.append(next_rate(rates[-1], samples))
-    assert 0.8 * capacity < sustainable_rate(samples) < 1.05 * capacity
+        collected.append(5 * sum(rates[:-9]))
+        rates.append(next_rate(rates[-1], samples, collected))
+    assert 0.8 * capacity < sustainable_rate(samples, collected) < 1.05 * capacity
 
 
 def test_sessions_that_only_lengthen_the_backlog_are_not_sustainable():
-    assert sustainable_rate([sample_at(seconds, 3000, lag=seconds / 2) for seconds in range(5, 281, 5)]) == 2000
+    times = range(5, 301, 5)
+    assert sustainable_rate([sample_at(each, 3000) for each in times], [2000 * each for each in times]) == 2000
+
+
+def test_old_backlog_does_not_push_the_rate_far_below_that_of_the_collection():
+    times = range(5, 301, 5)
+    samples, collected = [sample_at(each, 2850, lag=120) for each in times], [3000 * each for each in times]
+    assert next_rate(2850, samples, collected) == 2850
 
 
 @pytest.mark.parametrize(
