@@ -55,9 +55,10 @@ def sample_at(seconds, rate, lag=30.0, p99=50.0):
 def test_search_includes_the_cost_of_the_collection_that_follows_later(capacity):
     rates, samples, collected = [0.0] * 9 + [START_RATE], [], []
     for seconds in range(5, int(SEARCH_SECONDS) + 1, 5):
-        is_overloaded = (rates[-1] + rates[-10]) / 2 > capacity
-        samples.append(sample_at(seconds, rates[-1], p99=900 if is_overloaded else 50))
-        collected.append(5 * sum(rates[:-9]))
+        # Storing and collecting a session cost the same, and the collection gets the time that the writes leave.
+        due, possible = 5 * sum(rates[:-9]), max(collected, default=0) + 5 * max(0, 2 * capacity - rates[-1])
+        samples.append(sample_at(seconds, rates[-1], p99=900 if due > possible or rates[-1] > 2 * capacity else 50))
+        collected.append(min(due, possible))
         rates.append(next_rate(rates[-1], samples, collected))
     assert 0.8 * capacity < sustainable_rate(samples, collected) < 1.05 * capacity
 
