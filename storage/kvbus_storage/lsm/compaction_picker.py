@@ -33,6 +33,8 @@ _MAX_RUNS_FACTOR = 4
 
 The limit exists because each run keeps a block in memory, and flushes wait for the compaction.
 """
+_MAX_INPUT_FACTOR = 3
+"""The usual limit on the input of a level 0 compaction, as a multiple of ``level1_bytes``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -206,19 +208,14 @@ class CompactionPicker:
             if not depth:
                 return
             chosen = [[table for table in run.tables if interval in _guard_intervals(guards, table)] for run in runs]
-            # Add all tables that overlap the chosen tables. This is needed because a table that was written before a
-            # guard was added can span several intervals.
-            while (wider := _overlapping(runs, chosen)) != chosen:
-                chosen = wider
-            inputs_by_run = [(run.number, tables) for run, tables in zip(runs, chosen, strict=True) if tables]
-            oldest = inputs_by_run[-_MAX_RUNS_FACTOR * self.options.level0_runs :]
-            downwards = self._compaction(levels, [tables for _, tables in oldest], 1)
-            while downwards.needed_bytes > self.max_bytes and len(oldest) > 1:
-                oldest = oldest[1:]
-                downwards = self._compaction(levels, [tables for _, tables in oldest], 1)
+            downwards = self._oldest_runs(levels, chosen)
             if not _includes_any(downwards.tables, excluded):
                 yield downwards
                 continue
+            # The output replaces tables of the newest run, so it must not overlap any table that stays in these runs.
+            while (wider := _overlapping(runs, chosen)) != chosen:
+                chosen = wider
+            inputs_by_run = [(run.number, tables) for run, tables in zip(runs, chosen, strict=True) if tables]
             longest = list[tuple[int, list[Table]]]()
             for is_excluded, consecutive in groupby(inputs_by_run, lambda each: _includes_any(each[1], excluded)):
                 longest = longest if is_excluded else max(longest, list(consecutive), key=len)
@@ -227,6 +224,19 @@ class CompactionPicker:
                 yield Compaction(
                     runs=inputs, output_level=0, run=longest[0][0], drops_tombstones=False, is_trivial_move=False
                 )
+
+    def _oldest_runs(self, levels: Levels, chosen: list[list[Table]]) -> Compaction:
+        """Return a compaction of bounded size for the oldest tables in ``chosen``, which has a list for each run."""
+        runs, max_runs = levels.level(0), _MAX_RUNS_FACTOR * self.options.level0_runs
+
+        def starting_with(index: int) -> Compaction:
+            return self._compaction(levels, _with_older_tables(runs[index:], chosen[index:]), 1)
+
+        *newer, oldest = [index for index, tables in enumerate(chosen) if tables][-max_runs:]
+        smallest = starting_with(oldest)
+        # If even one run needs a large compaction, further runs should share that cost.
+        limit = min(self.max_bytes, max(_MAX_INPUT_FACTOR * self.options.level1_bytes, 1.5 * smallest.needed_bytes))
+        return next((each for each in map(starting_with, newer) if each.needed_bytes <= limit), smallest)
 
     def _level_candidates(self, levels: Levels, level: int) -> Iterator[Compaction]:
         """Yield a compaction for each table in ``level``, starting after the table that was yielded last."""
@@ -312,6 +322,21 @@ def _guard_intervals(guards: Sequence[bytes], table: Table) -> range:
 
 def _includes_any(tables: Iterable[Table], excluded: Collection[int]) -> bool:
     return any(table.number in excluded for table in tables)
+
+
+def _with_older_tables(runs: list[Run], chosen: list[list[Table]]) -> list[list[Table]]:
+    """Add the older tables that overlap the chosen ones, because a key's older versions must leave level 0 first.
+
+    Such tables exist because a table that was written before the guards changed can span several intervals.
+    """
+    inputs: list[list[Table]] = []
+    first, last = _bounds(chosen[0])
+    for run, tables in zip(runs, chosen, strict=True):
+        if required := [*tables, *run.overlapping(first, last)]:
+            low, high = _bounds(required)
+            first, last = min(first, low), max(last, high)
+            inputs.append(run.overlapping(first, last))
+    return inputs
 
 
 def _overlapping(runs: list[Run], chosen: list[list[Table]]) -> list[list[Table]]:

@@ -182,6 +182,24 @@ def test_level_0_compaction_covers_the_range_between_two_guards() -> None:
     assert largest < 4 * (OPTIONS.guard_bytes + 2 * OPTIONS.table_bytes)
 
 
+@pytest.mark.parametrize("seed", range(5))
+def test_level_0_compactions_stay_small_and_correct_when_every_run_has_other_guards(seed: int) -> None:
+    random, tables, picker, expected = Random(seed), Tables(), CompactionPicker(OPTIONS), Entries()
+    for _ in range(12):
+        guards = [b"%04d" % (start + random.randrange(60)) for start in range(50, 1000, 125)]
+        tables.levels = tables.levels.changed((), (), guards)
+        entries = {b"%04d" % key: random.randbytes(20) for key in random.sample(range(1000), 100)}
+        entries |= dict.fromkeys(random.sample(list(entries), 20), TOMBSTONE)
+        tables.add(0, entries)
+        expected |= entries
+    while (picked := picker.pick(tables.levels)) is not None:
+        assert picked.output_level > 1 or picked.needed_bytes <= 4 * OPTIONS.level1_bytes
+        tables.compact(picked)
+        check_levels(tables.levels)
+        if picked.output_level == 1:
+            assert tables.state() == {key: record for key, record in expected.items() if record is not TOMBSTONE}
+
+
 def test_level_0_is_compacted_only_where_it_is_deep() -> None:
     tables, picker = Tables(), CompactionPicker(OPTIONS)
     tables.add(0, {b"a": b"1"})
