@@ -3,6 +3,9 @@
 Started work can only succeed or time out, so a :class:`Window` limits it. The excess waits in the flow's queue, where a
 refusal is still cheap and definite. A burst may wait there for most of its deadline. A flow whose queue does not drain
 is *overloaded*, and refuses its requests after a short wait.
+
+While the storage engine is behind, each flow is also *paced* by the bytes that it sends. The engine's own pause is the
+same for a commit of any size, so it would have to delay every client greatly in order to slow down a bulk load.
 """
 
 from __future__ import annotations
@@ -30,6 +33,12 @@ _OVERLOAD_SECONDS = 2.0
 """An overload ends when no request has been refused for this long."""
 _SMALL_SHARE = 1 / 8
 """A request below this share of its flow's mean size is not shed, such as a lock renewal among batches."""
+_PACED_BYTES = 64 << 10
+"""A flow may send this much for each pause that the storage engine demands."""
+_PACING_SLACK_SECONDS = 0.1
+"""A flow may be this far ahead of its pace, so that a light flow never waits."""
+_MAX_PACED_SHARE = 1 / 8
+"""Pacing delays a request by at most this share of its deadline, so it causes no refusal."""
 
 
 class QueuedRequest(NamedTuple):
@@ -106,6 +115,8 @@ class Flow:
         self._operations = self._deadlines_ms = 0
         self._checked_at = -inf
         self._peak_operations = self._growths = 0
+        # The time at which the started bytes are paid for, and the time from which a queued request must not be paced.
+        self._paced_until = self._urgent_at = -inf
 
     @property
     def deadline_seconds(self) -> float:
@@ -115,6 +126,9 @@ class Flow:
     def push(self, request: QueuedRequest) -> None:
         if not self.requests:
             self._checked_at, self._peak_operations, self._growths = request.received_at, 0, 0
+            self._urgent_at = inf
+        if (urgent_at := request.received_at + request.deadline_ms * (_MAX_PACED_SHARE / 1000)) < self._urgent_at:
+            self._urgent_at = urgent_at
         self.requests.append(request)
         self._operations += request.operations
         self._deadlines_ms += request.operations * request.deadline_ms
@@ -124,6 +138,15 @@ class Flow:
         self._operations -= request.operations
         self._deadlines_ms -= request.operations * request.deadline_ms
         return request
+
+    def try_pace_next(self, rest_seconds: float, now: float) -> bool:
+        """Charge the oldest request to the flow's pace, or return False if the request must wait."""
+        ahead_seconds = max(0.0, self._paced_until - now)
+        if ahead_seconds > _PACING_SLACK_SECONDS and now < self._urgent_at:
+            return False
+        seconds = rest_seconds * len(self.requests[0].body) / _PACED_BYTES
+        self._paced_until = now + min(ahead_seconds, _PACING_SLACK_SECONDS) + seconds
+        return True
 
     def detect_overload(self, now: float, full_at: float, *, is_node_overloaded: bool) -> None:
         """Begin an overload if requests keep arriving, and the queue is too long or has kept growing.

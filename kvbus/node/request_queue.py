@@ -49,16 +49,22 @@ class RequestQueue:
         parser: The parser that collects the requests of the next tick.
         pending: A function that returns the number of client operations that the node has in flight.
         operations_per_tick: The size of a tick, which also determines the initial size of the windows.
+        rest_seconds: A function that returns the pause that the storage engine demands after a commit.
 
     Attributes:
         count: The number of queued requests.
     """
 
     def __init__(
-        self, parser: RequestParser, pending: Callable[[], int], operations_per_tick: int = OPERATIONS_PER_TICK
+        self,
+        parser: RequestParser,
+        pending: Callable[[], int],
+        operations_per_tick: int = OPERATIONS_PER_TICK,
+        *,
+        rest_seconds: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self.parser = parser
-        self._pending = pending
+        self._pending, self._rest_seconds = pending, rest_seconds
         self._tick_operations, self._window_keys = operations_per_tick, operations_per_tick * _WINDOW_TICKS
         self._flows: dict[tuple[bytes, str], Flow] = {}
         # Each flow that has queued requests appears exactly once.
@@ -70,7 +76,7 @@ class RequestQueue:
 
     def is_required(self) -> bool:
         """Return whether new requests must be queued. Otherwise, one tick's requests may go straight to the parser."""
-        return self.count > 0 or self._pending() >= self._window_keys
+        return self.count > 0 or self._pending() >= self._window_keys or self._rest_seconds() > 0
 
     def push(self, origin: ClientOrigin, body: bytes, now: float) -> bool:
         """Queue a request. Return False if there is no room for it."""
@@ -109,19 +115,23 @@ class RequestQueue:
         share = max(limit / 2, self._window_keys // max(1, len(self._flows)))
         blocked: list[Flow] = []
         size = refusals = operations = 0
+        rest_seconds = self._rest_seconds()
         while turns and operations < limit and size < BYTES_PER_TICK and refusals < _REFUSALS_PER_TICK:
             flow = turns.popleft()
             window, in_flight = flow.window, parser.keys_in_flight(flow.client, flow.keyspace)
             flow.detect_overload(now, self._full_at, is_node_overloaded=now < self._overloaded_until)
             self._overloaded_until = max(self._overloaded_until, flow.overloaded_until)
             window.adjust(in_flight, flow.deadline_seconds, now, is_overloaded=now < flow.overloaded_until)
-            started, is_blocked = 0, False
+            started, is_blocked, is_paced = 0, False, False
             while flow.requests and started < quantum and size < BYTES_PER_TICK and refusals < _REFUSALS_PER_TICK:
                 if flow.sheds_next(now):
                     request = self._pop(flow)
                     refuse(request.origin, request.body, now < flow.overloaded_until)
                     refusals += 1
                 elif is_blocked := in_flight >= share * window.scale and not flow.is_next_small():
+                    break
+                elif rest_seconds and not flow.try_pace_next(rest_seconds, now):
+                    is_paced = True
                     break
                 else:
                     request = self._pop(flow)
@@ -133,6 +143,7 @@ class RequestQueue:
             window.started += added
             if is_blocked:
                 window.record_full(in_flight + added, now)
+            if is_blocked or is_paced:
                 blocked.append(flow)
             elif flow.requests:
                 turns.append(flow)

@@ -152,7 +152,7 @@ class Server:
             save=directory.save_topology,
             shutdown_states=directory.take_shutdown_states(engine),
         )
-        node, transport = assembly.node, self._open_transport(assembly, listen)
+        node, transport = assembly.node, self._open_transport(assembly, engine, listen)
         driver = Driver(node, transport, engine, trace=self._log_event, fatal=self._fatal)
         step_jobs = [
             Job(name=name, every_seconds=every, run=partial(driver.run_job, name))
@@ -200,13 +200,15 @@ class Server:
         self._service_manager.close()
         return 0
 
-    def _open_transport(self, assembly: Assembly, listen: Addresses) -> ZmqTransport:
+    def _open_transport(self, assembly: Assembly, engine: Engine, listen: Addresses) -> ZmqTransport:
         config, directory, handshake = self._config, self._directory, assembly.handshake
         keys, limits = Path(config.keys) if config.keys else None, config.limits
         return ZmqTransport(
             NetworkSettings(listen=listen, keys=keys, faults_enabled=config.faults_enabled),
             ClientSide(
-                request_queue=RequestQueue(assembly.request_parser, assembly.node.pending),
+                request_queue=RequestQueue(
+                    assembly.request_parser, assembly.node.pending, rest_seconds=lambda: engine.rest_seconds
+                ),
                 request_bytes=limits.request_bytes,
                 reply_bytes=limits.reply_bytes,
             ),

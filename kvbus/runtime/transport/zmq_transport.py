@@ -316,12 +316,13 @@ class ZmqTransport:
         return self._peer_port.poll(now)
 
     def is_settled(self) -> bool:
-        """Return whether all links are up and no fault is active.
+        """Return whether all links are up, no fault is active and no request is queued.
 
         In that state the caller can poll less often, because every change makes a file descriptor readable.
         """
         return (
             (self._faults is None or not self._faults.is_active)
+            and not self._request_queue.count
             and all(link.up for link in self._peer_port.sockets.values())
             and all(link.connected for link in self._gossip_port.subscriptions.values())
         )

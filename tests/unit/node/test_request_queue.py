@@ -26,7 +26,8 @@ class Server:
     def __init__(self, rate=BATCH / STEP, delay=0.0):
         self.desk = Desk()
         self.parser = self.desk.request_parser
-        self.queue = RequestQueue(self.parser, lambda: 0)
+        self.rest_seconds = 0.0
+        self.queue = RequestQueue(self.parser, lambda: 0, rest_seconds=lambda: self.rest_seconds)
         self.rate, self.delay = rate, delay
         self.now = self.busy_until = 0.0
         self.ids, self.sent, self.started, self.results = count(), {}, deque(), {}
@@ -34,10 +35,10 @@ class Server:
     def push(self, client, body=b""):
         return self.queue.push(ClientOrigin(client, False), body, self.now)
 
-    def send(self, keys=BATCH, client=b"heavy", deadline_ms=2000, **fields):
+    def send(self, keys=BATCH, client=b"heavy", deadline_ms=2000, padding=0, **fields):
         number = next(self.ids)
         self.sent[number] = self.now
-        names = [b"%d/%d" % (number, index) for index in range(keys)]
+        names = [b"%d/%d" % (number, index) + bytes(padding) for index in range(keys)]
         assert self.push(
             client, dumps({"id": number, "op": "mget", "keys": names, "deadline_ms": deadline_ms, **fields})
         )
@@ -175,3 +176,38 @@ def test_window_grows_on_a_slow_disk_or_link(delay):
     burst = [server.send(250, deadline_ms=5000) for _ in range(120)]
     server.run(4.5)
     assert server.outcomes(burst) == {"ok": 120}
+
+
+def send_bulk(server, deadline_ms):
+    """Send 128 KB to a server whose storage engine demands a pause of half a second."""
+    server.rest_seconds = 0.5
+    return server.send(deadline_ms=deadline_ms, keys=128, padding=1000)
+
+
+def test_storage_backlog_paces_a_bulk_flow_but_no_light_flow():
+    server = Server()
+    bulk, light = [send_bulk(server, 60_000) for _ in range(4)], []
+    for _ in range(40):
+        light.append(server.send(1, b"light"))
+        server.run(0.1)
+    assert server.outcomes(bulk + light) == {"ok": 44}
+    assert 2.8 < server.slowest(bulk) < 3.2
+    assert server.slowest(light) < 0.06
+    assert server.queue.is_required()
+
+
+def test_pacing_spares_a_short_deadline_behind_a_bulk_request():
+    server = Server()
+    numbers = [send_bulk(server, 60_000), send_bulk(server, 60_000), server.send(1, deadline_ms=800)]
+    server.run(0.2)
+    assert server.outcomes(numbers) == {"ok": 3}
+
+
+def test_pacing_ends_with_the_storage_backlog():
+    server = Server()
+    bulk = [send_bulk(server, 60_000) for _ in range(2)]
+    server.run(0.2)
+    assert list(server.results) == bulk[:1]
+    server.rest_seconds = 0.0
+    server.run(0.1)
+    assert list(server.results) == bulk
