@@ -15,8 +15,8 @@ SyncPolicy = Literal["batch", "interval", "none"]
 
 _MIB = 1 << 20
 _MIN_FROZEN_BYTES = 64 * _MIB
-_MANY_TOMBSTONES, _TOMBSTONES_AGE_S = 1000, 60.0
-"""A memtable with at least ``_MANY_TOMBSTONES`` tombstones is flushed within ``_TOMBSTONES_AGE_S`` seconds.
+MANY_TOMBSTONES, _TOMBSTONES_AGE_S = 1000, 60.0
+"""A memtable with at least ``MANY_TOMBSTONES`` tombstones is flushed within ``_TOMBSTONES_AGE_S`` seconds.
 
 It is flushed early because the deleted data keeps using disk space until the flush.
 """
@@ -190,7 +190,7 @@ class EngineOptions:
 
     def age_s(self, tombstones: int) -> float:
         """Return the age in seconds at which a memtable with this many ``tombstones`` is flushed."""
-        return min(self.segment_age_s, _TOMBSTONES_AGE_S) if tombstones >= _MANY_TOMBSTONES else self.segment_age_s
+        return min(self.segment_age_s, _TOMBSTONES_AGE_S) if tombstones >= MANY_TOMBSTONES else self.segment_age_s
 
     @cached_property
     def memtable_bytes(self) -> int:

@@ -90,13 +90,15 @@ class CompactionPicker:
     Attributes:
         max_bytes: The disk space that a compaction may use.
         lacks_space: Whether the last :meth:`pick` has skipped a compaction that needs more.
+        expects_tombstones: Whether many more tombstones will soon be flushed. The tombstones in level 0 then wait for
+            them, so that one compaction removes the keys of several flushes.
     """
 
     def __init__(self, options: EngineOptions) -> None:
         self.options = options
         self._cursors = [b""] * LEVELS
         self.max_bytes = inf
-        self.lacks_space = False
+        self.lacks_space = self.expects_tombstones = False
 
     def pick(
         self, levels: Levels, excluded: Collection[int] = (), manual: ManualCompaction | None = None
@@ -139,7 +141,7 @@ class CompactionPicker:
         These compactions cannot go on for ever. A tombstone moves at most once per level, and is dropped when no older
         data is below it.
         """
-        for level in range(LEVELS - 1):
+        for level in range(1 if self.expects_tombstones else 0, LEVELS - 1):
             tables = [
                 table
                 for run in levels.level(level)

@@ -46,7 +46,7 @@ from kvbus_storage.lsm.obsolete_files import Sweeper, SweepTask, sweep
 from kvbus_storage.lsm.range_deletions import RangeTombstone, ranges_deleted_by
 from kvbus_storage.lsm.reclamation import Reclaimer
 from kvbus_storage.lsm.throttling import Throttle
-from kvbus_storage.options import EngineOptions
+from kvbus_storage.options import MANY_TOMBSTONES, EngineOptions
 from kvbus_storage.raft_log import SegmentRaftLog
 from kvbus_storage.table.format import table_number
 from kvbus_storage.table.output import OutputPlan, write_tables
@@ -240,6 +240,7 @@ class Maintenance:
         picker, reserve = self._picker, self._log.reserve
         picker.options, picker.max_bytes = self._log.options, self._compaction_room_bytes()
         reclaims = reserve.is_reached or picker.lacks_space
+        picker.expects_tombstones = not reclaims and self._memtables.active.tombstones >= MANY_TOMBSTONES
         # In a deep level 0, one compaction frees the space of many rewrites.
         if picker.lacks_space or (reclaims and not self.throttle.is_compaction_starved(self._depth_to_compact)):
             rewrite = self._reclaimer.pick(self._catalog.levels, self._corrupt_tables, picker.max_bytes)

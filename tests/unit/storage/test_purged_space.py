@@ -8,7 +8,7 @@ import pytest
 
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import EngineOptions, LsmEngine
-from tests.unit.storage.lsm_workload import Clock, LateWorker, drain, opened, state_of
+from tests.unit.storage.lsm_workload import Clock, LateWorker, drain, opened, settle, state_of
 
 PLAIN = EngineOptions(
     memory_bytes=1 << 24, table_bytes=1 << 17, level1_bytes=1 << 20, guard_bytes=1 << 18, compression="none"
@@ -90,3 +90,18 @@ def test_few_tombstones_trigger_no_flush_or_compaction() -> None:
     pass_time(engine, worker, clock, 100)
     assert engine.stats()["compactions"] == before["compactions"]
     assert engine.stats()["flushes"] == before["flushes"] + 1
+
+
+def test_tombstones_of_consecutive_flushes_share_one_compaction() -> None:
+    clock = Clock()
+    engine, worker = opened(MemoryDisk(), EngineOptions(), clock)
+    keys = [b"%05d" % number for number in range(4000)]
+    engine.apply(keys, keys)
+    for part in (keys[::4], keys[1::4], keys[2::4]):
+        engine.flush()
+        engine.purge(part)
+        settle(engine, worker)
+    assert engine.stats()["compactions"] == 0
+    clock.now_s += 61
+    settle(engine, worker)
+    assert (engine.stats()["compactions"], engine.stats()["keys"]) == (1, 1000)
