@@ -306,6 +306,16 @@ def test_only_a_long_backlog_claims_the_largest_share(lag, lowest, highest, monk
     assert lowest < max(reported) < highest
 
 
+def test_purged_record_that_reappears_in_the_index_does_not_count_as_lag(monkeypatch) -> None:
+    world = started(1)
+    with monkeypatch.context() as patch:
+        patch.setattr(time_index.TimeIndex, "earliest_death_ms", lambda *_: 1.0)
+        for batch in range(100):
+            write_expired(world, 5, b"%d " % batch)
+            world.timeline.run(1)
+        assert lag_seconds(world, "n1") < 5 * GRACE_SECONDS
+
+
 def test_lag_grows_while_collection_is_blocked_and_returns_to_zero() -> None:
     world = started()
     world.kill("n3")

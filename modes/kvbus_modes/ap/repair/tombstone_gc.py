@@ -39,10 +39,12 @@ _PART_KEYS = 192
 """A COLLECT request is sent once it has this many keys, which is about 1 ms of work for each member."""
 _PARTITIONS_PER_SLICE = 8
 """A time slice ends after this many partitions, even if each of them needed only one short read."""
-_NORMAL_LAG_JOBS, _OVERDUE_LAG_JOBS = 10, 60
-"""The lag of a collection that keeps up and of one that is far behind, in intervals of the periodic job.
+_NORMAL_LAG_JOBS = 10
+"""The lag of a collection that keeps up, in intervals of the periodic job."""
+_OVERDUE_LAG_SECONDS = 900.0
+"""The lag of a collection that is far behind.
 
-The range is wide, because the backlog of a short spike costs only disk space, and removing it quickly delays clients.
+It is long, because the backlog of a short spike costs only disk space, and removing it quickly delays the clients.
 """
 
 
@@ -76,6 +78,9 @@ class TombstoneCollector(TwoRounds):
         # The partitions that were searched to the end since the last purge. For any other partition, the index may
         # report the time of a record that is gone.
         self._searched: set[bytes] = set()
+        # For each partition, the time since which the oldest record of its last search was collectable. This bounds
+        # the lag, because the index reports a purged record again when a compaction has copied it to a new table.
+        self._waiting_since: dict[bytes, float] = {}
         # The number of records that the last first round has proposed.
         self._proposed = 0
 
@@ -107,9 +112,8 @@ class TombstoneCollector(TwoRounds):
         return self._find(self._due, tick.now, tick.wall_ms) if self._due else None
 
     def _report_backlog(self) -> None:
-        lateness = (self._lag_seconds / self.interval_seconds - _NORMAL_LAG_JOBS) / (
-            _OVERDUE_LAG_JOBS - _NORMAL_LAG_JOBS
-        )
+        normal_seconds = _NORMAL_LAG_JOBS * self.interval_seconds
+        lateness = (self._lag_seconds - normal_seconds) / (_OVERDUE_LAG_SECONDS - normal_seconds)
         if self._unavailable():
             # More time does not help a collection that is blocked.
             self._context.pacer.set_backlog(self._KIND, amount=0.0, lateness=0.0)
@@ -157,7 +161,7 @@ class TombstoneCollector(TwoRounds):
                 prefix = keyspace.engine_head(partition)
                 dead_seconds = (tick.wall_ms - self._replica.time_index.earliest_death_ms(prefix)) / 1000
                 if (seconds := min(dead_seconds - grace_seconds, idle_seconds) - grace_seconds * len(earlier)) >= 0:
-                    yield prefix, seconds
+                    yield prefix, min(seconds, tick.now - self._waiting_since.get(prefix, -inf))
 
     def _find(self, prefixes: Sequence[bytes], now: float, wall_ms: int) -> Proposal:
         """Propose the records whose grace period had passed at ``wall_ms``, which is the monotonic time ``now``."""
@@ -179,16 +183,21 @@ class TombstoneCollector(TwoRounds):
     def _read_dead(self, prefixes: Sequence[bytes], now: float, wall_ms: int) -> Iterator[tuple[Pairs, bool]]:
         """Yield the collectable records in slices, each with whether the caller should end its time slice."""
         index, latest_ms = self._replica.time_index, self._grace_cutoff_ms(wall_ms)
+        grace_seconds = self._context.tombstone_grace_seconds
         for count, prefix in enumerate(prefixes, 1):
             is_first_search = index.earliest_death_ms(prefix) == 0
             start: bytes | None = prefix
+            oldest_ms = latest_ms
             # A corrupt partition must not keep the others from being collected. Anti-entropy reports it.
             with suppress(CorruptionError):
                 while start is not None:
                     pairs, start = index.read_dead(start, latest_ms)
-                    if pairs and is_first_search:
-                        self._restore_lag([record for _, record in pairs], now, wall_ms)
+                    if records := [record for _, record in pairs]:
+                        oldest_ms = min(oldest_ms, *death_times(records))
+                        if is_first_search:
+                            self._restore_lag(records, now, wall_ms)
                     yield pairs, start is not None or not count % _PARTITIONS_PER_SLICE
+                self._waiting_since[prefix] = now - (wall_ms - oldest_ms) / 1000 + grace_seconds
             self._searched.add(prefix)
 
     def _restore_lag(self, records: Sequence[bytes], now: float, wall_ms: int) -> None:
