@@ -79,6 +79,10 @@ class RecoveredState:
     cache: BlockCache
 
 
+_BATCHED_LOOKUPS = 8
+"""Lookups are batched if about this many fall into each table of level 0. Fewer are faster one by one."""
+
+
 class LsmEngine(LoggedEngine[CommitLog]):
     """The LSM-tree implementation of :class:`~kvbus.ports.engine.Engine`. Use :func:`open_lsm` to create one."""
 
@@ -529,11 +533,17 @@ class LsmEngine(LoggedEngine[CommitLog]):
         if None not in records or not levels.runs:
             return records
         loaded = dict[bytes, bytes]()
-        for index, key in enumerate(keys):
-            if records[index] is None:
-                record = levels.find(key, filter_stats)
-                if record is not None and record is not TOMBSTONE:
-                    records[index] = loaded[key] = record
+        if records.count(None) >= _BATCHED_LOOKUPS * (len(levels.guards) + 2):
+            misses = sorted([key for key, record in zip(keys, records, strict=True) if record is None])
+            entries = levels.find_many(misses, filter_stats)
+            loaded = {key: record for key, record in entries.items() if record is not TOMBSTONE}
+            records = list(map(loaded.get, keys, records))
+        else:
+            for index, key in enumerate(keys):
+                if records[index] is None:
+                    record = levels.find(key, filter_stats)
+                    if record is not None and record is not TOMBSTONE:
+                        records[index] = loaded[key] = record
         if loaded:
             self._free_for_admitted(self._row_cache.admit(loaded))
         return records

@@ -9,12 +9,13 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import compress, pairwise, repeat
+from operator import contains
 
 from kvbus.core.keyspace import key_range
 from kvbus.ports.engine import ReadPath, ReadTable
 from kvbus_storage.merge import Chunk
-from kvbus_storage.table.bloom import hash_key
+from kvbus_storage.table.bloom import hash_key, hash_keys
 from kvbus_storage.table.format import table_name
 from kvbus_storage.table.table import Table
 
@@ -139,6 +140,35 @@ class Levels:
                 return record
             filter_stats.false_positives += 1
         return None
+
+    def find_many(self, keys: list[bytes], filter_stats: FilterStats) -> dict[bytes, bytes]:
+        """Return the result of :meth:`find` for those of the sorted ``keys`` that a table has.
+
+        Each filter is probed for all its keys in one pass, so that a deep level 0 costs a batch little time.
+
+        Raises:
+            CorruptionError: A block is corrupt.
+        """
+        records: dict[bytes, bytes] = {}
+        hashes = list(hash_keys(keys))
+        for run in self.runs:
+            end, count = 0, len(records)
+            while end < len(keys) and (index := bisect_left(run.last_keys, keys[end])) < len(run.tables):
+                table = run.tables[index]
+                begin, end = bisect_left(keys, table.first_key, end), bisect_right(keys, table.last_key, end)
+                filter_stats.probes += end - begin
+                for key in compress(keys[begin:end], map(contains, repeat(table.bloom), hashes[begin:end])):
+                    if table.deleted_ranges and table.is_deleted(key):
+                        continue
+                    filter_stats.positives += 1
+                    if (record := table.find(key)) is None:
+                        filter_stats.false_positives += 1
+                    else:
+                        records[key] = record
+            if len(records) > count:
+                are_missing = [key not in records for key in keys]
+                keys, hashes = list(compress(keys, are_missing)), list(compress(hashes, are_missing))
+        return records
 
     def explain(self, key: bytes) -> ReadPath:
         """Return the path that :meth:`find` would take, without changing the block cache.

@@ -200,6 +200,19 @@ def test_level_0_compactions_stay_small_and_correct_when_every_run_has_other_gua
             assert tables.state() == {key: record for key, record in expected.items() if record is not TOMBSTONE}
 
 
+@given(small_runs, st.lists(st.text("abc", max_size=3).map(str.encode)), st.booleans())
+def test_batched_lookups_agree_with_single_ones(runs: list[Entries], keys: list[bytes], has_deletion: bool) -> None:
+    tables, single, batched = Tables(), FilterStats(), FilterStats()
+    tables.levels = tables.levels.changed((), (), [b"ab", b"ba"])
+    for run in runs:
+        tables.add(0, run)
+    if has_deletion:
+        tables.levels = tables.levels.without((table.number, b"aa", b"b") for table in [*tables.levels.tables()][::2])
+    expected = {key: record for key in keys if (record := tables.levels.find(key, single)) is not None}
+    assert tables.levels.find_many(sorted(keys), batched) == expected
+    assert batched == single
+
+
 def test_level_0_is_compacted_only_where_it_is_deep() -> None:
     tables, picker = Tables(), CompactionPicker(OPTIONS)
     tables.add(0, {b"a": b"1"})
