@@ -458,6 +458,10 @@ class Node:
         """Return the number of client operations in flight in all modes."""
         return self._admission.pending() + sum(mode.pending() for mode in self.modes.values())
 
+    def has_lagging_replica(self, now: float) -> bool:
+        """Return whether a peer in this data centre has fallen behind with this node's writes."""
+        return any(self.topology.members[peer].dc == self.links.dc for peer in self.links.lagging(now))
+
     def is_ready(self) -> bool:
         """Return whether this node can serve clients. A rolling restart waits for this before it stops another node."""
         return not self.unready_reasons()

@@ -50,6 +50,9 @@ class RequestQueue:
         pending: A function that returns the number of client operations that the node has in flight.
         operations_per_tick: The size of a tick, which also determines the initial size of the windows.
         rest_seconds: A function that returns the pause that the storage engine demands after a commit.
+        has_lagging_replica: A function that returns whether a replica is behind at the given time. Overloaded flows
+            then wait. A quorum does not need that replica, so the replica's queue would otherwise keep growing and
+            delay its own clients.
 
     Attributes:
         count: The number of queued requests.
@@ -62,9 +65,10 @@ class RequestQueue:
         operations_per_tick: int = OPERATIONS_PER_TICK,
         *,
         rest_seconds: Callable[[], float] = lambda: 0.0,
+        has_lagging_replica: Callable[[float], bool] = lambda now: False,
     ) -> None:
         self.parser = parser
-        self._pending, self._rest_seconds = pending, rest_seconds
+        self._pending, self._rest_seconds, self._has_lagging_replica = pending, rest_seconds, has_lagging_replica
         self._tick_operations, self._window_keys = operations_per_tick, operations_per_tick * _WINDOW_TICKS
         self._flows: dict[tuple[bytes, str], Flow] = {}
         # Each flow that has queued requests appears exactly once.
@@ -116,6 +120,7 @@ class RequestQueue:
         blocked: list[Flow] = []
         size = refusals = operations = 0
         rest_seconds = self._rest_seconds()
+        is_lagging = now < self._overloaded_until and self._has_lagging_replica(now)
         while turns and operations < limit and size < BYTES_PER_TICK and refusals < _REFUSALS_PER_TICK:
             flow = turns.popleft()
             window, in_flight = flow.window, parser.keys_in_flight(flow.client, flow.keyspace)
@@ -130,7 +135,9 @@ class RequestQueue:
                     refusals += 1
                 elif is_blocked := in_flight >= share * window.scale and not flow.is_next_small():
                     break
-                elif rest_seconds and not flow.try_pace_next(rest_seconds, now):
+                elif (is_lagging and now < flow.overloaded_until and not flow.is_next_small()) or (
+                    rest_seconds and not flow.try_pace_next(rest_seconds, now)
+                ):
                     is_paced = True
                     break
                 else:

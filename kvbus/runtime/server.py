@@ -207,7 +207,10 @@ class Server:
             NetworkSettings(listen=listen, keys=keys, faults_enabled=config.faults_enabled),
             ClientSide(
                 request_queue=RequestQueue(
-                    assembly.request_parser, assembly.node.pending, rest_seconds=lambda: engine.rest_seconds
+                    assembly.request_parser,
+                    assembly.node.pending,
+                    rest_seconds=lambda: engine.rest_seconds,
+                    has_lagging_replica=assembly.node.has_lagging_replica,
                 ),
                 request_bytes=limits.request_bytes,
                 reply_bytes=limits.reply_bytes,

@@ -26,8 +26,13 @@ class Server:
     def __init__(self, rate=BATCH / STEP, delay=0.0):
         self.desk = Desk()
         self.parser = self.desk.request_parser
-        self.rest_seconds = 0.0
-        self.queue = RequestQueue(self.parser, lambda: 0, rest_seconds=lambda: self.rest_seconds)
+        self.rest_seconds, self.is_lagging = 0.0, False
+        self.queue = RequestQueue(
+            self.parser,
+            lambda: 0,
+            rest_seconds=lambda: self.rest_seconds,
+            has_lagging_replica=lambda _: self.is_lagging,
+        )
         self.rate, self.delay = rate, delay
         self.now = self.busy_until = 0.0
         self.ids, self.sent, self.started, self.results = count(), {}, deque(), {}
@@ -211,3 +216,14 @@ def test_pacing_ends_with_the_storage_backlog():
     server.rest_seconds = 0.0
     server.run(0.1)
     assert list(server.results) == bulk
+
+
+def test_lagging_replica_holds_only_the_overloaded_flows():
+    server = Server()
+    server.is_lagging = True
+    normal = server.run(1, 0.5)
+    server.run(4, 4)
+    light, heavy = server.send(1, b"light"), server.run(0.5, 4)
+    server.run(0.5, 4)
+    assert server.outcomes([*normal, light]).keys() == {"ok"}
+    assert server.outcomes(heavy).keys() == {"shed"}
