@@ -9,8 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from itertools import compress, pairwise, repeat
-from operator import contains
+from itertools import compress, pairwise
 
 from kvbus.core.keyspace import key_range
 from kvbus.ports.engine import ReadPath, ReadTable
@@ -157,7 +156,7 @@ class Levels:
                 table = run.tables[index]
                 begin, end = bisect_left(keys, table.first_key, end), bisect_right(keys, table.last_key, end)
                 filter_stats.probes += end - begin
-                for key in compress(keys[begin:end], map(contains, repeat(table.bloom), hashes[begin:end])):
+                for key in compress(keys[begin:end], map(table.bloom.__contains__, hashes[begin:end])):
                     if table.deleted_ranges and table.is_deleted(key):
                         continue
                     filter_stats.positives += 1
