@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from kvbus.core.tick import Tick
+from kvbus.core.transfer_throttle import TransferThrottle
 
 SLICE_SECONDS = 0.001
 """The estimated CPU time of one slice."""
@@ -85,6 +86,7 @@ class Pacer:
 
     Args:
         max_share: The largest share of a core that background work may use.
+        incoming: The throttle for the data that the background work of peers sends to this node.
 
     Attributes:
         step_slices: The background work of the current step, by kind.
@@ -93,8 +95,9 @@ class Pacer:
         cpu_seconds: The measured CPU time of all background work so far, by kind.
     """
 
-    def __init__(self, max_share: float = 1.0) -> None:
+    def __init__(self, max_share: float = 1.0, incoming: TransferThrottle | None = None) -> None:
         self._max_share = max_share
+        self.incoming = incoming or TransferThrottle()
         self._accounts = {kind: _Account() for kind in WorkKind}
         self._accounts[WorkKind.TRANSFER].amount = self._accounts[WorkKind.OTHER].amount = 1.0
         self.step_slices: dict[WorkKind, float] = {}

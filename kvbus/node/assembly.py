@@ -25,6 +25,7 @@ from kvbus.core.per_key_wait_queue import PerKeyWaitQueue
 from kvbus.core.topology import Topology
 from kvbus.core.topology.features import FEATURES, FILE_KEYSPACES, FRAGMENTS, mode_features
 from kvbus.core.topology.file_keyspaces import layouts_of
+from kvbus.core.transfer_throttle import TransferThrottle
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError
 from kvbus.node.admin import NodeInfo
@@ -154,7 +155,7 @@ def _context(
         hold_floor=_saved_lease_start(identity, engine),
         repair_seconds=config.repair_seconds,
         repair_far_bytes_s=config.repair_far_bytes_s,
-        pacer=Pacer(config.repair_cpu_share),
+        pacer=Pacer(config.repair_cpu_share, TransferThrottle(lambda: engine.rest_seconds)),
         tombstone_grace_seconds=config.tombstone_grace_seconds,
         prunable_actors=config.prunable_actors,
         raft_log_bytes=config.raft_log_bytes,

@@ -217,6 +217,8 @@ class Node:
             self._start_waiting_operations(tick, out)
         if self._has_observers:
             self._step_observers(tick, out)
+        if pacer.incoming.delayed:
+            pacer.incoming.send_due(now, out)
 
     def _step_control(self, tick: Tick, has_cluster_input: bool, out: Effects) -> Tick:
         """Step the cluster protocols, the admin requests and the admission control. Return the tick for the modes."""

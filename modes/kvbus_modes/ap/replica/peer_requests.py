@@ -7,6 +7,7 @@ from functools import partial
 from kvbus.core.columns import pack_column
 from kvbus.core.metrics import Metrics
 from kvbus.core.tick import Effects
+from kvbus.core.transfer_throttle import TransferThrottle
 from kvbus.core.types import Lsn, NodeIndex
 from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly
 from kvbus.wire.cbor import dumps
@@ -33,12 +34,14 @@ class PeerRequestHandler:
         relays: Relays,
         metrics: Metrics,
         ownership: Ownership,
+        throttle: TransferThrottle,
     ) -> None:
         self._relays = relays
         self._replica = replica
         self._corruption_repairer = corruption_repairer
         self._metrics = metrics
         self._ownership = ownership
+        self._throttle = throttle
 
     def handle_write(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
         """Merge a WRITE's records. Keys with a corrupt local record are rejected and repaired in the background.
@@ -46,7 +49,7 @@ class PeerRequestHandler:
         Raises:
             PeerProtocolError: The frame violates the protocol. Nothing was stored, unless a local record is corrupt.
         """
-        _, flags, _, batch, epoch = head
+        _, flags, space, batch, epoch = head
         replica = self._replica
         keys, records = decode_keys_and_records(frame, WRITE_HEAD_BYTES)
         lsn: Lsn | None
@@ -80,8 +83,11 @@ class PeerRequestHandler:
         acknowledge = partial(self._acknowledge, peer, batch, len(keys), failed, reported, ack_flags)
         if lsn is None:
             acknowledge(True, 0.0, out)
-        else:
+        elif flags or space:
             replica.when_durable(lsn, acknowledge)
+        else:
+            # Only the writes of background tasks have neither flags nor a keyspace.
+            replica.when_durable(lsn, partial(acknowledge, transfer_bytes=len(frame)))
 
     def handle_read(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
         """Respond to a READ, and mark corrupt records as unreadable.
@@ -146,9 +152,14 @@ class PeerRequestHandler:
         durable: bool,
         now: float,
         out: Effects,
+        transfer_bytes: int = 0,
     ) -> None:
         if durable and not (rejected or extra_siblings):
-            out.send_peer(peer, self._head(frames.WRITE_ACK, batch, flags) + frames.NO_FAILURES)
+            ack = self._head(frames.WRITE_ACK, batch, flags) + frames.NO_FAILURES
+            if transfer_bytes:
+                self._throttle.acknowledge(peer, ack, transfer_bytes, now, out)
+            else:
+                out.send_peer(peer, ack)
             return
         failed = rejected if durable else list(range(count))
         response = frames.ack_payload(failed)

@@ -331,9 +331,15 @@ class Snapshots:
         else:
             self._stored[group_id] = position
         head = pack_head(frames.SNAPSHOT_ANSWER, space=group_id, batch=0, epoch=self._topology.epoch)
-        acknowledge = partial(send_if_durable, peer, head + _POSITION.pack(*position))
+        acknowledge = partial(self._acknowledge_part, peer, head + _POSITION.pack(*position), len(payload))
         self._waiters.when_durable(self._engine.applied_lsn, acknowledge)
         out.commit = True
+
+    def _acknowledge_part(
+        self, peer: NodeIndex, frame: bytes, size_bytes: int, durable: bool, now: float, out: Effects
+    ) -> None:
+        if durable:
+            self.pacer.incoming.acknowledge(peer, frame, size_bytes, now, out)
 
     def removal_due_at(self) -> float:
         """Return the time at which :meth:`continue_removals` has work to do."""
@@ -493,12 +499,6 @@ class Snapshots:
 def _covers_snapshot(group: Group, position: SnapshotPosition, last_term: int) -> bool:
     """Return whether the follower's log already has the snapshot's last entry."""
     return group.log.match_term(position.last_index, last_term)
-
-
-def send_if_durable(peer: NodeIndex, frame: bytes, durable: bool, now: float, out: Effects) -> None:
-    """Send ``frame`` only if the state that it reports has become durable."""
-    if durable:
-        out.send_peer(peer, frame)
 
 
 def read_part(payload: bytes) -> tuple[SnapshotPosition, int, bool, list[bytes], list[bytes]]:

@@ -212,7 +212,10 @@ class TransferTarget:
         with _catch_corruption(incoming, out):
             if payload[:1] == b"\1":
                 self._store_snapshot_part(group_id, incoming, payload[1:])
-                incoming.request_at = self._snapshots.pacer.charge(now, PART_SLICES, WorkKind.TRANSFER)
+                pacer = self._snapshots.pacer
+                incoming.request_at = max(
+                    pacer.charge(now, PART_SLICES, WorkKind.TRANSFER), pacer.incoming.charge(len(payload), now)
+                )
             else:
                 self._store_entries(group_id, incoming, payload, now)
             incoming.empty_sources = incoming.empty_sources & ~(1 << peer) | incoming.is_source_empty << peer

@@ -1,0 +1,48 @@
+"""Transfers slow down while the storage engine of their receiver is behind, and they still finish."""
+
+from random import Random
+
+import pytest
+
+from kvbus.core.keyspace import Keyspace
+from kvbus.sim.disk import MemoryDisk
+from kvbus.sim.world import World
+from kvbus.testing.convergence import digests_converged
+from kvbus_storage import LsmEngine
+
+KEYS = {"ap": 1000, "cp": 400}
+"""Each partition needs several acknowledgements. An AP stream waits for fewer of them than a Raft snapshot."""
+
+
+def transfer_seconds(monkeypatch, mode, event, rest_seconds):
+    """Return the time from the start of the receiver to the end of the transfer."""
+    spaces = {"default": Keyspace(name="default", mode=mode)}
+    world = World(3 if event == "rebuild" else 2, seed=1, keyspaces=spaces, partitions=2, raft_groups=2)
+    world.settle()
+    client, random = world.client("n1"), Random(1)
+    for first in range(0, KEYS[mode], 20):
+        client.put_many({b"%d" % (first + at): random.randbytes(8000) for at in range(20)}, raise_on_error=True)
+        world.timeline.run(0.05)
+    world.timeline.run(1)
+    monkeypatch.setattr(LsmEngine, "rest_seconds", rest_seconds)
+    if event == "rebuild":
+        world.kill("n3")
+        world.processes["n3"].disk = MemoryDisk()
+        world.skip_directory_wait()
+        world.start("n3")
+    else:
+        world.join("n3")
+    world.timeline.run(10, until=lambda: "n3" in world.processes and world.processes["n3"].is_up)
+    node, started_at = world.processes["n3"].node, world.timeline.now
+    world.timeline.run(120, until=lambda: not (world.is_rebalancing() or node.unready_reasons()))
+    seconds = world.timeline.now - started_at
+    world.timeline.run(1)
+    assert digests_converged(world.digests("default")).ok
+    return seconds
+
+
+@pytest.mark.parametrize("event", ["join", "rebuild"])
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_transfer_waits_for_a_throttled_receiver_without_timing_out(monkeypatch, mode, event):
+    unthrottled_seconds = transfer_seconds(monkeypatch, mode, event, 0.0)
+    assert unthrottled_seconds + 3 < transfer_seconds(monkeypatch, mode, event, 0.5) < 40
