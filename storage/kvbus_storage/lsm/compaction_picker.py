@@ -33,6 +33,8 @@ _MAX_RUNS_FACTOR = 4
 
 The limit exists because each run keeps a block in memory, and flushes wait for the compaction.
 """
+_DEFERRED_SCORES = {0: 2, 1: 2}
+"""The multiples of their usual limits at which levels 0 and 1 are compacted while tombstones keep arriving."""
 _MAX_INPUT_FACTOR = 3
 """The usual limit on the input of a level 0 compaction, as a multiple of ``level1_bytes``."""
 
@@ -90,8 +92,8 @@ class CompactionPicker:
     Attributes:
         max_bytes: The disk space that a compaction may use.
         lacks_space: Whether the last :meth:`pick` has skipped a compaction that needs more.
-        expects_tombstones: Whether many more tombstones will soon be flushed. The tombstones in level 0 then wait for
-            them, so that one compaction removes the keys of several flushes.
+        expects_tombstones: Whether many more tombstones will soon be flushed. The upper levels then wait for them, so
+            that short-lived records are rewritten less often before they are removed.
     """
 
     def __init__(self, options: EngineOptions) -> None:
@@ -116,7 +118,8 @@ class CompactionPicker:
         return None
 
     def _due(self, levels: Levels, excluded: Collection[int], manual: ManualCompaction | None) -> Iterator[Compaction]:
-        due = [level for score, level in sorted(self._scores(levels), reverse=True) if score >= 1]
+        limits = _DEFERRED_SCORES if self.expects_tombstones else {}
+        due = [level for score, level in sorted(self._scores(levels), reverse=True) if score >= limits.get(level, 1)]
         for level in due:
             yield from self._candidates(levels, level, excluded)
         if manual is not None:

@@ -57,6 +57,7 @@ from kvbus_storage.tombstone import TOMBSTONE
 logger = logging.getLogger(__name__)
 
 _MOVES_PER_EDIT = 16
+_BURST_GAP_SECONDS = 90.0
 _JOINT_FLUSH_BYTES = 32 << 20
 """Frozen memtables up to this total size are flushed as one run, so that a backlog does not deepen level 0."""
 
@@ -91,6 +92,7 @@ class Maintenance:
         self._reclaimer = Reclaimer()
         self._clock = clock
         self._submitted_at = 0.0
+        self._tombstones_flushed_at = -inf
         self._compacting_tables: frozenset[int] = frozenset()
         # The numbers of unreadable tables, which compaction skips.
         self._corrupt_tables = dict.fromkeys(catalog.corrupt_tables)
@@ -240,7 +242,7 @@ class Maintenance:
         picker, reserve = self._picker, self._log.reserve
         picker.options, picker.max_bytes = self._log.options, self._compaction_room_bytes()
         reclaims = reserve.is_reached or picker.lacks_space
-        picker.expects_tombstones = not reclaims and self._memtables.active.tombstones >= MANY_TOMBSTONES
+        picker.expects_tombstones = not reclaims and self._expects_tombstones()
         # In a deep level 0, one compaction frees the space of many rewrites.
         if picker.lacks_space or (reclaims and not self.throttle.is_compaction_starved(self._depth_to_compact)):
             rewrite = self._reclaimer.pick(self._catalog.levels, self._corrupt_tables, picker.max_bytes)
@@ -253,6 +255,12 @@ class Maintenance:
             self._installer.failures += 1
             self.manual_compaction = None
         return compaction
+
+    def _expects_tombstones(self) -> bool:
+        """Return whether many keys are being deleted. Garbage collection deletes in bursts while writes continue."""
+        active = self._memtables.active
+        is_between_bursts = active.data_bytes > 0 and self._clock() < self._tombstones_flushed_at + _BURST_GAP_SECONDS
+        return is_between_bursts or active.tombstones >= MANY_TOMBSTONES
 
     def _compaction_room_bytes(self) -> float:
         """Return the space that a compaction may use. The rest is for the writes that arrive meanwhile."""
@@ -576,6 +584,8 @@ class Maintenance:
         self.range_tombstones = [tombstone for tombstone in self.range_tombstones if tombstone.lsn > frozen.lsn]
         self._flushes_out_of_space = 0
         self._reclaimer.request_pass()
+        if sum(meta.tombstones for meta in metas) >= MANY_TOMBSTONES:
+            self._tombstones_flushed_at = self._clock()
         self.flushed_bytes += sum(meta.size_bytes for meta in metas)
         catalog.obsolete_files += map(segment_name, range(first, base))
         self._sweeper.flushed_segment_bytes = frozen.segments[-1][1]

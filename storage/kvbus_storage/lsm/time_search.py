@@ -56,11 +56,7 @@ class RunSearch:
                 # The block's new time must also cover its records before ``start``.
                 keys, records = _records(table, block, head, end)
                 deaths = times.deaths(records)
-                dead = [
-                    at
-                    for at, death_ms in enumerate(deaths)
-                    if floor_ms <= death_ms <= until_ms and self._is_current(table, keys[at])
-                ]
+                dead = self._current(table, keys, [at for at, ms in enumerate(deaths) if floor_ms <= ms <= until_ms])
                 remaining = [deaths[at] for at in dead] or [death_ms for death_ms in deaths if death_ms > until_ms]
                 due_ms[slot] = min(remaining, default=inf)
                 pairs = [(keys[at], records[at]) for at in dead if keys[at] >= start]
@@ -77,22 +73,25 @@ class RunSearch:
                     continue
                 block = section.first_block + slot
                 keys, records = _records(table, block, start, end)
-                recent = [
-                    (key, record)
-                    for key, record, write_ms in zip(keys, records, times.writes(records), strict=True)
-                    if write_ms >= since_ms and self._is_current(table, key)
-                ]
-                yield SearchStep(recent, table.key_after(block), records)
+                recent = [at for at, write_ms in enumerate(times.writes(records)) if write_ms >= since_ms]
+                pairs = [(keys[at], records[at]) for at in self._current(table, keys, recent)]
+                yield SearchStep(pairs, table.key_after(block), records)
 
     def _sections(self, start: bytes, end: bytes) -> Iterator[tuple[Table, Section]]:
         for table in self._run.overlapping(start, end):
             if table.visible(start, end) and (section := table.section(start[:ENGINE_HEAD_BYTES])) is not None:
                 yield table, section
 
-    def _is_current(self, table: Table, key: bytes) -> bool:
-        if self._memtables.get(key) is not None or (table.deleted_ranges and table.is_deleted(key)):
-            return False
-        return self._newer.find(key, FilterStats()) is None
+    def _current(self, table: Table, keys: list[bytes], positions: list[int]) -> list[int]:
+        """Return those of the ascending ``positions`` in ``keys`` whose records in ``table`` are still current."""
+        if table.deleted_ranges:
+            positions = [at for at in positions if not table.is_deleted(keys[at])]
+        if not positions:
+            return positions
+        in_memory = self._memtables.multi_get([keys[at] for at in positions])
+        positions = [at for at, record in zip(positions, in_memory, strict=True) if record is None]
+        superseded = self._newer.find_many([keys[at] for at in positions], FilterStats())
+        return [at for at in positions if keys[at] not in superseded]
 
 
 def _earliest_death_ms(table: Table, section: Section) -> float:

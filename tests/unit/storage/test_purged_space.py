@@ -105,3 +105,21 @@ def test_tombstones_of_consecutive_flushes_share_one_compaction() -> None:
     clock.now_s += 61
     settle(engine, worker)
     assert (engine.stats()["compactions"], engine.stats()["keys"]) == (1, 1000)
+
+
+def test_short_lived_records_are_compacted_rarely_until_the_deletes_end() -> None:
+    clock = Clock()
+    engine, worker = opened(MemoryDisk(), EngineOptions(), clock)
+    batches = [[b"%04d/%02d" % (number, batch) for number in range(1000)] for batch in range(21)]
+    for batch, keys in enumerate(batches):
+        engine.flush()
+        engine.apply(keys, keys)
+        if batch % 3 == 1:
+            engine.purge(batches[batch - 1])
+        clock.now_s += 5
+        settle(engine, worker)
+        assert engine.stats()["level0_depth"] < 8
+    assert engine.stats()["compactions"] == 2
+    clock.now_s += 100
+    settle(engine, worker)
+    assert engine.stats()["level0_depth"] == 0
