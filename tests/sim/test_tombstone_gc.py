@@ -306,6 +306,21 @@ def test_only_a_long_backlog_claims_the_largest_share(lag, lowest, highest, monk
     assert lowest < max(reported) < highest
 
 
+def test_share_keeps_rising_while_a_moderate_lag_persists(monkeypatch) -> None:
+    world = World(1, tombstone_grace_seconds=20.0, partitions=4)
+    world.settle()
+    head, reported = world.processes["n1"].node.keyspaces["default"].engine_head(0), []
+    monkeypatch.setattr(pacing.Pacer, "set_backlog", lambda *_, amount, lateness: reported.append(lateness))
+    with monkeypatch.context() as patch:
+        patch.setattr(TombstoneCollector, "_overdue", lambda *_: [(head, 150.0)])
+        world.timeline.run(180)
+        assert max(reported) < 0.2
+        world.timeline.run(320)
+        assert max(reported) >= 1
+    world.timeline.run(20)
+    assert reported[-1] <= 0
+
+
 def test_purged_record_that_reappears_in_the_index_does_not_count_as_lag(monkeypatch) -> None:
     world = started(1)
     with monkeypatch.context() as patch:

@@ -46,6 +46,12 @@ _OVERDUE_LAG_SECONDS = 900.0
 
 It is long, because the backlog of a short spike costs only disk space, and removing it quickly delays the clients.
 """
+_TOLERATED_SECONDS, _PERSISTENT_SECONDS = 120.0, 420.0
+"""How long the lag may be above normal before the collection gets more time, and before it gets the most.
+
+A backlog makes all reads and compactions slower. A share that depended only on the lag could therefore settle at a
+level that keeps up with new garbage, but never removes the backlog.
+"""
 
 
 class TombstoneCollector(TwoRounds):
@@ -73,6 +79,8 @@ class TombstoneCollector(TwoRounds):
         # How long the oldest collectable record may have waited, and the same without the partitions that await their
         # first search, which may hold no garbage.
         self._lag_seconds = self._known_lag_seconds = 0.0
+        # The last time at which the lag was normal or the collection was blocked, and the time that has passed since.
+        self._on_schedule_at, self._behind_seconds = inf, 0.0
         # The key prefix of each partition that this node should collect, with the longest waiting first.
         self._due: list[bytes] = []
         # The partitions that were searched to the end since the last purge. For any other partition, the index may
@@ -101,6 +109,9 @@ class TombstoneCollector(TwoRounds):
             self._lag_seconds = min(max(overdue.values(), default=0.0), tick.now - self._caught_up_at)
             earliest_death_ms = self._replica.time_index.earliest_death_ms
             self._known_lag_seconds = max((overdue[each] for each in overdue if earliest_death_ms(each)), default=0.0)
+            is_behind = self._lag_seconds > _NORMAL_LAG_JOBS * self.interval_seconds and not self._unavailable()
+            self._on_schedule_at = min(self._on_schedule_at, tick.now) if is_behind else tick.now
+            self._behind_seconds = tick.now - self._on_schedule_at
             self._report_backlog()
         super().start_due_tasks(tick, out)
 
@@ -113,7 +124,10 @@ class TombstoneCollector(TwoRounds):
 
     def _report_backlog(self) -> None:
         normal_seconds = _NORMAL_LAG_JOBS * self.interval_seconds
-        lateness = (self._lag_seconds - normal_seconds) / (_OVERDUE_LAG_SECONDS - normal_seconds)
+        lateness = max(
+            (self._lag_seconds - normal_seconds) / (_OVERDUE_LAG_SECONDS - normal_seconds),
+            (self._behind_seconds - _TOLERATED_SECONDS) / (_PERSISTENT_SECONDS - _TOLERATED_SECONDS),
+        )
         if self._unavailable():
             # More time does not help a collection that is blocked.
             self._context.pacer.set_backlog(self._KIND, amount=0.0, lateness=0.0)
