@@ -306,7 +306,7 @@ def test_only_a_long_backlog_claims_the_largest_share(lag, lowest, highest, monk
     assert lowest < max(reported) < highest
 
 
-def test_share_keeps_rising_while_a_moderate_lag_persists(monkeypatch) -> None:
+def test_persistent_lag_raises_the_share_but_leaves_most_time_to_clients(monkeypatch) -> None:
     world = World(1, tombstone_grace_seconds=20.0, partitions=4)
     world.settle()
     head, reported = world.processes["n1"].node.keyspaces["default"].engine_head(0), []
@@ -316,7 +316,7 @@ def test_share_keeps_rising_while_a_moderate_lag_persists(monkeypatch) -> None:
         world.timeline.run(180)
         assert max(reported) < 0.2
         world.timeline.run(320)
-        assert max(reported) >= 1
+        assert 0.4 < max(reported) < 0.5
     world.timeline.run(20)
     assert reported[-1] <= 0
 

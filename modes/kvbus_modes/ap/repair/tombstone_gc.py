@@ -47,11 +47,13 @@ _OVERDUE_LAG_SECONDS = 900.0
 It is long, because the backlog of a short spike costs only disk space, and removing it quickly delays the clients.
 """
 _TOLERATED_SECONDS, _PERSISTENT_SECONDS = 120.0, 420.0
-"""How long the lag may be above normal before the collection gets more time, and before it gets the most.
+"""How long the lag may be above normal before the collection's share starts to rise, and before it stops rising.
 
 A backlog makes all reads and compactions slower. A share that depended only on the lag could therefore settle at a
 level that keeps up with new garbage, but never removes the backlog.
 """
+_PERSISTENT_LATENESS = 0.45
+"""This reserves about 30 % of the time, which a node at 70 % of its capacity can spare without refusing requests."""
 
 
 class TombstoneCollector(TwoRounds):
@@ -124,9 +126,10 @@ class TombstoneCollector(TwoRounds):
 
     def _report_backlog(self) -> None:
         normal_seconds = _NORMAL_LAG_JOBS * self.interval_seconds
+        persistence = (self._behind_seconds - _TOLERATED_SECONDS) / (_PERSISTENT_SECONDS - _TOLERATED_SECONDS)
         lateness = max(
             (self._lag_seconds - normal_seconds) / (_OVERDUE_LAG_SECONDS - normal_seconds),
-            (self._behind_seconds - _TOLERATED_SECONDS) / (_PERSISTENT_SECONDS - _TOLERATED_SECONDS),
+            min(persistence, 1.0) * _PERSISTENT_LATENESS,
         )
         if self._unavailable():
             # More time does not help a collection that is blocked.
