@@ -45,7 +45,10 @@ _LAG = "tests/sim/test_typed_workload.py::test_removals_hold_while_replicas_lag"
 MUTANTS = [
     Mutant("set-is-a-union", "a removed member reappears", unites_the_siblings, by=("typed",), theme=SWARM),
     Mutant(
-        "counter-tombstone", "deleted increments return", deletes_a_counter_with_a_tombstone, test=f"{_LAG}[delays]"
+        "counter-tombstone",
+        "deleted increments return",
+        deletes_a_counter_with_a_tombstone,
+        test="tests/sim/test_typed_workload.py::test_concurrent_increment_does_not_restore_deleted_increments",
     ),
     Mutant(
         "removal-not-repeated", "a removal misses an acknowledged add", makes_no_second_write, test=f"{_LAG}[bridge]"

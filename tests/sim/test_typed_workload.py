@@ -41,6 +41,21 @@ def test_removals_hold_while_replicas_lag(faults):
     assert [each.reason for each in run_plan(plan).failed()] == []
 
 
+def test_concurrent_increment_does_not_restore_deleted_increments():
+    world = World(3, seed=1, partitions=4, keyspaces={"default": Keyspace(name="default", typed=True)})
+    world.settle()
+    lone, majority = (world.client(name) for name in ("n1", "n2"))
+    lone.incr("visits", 5)
+    world.timeline.run(1)
+    world.partition("n1 | n2,n3")
+    world.timeline.run(3)
+    majority.delete("visits")
+    lone.incr("visits", 1)
+    world.heal()
+    world.timeline.run(3)
+    assert majority.get("visits").values == [b"1"]
+
+
 def test_the_cart_of_the_demo_merges():
     keyspaces = {"default": Keyspace(name="default"), cart.KEYSPACE: Keyspace(name=cart.KEYSPACE, **cart.SETTINGS)}
     world, printed = World(3, seed=1, partitions=4, keyspaces=keyspaces), StringIO()
