@@ -20,12 +20,11 @@ from kvbus.config.loader import NodeConfig
 from kvbus.core.keyspace import AFTER_ALL, Keyspace
 from kvbus.core.links import Links
 from kvbus.core.metrics import Metrics
-from kvbus.core.pacing import Pacer
+from kvbus.core.pacing import Pacer, TransferThrottle
 from kvbus.core.per_key_wait_queue import PerKeyWaitQueue
 from kvbus.core.topology import Topology
 from kvbus.core.topology.features import FEATURES, FILE_KEYSPACES, FRAGMENTS, mode_features
 from kvbus.core.topology.file_keyspaces import layouts_of
-from kvbus.core.transfer_throttle import TransferThrottle
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError
 from kvbus.node.admin import NodeInfo

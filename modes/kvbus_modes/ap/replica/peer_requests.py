@@ -6,8 +6,8 @@ from functools import partial
 
 from kvbus.core.columns import pack_column
 from kvbus.core.metrics import Metrics
+from kvbus.core.pacing import TransferThrottle
 from kvbus.core.tick import Effects
-from kvbus.core.transfer_throttle import TransferThrottle
 from kvbus.core.types import Lsn, NodeIndex
 from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly
 from kvbus.wire.cbor import dumps
