@@ -16,7 +16,9 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex
+from kvbus.errors import CorruptionError
 from kvbus.plugins import engine_plugin
+from kvbus.ports import range_removal
 from kvbus.ports.engine import EngineSettings
 from kvbus.sim.disk import MemoryDisk
 from kvbus_modes.cp import frames
@@ -173,3 +175,23 @@ def test_learner_is_promoted_despite_a_late_response_from_before_its_restart():
     leader.record_response(LEADER, 0, 1.1)
     ((_, heartbeat),) = leader.start_heartbeat_round(1.2, Timing(), commit=1)
     assert heartbeat.promoted_learner_id == start
+
+
+def test_snapshot_replaces_corrupt_records_and_the_follower_remains_a_voter(monkeypatch) -> None:
+    follower = Follower(is_voter=True)
+    follower.engine.apply([HEAD + b"old"], [b"unreadable"])
+    follower.commit()
+    read_slice = range_removal.read_slice
+
+    def read_corrupt_slice(*arguments):
+        if b"old" in follower.keys:
+            raise CorruptionError("the block fails its check", "table", 0)
+        return read_slice(*arguments)
+
+    monkeypatch.setattr(range_removal, "read_slice", read_corrupt_slice)
+    monkeypatch.setattr(range_removal, "has_slow_range_deletions", lambda engine: False)
+    follower.take(part(0, b"k"))
+    follower.snapshots.continue_removals(1.0, Output(), Effects())
+    follower.commit()
+    assert follower.keys == [b"k"]
+    assert (follower.group.log.is_complete, follower.group.log.learner_generation) == (True, 0)

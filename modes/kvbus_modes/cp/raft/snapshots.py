@@ -311,7 +311,7 @@ class Snapshots:
         try:
             if position.part == 0:
                 group.log.begin_snapshot(position.last_index, last_term)
-                if not self.drop(group_id):
+                if not self._drop_for_snapshot(group_id):
                     self._deferred[group_id] = peer, payload
                     out.commit = True
                     return
@@ -334,6 +334,21 @@ class Snapshots:
         acknowledge = partial(self._acknowledge_part, peer, head + _POSITION.pack(*position), len(payload))
         self._waiters.when_durable(self._engine.applied_lsn, acknowledge)
         out.commit = True
+
+    def _drop_for_snapshot(self, group_id: int) -> bool:
+        """Start removing a group's records as :meth:`drop` does, but use range deletions if they are corrupt.
+
+        The replica cannot wait for the leader's permission to rebuild. That needs all other members to be voters, and
+        the promotion of a learner may need this replica.
+        """
+        try:
+            return self.drop(group_id)
+        except CorruptionError:
+            self._removals[group_id] = self._new_removal(group_id)
+            return False
+
+    def _new_removal(self, group_id: int) -> RangeRemoval:
+        return RangeRemoval(self._engine, self.key_ranges(group_id), _MAX_PURGED_KEYS, many_keys=1)
 
     def _acknowledge_part(
         self, peer: NodeIndex, frame: bytes, size_bytes: int, durable: bool, now: float, out: Effects
@@ -360,8 +375,10 @@ class Snapshots:
         except ReadOnly:
             return
         except CorruptionError:
-            # The next call to ``drop`` starts again and raises the error to a caller that can handle it.
-            self._deferred.pop(group_id, None)
+            # A snapshot waits for the range deletions, which follow a commit. In other cases, the next call to
+            # ``drop`` starts again and raises the error to a caller that can handle it.
+            if group_id in self._deferred:
+                return
         del self._removals[group_id]
         if group_id in self._deferred:
             peer, payload = self._deferred.pop(group_id)
@@ -433,7 +450,7 @@ class Snapshots:
         self._stored.pop(group_id, None)
         self._deferred.pop(group_id, None)
         if group_id not in self._removals:
-            removal = RangeRemoval(self._engine, self.key_ranges(group_id), _MAX_PURGED_KEYS, many_keys=1)
+            removal = self._new_removal(group_id)
             if removal.step():
                 return True
             self._removals[group_id] = removal
