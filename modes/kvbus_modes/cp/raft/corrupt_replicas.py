@@ -85,7 +85,7 @@ class CorruptReplicas:
     def poll(self, now: float, output: Output, out: Effects) -> list[int]:
         """Perform one step of scanning and repair, and return the groups whose replicas were discarded."""
         for group_id, replica in self._groups.items():
-            # A snapshot cannot be installed over corrupt data, so an unfinished snapshot may indicate corruption.
+            # An incomplete replica serves no reads, so only a scan can find its corruption.
             if (
                 not replica.log.is_complete
                 and now >= self._health.get(group_id, _Health()).intact_at + _HEALTH_VALID_SECONDS
