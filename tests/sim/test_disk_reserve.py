@@ -116,6 +116,23 @@ def test_one_full_replica_stops_no_writes_and_recovers_after_deletes(mode):
     assert not world.processes["n1"].engine.stats()["failed_batches"]
 
 
+@pytest.mark.parametrize("free_bytes", [0, 20_000])
+@pytest.mark.parametrize("full", ALL)
+def test_client_writes_through_another_replica_if_its_coordinator_is_full(full, free_bytes):
+    world = cluster("ap", ())
+    client, items = world.client(), {b"%d" % number: VALUE for number in range(20)}
+    client.put_many(items, raise_on_error=True)
+    disk = world.processes[full].disk
+    disk.size_bytes = disk.used_bytes() + free_bytes
+    world.timeline.run(2)
+    assert full_nodes(world) == [full]
+    assert not world.client().put(b"first", b"new").degraded
+    assert not client.put(b"single", b"new").degraded
+    world.timeline.run(2)
+    client.put_many(dict.fromkeys(items, b"new"), raise_on_error=True)
+    assert {reply.value for reply in client.get_many([b"first", b"single", *items])} == {b"new"}
+
+
 def test_errors_name_the_disks_whose_reserve_another_program_has_taken():
     world = cluster("cp", ())
     client = world.client("n1")

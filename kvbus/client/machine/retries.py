@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.machine.node_selection import NodeLinks
 from kvbus.client.machine.watches import WatchRequest
-from kvbus.client.replies import retry_after_ms
+from kvbus.client.replies import Outcome, retry_after_ms
 from kvbus.client.retry_budget import RetryBudget
 from kvbus.core.authorization import WITHDRAWN
-from kvbus.errors import BadRequest, ClientError, NoQuorum, Overloaded, ShuttingDown, StaleEpoch, TooLarge
+from kvbus.core.operations import WRITES
+from kvbus.errors import BadRequest, ClientError, NoQuorum, Overloaded, ReadOnly, ShuttingDown, StaleEpoch, TooLarge
 
 MAX_TRIES = 4
 AVOID_SECONDS = 1.0
@@ -32,6 +33,8 @@ class RetryPolicy:
         self._refresh_topology = refresh_topology
         self._is_direct = is_direct
         self._budget = RetryBudget()
+        # The time until which each read-only node is avoided.
+        self._read_only: dict[str, float] = {}
 
     def should_retry(
         self, operation: Operation, error: ClientError, address: str, is_batched: bool, now: float
@@ -63,6 +66,9 @@ class RetryPolicy:
         elif isinstance(error, NoQuorum) and not self._is_direct and not operation.tries:
             # Another node, preferably in another data centre, may reach the replicas that this node cannot.
             self._links.avoid_local(address, now + BRIEF_AVOID_SECONDS)
+        elif isinstance(error, ReadOnly) and operation.kind in WRITES:
+            if not self._leave_read_only_node(operation, address, now):
+                return False
         elif error.details.get("cause") == WITHDRAWN:
             self._links.renew()
         else:
@@ -77,3 +83,31 @@ class RetryPolicy:
             self._budget.record_failure(now)
             return False
         return can_retry
+
+    def _leave_read_only_node(self, write: Operation, address: str, now: float) -> bool:
+        """Avoid a read-only node, and return whether another node may accept the write.
+
+        Only a minority of the nodes is avoided. A full cluster therefore gets few retries, and reads keep their routes.
+        """
+        others = [each for each in self._links.addresses if each != address]
+        self._read_only = {each: until for each, until in self._read_only.items() if until > now and each != address}
+        if len(self._read_only) >= max(len(others) // 2, 1):
+            return False
+        if not any(map(self._links.is_up, others)):
+            if write.tries or (self._is_direct and not others):
+                return False
+            write.due += _TO_CONNECT_SECONDS
+        self._read_only[address] = now + AVOID_SECONDS
+        self._links.avoid(address, now + AVOID_SECONDS)
+        return True
+
+
+def superseded_puts(puts: Sequence[Operation], outcomes: Sequence[Outcome]) -> set[Operation]:
+    """Return the puts of a batch that must not be retried, because a later put on their key may have been applied."""
+    superseded, written = set[Operation](), set[bytes | None]()
+    for put, outcome in zip(reversed(puts), reversed(outcomes), strict=True):
+        if put.key in written:
+            superseded.add(put)
+        elif not (isinstance(outcome, ClientError) and outcome.definite):
+            written.add(put.key)
+    return superseded

@@ -41,7 +41,7 @@ from kvbus.client.machine.leader_hints import SILENCE_SECONDS, LeaderHints
 from kvbus.client.machine.locality import Locality
 from kvbus.client.machine.node_selection import LinkState, NodeLinks
 from kvbus.client.machine.per_key_order import KeyOrders
-from kvbus.client.machine.retries import AVOID_SECONDS, RetryPolicy
+from kvbus.client.machine.retries import AVOID_SECONDS, RetryPolicy, superseded_puts
 from kvbus.client.machine.routing import ANY_NODE, RoutingTable
 from kvbus.client.machine.timeouts import (
     closed_in_flight,
@@ -402,11 +402,14 @@ class ClientMachine:
         if request.raft_group is not None:
             self._update_leader_hints(request.raft_group, address, reply, results[0])
         is_frame_rejected = reply.get("ok") is not True
+        final = superseded_puts(operations, results) if kind == "put" and reply.get("errors") else ()
         retries: list[Operation] = []
         for operation, outcome in zip(operations, results, strict=True):
             if isinstance(outcome, ClientError) and (not is_pinned or _is_about_connection(outcome)):
                 is_batched = count > 1 and (is_frame_rejected or operation.kind == "get")
-                if self._retry_policy.should_retry(operation, outcome, address, is_batched, now):
+                if operation not in final and self._retry_policy.should_retry(
+                    operation, outcome, address, is_batched, now
+                ):
                     retries.append(operation)
                     continue
             operation.settle(outcome)

@@ -18,6 +18,7 @@ from kvbus.errors import (
     Internal,
     NoQuorum,
     Overloaded,
+    ReadOnly,
     RequestTimeout,
     ShuttingDown,
     TooLarge,
@@ -215,6 +216,44 @@ def test_overloaded_honours_retry_after_and_limits_attempts() -> None:
         sends = machine.flush(now)
     assert isinstance(operation.outcome, Overloaded)
     assert not machine.busy
+
+
+def test_full_cluster_costs_one_retry_per_second():
+    machine, attempts = introduced(), []
+    for now in (0.0, 0.1, 0.2, 1.1):
+        machine.submit(operation := put(b"k"))
+        attempts.append(0)
+        while operation.outcome is None:
+            (send,) = machine.flush(now)
+            refuse(machine, send, ReadOnly("full"), now)
+            attempts[-1] += 1
+        assert isinstance(operation.outcome, ReadOnly)
+    assert attempts == [2, 1, 1, 2]
+
+
+def test_client_of_one_node_reports_a_full_disk_at_once():
+    machine, operation = direct(A), put(b"k")
+    refuse(machine, sent(machine, operation)[0], ReadOnly("full"))
+    assert isinstance(operation.outcome, ReadOnly)
+
+
+def test_write_to_a_full_node_waits_briefly_for_another_connection():
+    machine = ClientMachine([A, B], routing="direct")
+    up(machine, A)
+    refuse(machine, sent(machine, put(b"k"))[0], ReadOnly("full"))
+    assert machine.flush(0.1) == []
+    up(machine, B)
+    assert [send.address for send in machine.flush(0.3)] == [B]
+
+
+@pytest.mark.parametrize("code", ["read_only", "overloaded", "stale_epoch"])
+def test_retry_does_not_overwrite_a_later_put_of_the_same_batch(code):
+    machine = introduced()
+    first, second, third = put(b"k"), put(b"k"), put(b"k")
+    (send,) = sent(machine, first, second, third)
+    error = {"code": code, "message": "m", "definite": True}
+    answer(machine, send, ctxs=[None, b"c", None], errors=[[0, error], [2, error]])
+    assert (failure(first).code, second.outcome, third.outcome) == (code, PutReply(b"c"), None)
 
 
 def test_indefinite_error_is_not_retried() -> None:
