@@ -16,8 +16,9 @@ from kvbus.core.types import NodeIndex
 _MAX_NAMES = 5
 _MAX_COLLECTION_LAG_SECONDS = 900
 """The same threshold as in the alert KvbusCollectionBehind."""
+IS_READ_ONLY = "is read-only; check its log to see whether the disk is full"
 _STAT_MESSAGES = {
-    "engine_read_only": "is read-only; check its log to see whether the disk is full",
+    "engine_read_only": IS_READ_ONLY,
     "engine_damaged_tables": "has corrupt tables, so other replicas serve those keys; see kvbus verify",
     "ap_filling": "had its data directory emptied or restored; it is rebuilding from all other owners of its keys",
     "cp_learners": "has new, restored or corrupt data; it counts towards CP quorums once it has been rebuilt from a "
@@ -88,7 +89,7 @@ def wrong_clocks(survey: Survey) -> Iterator[Finding]:
     is_one_down = not all(report.stats for report in survey.reports.values())
     for name, report in survey.reports.items():
         offset_ms = report.stats.get("clock_offset_ms", 0)
-        if not report.stats.get("clock_confirmed", 1):
+        if not report.stats.get("clock_confirmed", 1) and not report.hello.get("not_accepted"):
             skew = f"its clock is {_distance(skews[name])} the others; " if name in skews else ""
             fix = "start the members that are down, and synchronise" if is_one_down else "synchronise"
             message = f"{name} cannot confirm the time, so it removes no expired data; {skew}{fix} the clocks"

@@ -155,6 +155,13 @@ def test_wrong_or_unconfirmed_clock_is_a_finding(stats, expected):
     assert [message.partition(", ")[0] for message in messages] == expected
 
 
+def test_node_that_its_peers_refuse_gets_no_advice_about_clocks():
+    refused = account("n2", stats={"clock_confirmed": 0})
+    refused.hello["not_accepted"] = "its keyspaces differ"
+    messages = findings_for({"default": AP}, [view(name) for name in NAMES], account("n1"), refused, account("n3"))
+    assert messages == ["n2 serves no clients, because its keyspaces differ"]
+
+
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 @pytest.mark.parametrize(("seconds", "count"), [(120, 0), (1200, 1)])
 def test_collection_backlog_is_a_finding(mode, seconds, count):

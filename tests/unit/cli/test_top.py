@@ -63,6 +63,13 @@ def test_a_frame_names_a_node_whose_disk_is_nearly_full() -> None:
     assert "n2 uses" not in text
 
 
+def test_frame_names_a_read_only_node():
+    full = stats_window({"engine_table_bytes": 900 << 20, "disk_free_mib": 200, "engine_read_only": 1})
+    text = drawn([view("n1"), view("n2")], {"n1": full, "n2": stats_window({"engine_read_only": 0})})
+    assert "n1 is read-only" in text
+    assert "n2 is read-only" not in text
+
+
 def test_frame_names_the_down_node_and_the_holders_of_its_hints() -> None:
     keeper = stats_window({"ap_pending_hints_for_n2": 1200, "ap_pending_hints": 1200})
     text = drawn(
