@@ -73,7 +73,7 @@ def test_fallback_node_never_reports_an_unknown_key_as_absent() -> None:
     assert [(index, error["code"]) for index, error in got["errors"]] == [(0, "no_quorum"), (2, "no_quorum")]
 
 
-@pytest.mark.parametrize("delay_ms", range(9, 20))
+@pytest.mark.parametrize("delay_ms", range(4))
 def test_write_during_hinted_handoff_is_kept(delay_ms: int) -> None:
     """A node that cannot reach the owners writes to a node that can, and then crashes permanently."""
     world, owners, (first, second) = five()
@@ -84,8 +84,14 @@ def test_write_during_hinted_handoff_is_kept(delay_ms: int) -> None:
     for owner in owners:
         world.start(owner)
         world.network.set_link(owner, second, False)
+    deadline = world.time.now + 10
+    while not all(any(world.engines[owner].scan(b"", b"\xff" * 40)) for owner in owners):
+        assert world.time.now < deadline, "the handoff has not started"
+        world.time.run(0.0001)
     world.time.run(delay_ms / 1000)
-    assert world.ask(second, "mput", keys=keys, values=[b"new"] * len(keys))["acks"] == 2
+    # The writes are spread over the handoff, so that some arrive while their old records are in flight.
+    for part in (keys[start::40] for start in range(40)):
+        assert world.ask(second, "mput", keys=part, values=[b"new"] * len(part))["acks"] == 2
     world.crash(second)
     world.time.run(30)
     assert world.ask(owners[0], "mget", keys=keys)["values"] == [[b"new"]] * len(keys)
