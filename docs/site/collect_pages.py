@@ -23,6 +23,7 @@ _OTHER_FILES = {
     "CHANGELOG.md": "reference/changelog.md",
     "SECURITY.md": "reference/security-policy.md",
     "kvbus/wire/PROTOCOL.md": "reference/client-protocol.md",
+    "kvbus/wire/ADMIN_PROTOCOL.md": "reference/admin-protocol.md",
     "ARCHITECTURE.md": "internals/architecture.md",
     "CONTRIBUTING.md": "internals/contributing.md",
     "kvbus/backup/FORMAT.md": "internals/backup-format.md",

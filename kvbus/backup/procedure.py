@@ -1,4 +1,4 @@
-"""The backup procedure, which takes snapshots on the nodes and downloads them. Source: PROTOCOL.md, "Backups".
+"""The backup procedure, which takes snapshots on the nodes and downloads them. Source: ADMIN_PROTOCOL.md, "Backups".
 
 A *pin* is a snapshot that a node keeps until the backup releases it. A *page* is a batch of keys from one partition of
 a pin. A *survey* asks all members which keyspaces exist and which partitions they can export.

@@ -1,4 +1,4 @@
-"""The interface through which a node exports a mode's data for backups. Source: PROTOCOL.md, "Backups".
+"""The interface through which a node exports a mode's data for backups. Source: ADMIN_PROTOCOL.md, "Backups".
 
 A *pin* is a snapshot of the storage engine that the node keeps open while a backup reads it. The node owns the pins.
 The mode decides when its replicas are complete enough to be pinned, and it decodes its own records.

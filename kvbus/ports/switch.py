@@ -1,4 +1,4 @@
-"""The interface through which a node moves a keyspace's data to another mode. Source: PROTOCOL.md, "Mode switches".
+"""The interface through which a node moves a keyspace to another mode. Source: ADMIN_PROTOCOL.md, "Mode switches".
 
 The *source* is the generation of the keyspace that serves the clients, and the *target* is the new generation. The node
 reads the source's records from the engine, and learns of their changes from ``ModeContext.changes``. The source's mode

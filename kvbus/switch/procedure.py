@@ -1,4 +1,4 @@
-"""The procedure that switches a keyspace to another mode. Source: PROTOCOL.md, "Mode switches".
+"""The procedure that switches a keyspace to another mode. Source: ADMIN_PROTOCOL.md, "Mode switches".
 
 1. *Prepare.* The topology gains the *target*, which is the keyspace's next generation in the new mode.
 2. *Copy.* The records are copied while the keyspace serves requests, and so are the keys that change meanwhile.

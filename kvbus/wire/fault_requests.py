@@ -1,4 +1,4 @@
-"""Parsing and validation of fault-injection requests. Source: PROTOCOL.md, "Fault injection"."""
+"""Parsing and validation of fault-injection requests. Source: ADMIN_PROTOCOL.md, "Fault injection"."""
 
 from __future__ import annotations
 

@@ -80,6 +80,13 @@ def test_the_examples_run(addresses: list[str], page: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
+def test_first_put_and_get_of_the_protocol_print_the_documented_replies(addresses: list[str]) -> None:
+    (program,) = examples("kvbus/wire/PROTOCOL.md", addresses)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
+    replies = "".join(re.findall(r"^# (.*\n)", program, re.MULTILINE))
+    assert re.fullmatch(re.escape(replies).replace(re.escape("'...'"), ".+"), done.stdout), done.stdout
+
+
 def test_configuration_recipe_follows_puts_and_deletes(addresses: list[str]) -> None:
     with Client(addresses, keyspace="bank") as client:
         client.put("config/rate", "10")

@@ -757,7 +757,7 @@ class AsyncClient:
         The request affects the node that receives it. To choose the node, open the client with only that address and
         ``routing="direct"``.
 
-        Source: PROTOCOL.md, "Fault injection".
+        Source: ADMIN_PROTOCOL.md, "Fault injection".
 
         Args:
             operation: The name of the operation, without the ``admin.`` prefix.

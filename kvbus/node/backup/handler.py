@@ -1,4 +1,4 @@
-"""Serves the requests of ``kvbus backup``. Source: PROTOCOL.md, "Backups".
+"""Serves the requests of ``kvbus backup``. Source: ADMIN_PROTOCOL.md, "Backups".
 
 A *pin* is a snapshot of the storage engine that stays open while the backup reads it page by page. Before the snapshot
 is taken, the keyspace's mode *prepares* the pin by bringing the local replicas up to date. Each page is read in short

@@ -1,4 +1,4 @@
-"""Serves the requests with which ``kvbus keyspace set --mode`` copies data. Source: PROTOCOL.md, "Mode switches".
+"""Serves the requests with which ``kvbus keyspace set --mode`` copies data. Source: ADMIN_PROTOCOL.md, "Mode switches".
 
 The handler also ends a switch whose command has disappeared. It proposes the end of a freeze after ``FREEZE_SECONDS``,
 and the cancellation of the switch after ``LEASE_SECONDS`` without a request.

@@ -27,5 +27,6 @@ def test_key_operations_that_a_released_version_lacks_are_gated() -> None:
 
 
 def test_protocol_specification_names_every_operation() -> None:
-    page = (Path(kvbus.wire.__file__).parent / "PROTOCOL.md").read_text()
+    folder = Path(kvbus.wire.__file__).parent
+    page = (folder / "PROTOCOL.md").read_text() + (folder / "ADMIN_PROTOCOL.md").read_text()
     assert [name for name in OPERATIONS if f"`{name}`" not in page] == []
