@@ -87,7 +87,8 @@ def replace_client_key(folder: Path, name: str) -> Path:
     clients, keys = folder / CLIENTS_FILE, _keys_of(folder, name)
     pair, text = _new_pair(), _text(clients)
     before, after = f'"{keys[0]}"', f'"{pair.public.decode()}", "{keys[0]}"'
-    return _install_client_key(folder, name, pair, text.replace(before, after if len(keys) > 1 else f"[{after}]", 1))
+    is_list = isinstance(cast("Mapping[str, object]", read_table(clients)[name])["key"], list)
+    return _install_client_key(folder, name, pair, text.replace(before, after if is_list else f"[{after}]", 1))
 
 
 def drop_old_client_keys(folder: Path, name: str) -> int:

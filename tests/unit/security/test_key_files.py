@@ -200,3 +200,11 @@ def test_unreadable_key_file_error_names_the_uid(keys: Path) -> None:
     finally:
         if is_root:
             os.seteuid(0)
+
+
+def test_client_key_rotation_can_be_repeated(keys: Path) -> None:
+    for _ in range(3):
+        replace_client_key(keys, "shop")
+        assert drop_old_client_keys(keys, "shop") == 1
+        valid = [key for key, grant in client_grants(keys).items() if grant.name == "shop"]
+        assert valid == [client_key(keys / "shop.key").pair.public]
