@@ -1,15 +1,15 @@
 """Strict CBOR encoding and decoding of message bodies, each of which is a single map.
 
-The decoder rejects indefinite lengths, duplicate keys, nesting deeper than 16, keys that are neither text nor bytes,
-and trailing bytes. It also rejects every tag except 64 (JavaScript's typed arrays), which it reads as bytes.
+The decoder rejects duplicate keys, nesting deeper than 16, keys that are neither text nor bytes, and trailing bytes. It
+accepts only the tags that restate a type of the protocol, and it never produces more data than the body contains.
 
 Source: RFC 8949; PROTOCOL.md, "Body".
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from functools import lru_cache
+from collections.abc import Callable, Mapping
+from functools import lru_cache, partial
 from io import BytesIO
 from itertools import chain
 from threading import local
@@ -23,7 +23,8 @@ MAX_DEPTH = 16
 
 # cbor2 decodes these tags itself and never passes them to tag_hook, so each needs a decoder that rejects it.
 _BUILT_IN_TAGS = (0, 1, 2, 3, 4, 5, 25, 28, 29, 30, 35, 36, 37, 52, 54, 100, 256, 258, 260, 261, 1004, 43000, 55799)
-_TYPED_ARRAY_TAG = 64
+# A 64-bit number, and the leading zero with which Java marks it as positive.
+_MAX_BIGNUM_BYTES = 9
 BYTES, ARRAY = 0x40, 0x80
 """CBOR major types, as the upper three bits of an item's first byte."""
 
@@ -33,17 +34,33 @@ class CborError(ValueError):
 
 
 def _refuse_value(value: object, immutable: bool) -> object:
-    raise CborError("tags other than 64 are not allowed")
+    raise CborError("this tag is not allowed")
 
 
 def _refuse_tag(tag: CBORTag, immutable: bool) -> object:
     raise CborError(f"tag {tag.tag} is not allowed")
 
 
-def _typed_array(value: object, immutable: bool) -> object:
-    if not isinstance(value, bytes):
-        raise CborError("tag 64 must hold a byte string")
+def _untagged(expected: type, value: object, immutable: bool) -> object:
+    if not isinstance(value, expected):
+        raise CborError(f"the tag must hold a value of the type {expected.__name__}")
     return value
+
+
+def _bignum(value: object, immutable: bool, *, is_negative: bool = False) -> object:
+    if not isinstance(value, bytes) or len(value) > _MAX_BIGNUM_BYTES:
+        raise CborError(f"a bignum must be a byte string of at most {_MAX_BIGNUM_BYTES} bytes")
+    return -1 - int.from_bytes(value) if is_negative else int.from_bytes(value)
+
+
+_ACCEPTED_TAGS: dict[int, Callable[[object, bool], object]] = {
+    2: _bignum,
+    3: partial(_bignum, is_negative=True),
+    64: partial(_untagged, bytes),  # JavaScript's Uint8Array
+    258: partial(_untagged, list),  # a set
+    259: partial(_untagged, dict),  # JavaScript's Map
+    55799: partial(_untagged, object),  # self-described CBOR
+}
 
 
 class _Decoders(local):
@@ -53,9 +70,8 @@ class _Decoders(local):
         self.decoder = CBORDecoder(
             BytesIO(),
             tag_hook=_refuse_tag,
-            semantic_decoders=dict.fromkeys(_BUILT_IN_TAGS, _refuse_value) | {_TYPED_ARRAY_TAG: _typed_array},
+            semantic_decoders=dict.fromkeys(_BUILT_IN_TAGS, _refuse_value) | _ACCEPTED_TAGS,
             max_depth=MAX_DEPTH,
-            allow_indefinite=False,
             allow_duplicate_keys=False,
             strict_hashable_types=True,
         )

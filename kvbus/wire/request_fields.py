@@ -27,8 +27,10 @@ MAX_CONTEXT_BYTES = 1 << 16
 MAX_STEP = (1 << 63) - 1
 MAX_ONCE_BYTES = 64
 MAX_WAIT_MS = 600_000
+_MIN_FLOAT = 1 << 31
 _SHOWN_CHARACTERS = 64
 _ID_FIRST = b"\x62id"
+_MAP_HEADS = frozenset((*range(0xA1, 0xBA), 0xBF))
 _BYTES = {bytes}
 _BYTES_OR_NONE = {bytes, type(None)}
 
@@ -40,7 +42,19 @@ def request_id(fields: Mapping[str, object]) -> int | bytes:
         return raw
     if type(raw) is bytes and len(raw) <= MAX_ID_BYTES:
         return raw
+    if (number := integer(raw)) is not None and 0 <= number < MAX_ID:
+        return number
     raise BadRequest(f"id must be an unsigned integer below 2^53 or at most {MAX_ID_BYTES} bytes")
+
+
+def integer(raw: object) -> int | None:
+    """Return ``raw`` as an integer, or None if it is not one.
+
+    JavaScript's encoders write an integer that does not fit into 32 bits as a float, which is exact below 2^53.
+    """
+    if type(raw) is int:
+        return raw
+    return int(raw) if type(raw) is float and _MIN_FLOAT <= abs(raw) < MAX_ID and raw.is_integer() else None
 
 
 def text(fields: dict[str, object], name: str, default: str | None = None) -> str:
@@ -61,9 +75,9 @@ def leading_id(body: bytes) -> int | bytes | None:
 
     This works only if the id is the first field, which is where most clients put it. Otherwise return None.
     """
-    # Some encoders always write a map's length in one or two separate bytes, after B8 or B9.
+    # Some encoders always write a map's length in one or two separate bytes, after B8 or B9. BF means no length.
     begin = {0xB8: 2, 0xB9: 3}.get(body[0], 1) if body else 1
-    if len(body) < begin + 4 or not 0xA1 <= body[0] <= 0xB9 or body[begin : begin + 3] != _ID_FIRST:
+    if len(body) < begin + 4 or body[0] not in _MAP_HEADS or body[begin : begin + 3] != _ID_FIRST:
         return None
     body = body[begin - 1 : begin + MAX_ID_BYTES + 4]
     head = body[4]
@@ -186,8 +200,8 @@ def revision(fields: Mapping[str, object]) -> bytes:
 
 def increment(fields: Mapping[str, object]) -> tuple[bytes, bytes | None]:
     """Return the amount of an ``incr`` as text, and its idempotency id."""
-    by = fields.get("by", 1)
-    if type(by) is not int or not -MAX_STEP <= by <= MAX_STEP:
+    by = integer(fields.get("by", 1))
+    if by is None or not -MAX_STEP <= by <= MAX_STEP:
         raise BadRequest(f"by must be an integer from {-MAX_STEP} to {MAX_STEP}")
     return b"%d" % by, once(fields, "an increment")
 
@@ -255,9 +269,10 @@ def uint(fields: Mapping[str, object], name: str, low: int, high: int) -> int | 
     value = fields.get(name)
     if value is None:
         return None
-    if type(value) is not int or not low <= value <= high:
+    number = value if type(value) is int else integer(value)
+    if number is None or not low <= number <= high:
         raise BadRequest(f"{name} must be an integer from {low} to {high}")
-    return value
+    return number
 
 
 def quorum(raw: object) -> tuple[int, int]:

@@ -65,8 +65,8 @@ def _too_many_keys(count: int) -> TooLarge:
 
 def _condition(item: object, limits: Limits) -> tuple[bytes, int]:
     pair = cast("list[object]", item) if type(item) is list else []
-    revision = pair[1] if len(pair) == 2 else None
-    if type(revision) is not int or not 0 <= revision <= request_fields.MAX_REVISION:
+    revision = request_fields.integer(pair[1]) if len(pair) == 2 else None
+    if revision is None or not 0 <= revision <= request_fields.MAX_REVISION:
         raise BadRequest("an item of expect must be [key, rev], with rev from an earlier reply or 0 for an absent key")
     return request_fields.key(pair[0], limits), revision
 

@@ -34,12 +34,13 @@ WRONG: tuple[object, ...] = (
 
 _NEEDED = ("v", "key", "keys", "value", "values", "prefix")
 _WELL_FILLED: dict[int, object] = {
-    **{0: "2013-03-21T20:04:00Z", 1: 0, 2: b"\x05", 3: b"\x05", 4: [1, 2], 5: [1, 2], 25: 0, 28: "ping", 29: 0},
+    **{0: "2013-03-21T20:04:00Z", 1: 0, 4: [1, 2], 5: [1, 2], 25: 0, 28: "ping", 29: 0},
     **{30: [1, 2], 35: "a", 36: "Content-Type: text/plain\n\na", 37: b"\x00" * 16, 52: b"\x7f\x00\x00\x01"},
-    **{54: b"\x00" * 16, 100: 0, 256: ["a"], 258: [1, 2], 260: b"\x7f\x00\x00\x01", 261: {b"\x7f\x00\x00\x00": 8}},
-    **{1004: "2013-10-09", 43_000: [1.0, 2.0], 55_799: b"bytes", 1 << 32: b"", (1 << 64) - 1: b""},
+    **{54: b"\x00" * 16, 100: 0, 256: ["a"], 260: b"\x7f\x00\x00\x01", 261: {b"\x7f\x00\x00\x00": 8}},
+    **{1004: "2013-10-09", 43_000: [1.0, 2.0], 1 << 32: b"", (1 << 64) - 1: b""},
 }
-"""The tags that a CBOR decoder may support natively, each with valid content."""
+"""The refused tags that a CBOR decoder may support natively, each with valid content."""
+_ACCEPTED_TAGS = (2, 3, 64, 258, 259)
 
 
 def body(kind: str, **changed: object) -> bytes:
@@ -88,13 +89,13 @@ def wrong_types() -> Iterator[tuple[str, str, object, bytes]]:
 
 
 def tagged() -> Iterator[bytes]:
-    """Yield requests with a tag in every position: tags 0 to 300 except 64, and the higher built-in tags."""
+    """Yield requests with a tag in every position: the refused tags up to 300, and the higher built-in tags."""
     for tag, content in _WELL_FILLED.items():
         yield body("get", key=CBORTag(tag, content))
         yield body("mget", keys=[CBORTag(tag, content)])
         yield body("get", id=CBORTag(tag, content))
     for tag in (*range(301), *_WELL_FILLED):
-        if tag != 64:
+        if tag not in _ACCEPTED_TAGS:
             yield dumps(CBORTag(tag, {"id": REQUEST_ID, "op": "ping"}))
             yield dumps({"id": REQUEST_ID, "op": CBORTag(tag, "ping")})
             yield dumps({"id": CBORTag(tag, REQUEST_ID), "op": "ping"})
@@ -105,12 +106,12 @@ def tagged() -> Iterator[bytes]:
 
 
 def unstructured() -> Iterator[bytes]:
-    """Yield bodies with indefinite or false lengths, duplicate or non-text names, deep nesting or invalid UTF-8."""
+    """Yield bodies with unfinished or false lengths, duplicate or non-text names, deep nesting or invalid UTF-8."""
     head = b"\xa3" + dumps("id") + dumps(REQUEST_ID) + dumps("op") + dumps("get") + dumps("key")
-    yield head + b"\x5f\x42ab\x42cd\xff"
+    yield head + b"\x5f\x42ab\x42cd"
     yield head + b"\x7f\x62ab\xff"
     yield head + b"\x9f\x41a\xff"
-    yield b"\xbf" + head[1:] + dumps(b"a") + b"\xff"
+    yield b"\xbf" + head[1:] + dumps(b"a")
     yield head + b"\xff"
     for again in (dumps("op") + dumps("ping"), dumps(b"op") + dumps("ping"), dumps("id") + dumps(REQUEST_ID)):
         yield b"\xa3" + dumps("id") + dumps(REQUEST_ID) + dumps("op") + dumps("ping") + again

@@ -171,7 +171,7 @@ def test_a_field_that_the_operation_does_not_have_is_refused(siege: Siege, wire:
             assert siege.throw(wire, body(op, **{name: 1})) in ("unsupported", "bad_request"), (op, name)
 
 
-def test_every_tag_but_64_is_refused_everywhere(siege: Siege, wire: WireSocket) -> None:
+def test_unknown_tags_are_refused_everywhere(siege: Siege, wire: WireSocket) -> None:
     for request in tagged():
         assert siege.throw(wire, request) == "bad_request", request
         assert siege.echoed is None, "the decoder refuses a tag, not whoever meets its value later"
