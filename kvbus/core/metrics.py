@@ -1,27 +1,36 @@
 """Counters and histograms that the pure state machine updates and the runtime exports.
 
-A histogram can record a whole batch in one call, so the hot path pays once per batch and not once per operation.
+Client operations are measured in one place, :meth:`Metrics.record_reply`, when the node sends their reply. Only the
+node that has received a request from a client counts it, so a sum over all nodes counts each operation once.
 """
 
 from __future__ import annotations
 
 import re
 from bisect import bisect_left
-from collections import defaultdict
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
+from typing import cast
 
-from kvbus.core.operations import DIRECT_GET
-from kvbus.core.request import Call
-from kvbus.errors import Overloaded
+from kvbus.core.capabilities import BUILT_IN
+from kvbus.core.diagnostics.hot_keys import TrafficSample
+from kvbus.core.diagnostics.slow_log import SLOW_SECONDS, SlowLog
+from kvbus.core.operations import DIRECT_GET, KIND_OF, WATCH
+from kvbus.core.request import Call, DirectGetCall
+from kvbus.errors import ClientError, NoQuorum, Overloaded, RequestTimeout
 
-SECONDS_BUCKETS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
+SECONDS_BUCKETS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 25.0, 60.0)
 SIBLING_BUCKETS = (1, 2, 5, 10, 25, 50, 100)
 UNKNOWN_KEYSPACE = "(unknown)"
 """The name under which all requests for keyspaces that do not exist are counted. No keyspace can have this name."""
 BACKGROUND_STAT = re.compile(r"background_(\w+)_cpu_ms_total")
 """Matches the names in ``stats`` of the CPU time of each kind of background work."""
+_KINDS = tuple(dict.fromkeys(KIND_OF.values()))
+_OK = "ok"
+_OUTCOMES = (_OK, *(kind.code for kind in ClientError.__subclasses__() if kind.__module__ == ClientError.__module__))
+_QUORUM_FAILURES = (NoQuorum.code, RequestTimeout.code)
 
 
 class Histogram:
@@ -47,51 +56,16 @@ class Load:
     Attributes:
         operations: The operations of each kind that got a result, or an error other than ``overloaded``.
         refused: The operations that got the error ``overloaded``.
+        mode: The keyspace's mode. It is empty if the keyspace does not exist.
+        histograms: The latency and the time to quorum of successful operations, for each kind that the keyspace serves.
     """
 
-    operations: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
+    operations: dict[str, int] = field(default_factory=lambda: dict.fromkeys((*_KINDS, WATCH), 0))
     refused: int = 0
     received_bytes: int = 0
     sent_bytes: int = 0
-
-
-class KeyspaceLoads:
-    """The load of each existing keyspace. A request never adds an entry, so clients cannot create time series.
-
-    Only the node that receives a request from a client counts it, so a sum over all nodes counts each request once.
-    """
-
-    def __init__(self) -> None:
-        self._unknown = Load()
-        self.by_name = {UNKNOWN_KEYSPACE: self._unknown}
-
-    def set_keyspaces(self, names: Iterable[str]) -> None:
-        """Start counting for new keyspaces, and discard the counters of dropped ones."""
-        self.by_name = {name: self.by_name.get(name) or Load() for name in (*names, UNKNOWN_KEYSPACE)}
-
-    def record_reply(self, call: Call, sent_bytes: int) -> None:
-        """Count a completed call, unless it is about the node and not about a keyspace."""
-        if call.keyspace is None:
-            return
-        load = self.by_name.get(call.keyspace, self._unknown)
-        load.received_bytes += call.request_bytes
-        load.sent_bytes += sent_bytes
-        if call.kind == DIRECT_GET:
-            # Several nodes reply to one direct get, so its handler decides which of them counts the operation.
-            return
-        count = len(call.tokens)
-        if call.error is not None or call.errors:
-            refused = _refused_operations(call)
-            load.refused += refused
-            count -= refused
-        load.operations[call.kind] += count
-
-    def record_refusal(self, keyspace: str | None, operations: int, request_bytes: int) -> None:
-        """Count a request that was refused before it became a call."""
-        if keyspace is not None:
-            load = self.by_name.get(keyspace, self._unknown)
-            load.refused += operations
-            load.received_bytes += request_bytes
+    mode: str = ""
+    histograms: dict[str, tuple[Histogram, Histogram]] = field(default_factory=dict[str, tuple[Histogram, Histogram]])
 
 
 def stat_name(keyspace: str, figure: str) -> str:
@@ -109,24 +83,28 @@ def by_keyspace(stats: Mapping[str, int], figure: str) -> dict[str, int]:
     }
 
 
-def _refused_operations(call: Call) -> int:
-    if call.error is not None:
-        return len(call.tokens) if isinstance(call.error, Overloaded) else 0
-    return sum(isinstance(error, Overloaded) for _, error in call.errors)
-
-
 class Metrics:
     """The histograms and counters of one node, by name and label values.
 
     ``resources`` is a function that returns the current resource statistics of the node's host.
+
+    Attributes:
+        keyspaces: The load of each keyspace. A request never adds an entry, so clients cannot create time series.
+        samples: The samples of the traffic that are being taken.
     """
 
     def __init__(self, resources: Callable[[], dict[str, int]] = dict) -> None:
         self.resources = resources
         self.request_seconds: dict[tuple[str, str, str], Histogram] = {}
         self.quorum_seconds: dict[tuple[str, str], Histogram] = {}
-        self.quorum_failures: dict[str, int] = {}
-        self.keyspaces = KeyspaceLoads()
+        self.quorum_failures = dict.fromkeys(_QUORUM_FAILURES, 0)
+        self._unknown_keyspace = Load()
+        self.keyspaces = {UNKNOWN_KEYSPACE: self._unknown_keyspace}
+        self.slow_log = SlowLog()
+        self.samples: list[TrafficSample] = []
+        # The operations that ``request_seconds`` omits, by error code.
+        self._rejected: Counter[str] = Counter()
+        self._self_measuring_modes: dict[str, None] = {}
         self.fsync_seconds = Histogram()
         self.siblings = Histogram(SIBLING_BUCKETS)
         self.degraded_total = 0
@@ -144,8 +122,119 @@ class Metrics:
         # The start time (Unix ms) of the newest backup reported to this process, or 0.
         self.last_backup_ms = 0
 
+    def set_keyspaces(self, modes: Mapping[str, str], kinds: Mapping[str, Iterable[str]]) -> None:
+        """Start counting for new keyspaces, and discard the counters of dropped ones.
+
+        The usual histograms are created now, because Prometheus misses the first increase of a series that it has not
+        seen at zero.
+
+        Args:
+            modes: The mode of each keyspace.
+            kinds: The kinds of operations that each keyspace serves.
+        """
+        self.keyspaces = {name: self.keyspaces.get(name) or Load() for name in (*modes, UNKNOWN_KEYSPACE)}
+        for name, mode in modes.items():
+            load = self.keyspaces[name]
+            load.mode, load.histograms = mode, {}
+            for kind in kinds.get(name, _KINDS):
+                if kind != WATCH and mode not in self._self_measuring_modes:
+                    load.histograms[kind] = self._latency(kind, mode, _OK), self.quorums(kind, mode)
+                    for code in _QUORUM_FAILURES:
+                        self._latency(kind, mode, code)
+
+    def record_reply(self, call: Call, sent_bytes: int, now: float) -> None:
+        """Measure a call whose reply has just been sent, unless it is about the node and not about a keyspace."""
+        if call.keyspace is None:
+            return
+        load, kind = self.keyspaces.get(call.keyspace, self._unknown_keyspace), call.kind
+        load.received_bytes += call.request_bytes
+        load.sent_bytes += sent_bytes
+        count, quorum_seconds = len(call.tokens), now - call.started_at
+        seconds = quorum_seconds + call.queue_seconds
+        if kind == DIRECT_GET:
+            get = cast("DirectGetCall", call)
+            # Several nodes reply to one direct get, and the node that returns the value counts it.
+            if get.is_counted or get.fields is None or "values" not in get.fields:
+                return
+            kind = "get"
+        load.operations[kind] += count
+        if call.error is not None or call.errors:
+            count = self._record_errors(call, kind, load, seconds, now)
+        elif seconds >= SLOW_SECONDS and call.all_keys:
+            self.slow_log.add(call, _OK, now)
+        if not call.all_keys:
+            return
+        if self.samples:
+            self._add_to_samples(call, sent_bytes, now)
+        if type(call) is DirectGetCall and call.previous_us is not None:
+            # Only the client sees the whole quorum of a direct get.
+            seconds = quorum_seconds = call.previous_us / 1e6
+        if (histograms := load.histograms.get(kind)) is not None:
+            # This is ``Histogram.observe`` for both histograms, without the cost of two calls.
+            latency, quorum = histograms
+            bucket = bisect_left(SECONDS_BUCKETS, seconds)
+            latency.counts[bucket] += count
+            latency.total += seconds * count
+            quorum.counts[bucket if seconds == quorum_seconds else bisect_left(SECONDS_BUCKETS, quorum_seconds)] += (
+                count
+            )
+            quorum.total += quorum_seconds * count
+
+    def _record_errors(self, call: Call, kind: str, load: Load, seconds: float, now: float) -> int:
+        """Measure the operations of a call that have failed, and return the number of the others."""
+        if call.error is None:
+            counts = Counter([error.code for _, error in call.errors])
+        else:
+            counts = Counter({call.error.code: len(call.tokens)})
+        load.refused += counts[Overloaded.code]
+        load.operations[kind] -= counts[Overloaded.code]
+        if not (call.all_keys and load.mode):
+            if kind != WATCH:
+                self._rejected.update(counts)
+        elif load.mode not in self._self_measuring_modes:
+            for code, count in counts.items():
+                self._latency(kind, load.mode, code).observe(seconds, count)
+                if code in _QUORUM_FAILURES:
+                    self.quorum_failed(code, count)
+        if call.all_keys and (seconds >= SLOW_SECONDS or RequestTimeout.code in counts):
+            self.slow_log.add(call, RequestTimeout.code if RequestTimeout.code in counts else next(iter(counts)), now)
+        return max(0, len(call.tokens) - counts.total())
+
+    def _add_to_samples(self, call: Call, sent_bytes: int, now: float) -> None:
+        self.samples = [sample for sample in self.samples if now < sample.ends_at]
+        for sample in self.samples:
+            sample.add(call, sent_bytes)
+
+    def record_refusal(self, keyspace: str | None, operations: int, request_bytes: int) -> None:
+        """Count a request that was refused as overloaded before it became a call."""
+        if keyspace is not None:
+            load = self.keyspaces.get(keyspace, self._unknown_keyspace)
+            load.refused += operations
+            load.received_bytes += request_bytes
+            self._rejected[Overloaded.code] += operations
+
+    def outcomes(self) -> dict[str, int]:
+        """Return the number of operations with each outcome, including those that were rejected before they started."""
+        counts = Counter(dict.fromkeys(_OUTCOMES, 0))
+        counts.update(self._rejected)
+        for (_, _, outcome), histogram in self.request_seconds.items():
+            counts[outcome] += sum(histogram.counts)
+        return counts
+
     def requests(self, op: str, mode: str, outcome: str) -> Histogram:
-        """Return the histogram ``request_seconds{op,mode,outcome}``, creating it on first use."""
+        """Return the histogram ``request_seconds{op,mode,outcome}``, creating it on first use.
+
+        A mode does not need this method. If a third-party mode calls it, the node leaves the latency, the time to
+        quorum and the quorum failures of that mode's operations to the mode.
+        """
+        if mode not in BUILT_IN and mode not in self._self_measuring_modes:
+            self._self_measuring_modes[mode] = None
+            for load in self.keyspaces.values():
+                if load.mode == mode:
+                    load.histograms = {}
+        return self._latency(op, mode, outcome)
+
+    def _latency(self, op: str, mode: str, outcome: str) -> Histogram:
         key = (op, mode, outcome)
         histogram = self.request_seconds.get(key)
         if histogram is None:

@@ -140,7 +140,7 @@ OPERATIONS: Mapping[str, OperationSpec] = {
         "read",
         ("prefix", "partitions", "cursor", "position", "wait_ms", "member", "keys", "placement", "any_type"),
     ),
-    DIRECT_GET: OperationSpec("node", "read", ("key", "epoch", "nodes", "counted")),
+    DIRECT_GET: OperationSpec("node", "read", ("key", "epoch", "nodes", "counted", "previous_us")),
     # Any role may use the next operations. Every client starts with the handshake and the topology, and kvbus status
     # needs the list of active faults.
     "hello": OperationSpec("node", "any", ("v", "client")),
@@ -154,6 +154,8 @@ OPERATIONS: Mapping[str, OperationSpec] = {
     "admin.flush": OperationSpec("node", "admin"),
     "admin.compact": OperationSpec("node", "admin"),
     "admin.digests": OperationSpec("node", "admin"),
+    "admin.slowlog": OperationSpec("node", "admin"),
+    "admin.hotkeys": OperationSpec("node", "admin", ("sample", "ms")),
     "admin.repair": OperationSpec("node", "admin", ("partition",)),
     "admin.backup": OperationSpec("backup", "admin", ("taken_at_ms", "salvage")),
     "admin.pause": OperationSpec("backup", "admin"),

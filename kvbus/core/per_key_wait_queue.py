@@ -132,6 +132,7 @@ class PerKeyWaitQueue:
         if now >= self._check_at:
             for part, arrived_at in list(self._arrived_at.items()):
                 if now >= _expires_at(part, arrived_at):
+                    part.leave_queue(now)
                     self._reject(part, out)
             earliest = min(
                 (_expires_at(part, arrived_at) for part, arrived_at in self._arrived_at.items()), default=inf
@@ -188,6 +189,7 @@ class PerKeyWaitQueue:
                 del self._awaited[part]
             self._arrived_at.pop(part, None)
             part.options = options
+            part.leave_queue(now)
             size += sum(map(len, filter(None, part.values)))
             started.append(part)
             if awaited is not None:

@@ -16,6 +16,7 @@ from typing import NamedTuple, cast
 
 from kvbus.core.authorization import Grant
 from kvbus.core.ordering.per_key_order import KeyOrder
+from kvbus.core.types import NodeMask
 from kvbus.errors import ClientError
 
 DEFAULT_DEADLINE_MS = 5000
@@ -76,6 +77,22 @@ class View(Enum):
     ANY_TYPE = "any_type"
 
 
+@dataclass(eq=False, slots=True)
+class ClientDetails:
+    """The IP address of a client connection, and the name that the client has reported in its ``hello``."""
+
+    address: str
+    name: str = ""
+
+
+class ClientIdentity(NamedTuple):
+    """A client as an operator sees it. ``user`` names its credentials. A field is empty if it is unknown."""
+
+    name: str
+    address: str
+    user: str
+
+
 class ClientOrigin(NamedTuple):
     """The client connection that a call came from.
 
@@ -88,6 +105,13 @@ class ClientOrigin(NamedTuple):
     routing_id: bytes
     delimited: bool
     grant: Grant | None = None
+    details: ClientDetails | None = None
+
+    def identity(self) -> ClientIdentity:
+        """Return who the client is. A client without a name is named after its connection."""
+        details = self.details or ClientDetails("")
+        name = details.name or f"connection {self.routing_id.decode(errors='replace')}"
+        return ClientIdentity(name, details.address, "" if self.grant is None else self.grant.name)
 
 
 class PeerOrigin(NamedTuple):
@@ -115,10 +139,17 @@ class Call:
         view: How the reply presents the values of a typed keyspace. It is None in other keyspaces, and for a peer.
         keyspace: The keyspace that the metrics charge for this call, or None. It may not exist.
         request_bytes: The size of the request, if ``keyspace`` is set.
+        all_keys: The keys of the request, or the prefix of a scan. It is empty unless the parser has accepted the
+            request as an operation on keys.
+        written_values: The values of a batch of writes.
+        started_at: The monotonic time at which the call last left a queue.
+        queue_seconds: The time from the call's arrival to ``started_at``.
+        late_replicas: The nodes that had not responded when the call became slow or timed out.
     """
 
     __slots__ = (
         "acks",
+        "all_keys",
         "degraded",
         "error",
         "errors",
@@ -129,17 +160,21 @@ class Call:
         "keys",
         "keyspace",
         "kind",
+        "late_replicas",
         "op",
         "order",
         "origin",
         "packed",
+        "queue_seconds",
         "receipt",
         "remaining",
         "request_bytes",
+        "started_at",
         "token_name",
         "tokens",
         "values",
         "view",
+        "written_values",
     )
 
     def __init__(
@@ -175,6 +210,15 @@ class Call:
         self.is_divided = False
         self.keyspace: str | None = None
         self.request_bytes = 0
+        self.all_keys: Sequence[bytes] = ()
+        self.written_values: Sequence[bytes | None] = ()
+        self.started_at = self.queue_seconds = 0.0
+        self.late_replicas: NodeMask = 0
+
+    def leave_queue(self, now: float) -> None:
+        """Count all the time since the call's arrival as time in a queue."""
+        self.queue_seconds += now - self.started_at
+        self.started_at = now
 
     def settle(self, slot: int, token: bytes | int | None, values: list[bytes] | None = None) -> bool:
         """Store one operation's token and, for a read, its values. Return whether the call is complete."""
@@ -251,6 +295,16 @@ class RequestColumns:
         self.values += others.values
         self.contexts += others.contexts
 
+    def leave_queue(self, now: float) -> None:
+        """Record that the operations have waited in a queue until ``now``."""
+        for call in self.calls:
+            call.leave_queue(now)
+
+    def note_late(self, replicas: NodeMask) -> None:
+        """Record for the slow log that ``replicas`` have not responded in time."""
+        for call in self.calls:
+            call.late_replicas |= replicas
+
     def select(self, chosen: Sequence[int]) -> RequestColumns:
         """Return the operations at the indices ``chosen`` as new columns."""
         part = RequestColumns(self.kind, self.keyspace, self.options)
@@ -266,6 +320,19 @@ class RequestColumns:
         return part
 
 
+class DirectGetCall(Call):
+    """The call of a direct get. The parser sets both attributes.
+
+    Attributes:
+        is_counted: Whether the request metrics must not count this get.
+        previous_us: The latency of the client's previous direct get, if the client reports it.
+    """
+
+    __slots__ = ("is_counted", "previous_us")
+    is_counted: bool
+    previous_us: int | None
+
+
 @dataclass(slots=True)
 class DirectGet:
     """A get that the client has sent to every replica of a read quorum. Source: PROTOCOL.md, "Direct gets".
@@ -273,7 +340,6 @@ class DirectGet:
     Attributes:
         first: The node that returns the value.
         quorum: All nodes that the client has asked, as a bit mask.
-        is_counted: Whether the request metrics must not count this get.
     """
 
     call: Call
@@ -282,7 +348,6 @@ class DirectGet:
     epoch: int
     first: int
     quorum: int
-    is_counted: bool
 
 
 class KeyRange(NamedTuple):

@@ -21,7 +21,7 @@ from kvbus.core.links import Links
 from kvbus.core.metrics import Metrics
 from kvbus.core.operations import WATCH
 from kvbus.core.quorum import mask_of
-from kvbus.core.request import NodeRequest, ScanRequest
+from kvbus.core.request import ClientOrigin, NodeRequest, ScanRequest
 from kvbus.core.tick import REPAIR_NOW, Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.topology.features import gated_values
@@ -39,6 +39,7 @@ from kvbus.errors import (
 )
 from kvbus.node.admission import Admission
 from kvbus.node.backup.handler import BACKUP_OPERATIONS, BackupHandler
+from kvbus.node.diagnostics import Diagnostics
 from kvbus.node.digests import replica_digests
 from kvbus.node.direct_gets import DirectGetHandler
 from kvbus.node.keyspace_stats import keyspace_stats
@@ -47,8 +48,10 @@ from kvbus.node.watch.handler import WatchHandler
 from kvbus.node.watch.relay import WatchRelay
 from kvbus.ports.engine import Engine
 from kvbus.ports.mode import Limits, Mode
+from kvbus.wire import request_fields
 
 PROTOCOL_VERSION = 1
+_CLIENT_NAME_CHARACTERS = 64
 
 Reply = dict[str, object]
 """The fields of a successful reply."""
@@ -128,6 +131,7 @@ class AdminRequests:
         self._watches = watches
         self._watch_relay = watch_relay
         self._serves_digests = serves_digests
+        diagnostics = Diagnostics(node.metrics, node.topology)
         self._handlers: dict[str, Handler] = {
             "hello": self._hello,
             "topology": self._topology,
@@ -137,6 +141,8 @@ class AdminRequests:
             "admin.compact": self._compact,
             "admin.repair": self._repair,
             "admin.digests": self._digests,
+            "admin.slowlog": diagnostics.slow_log,
+            "admin.hotkeys": diagnostics.hot_keys,
             **dict.fromkeys(TOPOLOGY_OPERATIONS, self._change_topology),
             **dict.fromkeys(sorted(BACKUP_OPERATIONS), self._backup),
             **dict.fromkeys(SWITCH_OPERATIONS, self._switch),
@@ -169,6 +175,8 @@ class AdminRequests:
     def _hello(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply:
         if request.fields.get("v") != PROTOCOL_VERSION:
             raise BadRequest(f"this node speaks protocol version {PROTOCOL_VERSION}; send v: {PROTOCOL_VERSION}")
+        if isinstance(origin := request.call.origin, ClientOrigin) and origin.details is not None:
+            origin.details.name = request_fields.text(request.fields, "client", "")[:_CLIENT_NAME_CHARACTERS]
         node, info, limits = self._node, self._node.info, self._node.limits
         replicas = len(node.topology.owners[0])
         keyspaces = [keyspace.with_replicas(replicas) for keyspace in node.keyspaces.values()]
@@ -200,6 +208,7 @@ class AdminRequests:
             "with_leader": True,
             "fragments": True,
             "direct_get": True,
+            "previous_us": True,
             **({"not_accepted": node.links.rejected_reason} if node.links.is_refused else {}),
             "limits": {
                 "key_bytes": limits.key_bytes,

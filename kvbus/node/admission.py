@@ -151,6 +151,10 @@ class Admission:
         )
         requests, scans = self._queued_requests + tick.requests, self._queued_scans + tick.scans
         if not self.is_starting:
+            for columns in self._queued_requests:
+                columns.leave_queue(tick.now)
+            for scan in self._queued_scans:
+                scan.call.leave_queue(tick.now)
             self._queued_requests, self._queued_scans = [], []
             return tick.replace(requests=self._reject_expired(requests, tick.now, out), scans=scans)
         self._queued_requests, self._queued_scans = requests, scans

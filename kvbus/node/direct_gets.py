@@ -84,10 +84,6 @@ class DirectGetHandler:
         elif result is not None and (values := _plain(result.values) if keyspace.typed else result.values) is not None:
             fields["stamp"], fields["values"] = result.stamp, values
             fields[self._modes[keyspace.mode].token_name] = result.token
-            if not get.is_counted:
-                metrics = self._context.metrics
-                metrics.requests("get", keyspace.mode, "ok").observe(0.0)
-                metrics.keyspaces.by_name[get.keyspace].operations["get"] += 1
 
 
 def _plain(encoded: list[bytes]) -> list[bytes] | None:

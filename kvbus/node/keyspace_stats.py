@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import cast
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.metrics import KeyspaceLoads, stat_name
+from kvbus.core.metrics import Load, stat_name
 from kvbus.ports.engine import Engine, MeasuringEngine
 
 
@@ -18,10 +18,10 @@ def stored_bytes(engine: Engine, keyspaces: Mapping[str, Keyspace]) -> dict[str,
     return dict(zip(keyspaces, sizes, strict=True))
 
 
-def keyspace_stats(loads: KeyspaceLoads, engine: Engine, keyspaces: Mapping[str, Keyspace]) -> dict[str, int]:
+def keyspace_stats(loads: Mapping[str, Load], engine: Engine, keyspaces: Mapping[str, Keyspace]) -> dict[str, int]:
     """Return the keyspaces' part of the reply to ``stats``."""
     stats = {stat_name(name, "stored_kib"): size >> 10 for name, size in stored_bytes(engine, keyspaces).items()}
-    for name, load in loads.by_name.items():
+    for name, load in loads.items():
         stats[stat_name(name, "operations_total")] = sum(load.operations.values())
         stats[stat_name(name, "refused_total")] = load.refused
         stats[stat_name(name, "received_kib_total")] = load.received_bytes >> 10

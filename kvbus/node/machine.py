@@ -152,7 +152,7 @@ class Node:
         )
         self._open_keyspace, self._drop_keyspace = mode_table.open_keyspace, mode_table.drop_keyspace
         self._open_target = mode_table.open_target
-        self._frame_modes = mode_table.frame_modes
+        self._frame_modes, self._served_keyspaces = mode_table.frame_modes, mode_table.served_keyspaces
         # The first bytes of the peer frames that the node handles itself and does not pass on to the modes.
         handlers = (
             (self._membership, TOPOLOGY_FRAME_KINDS),
@@ -364,8 +364,9 @@ class Node:
 
     def _update_routes(self) -> None:
         self._direct_gets.apply_topology()
-        self.metrics.keyspaces.set_keyspaces(self.keyspaces)
         self._mode_of = {name: keyspace.mode for name, keyspace in self.keyspaces.items()}
+        kinds = {name: served.operations for name, served in self._served_keyspaces.items()}
+        self.metrics.set_keyspaces(self._mode_of, kinds)
         self._step_modes = next(iter(self.modes.values())).step if len(self.modes) == 1 else self._step_each_mode
 
     def _update_unsupported(self) -> None:

@@ -45,8 +45,16 @@ class NodeCollector(Collector):
         for labels, histogram in metrics.request_seconds.items():
             _add(requests, labels, histogram)
         yield requests
+        outcomes = CounterMetricFamily(
+            "kvbus_operations", "Client operations by outcome, including all rejected ones.", labels=["outcome"]
+        )
+        for outcome, count in metrics.outcomes().items():
+            outcomes.add_metric([outcome], count)
+        yield outcomes
         quorums = HistogramMetricFamily(
-            "kvbus_quorum_seconds", "Time until the quorum was reached.", labels=["op", "mode"]
+            "kvbus_quorum_seconds",
+            "The latency of successful operations without the time in queues.",
+            labels=["op", "mode"],
         )
         for pair, histogram in metrics.quorum_seconds.items():
             _add(quorums, pair, histogram)
@@ -195,7 +203,7 @@ def _keyspace_metrics(node: Node) -> Iterable[Metric]:
     received = CounterMetricFamily("kvbus_keyspace_received_bytes", "Bytes of client requests.", labels=label)
     sent = CounterMetricFamily("kvbus_keyspace_sent_bytes", "Bytes of replies to clients.", labels=label)
     stored = GaugeMetricFamily("kvbus_keyspace_stored_bytes", "Approximate size of this node's replicas.", labels=label)
-    for name, load in node.metrics.keyspaces.by_name.items():
+    for name, load in node.metrics.keyspaces.items():
         for kind, count in load.operations.items():
             operations.add_metric([name, kind], count)
         refused.add_metric([name], load.refused)

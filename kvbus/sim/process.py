@@ -289,6 +289,7 @@ class Process:
     def receive_requests(self, routing_id: bytes, bodies: list[bytes]) -> None:
         """Deliver a batch of requests from one client."""
         if self._run_token is not None:
+            self.assembly.request_parser.now = self.clock.monotonic()
             self.arrivals.receive_requests(routing_id, bodies)
             self._process_input()
 
@@ -436,6 +437,7 @@ class Process:
         origin = call.origin
         assert isinstance(origin, ClientOrigin)
         self._send_reply(origin.routing_id, body)
+        self.metrics.record_reply(call, len(body), self.clock.monotonic())
 
     def _queue_job(self, job: str) -> None:
         self.arrivals.jobs.append(job)

@@ -42,7 +42,7 @@ class _QueuedArrivals(Arrivals):
     def drain_into(self, tick: Tick) -> list[Call]:
         queue, parser, socket = self._queue, self._request_parser, self._socket
         self.uncharged_requests += len(socket)
-        is_queueing = queue.is_required()
+        parser.now, is_queueing = tick.now, queue.is_required()
         while socket:
             origin, body = socket.popleft()
             if not is_queueing and parser.operations < OPERATIONS_PER_TICK:

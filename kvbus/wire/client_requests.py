@@ -22,6 +22,7 @@ from kvbus.core.request import (
     Call,
     ClientOrigin,
     DirectGet,
+    DirectGetCall,
     NodeRequest,
     Options,
     PeerOrigin,
@@ -59,6 +60,8 @@ class RequestParser:
     ``refused`` holds the calls that were rejected before they reached the node. ``operations`` counts the accepted
     reads and writes. ``wait_queue`` queues an operation while the same client has an earlier operation in flight on the
     same key. If ``wait_queue`` is None, no operation waits.
+
+    The caller sets ``now`` to the monotonic time before it adds requests, because their latency is measured from then.
     """
 
     def __init__(
@@ -76,6 +79,7 @@ class RequestParser:
         self._node_requests: list[NodeRequest] = []
         # Separate columns for the current request, used if it must wait for an earlier one from the same client.
         self._partly_held: RequestColumns | None = None
+        self.now = 0.0
         self.refused: list[Call] = []
         self.operations = 0
         self._parsers: Mapping[str, Callable[[ClientOrigin | PeerOrigin, int | bytes, dict[str, object]], Call]] = {
@@ -125,7 +129,9 @@ class RequestParser:
             if waited_ms >= _WAIT_STEP_MS:
                 _reduce_deadline(fields, waited_ms)
             call = parser(origin, request_id, fields)
-            call.request_bytes = len(body)
+            call.request_bytes, call.started_at = len(body), self.now
+            if waited_ms:
+                call.queue_seconds = waited_ms / 1000
             if op in KEYSPACE_KINDS:
                 call.keyspace = str(fields.get("ks", DEFAULT_KEYSPACE))
         except CborError as error:
@@ -259,11 +265,10 @@ class RequestParser:
         if (epoch := request_fields.uint(fields, "epoch", 0, request_fields.MAX_ID - 1)) is None:
             raise BadRequest("direct_get needs epoch; send the epoch of the reply to topology")
         first, quorum = request_fields.quorum(fields.get("nodes"))
-        call = Call(origin, request_id, DIRECT_GET, DIRECT_GET, 1, False)
-        call.keyspace = name
-        self._direct_gets.append(
-            DirectGet(call, name, key, epoch, first, quorum, request_fields.flag(fields, "counted"))
-        )
+        call = DirectGetCall(origin, request_id, DIRECT_GET, DIRECT_GET, 1, False)
+        call.keyspace, call.all_keys, call.is_counted = name, (key,), request_fields.flag(fields, "counted")
+        call.previous_us = request_fields.uint(fields, "previous_us", 0, MAX_DEADLINE_MS * 1000)
+        self._direct_gets.append(DirectGet(call, name, key, epoch, first, quorum))
         self.operations += 1
         return call
 
@@ -311,6 +316,7 @@ class RequestParser:
             if sum(map(len, filter(None, contexts))) > room:
                 raise TooLarge(f"the contexts of a batch may have {room} bytes together; send fewer keys")
             columns = self._column_for(call, name, options, keys)
+            call.written_values = values
             columns.values += values
             columns.contexts += contexts
         self.operations += count
@@ -341,6 +347,7 @@ class RequestParser:
         name = cast("str", fields.get("ks", DEFAULT_KEYSPACE))
         start, end = (request_fields.bound(fields, bound, self._limits) for bound in ("start", "end"))
         reverse = request_fields.flag(fields, "reverse")
+        call.all_keys = (prefix,)
         self.operations += limit // _SCANNED_KEYS_PER_OPERATION
         self._scans.append(
             ScanRequest(
@@ -368,6 +375,7 @@ class RequestParser:
 
     def _column_for(self, call: Call, name: str, options: Options, keys: list[bytes]) -> RequestColumns:
         """Return the columns to add ``call`` to. The call gets separate columns if some of its operations must wait."""
+        call.all_keys = keys
         if self._wait_queue is None or self._wait_queue.try_start(call, name, keys):
             last = self._last
             if last is None or last.options is not options or last.kind != call.kind or last.keyspace != name:

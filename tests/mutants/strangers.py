@@ -215,7 +215,7 @@ def forward_answered_early() -> None:
         original(self, batch_id, peer, space, columns, now, out)
         if self.in_flight.pop(batch_id, None) is not None:
             reply: dict[str, object] = {"ctxs": [None] * len(columns.keys), "errors": []}
-            self._replies.relay(columns, reply, 0.0, out)
+            self._replies.relay(columns, reply, out)
 
     replace_method(Forwarder, "start", start)
 

@@ -168,7 +168,7 @@ def test_replica_that_missed_a_touch_causes_a_fallback_which_is_counted_once():
     assert world.ops[1:] == [*DIRECT, "get"]
     world.heal()
     world.timeline.run(1)
-    loads = [process.node.metrics.keyspaces.by_name["default"].operations for process in world.processes.values()]
+    loads = [process.node.metrics.keyspaces["default"].operations for process in world.processes.values()]
     load = sum(each["get"] for each in loads)
     world.time_gets(client, 3)
     assert sum(each["get"] for each in loads) == load + 2

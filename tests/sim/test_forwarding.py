@@ -107,7 +107,7 @@ def test_each_relayed_operation_is_counted_by_its_outcome() -> None:
     near = next(b"%d" % n for n in range(1000) if set(owners(world, b"%d" % n)) == set(owners(world, key)))
     seconds = world.nodes[node].metrics.request_seconds
     world.ask(node, "mput", keys=[key, near], values=[b"v", b"v"], ctxs=[b"", b""])
-    assert {outcome: sum(seconds["put", "ap", outcome].counts) for _, _, outcome in seconds} == {
+    assert {outcome: sum(each.counts) for (_, _, outcome), each in seconds.items() if any(each.counts)} == {
         "ok": 1,
         "too_many_siblings": 1,
     }

@@ -22,14 +22,20 @@ def requests(world: World, node: int) -> dict[tuple[str, str], int]:
     """Return the number of AP operations that the node has counted, by kind and outcome."""
     found = metrics_of(world, node).request_seconds
     assert {mode for _, mode, _ in found} <= {"ap"}
-    return {(op, outcome): sum(histogram.counts) for (op, _, outcome), histogram in found.items()}
+    return {
+        (op, outcome): sum(histogram.counts) for (op, _, outcome), histogram in found.items() if any(histogram.counts)
+    }
+
+
+def quorum_failures(world: World, node: int) -> dict[str, int]:
+    return {reason: count for reason, count in metrics_of(world, node).quorum_failures.items() if count}
 
 
 def quorums(world: World, node: int) -> dict[str, int]:
     """Return the number of AP quorums that the node has counted, by kind of operation."""
     found = metrics_of(world, node).quorum_seconds
     assert {mode for _, mode in found} <= {"ap"}
-    return {op: sum(histogram.counts) for (op, _), histogram in found.items()}
+    return {op: sum(histogram.counts) for (op, _), histogram in found.items() if any(histogram.counts)}
 
 
 def test_each_operation_is_counted_once_and_only_by_its_coordinator() -> None:
@@ -44,8 +50,8 @@ def test_each_operation_is_counted_once_and_only_by_its_coordinator() -> None:
     for _ in range(4):
         assert world.ask(0, "scan")["ok"]
     assert requests(world, 0) == {("put", "ok"): 11, ("get", "ok"): 10, ("delete", "ok"): 1, ("scan", "ok"): 4}
-    assert quorums(world, 0) == {"put": 11, "get": 10, "delete": 1}
-    assert metrics_of(world, 0).quorum_failures == {}
+    assert quorums(world, 0) == {"put": 11, "get": 10, "delete": 1, "scan": 4}
+    assert quorum_failures(world, 0) == {}
     for replica in (1, 2):
         assert (requests(world, replica), quorums(world, replica)) == ({}, {})
 
@@ -56,7 +62,7 @@ def test_requests_in_one_tick_are_counted_per_operation() -> None:
     world.send_together(0, [*puts, {"op": "mget", "keys": KEYS}, {"op": "get", "key": b"k", "r": 4}])
     world.time.run(1)
     assert requests(world, 0) == {("put", "ok"): 8, ("get", "ok"): 8, ("get", "no_quorum"): 1}
-    assert metrics_of(world, 0).quorum_failures == {"no_quorum": 1}
+    assert quorum_failures(world, 0) == {"no_quorum": 1}
 
 
 def test_impossible_strict_quorum_is_counted_as_no_quorum_per_operation() -> None:
@@ -66,7 +72,7 @@ def test_impossible_strict_quorum_is_counted_as_no_quorum_per_operation() -> Non
     assert len(world.ask(0, "mget", keys=KEYS[:5], r=4)["errors"]) == 5
     assert world.ask(0, "scan", r=4)["error"]["code"] == "no_quorum"
     assert requests(world, 0) == {("put", "no_quorum"): 9, ("get", "no_quorum"): 5, ("scan", "no_quorum"): 1}
-    assert metrics_of(world, 0).quorum_failures == {"no_quorum": 15}
+    assert quorum_failures(world, 0) == {"no_quorum": 15}
     assert quorums(world, 0) == {}
 
 
@@ -84,7 +90,7 @@ def test_strict_quorum_timeout_is_counted_with_its_duration() -> None:
     world.time.run(2)
     assert all(number in world.replies for number in numbers)
     assert requests(world, 0) == {("put", "timeout"): 8, ("get", "timeout"): 1, ("scan", "timeout"): 1}
-    assert metrics_of(world, 0).quorum_failures == {"timeout": 10}
+    assert quorum_failures(world, 0) == {"timeout": 10}
     assert quorums(world, 0) == {}
     waited = metrics_of(world, 0).request_seconds["put", "ap", "timeout"]
     assert waited.total == pytest.approx(8 * 0.9, rel=0.05)
@@ -101,20 +107,20 @@ def test_rejected_operation_is_counted_separately_from_its_batch() -> None:
         (1, "bad_request"),
     ]
     assert requests(world, 0) == {("put", "ok"): 4, ("put", "too_many_siblings"): 1, ("put", "bad_request"): 1}
-    assert metrics_of(world, 0).quorum_failures == {}
+    assert quorum_failures(world, 0) == {}
     assert quorums(world, 0) == {"put": 4}
 
 
-def test_forwarded_put_is_counted_by_the_receiving_node_and_the_coordinator() -> None:
+def test_forwarded_put_is_counted_only_by_the_receiving_node() -> None:
     world = World(5)
     owners = world.topology.owners[partition_of(key_hash("default", KEYS[0]), world.topology.shift)]
     outsider, *_ = [node for node in range(5) if node not in owners]
     for _ in range(3):
         assert world.ask(outsider, "put", key=KEYS[0], value=b"v")["ok"]
     assert requests(world, outsider) == {("put", "ok"): 3}
-    assert quorums(world, outsider) == {}
+    assert quorums(world, outsider) == {"put": 3}
     coordinated = [requests(world, node).get(("put", "ok"), 0) for node in owners]
-    assert (sum(coordinated), sum(quorums(world, node).get("put", 0) for node in owners)) == (3, 3)
+    assert (sum(coordinated), sum(quorums(world, node).get("put", 0) for node in owners)) == (0, 0)
 
 
 def test_siblings_are_counted_where_a_write_is_coordinated() -> None:
@@ -143,13 +149,13 @@ def test_each_shed_operation_is_counted_as_overloaded() -> None:
     assert metrics_of(world, 0).shed_total == 4
     overloaded = {("put", "overloaded"): 2, ("get", "overloaded"): 1, ("scan", "overloaded"): 1}
     assert requests(world, 0) == {("put", "ok"): 6, **overloaded}
-    assert metrics_of(world, 0).quorum_failures == {}
+    assert quorum_failures(world, 0) == {}
     assert world.nodes[0].pending() == 6
 
 
 def test_a_histogram_puts_a_whole_batch_into_the_bucket_of_its_duration() -> None:
     histogram = Histogram()
-    observed: Mapping[float, int] = {0.0: 1, 0.0005: 2, 0.00051: 4, 0.7: 8, 10.0: 16, 10.1: 32}
+    observed: Mapping[float, int] = {0.0: 1, 0.0005: 2, 0.00051: 4, 0.7: 8, 10.0: 16, 60.1: 32}
     for seconds, count in observed.items():
         histogram.observe(seconds, count)
     by_bound = dict(zip((*SECONDS_BUCKETS, "more"), histogram.counts, strict=True))
@@ -160,7 +166,7 @@ def test_a_histogram_puts_a_whole_batch_into_the_bucket_of_its_duration() -> Non
         10.0: 16,
         "more": 32,
     }
-    assert histogram.total == pytest.approx(0.0005 * 2 + 0.00051 * 4 + 0.7 * 8 + 10.0 * 16 + 10.1 * 32)
+    assert histogram.total == pytest.approx(0.0005 * 2 + 0.00051 * 4 + 0.7 * 8 + 10.0 * 16 + 60.1 * 32)
 
 
 def test_degraded_replies_are_counted_per_operation() -> None:

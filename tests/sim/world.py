@@ -144,7 +144,7 @@ class World:
         self.nodes[i].step(tick, out)
         self._hash(i, tick.now, out)
         for call in out.replies:
-            self._answer(call)
+            self._answer(i, call)
         for peer, frames in out.peer_frames.items():
             self.network.post((i, peer), list(frames))
         for topic, frame in out.published:
@@ -169,10 +169,11 @@ class World:
                 self.digest.update(frame)
 
     def _take_in(self, i: int, bodies: list[bytes], client: bytes, tick: Tick) -> None:
+        self._request_parsers[i].now = tick.now
         for body in bodies:
             self._request_parsers[i].add(ClientOrigin(client or b"%d" % next(self._clients), False), body)
         for refused in self._request_parsers[i].drain_into(tick):
-            self._answer(refused)
+            self._answer(i, refused)
 
     def _commit(self, i: int, start: int, tick: Tick) -> None:
         if start != self.starts[i]:
@@ -183,8 +184,9 @@ class World:
             tick.append_failed = True
         tick.persisted = self.engines[i].durable_lsn
 
-    def _answer(self, call: Call) -> None:
+    def _answer(self, i: int, call: Call) -> None:
         body = encode_reply(call, self.limits.reply_bytes)
+        self.nodes[i].metrics.record_reply(call, len(body), self.time.now)
         self.digest.update(body)
         reply: Reply = decode_map(body)
         assert reply["id"] not in self.replies, "a call was answered twice"

@@ -7,7 +7,7 @@ the wasted requests rare while a fault or an overload lasts.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple, cast
 
@@ -17,6 +17,7 @@ from kvbus.client.machine.node_selection import NodeLinks
 from kvbus.client.machine.routing import RoutingTable
 from kvbus.client.replies import Fields, Outcome, plain_outcome
 from kvbus.core.operations import DIRECT_GET
+from kvbus.core.request import MAX_DEADLINE_MS
 from kvbus.wire.cbor import dumps
 
 _MIN_DEADLINE_SECONDS = 0.2
@@ -47,6 +48,7 @@ class _Attempt:
     operation: Operation
     nodes: dict[str, int]
     raft_group: int | None
+    started_at: float
     late_at: float
     missing: int
     stamp: object = None
@@ -57,7 +59,7 @@ class DirectGets:
     """One client's direct gets, of which at most one is in flight.
 
     Args:
-        supporting: The addresses of the nodes that accept direct gets.
+        supporting: The nodes that accept direct gets, by address, and whether each accepts ``previous_us``.
         on_end: Called with a get and its outcome, or with None if the get must be sent again.
 
     Attributes:
@@ -70,7 +72,7 @@ class DirectGets:
         self,
         links: NodeLinks,
         hints: LeaderHints,
-        supporting: Container[str],
+        supporting: Mapping[str, bool],
         node_offset: int,
         refresh_topology: Callable[[], None],
         on_end: Callable[[Operation, Outcome | None], None],
@@ -84,6 +86,8 @@ class DirectGets:
         self._quorums: dict[tuple[str, int, str], _Quorum] = {}
         # The keyspaces in which a node's metrics have counted a get whose result the client has not accepted.
         self._counted: set[str] = set()
+        # The latency of each keyspace's last direct get. No node can measure it, so the next get reports it.
+        self._previous_us: dict[str, int] = {}
 
     def apply_topology(self) -> None:
         """Choose the quorums again. They may include nodes that never responded, because a node can drop a reply."""
@@ -110,9 +114,12 @@ class DirectGets:
             self._quorums[keyspace, group, first] = quorum
         if not (nodes := quorum.nodes):
             return []
+        previous_us = self._previous_us.get(keyspace)
         for address in nodes:
             if not self._is_available(address, now):
                 return []
+            if not self._supporting[address]:
+                previous_us = None
         request: dict[str, object] = {
             "id": request_id,
             "op": DIRECT_GET,
@@ -121,10 +128,12 @@ class DirectGets:
             "epoch": table.epoch,
             "nodes": [*nodes.values()],
         }
+        if previous_us is not None:
+            request["previous_us"] = previous_us
         if keyspace in self._counted:
             request["counted"] = True
         body, late_at = dumps(request), now + min(_SILENCE_SECONDS, seconds / 4)
-        self.attempt = _Attempt(request_id, get, nodes, raft_group, late_at, len(nodes))
+        self.attempt = _Attempt(request_id, get, nodes, raft_group, now, late_at, len(nodes))
         self.awaited.update(dict.fromkeys(nodes, self.attempt))
         return [(address, body) for address in nodes]
 
@@ -170,7 +179,9 @@ class DirectGets:
         elif attempt.missing:
             attempt.late_at = min(attempt.late_at, now + _HEDGE_SECONDS)
         else:
-            self._counted.discard(attempt.operation.params.keyspace)
+            keyspace = attempt.operation.params.keyspace
+            self._counted.discard(keyspace)
+            self._previous_us[keyspace] = min(int((now - attempt.started_at) * 1e6), MAX_DEADLINE_MS * 1000)
             self._pause_seconds *= _PAUSE_DECAY
             self._end(attempt, attempt.outcome)
         return True

@@ -49,7 +49,8 @@ class Handshakes:
         batch_keys: The maximum number of operations in a batch, which is within the nodes' limit.
         reports_leaders: The addresses of the verified nodes that accept the request field ``with_leader``.
         accepts_fragments: The addresses of the verified nodes that accept fragments.
-        accepts_direct_gets: The addresses of the verified nodes that accept direct gets.
+        accepts_direct_gets: The verified nodes that accept direct gets, by address. The value is whether the node also
+            accepts the field ``previous_us``.
     """
 
     def __init__(self, client_name: str, seeds: Sequence[str], expected: Expected, frame_keys: int) -> None:
@@ -58,7 +59,7 @@ class Handshakes:
         self.batch_keys, self._frame_keys = FRAME_KEYS, frame_keys
         self.reports_leaders: set[str] = set()
         self.accepts_fragments: set[str] = set()
-        self.accepts_direct_gets: set[str] = set()
+        self.accepts_direct_gets: dict[str, bool] = {}
         self._client_name = client_name
         self._seeds = frozenset(seeds)
         self._expected = expected
@@ -79,7 +80,7 @@ class Handshakes:
         self._verified.pop(address, None)
         self.reports_leaders.discard(address)
         self.accepts_fragments.discard(address)
-        self.accepts_direct_gets.discard(address)
+        self.accepts_direct_gets.pop(address, None)
 
     def apply_topology(self, table: RoutingTable) -> dict[str, str]:
         """Check the verified nodes against the members in ``table``.
@@ -149,7 +150,7 @@ class Handshakes:
             if reply.get("fragments") is True:
                 self.accepts_fragments.add(address)
             if reply.get("direct_get") is True:
-                self.accepts_direct_gets.add(address)
+                self.accepts_direct_gets[address] = reply.get("previous_us") is True
         return reason
 
     def bind_cluster(self, address: str) -> dict[str, str]:

@@ -145,20 +145,24 @@ class SwitchGate:
 
     def release(self, now: float) -> tuple[list[RequestColumns], list[ScanRequest]]:
         """Remove and return the held requests and scans. Their deadlines are reduced by the time that they waited."""
-        held, held_scans = self._take_held()
+        held, held_scans = self._take_held(now)
         for columns, arrived_at in held:
             columns.options = _deduct(columns.options, now - arrived_at)
         scans = [replace(scan, options=_deduct(scan.options, now - arrived_at)) for scan, arrived_at in held_scans]
         return [columns for columns, _ in held], scans
 
-    def _take_held(self) -> tuple[list[tuple[RequestColumns, float]], list[tuple[ScanRequest, float]]]:
+    def _take_held(self, now: float) -> tuple[list[tuple[RequestColumns, float]], list[tuple[ScanRequest, float]]]:
         held = self._held, self._held_scans
+        for columns, _ in self._held:
+            columns.leave_queue(now)
+        for scan, _ in self._held_scans:
+            scan.call.leave_queue(now)
         self._held, self._held_scans, self._held_operations, self._expire_at = [], [], 0, inf
         return held
 
     def _hold(self, name: str, tick: Tick, out: Effects) -> Tick:
         if tick.now >= self._expire_at:
-            held, held_scans = self._take_held()
+            held, held_scans = self._take_held(tick.now)
             for columns, arrived_at in held:
                 self._hold_columns(columns, arrived_at, tick.now, out)
             for scan, arrived_at in held_scans:

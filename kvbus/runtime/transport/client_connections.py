@@ -19,7 +19,7 @@ from itertools import count
 
 import zmq
 
-from kvbus.core.request import ClientOrigin
+from kvbus.core.request import ClientDetails, ClientOrigin
 from kvbus.core.tick import Tick
 from kvbus.runtime.transport.authentication import HANDSHAKE_FAILED, Authenticator, handshake_serial
 from kvbus.runtime.transport.sockets import has_message, monitor_events, open_monitor
@@ -125,7 +125,8 @@ class ClientConnections:
     def _register(self, sender: _Sender, routing_id: bytes, frame: zmq.Frame) -> ClientOrigin:
         """Assign a name to a connection when its first message arrives."""
         self._read_monitor()
-        origin = self._origins[sender] = ClientOrigin(b"%d" % next(self._names), False)
+        details = ClientDetails(_peer_address(frame))
+        origin = self._origins[sender] = ClientOrigin(b"%d" % next(self._names), False, None, details)
         descriptor = _source_descriptor(frame)
         if descriptor is None or self._has_closed(sender, descriptor):
             self._closed_senders.append(sender)
@@ -156,6 +157,14 @@ class ClientConnections:
             del self.routes[name]
             self._unreported.append(name)
             self._closed_senders.append(sender)
+
+
+def _peer_address(frame: zmq.Frame) -> str:
+    """Return the IP address that a frame came from, or an empty string if libzmq has not recorded it."""
+    try:
+        return str(frame.get("Peer-Address")).removeprefix("::ffff:")
+    except zmq.ZMQError:
+        return ""
 
 
 def _source_descriptor(frame: zmq.Frame) -> int | None:

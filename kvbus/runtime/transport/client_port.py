@@ -101,6 +101,7 @@ class ClientPort:
     def _receive_pending(self) -> bool:
         """Pass one tick's requests to the parser and queue the rest. Return whether the socket is drained."""
         socket, request_parser = self._socket, self._request_parser
+        request_parser.now = monotonic()
         receive, origin_of = socket.recv, self._connections.origin
         add = self._add if self._unread_replies.slow_readers else request_parser.add
         size = 0
@@ -186,6 +187,7 @@ class ClientPort:
     def _dispatch_queued(self) -> bool:
         """Start or refuse one tick's queued requests. Return whether any request has left the queue."""
         now, start = monotonic(), self._add if self._unread_replies.slow_readers else self._request_parser.add
+        self._request_parser.now = now
 
         def refuse(origin: ClientOrigin, body: bytes, is_sustained: bool) -> None:
             self._refuse(origin, body, _SUSTAINED if is_sustained else _QUEUE_FULL, now)
@@ -217,7 +219,7 @@ class ClientPort:
             return
         self._metrics.shed_total += 1
         keyspace, _, operations = summarize(body)
-        self._metrics.keyspaces.record_refusal(keyspace, operations, len(body))
+        self._metrics.record_refusal(keyspace, operations, len(body))
         if not self._unread_replies.of(origin.routing_id).should_send_rejection(now):
             self.dropped_replies_total += 1
             self._unread_replies.record_dropped_reply(origin.routing_id, now, is_gone=False)
@@ -229,7 +231,7 @@ class ClientPort:
         origin = call.origin
         assert isinstance(origin, ClientOrigin), "modes answer peers themselves"
         if not self._send_envelope(origin):
-            self._metrics.keyspaces.record_reply(call, 0)
+            self._metrics.record_reply(call, 0, monotonic())
             return
         body = encode_reply(call, self._reply_bytes)
         backlog = self._unread_replies.of(origin.routing_id)
@@ -245,7 +247,7 @@ class ClientPort:
             tracker = self._socket.send(self._send_leading_parts(origin, body), _NOBLOCK, copy=False, track=True)
             backlog.tracked.append((tracker, untracked_bytes, monotonic()))
             backlog.untracked_bytes = 0
-        self._metrics.keyspaces.record_reply(call, len(body))
+        self._metrics.record_reply(call, len(body), monotonic())
 
     def _send_leading_parts(self, origin: ClientOrigin, body: bytes) -> bytes:
         """If the client uses fragments, send all but the last part of a reply. Return the part that remains."""

@@ -14,7 +14,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import Enum
+from math import inf
 
+from kvbus.core.diagnostics.slow_log import SLOW_SECONDS
 from kvbus.core.links import Links
 from kvbus.core.quorum import ReplicaSet, Requirement
 from kvbus.core.request import DEADLINE_SHARE, DEFAULT_OPTIONS, RequestColumns
@@ -56,6 +58,7 @@ class Batch:
         "replicas",
         "replied",
         "requirement",
+        "slow_at",
         "started",
         "unreadable_reason",
     )
@@ -67,7 +70,7 @@ class Batch:
         self.columns = columns
         self.replicas = replicas
         self.requirement = requirement
-        self.started = now
+        self.started, self.slow_at = now, now + SLOW_SECONDS
         seconds = columns.options.deadline_ms * (DEADLINE_SHARE / 1000)
         self.deadline = round_up_to(now + seconds, min(seconds * _STEP_SHARE, TIMER_RESOLUTION_SECONDS))
         # These are disjoint subsets of the replicas. ``lost`` holds the nodes that are unreachable or have failed.
@@ -107,6 +110,11 @@ class Batch:
         assert answered + awaited + lost == (answered | awaited | lost) & self.replicas.mask, (
             "a node is counted twice, or is counted although it is not a replica"
         )
+
+    def note_late(self) -> None:
+        """Record the replicas that have not responded. Call this at the first event after ``slow_at``."""
+        self.slow_at = inf
+        self.columns.note_late(self.awaited | self.lost)
 
     def mark_answered(self, node: NodeIndex) -> bool:
         """Move ``node`` from ``awaited`` to ``answered``. Return False if it was not awaited."""

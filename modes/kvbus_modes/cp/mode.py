@@ -70,7 +70,7 @@ class CpMode(Mode):
         # The limits of each keyspace, by the keyspace's number.
         self._limits = {each.space: context.limits.in_keyspace(each.value_bytes) for each in self._keyspaces.values()}
         batch_ids = count((context.incarnation << frames.BATCH_COUNTER_BITS) + 1)
-        calls = self._calls = Calls(context.me, topology, context.metrics, self._keyspaces)
+        calls = self._calls = Calls(context.me, topology, self._keyspaces)
         replicas = self._replicas = Replicas(context, list(self._keyspaces.values()))
         dispatcher = self._dispatcher = Dispatcher(context.links, topology, replicas, batch_ids, self._limits_of)
         router = self._router = Router(context, self._locators, replicas, dispatcher, calls)
@@ -348,7 +348,7 @@ class CpMode(Mode):
         self._calls.pending += 1
         if self._calls.pending > self._context.limits.pending_ops:
             self._context.metrics.shed_total += 1
-            self._calls.complete_scan(scan, _overloaded(), now, now, out)
+            self._calls.complete_scan(scan, _overloaded(), out)
             return
         if scan.range is not None:
             self._ordered_scans.start(scan, scan.range, now, out)
@@ -356,7 +356,7 @@ class CpMode(Mode):
         try:
             self._scans.start(scan, self._keyspaces[scan.keyspace], now, out)
         except ClientError as error:
-            self._calls.complete_scan(scan, error, now, now, out)
+            self._calls.complete_scan(scan, error, out)
 
     def _transfer_all_leaderships(self, now: float) -> None:
         if self._transfer_deadline is None:

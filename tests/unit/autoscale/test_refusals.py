@@ -20,8 +20,8 @@ from tests.unit.autoscale.fake_cluster import RULES, TURN
     ids=["lasting", "rare", "past", "spike"],
 )
 def test_only_lasting_refusals_add_a_node(refusals, step, monkeypatch):
-    now, loads = 0, Metrics().keyspaces
-    loads.set_keyspaces(["carts"])
+    now, metrics = 0, Metrics()
+    metrics.set_keyspaces({"carts": "ap"}, {})
     monkeypatch.setattr(view, "monotonic", lambda: now)
     monkeypatch.setattr(view, "_DEADLINE_MS", 60_000)
     with FakeNode(FakeStore()) as node:
@@ -30,9 +30,9 @@ def test_only_lasting_refusals_add_a_node(refusals, step, monkeypatch):
         controller = Controller(replace(RULES, min=1), cluster, provider, clock=lambda: now, report=print, is_dry=True)
         for refused in refusals:
             now += TURN
-            loads.by_name["carts"].operations["put"] += 1000
-            loads.record_refusal("carts", refused, 0)
-            node.stats = keyspace_stats(loads, None, {}) | {"loop_busy_ms_total": 300 * now}
+            metrics.keyspaces["carts"].operations["put"] += 1000
+            metrics.record_refusal("carts", refused, 0)
+            node.stats = keyspace_stats(metrics.keyspaces, None, {}) | {"loop_busy_ms_total": 300 * now}
             decision = controller.reconcile()
     assert controller.last.load == pytest.approx(0.3)
     assert decision.step == step, decision

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvbus.core.metrics import UNKNOWN_KEYSPACE, KeyspaceLoads, Load
+from kvbus.core.metrics import UNKNOWN_KEYSPACE, Metrics
 from kvbus.core.request import ClientOrigin
 from kvbus.core.tick import Tick
 from kvbus.errors import NoQuorum, Overloaded
@@ -15,10 +15,15 @@ BATCH = {"id": 1, "op": "mget", "ks": "carts", "keys": [b"a", b"b", b"c"]}
 
 
 @pytest.fixture
-def loads():
-    loads = KeyspaceLoads()
-    loads.set_keyspaces(["carts"])
-    return loads
+def metrics():
+    metrics = Metrics()
+    metrics.set_keyspaces({"carts": "ap"}, {})
+    return metrics
+
+
+def counters(load):
+    operations = {kind: count for kind, count in load.operations.items() if count}
+    return operations, load.refused, load.received_bytes, load.sent_bytes
 
 
 def parsed(fields, waited_ms=0):
@@ -30,40 +35,40 @@ def parsed(fields, waited_ms=0):
     return call
 
 
-def test_each_key_of_a_batch_is_either_served_or_refused(loads):
+def test_each_key_of_a_batch_is_either_served_or_refused(metrics):
     call = parsed(BATCH)
     call.refuse(0, Overloaded("full"))
     call.refuse(1, NoQuorum("down"))
-    loads.record_reply(call, 70)
-    assert loads.by_name["carts"] == Load({"get": 2}, refused=1, received_bytes=len(dumps(BATCH)), sent_bytes=70)
+    metrics.record_reply(call, 70, 0.0)
+    assert counters(metrics.keyspaces["carts"]) == ({"get": 2}, 1, len(dumps(BATCH)), 70)
 
 
-def test_batch_that_expired_in_the_queue_counts_all_its_keys(loads):
-    loads.record_reply(parsed(BATCH, waited_ms=60_000), 0)
-    assert (loads.by_name["carts"].refused, loads.by_name["carts"].operations["get"]) == (3, 0)
+def test_batch_that_expired_in_the_queue_counts_all_its_keys(metrics):
+    metrics.record_reply(parsed(BATCH, waited_ms=60_000), 0, 0.0)
+    assert (metrics.keyspaces["carts"].refused, metrics.keyspaces["carts"].operations["get"]) == (3, 0)
 
 
-def test_reply_to_a_direct_get_counts_only_its_bytes(loads):
+def test_reply_to_a_direct_get_counts_only_its_bytes(metrics):
     get = {"id": 1, "op": "direct_get", "ks": "carts", "key": b"k", "epoch": 1, "nodes": [0, 1]}
-    loads.record_reply(parsed(get), 70)
-    assert loads.by_name["carts"] == Load(received_bytes=len(dumps(get)), sent_bytes=70)
+    metrics.record_reply(parsed(get), 70, 0.0)
+    assert counters(metrics.keyspaces["carts"]) == ({}, 0, len(dumps(get)), 70)
 
 
-def test_clients_cannot_create_labels(loads):
+def test_clients_cannot_create_labels(metrics):
     for number in range(10):
-        loads.record_reply(parsed(BATCH | {"ks": f"typo{number}"}), 0)
-        loads.record_reply(parsed(BATCH | {"op": f"typo{number}"}), 0)
-        loads.record_reply(parsed({"id": 1, "op": "ping"}), 0)
-        loads.record_refusal(f"typo{number}", 1, 0)
-    counts = {name: (load.operations, load.refused) for name, load in loads.by_name.items()}
+        metrics.record_reply(parsed(BATCH | {"ks": f"typo{number}"}), 0, 0.0)
+        metrics.record_reply(parsed(BATCH | {"op": f"typo{number}"}), 0, 0.0)
+        metrics.record_reply(parsed({"id": 1, "op": "ping"}), 0, 0.0)
+        metrics.record_refusal(f"typo{number}", 1, 0)
+    counts = {name: counters(load)[:2] for name, load in metrics.keyspaces.items()}
     assert counts == {"carts": ({}, 0), UNKNOWN_KEYSPACE: ({"get": 30}, 10)}
 
 
-def test_counters_last_until_their_keyspace_is_dropped(loads):
+def test_counters_last_until_their_keyspace_is_dropped(metrics):
     in_flight = parsed(BATCH)
-    loads.record_refusal("carts", 5, 0)
-    loads.set_keyspaces(["carts", "ledger"])
-    assert loads.by_name["carts"].refused == 5
-    loads.set_keyspaces(["ledger"])
-    loads.record_reply(in_flight, 0)
-    assert list(loads.by_name) == ["ledger", UNKNOWN_KEYSPACE]
+    metrics.record_refusal("carts", 5, 0)
+    metrics.set_keyspaces({"carts": "ap", "ledger": "cp"}, {})
+    assert metrics.keyspaces["carts"].refused == 5
+    metrics.set_keyspaces({"ledger": "cp"}, {})
+    metrics.record_reply(in_flight, 0, 0.0)
+    assert list(metrics.keyspaces) == ["ledger", UNKNOWN_KEYSPACE]

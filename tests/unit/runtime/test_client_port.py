@@ -141,14 +141,15 @@ def test_reads_are_refused_at_16_mib_of_unread_replies_whatever_their_size() -> 
 
 def test_replies_and_refusals_are_counted_once_for_their_keyspace() -> None:
     room = Room()
-    room.metrics.keyspaces.set_keyspaces(["default"])
-    load = room.metrics.keyspaces.by_name["default"]
+    room.metrics.set_keyspaces({"default": "ap"}, {})
+    load = room.metrics.keyspaces["default"]
     assert room.ask("put", value=1) == "bad_request"
     assert load.sent_bytes == len(room.router.sent[-1])
     while room.reply(2 * MIB) == "ok":
         pass
     assert room.ask("mget", keys=[b"a", b"b", b"c"]) == "overloaded"
-    assert (load.operations, load.refused) == ({"put": 1}, 3)
+    assert (load.operations["put"], load.operations["get"], load.refused) == (1, 0, 3)
+    assert [room.metrics.outcomes()[code] for code in ("bad_request", "overloaded")] == [1, 3]
 
 
 def test_single_reply_of_any_size_is_sent() -> None:

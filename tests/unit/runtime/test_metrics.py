@@ -80,7 +80,8 @@ def test_histograms_and_failures_are_exported_per_label(world: World) -> None:
     assert sample("kvbus_request_seconds_count", op="get", mode="ap", outcome="ok") == 19
     assert sample("kvbus_request_seconds_sum", op="get", mode="ap", outcome="ok") == pytest.approx(0.038)
     assert sample("kvbus_request_seconds_count", op="put", mode="ap", outcome="no_quorum") == 2
-    assert sample("kvbus_request_seconds_count", op="put", mode="ap", outcome="ok") is None
+    assert sample("kvbus_request_seconds_count", op="put", mode="ap", outcome="ok") == 0
+    assert [sample("kvbus_operations_total", outcome=each) for each in ("ok", "no_quorum", "corrupt")] == [19, 2, 0]
     assert sample("kvbus_quorum_seconds_count", op="put", mode="ap") == 23
     assert sample("kvbus_quorum_failures_total", reason="no_quorum") == 3
     assert sample("kvbus_quorum_failures_total", reason="timeout") == 6
@@ -129,9 +130,10 @@ def test_cp_node_exports_the_metrics_used_by_dashboards_and_alerts() -> None:
 def test_scrape_and_stats_report_the_load_and_size_of_each_keyspace() -> None:
     world = World(1)
     assert world.ask(0, "put", key=b"k", value=bytes(10 << 10))["ok"]
-    load = world.nodes[0].metrics.keyspaces.by_name["default"]
+    load = world.nodes[0].metrics.keyspaces["default"]
     load.operations["put"], load.refused, load.received_bytes, load.sent_bytes = 2, 3, 5 << 10, 7 << 10
-    assert {name: value for (name, labels), value in scraped(world).items() if ("keyspace", "default") in labels} == {
+    samples = scraped(world).items()
+    assert {name: value for (name, labels), value in samples if value and ("keyspace", "default") in labels} == {
         "kvbus_keyspace_operations_total": 2,
         "kvbus_keyspace_refused_total": 3,
         "kvbus_keyspace_received_bytes_total": 5 << 10,

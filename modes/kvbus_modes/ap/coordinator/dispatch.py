@@ -133,7 +133,7 @@ class Coordinator:
         self.writes.on_links_lost(peers, now, out)
         self.reads.on_links_lost(peers, now, wall_ms, out)
         self.scans.on_links_lost(peers, now, wall_ms, out)
-        self.forwarder.on_links_lost(peers, now, out)
+        self.forwarder.on_links_lost(peers, out)
 
     def check_deadlines(self, now: float, wall_ms: int, out: Effects) -> None:
         """Check all batches in flight for expired deadlines and unresponsive peers."""
@@ -199,12 +199,12 @@ class Coordinator:
         try:
             quorum = self._resolve_quorum(is_read, columns.options, keyspace, replicas)
         except ClientError as error:
-            self.replies.fail(columns, error, 0.0, out)
+            self.replies.fail(columns, error, out)
             return None
         if not quorum.is_strict and not quorum.met_by(responsive):
             located, is_usual = self._fallback_selector.add_fallbacks(located, quorum, is_read, now), False
         if (refusal := quorum.refusal(located.replicas.mask & alive)) is not None:
-            self.replies.fail(located.columns, refusal, 0.0, out)
+            self.replies.fail(located.columns, refusal, out)
             return None
         if is_usual:
             self._default_quorums[name] = quorum
@@ -217,7 +217,7 @@ class Coordinator:
         """
         columns, touched = touch_records(batch, records, self.replies, now, wall_ms, out)
         if touched and batch.keyspace.space in self._topology.dropped_spaces:
-            self.replies.fail(columns, keyspace_dropped(batch.keyspace.name), now - batch.started, out)
+            self.replies.fail(columns, keyspace_dropped(batch.keyspace.name), out)
         elif touched:
             for part in self._locators[columns.keyspace].locate(columns):
                 if (routed := self._route(part, batch.keyspace, False, now, out)) is None:
@@ -236,7 +236,7 @@ class Coordinator:
         self.replies.pending += count
         if count > capacity:
             self._metrics.shed_total += count - capacity
-            self.replies.fail(columns.select(range(capacity, count)), overloaded(), 0.0, out)
+            self.replies.fail(columns.select(range(capacity, count)), overloaded(), out)
             if not capacity:
                 return None
             columns = columns.select(range(capacity))
@@ -253,7 +253,7 @@ class Coordinator:
         if others.mask & self._links.reachable():
             self._forward(Located(others, located.columns, located.engine_keys), error, now, out)
         else:
-            self.replies.fail(located.columns, error, 0.0, out)
+            self.replies.fail(located.columns, error, out)
 
     def _forward(self, located: Located, refusal: ClientError, now: float, out: Effects) -> None:
         """Forward clients' operations to a replica. Operations that a peer already forwarded fail with ``refusal``."""
@@ -261,7 +261,7 @@ class Coordinator:
         from_clients = [i for i, call in enumerate(columns.calls) if not isinstance(call.origin, PeerOrigin)]
         if len(from_clients) < len(columns.calls):
             from_peers = [i for i, call in enumerate(columns.calls) if isinstance(call.origin, PeerOrigin)]
-            self.replies.fail(columns.select(from_peers), refusal, 0.0, out)
+            self.replies.fail(columns.select(from_peers), refusal, out)
             columns = columns.select(from_clients)
         coordinator = self.forwarder.coordinator(located.replicas, now)
         space = space_of_key(located.engine_keys[0])
@@ -278,7 +278,7 @@ class Coordinator:
         try:
             self.scans.start(scan, columns, keyspace, resolve, now)
         except ClientError as error:
-            self.replies.fail(columns, error, 0.0, out)
+            self.replies.fail(columns, error, out)
 
     def handle_forward(
         self, peer: NodeIndex, head: Head, frame: bytes, tick: Tick, out: Effects
@@ -295,7 +295,7 @@ class Coordinator:
             if head.space in (0, self._keyspaces[columns.keyspace].space):
                 requests.append(columns)
             elif (admitted := self._admit(columns, tick.now, out)) is not None:
-                self.replies.fail(admitted, keyspace_dropped(columns.keyspace), 0.0, out)
+                self.replies.fail(admitted, keyspace_dropped(columns.keyspace), out)
         return requests
 
 

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import cast
 
+from kvbus.core.diagnostics.slow_log import SLOW_SECONDS
 from kvbus.core.links import Links
 from kvbus.core.quorum import ReplicaSet
 from kvbus.core.request import Receipt, RequestColumns
@@ -71,7 +72,7 @@ class Forwarder:
         """
         if peer is None:
             error = NoQuorum("no replica of the key can be reached", details={"required": 1, "alive": 0})
-            self._replies.fail(columns, error, 0.0, out)
+            self._replies.fail(columns, error, out)
             return
         seconds = columns.options.deadline_ms * (_DEADLINE_SHARE / 1000)
         deadline = round_up_to(now + seconds, min(seconds * _STEP_SHARE, TIMER_RESOLUTION_SECONDS))
@@ -99,31 +100,34 @@ class Forwarder:
             raise PeerProtocolError(f"FORWARD_ANSWER does not answer {len(columns.calls)} operations")
         del self.in_flight[batch_id]
         self._links.settled(node)
+        if now - batch.started >= SLOW_SECONDS:
+            columns.note_late(1 << node)
         if not reply.get("ok"):
             error_map = cast("dict[str, object]", reply["error"])
-            self._replies.fail(columns, error_from_map(error_map), now - batch.started, out)
+            self._replies.fail(columns, error_from_map(error_map), out)
             return
-        self._replies.relay(columns, reply, now - batch.started, out)
+        self._replies.relay(columns, reply, out)
 
-    def on_links_lost(self, nodes: Sequence[NodeIndex], now: float, out: Effects) -> None:
+    def on_links_lost(self, nodes: Sequence[NodeIndex], out: Effects) -> None:
         """Fail the batches that were forwarded to ``nodes``."""
         for batch_id, batch in list(self.in_flight.items()):
             if batch.peer in nodes:
-                self._time_out(batch_id, batch, "the coordinator's link was lost", now, out)
+                self._time_out(batch_id, batch, "the coordinator's link was lost", out)
 
     def check_deadlines(self, now: float, out: Effects) -> None:
         """Fail the batches whose deadline has passed."""
         for batch_id, batch in list(self.in_flight.items()):
             if now >= batch.deadline:
                 self._links.cancel_request(batch.peer)
-                self._time_out(batch_id, batch, "the deadline passed", now, out)
+                self._time_out(batch_id, batch, "the deadline passed", out)
             else:
                 self._deadline_timer.wake_by(batch.deadline)
 
-    def _time_out(self, batch_id: BatchId, batch: ForwardedBatch, cause: str, now: float, out: Effects) -> None:
+    def _time_out(self, batch_id: BatchId, batch: ForwardedBatch, cause: str, out: Effects) -> None:
         del self.in_flight[batch_id]
+        batch.columns.note_late(1 << batch.peer)
         error = RequestTimeout(f"{cause}; the write may still be applied", details={"cause": cause})
-        self._replies.fail(batch.columns, error, now - batch.started, out)
+        self._replies.fail(batch.columns, error, out)
 
 
 def split_requests(columns: RequestColumns, limits: Limits) -> Iterator[RequestColumns]:

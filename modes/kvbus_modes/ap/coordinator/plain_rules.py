@@ -53,7 +53,7 @@ class PlainRules(WriteRules):
     ) -> Versions:
         """Create a version for each operation. Those that fail get an error reply and are left out of the result."""
         if is_fallback and (unknown := unknown_deletes(located, current)):
-            self._replies.fail(located.columns.select(unknown), no_owner_error(), 0.0, out)
+            self._replies.fail(located.columns.select(unknown), no_owner_error(), out)
             known = sorted(set(range(len(current))).difference(unknown))
             located, current = located.select(known), [current[index] for index in known]
         return self._new_versions(located, current, wall_ms, out)

@@ -34,7 +34,7 @@ from kvbus.errors import (
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.ap.batch import MOVING, PEER_UNREADABLE, Batch, QuorumState
 from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData
-from kvbus_modes.ap.coordinator.replies import MODE, note_ttls
+from kvbus_modes.ap.coordinator.replies import note_ttls
 from kvbus_modes.ap.coordinator.sloppy_quorum import includes_owner, no_owner_error
 from kvbus_modes.ap.deadline_timer import TIMER_RESOLUTION_SECONDS, round_up_to
 from kvbus_modes.ap.frames import (
@@ -209,6 +209,8 @@ class ReadCoordinator:
         batch = self.in_flight.get(batch_id)
         if batch is None or not batch.awaited >> node & 1:
             return
+        if now >= batch.slow_at:
+            batch.note_late()
         self._links.settled(node)
         is_valid = batch.replied or batch.add_response(node, records)
         if is_valid:
@@ -329,6 +331,8 @@ class ReadCoordinator:
     def _on_local_durable(
         self, batch: ReadBatch, records: Records, wall_ms: int, durable: bool, now: float, out: Effects
     ) -> None:
+        if now >= batch.slow_at:
+            batch.note_late()
         batch.unsynced = None
         if durable:
             if batch.mark_answered(self._me):
@@ -357,6 +361,7 @@ class ReadCoordinator:
                 self.in_flight.pop(batch.id, None)
 
     def _quorum_missed(self, batch: ReadBatch, cause: str, now: float, wall_ms: int, out: Effects) -> None:
+        batch.note_late()
         if batch.lacks_local_versions():
             cause = "this node's disk has not synced the newest version"
         elif batch.answered and not batch.requirement.is_strict:
@@ -365,17 +370,17 @@ class ReadCoordinator:
         batch.replied = True
         acks = batch.answered.bit_count()
         if batch.unreadable_reason:
-            self._replies.fail(batch.columns, batch.too_few_replicas_error(), now - batch.started, out)
+            self._replies.fail(batch.columns, batch.too_few_replicas_error(), out)
             return
         error = RequestTimeout(f"{cause}: {acks} of {batch.requirement.needed}", details={"cause": cause, "acks": acks})
-        self._replies.fail(batch.columns, error, now - batch.started, out)
+        self._replies.fail(batch.columns, error, out)
 
     def _complete(self, batch: ReadBatch, now: float, wall_ms: int, out: Effects) -> None:
         batch.replied = True
         try:
             records = batch.merged()
         except ValueError as error:
-            self._replies.fail(batch.columns, TooManySiblings(str(error)), now - batch.started, out)
+            self._replies.fail(batch.columns, TooManySiblings(str(error)), out)
             return
         if [*batch.responses.values()].count(records) < len(batch.responses):
             self._repair_stale(batch, records, out)
@@ -383,9 +388,9 @@ class ReadCoordinator:
             # If a truncated response is far below the size limit, the replica stopped because the next record is large.
             # In that case the next key is read again in a new batch instead of failing.
             is_full = 2 * sum(map(len, filter(None, records))) >= READ_ANSWER_BYTES
-            self._split_unread(batch, len(records), is_full, now, out)
+            self._split_unread(batch, len(records), is_full, out)
         if batch.replicas.fallbacks and not includes_owner(batch.replicas, batch.answered) and None in records:
-            records = self._fail_unknown_keys(batch, records, now, out)
+            records = self._fail_unknown_keys(batch, records, out)
         if batch.columns.kind == "touch":
             self._on_touch_read(batch, records, now, wall_ms, out)
             return
@@ -401,7 +406,6 @@ class ReadCoordinator:
         elif batch.columns.options.with_ttl:
             ttls = [remaining_ttls(record, wall_ms, newest) if record else [] for record in records]
             note_ttls(batch.columns, ttls, wall_ms)
-        self._metrics.quorums("get", MODE).observe(now - batch.started, len(records))
         self._replies.settle(batch, tokens, values, batch.keyspace, now, out)
 
     def _fold(
@@ -436,13 +440,13 @@ class ReadCoordinator:
             with suppress(ReadOnly, CorruptionError):
                 self._replica.merge_in(keys, records, payload, NO_DIGEST, out)
 
-    def _fail_unknown_keys(self, batch: ReadBatch, records: Records, now: float, out: Effects) -> Records:
+    def _fail_unknown_keys(self, batch: ReadBatch, records: Records, out: Effects) -> Records:
         """Fail the reads of keys that no fallback node has, because only an owner can report a key as absent.
 
         Return the records of the remaining keys.
         """
         unknown = [index for index, record in enumerate(records) if record is None]
-        self._replies.fail(batch.columns.select(unknown), no_owner_error(), now - batch.started, out)
+        self._replies.fail(batch.columns.select(unknown), no_owner_error(), out)
         known = [index for index, record in enumerate(records) if record is not None]
         batch.columns, batch.keys = batch.columns.select(known), [batch.keys[index] for index in known]
         return [records[index] for index in known]
@@ -466,7 +470,7 @@ class ReadCoordinator:
             ReadBatch(self._new_batch_id(), part, batch.requirement, batch.started, keyspace=batch.keyspace)
         )
 
-    def _split_unread(self, batch: ReadBatch, count: int, is_full: bool, now: float, out: Effects) -> None:
+    def _split_unread(self, batch: ReadBatch, count: int, is_full: bool, out: Effects) -> None:
         """Keep the first ``count`` operations, which were read, in ``batch``. Fail or retry the others."""
         columns, keys = batch.columns, batch.keys
         begin, total = count, len(keys)
@@ -474,7 +478,7 @@ class ReadCoordinator:
             begin += 1
         if begin > count:
             message = f"a replica's response is limited to {READ_ANSWER_BYTES} bytes; read this key by itself"
-            self._replies.fail(columns.select(range(count, begin)), TooLarge(message), now - batch.started, out)
+            self._replies.fail(columns.select(range(count, begin)), TooLarge(message), out)
         if begin < total:
             self._retry(batch, range(begin, total))
         batch.columns, batch.keys = columns.select(range(count)), keys[:count]

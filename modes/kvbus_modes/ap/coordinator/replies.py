@@ -64,7 +64,7 @@ class Replies:
         columns = batch.columns
         calls = columns.calls
         count = len(calls)
-        self._observe(columns.kind, "ok", now - batch.started, count)
+        self.pending -= count
         if self.mark(batch, keyspace, now):
             self._metrics.degraded_total += count
         if count and (call := calls[0]) is calls[-1] and len(call.tokens) == count and not call.is_divided:
@@ -90,29 +90,25 @@ class Replies:
             if not call.remaining:
                 self.finish(call, out)
 
-    def fail(self, columns: RequestColumns, error: ClientError, elapsed_seconds: float, out: Effects) -> None:
+    def fail(self, columns: RequestColumns, error: ClientError, out: Effects) -> None:
         """Fail every operation of ``columns`` with the same error."""
-        self._observe(columns.kind, error.code, elapsed_seconds, len(columns.calls))
-        if error.code in ("no_quorum", "timeout"):
-            self._metrics.quorum_failed(error.code, len(columns.calls))
+        self.pending -= len(columns.calls)
         for call, slot in zip(columns.calls, columns.slots, strict=True):
             self._fail_slot(call, slot, error, out)
 
     def fail_one(self, columns: RequestColumns, index: int, error: ClientError, out: Effects) -> None:
         """Fail one operation of ``columns``."""
-        self._observe(columns.kind, error.code, 0.0, 1)
+        self.pending -= 1
         self._fail_slot(columns.calls[index], columns.slots[index], error, out)
 
-    def relay(self, columns: RequestColumns, reply: Mapping[str, object], elapsed_seconds: float, out: Effects) -> None:
+    def relay(self, columns: RequestColumns, reply: Mapping[str, object], out: Effects) -> None:
         """Complete forwarded operations with their coordinator's tokens, errors, ``degraded`` flag and receipt."""
         tokens = cast("list[bytes | None]", reply[TOKEN_FIELD + "s"])
         error_maps = cast("list[tuple[int, dict[str, object]]]", reply["errors"])
         errors = {index: error_from_map(error) for index, error in error_maps}
         for index, error in errors.items():
             columns.calls[index].errors.append((columns.slots[index], error))
-            self._observe(columns.kind, error.code, elapsed_seconds, 1)
-        if len(errors) < len(columns.calls):
-            self._observe(columns.kind, "ok", elapsed_seconds, len(columns.calls) - len(errors))
+        self.pending -= len(columns.calls)
         receipt = cast("dict[str, Any]", reply.get("receipt"))
         for call, slot, token in zip(columns.calls, columns.slots, tokens, strict=True):
             if reply.get("degraded"):
@@ -170,10 +166,6 @@ class Replies:
             if batch.columns.options.receipt:
                 call.note_receipt(receipt)
         return degraded
-
-    def _observe(self, kind: str, outcome: str, seconds: float, count: int) -> None:
-        self.pending -= count
-        self._metrics.requests(kind, MODE, outcome).observe(seconds, count)
 
     def _fail_slot(self, call: Call, slot: int, error: ClientError, out: Effects) -> None:
         if call.refuse(slot, error):

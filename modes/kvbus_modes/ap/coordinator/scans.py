@@ -210,7 +210,7 @@ class ScanCoordinator:
         """Stop waiting for unresponsive replicas, and time out the pages whose deadline has passed."""
         for batch in list(self.in_flight.values()):
             if now >= batch.deadline:
-                self._fail(batch, RequestTimeout("the deadline passed", details={"cause": "deadline"}), now, out)
+                self._fail(batch, RequestTimeout("the deadline passed", details={"cause": "deadline"}), out)
                 continue
             self._deadline_timer.wake_by(batch.deadline)
             if not batch.queued:
@@ -245,7 +245,7 @@ class ScanCoordinator:
         requirement = batch.resolve(replicas)
         refusal = requirement.refusal(replicas.mask & self._links.reachable())
         if refusal is not None:
-            self._fail(batch, refusal, now, out)
+            self._fail(batch, refusal, out)
             return
         del self.in_flight[batch.id]
         batch.begin_run(self._new_batch_id(), replicas, requirement)
@@ -332,7 +332,7 @@ class ScanCoordinator:
                 return
             elif state is QuorumState.FAILED and (not batch.responses or batch.requirement.is_strict):
                 timeout = RequestTimeout("too few replicas answered", details={"cause": "replicas"})
-                self._fail(batch, batch.too_few_replicas_error() if batch.unreadable_reason else timeout, now, out)
+                self._fail(batch, batch.too_few_replicas_error() if batch.unreadable_reason else timeout, out)
             else:
                 self._finish_run(batch, now, wall_ms, out)
                 return
@@ -349,7 +349,7 @@ class ScanCoordinator:
         try:
             records = _merged(responses, low, high)
         except ValueError as error:
-            self._fail(batch, TooManySiblings(str(error)), now, out)
+            self._fail(batch, TooManySiblings(str(error)), out)
             return
         newest, typed = batch.keyspace.conflicts == "newest", batch.keyspace.typed
         live = records if typed else [key for key, record in records.items() if dead_since(record) > wall_ms]
@@ -359,7 +359,7 @@ class ScanCoordinator:
                     read_typed(records[key], wall_ms) if typed else (read(records[key], wall_ms, newest)[0], [])
                 )
             except Corrupt as error:
-                self._fail(batch, error, now, out)
+                self._fail(batch, error, out)
                 return
             if values and not self._add(batch, key, values):
                 self._send_page(batch, batch.items[-1][0] + (b"" if reverse else b"\x00"), now, out)
@@ -406,11 +406,12 @@ class ScanCoordinator:
         batch.columns.calls[0].fields = fields
         self._replies.settle(batch, [None], None, batch.keyspace, now, out)
 
-    def _fail(self, batch: ScanBatch, error: ClientError, now: float, out: Effects) -> None:
+    def _fail(self, batch: ScanBatch, error: ClientError, out: Effects) -> None:
         batch.replied = True
+        batch.note_late()
         batch.release(self._links)
         del self.in_flight[batch.id]
-        self._replies.fail(batch.columns, error, now - batch.started, out)
+        self._replies.fail(batch.columns, error, out)
 
 
 def _merged(responses: Sequence[ScanResult], low: bytes, high: bytes) -> dict[bytes, bytes]:

@@ -25,7 +25,6 @@ from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.ap.batch import QuorumState
 from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData
 from kvbus_modes.ap.coordinator.plain_rules import PlainRules, blind_deletes
-from kvbus_modes.ap.coordinator.replies import MODE
 from kvbus_modes.ap.coordinator.touches import TouchRules
 from kvbus_modes.ap.coordinator.typed_rules import TypedRules
 from kvbus_modes.ap.coordinator.write_batch import WriteBatch
@@ -101,7 +100,6 @@ class WriteCoordinator:
         self._links = env.links
         self._replies = env.replies
         self._deadline_timer = env.deadline_timer
-        self._metrics = env.metrics
         self._ownership = local.ownership
         self._relays = relays
         self._plain_rules = PlainRules(
@@ -159,7 +157,7 @@ class WriteCoordinator:
             can_free_space = value is None or columns.kind == "touch"
             (admitted if can_free_space and not reserve.refuses_deletes else refused).append(at)
         if refused:
-            self._replies.fail(columns.select(refused), reserve.error(), 0.0, out)
+            self._replies.fail(columns.select(refused), reserve.error(), out)
         return located.select(admitted)
 
     def start_touched(
@@ -238,9 +236,7 @@ class WriteCoordinator:
             lsn = rules.store(rows, payload, out)
         except ReadOnly as error:
             self._epoch_lease.end()
-            self._replies.fail(
-                columns, RequestTimeout(f"{error}; {_MAY_APPLY}") if versions.is_repeat else error, 0.0, out
-            )
+            self._replies.fail(columns, RequestTimeout(f"{error}; {_MAY_APPLY}") if versions.is_repeat else error, out)
             return
         batch = WriteBatch(self._new_batch_id(), versions, requirement, now, keyspace, rules)
         batch.rows = row_indices
@@ -304,6 +300,8 @@ class WriteCoordinator:
         batch = self.in_flight.get(batch_id)
         if batch is None or not batch.awaited >> node & 1:
             return
+        if now >= batch.slow_at:
+            batch.note_late()
         self._links.settled(node)
         if failed or extra_siblings or batch.stragglers:
             self._record_differences(batch, node, failed, extra_siblings)
@@ -341,6 +339,8 @@ class WriteCoordinator:
     def check_deadlines(self, now: float, out: Effects) -> None:
         """Complete the batches that wait only for unresponsive nodes, and time out those past their deadline."""
         for batch in list(self.in_flight.values()):
+            if now >= batch.slow_at:
+                batch.note_late()
             if now >= batch.deadline:
                 for each in (batch, *batch.stragglers.values()):
                     self._expire(each, now, out)
@@ -352,6 +352,8 @@ class WriteCoordinator:
                 self._deadline_timer.wake_by(batch.deadline)
 
     def _on_local_durable(self, batch: WriteBatch, durable: bool, now: float, out: Effects) -> None:
+        if now >= batch.slow_at:
+            batch.note_late()
         mark = WriteBatch.mark_answered if durable else WriteBatch.mark_lost
         mark(batch, self._me)
         if batch.stragglers:
@@ -416,6 +418,7 @@ class WriteCoordinator:
         The reply is a ``degraded`` success if the quorum was best-effort and at least one replica has the write on
         disk. Otherwise it is a ``timeout`` error.
         """
+        batch.note_late()
         if batch.answered and not batch.requirement.is_strict:
             self._complete(batch, now, out)
             return
@@ -426,7 +429,7 @@ class WriteCoordinator:
             f"{cause}: {acks} of {required}{refusal}; {_MAY_APPLY}",
             details={"cause": cause, "acks": acks},
         )
-        self._replies.fail(batch.columns, error, now - batch.started, out)
+        self._replies.fail(batch.columns, error, out)
 
     def _complete(self, batch: WriteBatch, now: float, out: Effects) -> None:
         batch.replied = True
@@ -434,9 +437,7 @@ class WriteCoordinator:
             self._repeat(batch, now, out)
         elif not (batch.awaited & ~self._my_bit or batch.lost or batch.versions.is_repeat):
             self._contested_keys.remove(batch.versions.located.engine_keys)
-        tokens = batch.versions.tokens
-        self._metrics.quorums(batch.columns.kind, MODE).observe(now - batch.started, len(tokens))
-        self._replies.settle(batch, tokens, None, batch.keyspace, now, out)
+        self._replies.settle(batch, batch.versions.tokens, None, batch.keyspace, now, out)
 
     def _repeat(self, batch: WriteBatch, now: float, out: Effects) -> None:
         """Move the writes that must also apply to the versions that replicas have reported into a new batch."""

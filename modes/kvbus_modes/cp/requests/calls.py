@@ -14,7 +14,6 @@ from typing import cast
 
 from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace, partition_of_key
 from kvbus.core.locator import Locator
-from kvbus.core.metrics import Metrics
 from kvbus.core.request import DEADLINE_SHARE, Receipt, RequestColumns, ScanRequest
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
@@ -162,11 +161,10 @@ class Calls:
     step, so that large values do not pile up in memory.
     """
 
-    def __init__(self, me: NodeIndex, topology: Topology, metrics: Metrics, keyspaces: Mapping[str, Keyspace]) -> None:
+    def __init__(self, me: NodeIndex, topology: Topology, keyspaces: Mapping[str, Keyspace]) -> None:
         self._keyspaces = keyspaces
         self._name = topology.members[me].name
         self._topology = topology
-        self._metrics = metrics
         self.pending = self.puts_in_flight = 0
         self.unread: deque[tuple[RequestColumns, float]] = deque()
 
@@ -192,21 +190,16 @@ class Calls:
         if base := self._rev_base(columns):
             results = [_result_with_base(result, base) for result in results]
         if columns.kind == TXN:
-            self._complete_transactions(columns, results, now - started_at, out)
+            self._complete_transactions(columns, results, out)
             return
-        is_read, succeeded = columns.kind == "get", 0
+        is_read = columns.kind == "get"
         for call, slot, result in zip(columns.calls, columns.slots, results, strict=True):
             if columns.kind == "touch" and (isinstance(result, Conflict) or not isinstance(result, ClientError)):
-                succeeded += 1
                 call.fields = {"touched": not isinstance(result, Conflict)}
                 is_complete = call.settle(slot, None)
             elif isinstance(result, ClientError):
                 is_complete = call.refuse(slot, result)
-                self._metrics.requests(columns.kind, MODE, result.code).observe(now - started_at)
-                if result.code in ("no_quorum", "timeout"):
-                    self._metrics.quorum_failed(result.code, 1)
             else:
-                succeeded += 1
                 revision: int | None = result[0]
                 values = result[1]
                 if call.view is not None and columns.kind in ("incr", "update"):
@@ -221,8 +214,6 @@ class Calls:
                 call.note_receipt(receipt)
             if is_complete:
                 out.reply(call)
-        if succeeded:
-            self._metrics.requests(columns.kind, MODE, "ok").observe(now - started_at, succeeded)
 
     def _postpone_unread(
         self, columns: RequestColumns, results: Sequence[OperationResult], started_at: float
@@ -254,21 +245,16 @@ class Calls:
                 self.complete(columns.select([at]), 0, started_at, [error], 0, now, out)
         return columns if len(valid) == len(columns.calls) else columns.select(valid)
 
-    def _complete_transactions(
-        self, columns: RequestColumns, results: Sequence[OperationResult], seconds: float, out: Effects
-    ) -> None:
+    def _complete_transactions(self, columns: RequestColumns, results: Sequence[OperationResult], out: Effects) -> None:
         """Complete the transactions in ``columns``.
 
         ``results`` holds either the results of a single transaction, or one error that applies to all transactions.
         """
         for call in cast("list[TransactionCall]", columns.calls):
-            code = transactions.settle(call, results)
-            self._metrics.requests(TXN, MODE, code).observe(seconds)
-            if code in ("no_quorum", "timeout"):
-                self._metrics.quorum_failed(code, 1)
+            transactions.settle(call, results)
             out.reply(call)
 
-    def succeed(self, columns: RequestColumns, results: Sequence[Success], seconds: float, out: Effects) -> None:
+    def succeed(self, columns: RequestColumns, results: Sequence[Success], out: Effects) -> None:
         """Complete successful operations whose reply contains only a revision and, for a get, the values."""
         self.pending -= len(results)
         if base := self._rev_base(columns):
@@ -277,7 +263,6 @@ class Calls:
         for call, slot, (revision, values) in zip(columns.calls, columns.slots, results, strict=True):
             if call.settle(slot, revision, values if is_read else None):
                 reply(call)
-        self._metrics.requests(columns.kind, MODE, "ok").observe(seconds, len(results))
 
     def fail(self, columns: RequestColumns, error: ClientError, out: Effects) -> None:
         """Fail all operations in ``columns`` with the same error. They must not have been counted as pending."""
@@ -285,12 +270,9 @@ class Calls:
             if call.refuse(slot, error):
                 out.reply(call)
 
-    def complete_scan(
-        self, scan: ScanRequest, error: ClientError | None, started_at: float, now: float, out: Effects
-    ) -> None:
+    def complete_scan(self, scan: ScanRequest, error: ClientError | None, out: Effects) -> None:
         """Reply to a scan, whose call already holds the page unless there is an ``error``."""
         self.pending -= 1
-        self._metrics.requests("scan", MODE, error.code if error else "ok").observe(now - started_at)
         if error is None:
             out.reply(scan.call)
         else:

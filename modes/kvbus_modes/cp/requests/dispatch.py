@@ -23,10 +23,13 @@ from itertools import count
 from typing import cast
 
 from kvbus.consensus.group import Group, Role
+from kvbus.core.diagnostics.slow_log import SLOW_SECONDS
 from kvbus.core.links import Links
+from kvbus.core.quorum import mask_of
+from kvbus.core.request import RequestColumns
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import ClientError, Corrupt, CorruptionError, NoQuorum, ReadOnly, RequestTimeout
 from kvbus.wire.peer_frames import Head, pack_head
 from kvbus_modes.cp import frames
@@ -80,12 +83,17 @@ class Dispatcher:
         *,
         from_peer: bool,
         waited_seconds: float = 0.0,
+        columns: RequestColumns | None = None,
     ) -> None:
-        """Start a request that has used ``waited_seconds`` of its deadline. ``on_response`` is called exactly once."""
+        """Start a request that has used ``waited_seconds`` of its deadline. ``on_response`` is called exactly once.
+
+        ``columns`` holds the request's operations if they come from this node's clients.
+        """
         request_id = next(self._request_ids)
         request = PendingRequest(
             request_id, group_request, now - waited_seconds + group_request.deadline_ms / 1000, on_response, from_peer
         )
+        request.columns = columns
         self.in_flight[request_id] = request
         self._dispatch(request, now, out)
 
@@ -297,6 +305,7 @@ class Dispatcher:
 
         Fail a request if it has timed out, or its group has been leaderless for too long.
         """
+        self._note_late_replicas(now)
         queued = {request.request_id for requests in self._writes.values() for request in requests}
         for request in list(self.in_flight.values()):
             if now >= request.deadline:
@@ -309,6 +318,28 @@ class Dispatcher:
                 self._is_leaderless(request.group_request.group, now) or self._is_stranded(request)
             ):
                 self._abort(request, "too few members of the partition can be reached", now, out)
+
+    def _note_late_replicas(self, now: float) -> None:
+        """Record for the slow log which nodes each request that has become slow, or has timed out, is waiting for."""
+        for request in self.in_flight.values():
+            started_at = request.deadline - request.group_request.deadline_ms / 1000
+            if request.columns is not None and now >= min(started_at + SLOW_SECONDS, request.deadline):
+                request.columns.note_late(self._awaited_nodes(request, now))
+                request.columns = None
+
+    def _awaited_nodes(self, request: PendingRequest, now: float) -> NodeMask:
+        if request.phase is Phase.FORWARDED and request.peer is not None:
+            return 1 << request.peer
+        group_id = request.group_request.group
+        group = self._replicas.groups.get(group_id)
+        if request.phase is Phase.WAITING or group is None or group.leader_state is None:
+            return mask_of(self._topology.raft_voters[group_id]) & ~self._links.responsive(now)
+        progress = group.leader_state.progress
+        if request.phase is Phase.READING:
+            return mask_of([peer for peer, each in progress.items() if now - each.responded_at >= SLOW_SECONDS / 2])
+        # The request's entry is not committed, so it waits for the replicas that have no uncommitted entry on disk.
+        durable = {peer: each.match_index for peer, each in progress.items()} | {self._me: group.log.durable_index}
+        return mask_of([node for node, index in durable.items() if index <= group.commit_index])
 
     def proposed_count(self) -> int:
         """Return the number of requests whose entries are waiting for a majority."""

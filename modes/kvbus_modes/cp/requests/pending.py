@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from enum import Enum
 
+from kvbus.core.request import RequestColumns
 from kvbus.core.tick import Effects
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus_modes.cp.frames import GroupRequest, NotLeader, OperationResult
@@ -23,9 +24,15 @@ class Phase(Enum):
 
 
 class PendingRequest:
-    """Operations on one Raft group. ``leaderless_peers`` holds the owners that reported having no leader."""
+    """Operations on one Raft group.
+
+    Attributes:
+        leaderless_peers: The owners that reported having no leader.
+        columns: The operations of this node's clients, until their late replicas have been recorded.
+    """
 
     __slots__ = (
+        "columns",
         "deadline",
         "group_request",
         "is_from_peer",
@@ -54,5 +61,6 @@ class PendingRequest:
         self.peer: NodeIndex | None = None
         self.leaderless_peers: NodeMask = 0
         self.retry_at = 0.0
+        self.columns: RequestColumns | None = None
         # Writes are never retried when their outcome is unknown, because they must not be executed twice.
         self.is_write = group_request.kind not in ("get", "scan")

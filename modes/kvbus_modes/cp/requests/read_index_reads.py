@@ -23,6 +23,8 @@ from struct import pack, unpack
 from typing import NamedTuple
 
 from kvbus.consensus.group import Group
+from kvbus.core.diagnostics.slow_log import SLOW_SECONDS
+from kvbus.core.quorum import mask_of
 from kvbus.core.request import DEADLINE_SHARE, RequestColumns
 from kvbus.core.tick import Effects
 from kvbus.core.types import NodeIndex, NodeMask
@@ -292,7 +294,7 @@ class ReadIndexReads:
         elif len(results) < len(read.keys):
             self._calls.complete(read.request, 0, read.started_at, with_unread(results, len(read.keys)), 0, now, out)
         else:
-            self._calls.succeed(read.request, results, now - read.started_at, out)
+            self._calls.succeed(read.request, results, out)
 
     def sweep(self, now: float, out: Effects, *, expire_all: bool = False) -> None:
         """Send reads that have waited too long to the leader instead.
@@ -304,6 +306,8 @@ class ReadIndexReads:
         def keeps_waiting(read: _Read) -> bool:
             request = read.request
             deadline_ms = request.deadline_ms if isinstance(request, _Scan) else request.options.deadline_ms
+            if now >= read.started_at + SLOW_SECONDS and not (isinstance(request, _Scan) or read.indexes):
+                request.note_late(mask_of(read.peers))
             seconds = min(_FALLBACK_SECONDS, deadline_ms * DEADLINE_SHARE / 1000)
             if expire_all or now >= read.started_at + seconds:
                 self._fall_back_to_leader(read, now, out)

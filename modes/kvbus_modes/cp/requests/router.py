@@ -54,7 +54,7 @@ class Router:
             results = self.read_stale(group_request, now, out) if columns.options.stale else None
             if results is None:
                 self._dispatcher.begin(
-                    group_request, on_response, now, out, from_peer=False, waited_seconds=now - started_at
+                    group_request, on_response, now, out, from_peer=False, waited_seconds=now - started_at, columns=part
                 )
             else:
                 on_response(results, 0, now, out)

@@ -150,7 +150,7 @@ class Scans:
     ) -> None:
         result = results[0]
         if isinstance(result, ClientError):
-            self._calls.complete_scan(page.request, result, page.started_at, now, out)
+            self._calls.complete_scan(page.request, result, out)
             return
         position = self._add(page, position, cast("Success", result))
         if self._is_complete(page, position, now):
@@ -190,7 +190,7 @@ class Scans:
             None if position.partition >= self._partitions else pack(">H", position.partition) + position.after
         )
         page.request.call.fields = fields
-        self._calls.complete_scan(page.request, None, page.started_at, now, out)
+        self._calls.complete_scan(page.request, None, out)
 
 
 class OrderedScans:
@@ -208,14 +208,13 @@ class OrderedScans:
         request = GroupRequest("scan", space_of_key(low), group, [low], [high], [limit], deadline_ms)
         results = self._router.read_stale(request, now, out) if scan.options.stale else None
         if results is None:
-            self._router.send_to_leader(request, partial(self._reply, scan, now), now, out)
+            self._router.send_to_leader(request, partial(self._reply, scan), now, out)
         else:
-            self._reply(scan, now, results, 0, now, out)
+            self._reply(scan, results, 0, now, out)
 
     def _reply(
         self,
         scan: ScanRequest,
-        started_at: float,
         results: Sequence[OperationResult] | NotLeader,
         term: int,
         now: float,
@@ -223,7 +222,7 @@ class OrderedScans:
     ) -> None:
         result = results[0]
         if isinstance(result, ClientError):
-            self._calls.complete_scan(scan, result, started_at, now, out)
+            self._calls.complete_scan(scan, result, out)
             return
         resume_at, *rows = cast("Success", result)[1]
         fields: dict[str, object] = {"keys": [key[ENGINE_HEAD_BYTES:] for key in rows[::3]]}
@@ -233,4 +232,4 @@ class OrderedScans:
             fields["ttls_ms"] = [[int.from_bytes(ttl, "little") or None] for ttl in rows[2::3]]
         fields["cursor"] = resume_at[4:] or None
         scan.call.fields = fields
-        self._calls.complete_scan(scan, None, started_at, now, out)
+        self._calls.complete_scan(scan, None, out)

@@ -147,16 +147,16 @@ def evaluate(
     return writes, [*rows, (revision, [_COMMITTED])]
 
 
-def settle(call: TransactionCall, results: Sequence[OperationResult]) -> str:
-    """Store a transaction's outcome in its call. Return ``ok`` or the error code."""
+def settle(call: TransactionCall, results: Sequence[OperationResult]) -> None:
+    """Store a transaction's outcome in its call."""
     last, transaction = results[-1], call.transaction
     if isinstance(last, ClientError):
         call.refuse(0, last)
-        return last.code
+        return
     revision, (status,) = last
     if status == _CONFLICT:
         call.refuse(0, _conflict(transaction, _rows(transaction, results)))
-        return Conflict.code
+        return
     call.fields = {"values": [], "revs": []}
     if transaction.reads:
         rows = _rows(transaction, results)
@@ -165,7 +165,6 @@ def settle(call: TransactionCall, results: Sequence[OperationResult]) -> str:
     if status == _REPLAYED:
         call.fields["replayed"] = True
     call.settle(0, revision or None)
-    return "ok"
 
 
 def _rows(transaction: Transaction, results: Sequence[OperationResult]) -> dict[bytes, Success]:

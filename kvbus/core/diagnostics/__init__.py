@@ -1,0 +1,1 @@
+"""The records from which an operator finds slow requests and hot keys."""
