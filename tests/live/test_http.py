@@ -18,6 +18,7 @@ from tests.monitoring import metrics_asked_for
 
 FAMILIES = {
     "kvbus_request_seconds": "histogram",
+    "kvbus_operations": "counter",
     "kvbus_quorum_seconds": "histogram",
     "kvbus_quorum_failures": "counter",
     "kvbus_degraded": "counter",
