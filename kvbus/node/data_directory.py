@@ -67,7 +67,10 @@ class DataDirectory:
             received, voter = join(addresses, self._topology_file.voter)
             document = received if document is None or received.epoch > document.epoch else document
         self.config = config if document is None else config.with_topology(document)
-        self.identity = self._identity_file.start(config.cluster, config.name, layout(self.config), wall_ms, wait)
+        self._reserved_space = ReservedSpace(disk)
+        self.identity = self._reserved_space.write(
+            lambda: self._identity_file.start(config.cluster, config.name, layout(self.config), wall_ms, wait)
+        )
         self.topology = topology_of(self.config, document)
         self.paxos_state = self._topology_file.start(self.topology.state, is_copy=self.identity.copy_of > 0)
         if document is not None and (restored := with_cp_modes(document, self.identity.modes)) is not document:
@@ -79,7 +82,6 @@ class DataDirectory:
             )
             self.config = config.with_topology(restored)
             self.topology.update(restored)
-        self._reserved_space = ReservedSpace(disk)
         self._reserved_space.reserve(self.paxos_state.document)
         if voter:
             self.paxos_state = self.paxos_state if self.identity.copy_of else replace(self.paxos_state, voter=voter)
@@ -183,7 +185,7 @@ class DataDirectory:
         # A mode that does not inherit from the ``Mode`` protocol may have no such method.
         states = {name: getattr(mode, "shutdown_state", bytes)() for name, mode in assembly.node.modes.items()}
         try:
-            save_states(self._disk, self.identity, assembly.node.engine.applied_lsn, states)
+            save_states(self._disk, self.identity, assembly.node.engine, states)
         except OSError as error:
             self._log("shutdown_state_not_saved", {"reason": str(error)})
 

@@ -8,26 +8,32 @@ where it did at the shutdown. A copied directory skips incarnations, so it never
 from __future__ import annotations
 
 from collections.abc import Mapping
+from errno import ENOSPC
 from struct import pack
 from zlib import crc32
 
 from kvbus.core.columns import pack_full_column, unpack_full_column
 from kvbus.node.identity import NodeIdentity
 from kvbus.ports.disk import Disk
+from kvbus.ports.disk_reserve import reserve_of
+from kvbus.ports.engine import Engine
 
 _PATH = "shutdown.state"
+_PARTIAL_PATH = f"{_PATH}.tmp"
 _FORMAT = 1
 _CHECKSUM_BYTES = 4
 
 
-def save_states(disk: Disk, identity: NodeIdentity, lsn: int, states: Mapping[str, bytes]) -> None:
-    """Write the modes' ``states``, which describe the engine at ``lsn``.
+def save_states(disk: Disk, identity: NodeIdentity, engine: Engine, states: Mapping[str, bytes]) -> None:
+    """Write the modes' ``states``, which describe the closed ``engine``.
 
     Raises:
-        OSError: The file cannot be written.
+        OSError: The file cannot be written, or would use the disk reserve.
     """
     if items := [item for mode, state in states.items() if state for item in (mode.encode(), state)]:
-        body = _header(identity.node_id, identity.incarnation + 1, lsn) + pack_full_column(items)
+        body = _header(identity.node_id, identity.incarnation + 1, engine.applied_lsn) + pack_full_column(items)
+        if (room_bytes := reserve_of(engine).room_bytes) is not None and len(body) > room_bytes:
+            raise OSError(ENOSPC, "the disk has no room above its reserve")
         disk.replace(_PATH, body + _checksum(body))
 
 
@@ -38,6 +44,8 @@ def take_states(disk: Disk, identity: NodeIdentity, lsn: int) -> dict[str, bytes
         OSError: The file cannot be read or deleted.
         ValueError: The file is corrupt or not valid for this start.
     """
+    if _PARTIAL_PATH in disk.list():
+        disk.remove(_PARTIAL_PATH)
     if _PATH not in disk.list():
         return {}
     data = disk.read(_PATH)

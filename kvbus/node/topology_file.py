@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from errno import EDQUOT, ENOSPC
 from random import Random
-from typing import cast
+from typing import TypeVar, cast
 from uuid import uuid4
 
 from kvbus.cluster.paxos import NO_BALLOT, Ballot, PaxosState
@@ -29,6 +29,8 @@ _RESERVE_PATH = "topology.reserve"
 _RESERVE_STEP_BYTES = 64 << 10
 _RESERVED_DOCUMENTS = 4
 """The size of the reserve, in documents. The file holds up to two, and rebalancing makes each of them larger."""
+
+_Result = TypeVar("_Result")
 
 
 class TopologyFile:
@@ -100,7 +102,7 @@ class TopologyFile:
 
 
 class ReservedSpace:
-    """Disk space that is released only to write the topology or the state of the handshake on a full disk."""
+    """Disk space that is released only to write the topology or the node's identity on a full disk."""
 
     def __init__(self, disk: HeldDisk) -> None:
         self._disk = disk
@@ -122,19 +124,19 @@ class ReservedSpace:
                 file.append(Random(0).randbytes(size_bytes))
                 file.sync()
 
-    def write(self, write: Callable[[], object]) -> None:
-        """Call ``write``. If the disk is full, release the reserved space and call it again.
+    def write(self, write: Callable[[], _Result]) -> _Result:
+        """Return the result of ``write``. If the disk is full, release the reserved space and call it again.
 
         Raises:
             OSError: the disk is failing, or it is full even without the reserve.
         """
         try:
-            write()
+            return write()
         except OSError as error:
             if error.errno not in (ENOSPC, EDQUOT) or _RESERVE_PATH not in self._disk.list():
                 raise
             self._disk.remove(_RESERVE_PATH)
-            write()
+            return write()
 
 
 def document_in(data: bytes) -> Document:

@@ -196,6 +196,8 @@ class Disk(Folder, Protocol):
     def replace(self, path: str, data: bytes) -> None:
         """Replace a file atomically and durably: write a temporary file, fsync it, rename it and fsync the directory.
 
+        A failed write leaves no temporary file.
+
         Args:
             path: The file.
             data: The new contents.

@@ -5,15 +5,18 @@ The engine measures the disk. The modes decide what to refuse, because only they
 ==================  =========================================================================================
 free space below    consequence
 ==================  =========================================================================================
-twice the reserve   The node deletes optional files.
+twice the reserve   The node deletes optional files, and ``kvbus check`` and an alert warn.
 the reserve         The node refuses new data from clients, and the engine reclaims the space of old records.
 half of it          The node also refuses new data from other members.
-a quarter of it     The node also refuses deletes. Votes, expiry and drops use the rest.
+a quarter of it     The node also refuses deletes from clients.
+an eighth of it     The node also refuses urgent writes. Votes, expiry and drops use the rest.
 ==================  =========================================================================================
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from enum import Enum
 from typing import Protocol, runtime_checkable
 
 from kvbus.errors import ReadOnly
@@ -29,6 +32,22 @@ _WRITE_FACTOR = 4
 """A write can briefly need this multiple of its size, for a Raft entry, its copy, the record and the table."""
 
 
+class WriteKind(Enum):
+    """The kinds of writes. Each has the share of the reserve that must be free before the write, and after it.
+
+    Attributes:
+        NEW_DATA: A client's write that stores a value.
+        REPLICATED_DATA: Such a write from another member.
+        DELETE: A client's delete or touch.
+        URGENT: Another member's write that lets this node free space, or for which a Raft group waits.
+    """
+
+    NEW_DATA = 1, 1 / 4
+    REPLICATED_DATA = 1 / 2, 1 / 4
+    DELETE = 1 / 4, 1 / 8
+    URGENT = 1 / 8, 1 / 8
+
+
 def reserve_bytes_for(free_bytes: int, stored_bytes: int) -> int:
     """Return the size of the reserve. Other programs' files do not count as part of the disk."""
     return min((free_bytes + stored_bytes) // _DISK_PARTS + 1, MAX_RESERVE_BYTES)
@@ -41,16 +60,15 @@ class DiskReserve:
         size_bytes: The size of the reserve, or 0 if the free space is unknown.
         free_bytes: The free space at the last measurement, including the reserve.
         pending_bytes: The space that accepted writes still need before any of it is freed. It is set while ``is_low``.
-        is_low: Whether optional files must be deleted. The next three flags imply this one.
+        shortfall_bytes: The space that is missing for a replica that the node has declined to receive.
+        is_low: Whether optional files must be deleted. The next flag implies this one.
         is_reached: Whether new data from clients is refused.
-        refuses_replication: Whether new data from other members is refused.
-        refuses_deletes: Whether deletes are refused.
         is_exhausted: Whether the engine is read-only because a write found no space, as it does under a quota.
     """
 
     def __init__(self) -> None:
-        self.size_bytes = self.free_bytes = self.pending_bytes = self._admitted_bytes = 0
-        self.is_low = self.is_reached = self.refuses_replication = self.refuses_deletes = self.is_exhausted = False
+        self.size_bytes = self.free_bytes = self.pending_bytes = self.shortfall_bytes = self._admitted_bytes = 0
+        self.is_low = self.is_reached = self.is_exhausted = False
 
     def update(self, free_bytes: int, stored_bytes: int) -> None:
         """Record a measurement of the free space and of the size of the engine's files."""
@@ -58,8 +76,6 @@ class DiskReserve:
         self.free_bytes, self._admitted_bytes = free_bytes, 0
         self.is_low = free_bytes < 2 * size_bytes
         self.is_reached = free_bytes < size_bytes * (_RESUME_FACTOR if self.is_reached else 1)
-        self.refuses_replication = free_bytes < size_bytes / 2
-        self.refuses_deletes = free_bytes < size_bytes / 4
 
     @property
     def room_bytes(self) -> int | None:
@@ -68,26 +84,22 @@ class DiskReserve:
             return None
         return 0 if self.is_reached else self.free_bytes - self.size_bytes
 
-    def admit(self, size_bytes: int) -> bool:
-        """Return whether new data from a client fits, and count it if it does. Call this only while ``is_low``."""
-        return not self.is_reached and self.admit_replicated(size_bytes)
+    def refuses(self, kind: WriteKind) -> bool:
+        """Return whether even the smallest write of this kind is refused."""
+        return self.is_reached if kind is WriteKind.NEW_DATA else self.free_bytes < self.size_bytes * kind.value[0]
 
-    def admit_replicated(self, size_bytes: int) -> bool:
-        """Do the same as :meth:`admit` for new data from another member."""
+    def admit(self, size_bytes: int, kind: WriteKind) -> bool:
+        """Return whether a write fits, and count it if it does. Coordinators, leaders and replicas all call this."""
         needed_bytes = self.pending_bytes + (self._admitted_bytes + size_bytes) * _WRITE_FACTOR
-        if self.refuses_replication or self.free_bytes - needed_bytes < self.size_bytes / 4:
+        is_too_large = size_bytes and self.free_bytes - needed_bytes < self.size_bytes * kind.value[1]
+        if self.size_bytes and (is_too_large or self.refuses(kind)):
             return False
         self._admitted_bytes += size_bytes
         return True
 
-    def check_replication(self, size_bytes: int) -> None:
-        """Raise ``ReadOnly`` if new data from another member does not fit."""
-        if self.is_low and not self.admit_replicated(size_bytes):
-            raise self.error()
-
     def error(self) -> ReadOnly:
         """Return the error for a refused write."""
-        if self.refuses_deletes:
+        if self.refuses(WriteKind.DELETE):
             return ReadOnly(
                 "the disk is full, and too little of its reserve is left for deletes: if this lasts, remove other "
                 "programs' files, drop a keyspace or enlarge the disk; reads are still served"
@@ -101,6 +113,15 @@ class SizedEngine(Protocol):
 
     def range_bytes(self, start: bytes, end: bytes) -> int:
         """Return the size of the tables whose keys all lie between ``start``, inclusive, and ``end``, exclusive."""
+        ...
+
+
+@runtime_checkable
+class SampledEngine(Protocol):
+    """An optional extension of :class:`Engine`, with which a follower can tell that a snapshot will not fit."""
+
+    def live_bytes(self, ranges: Sequence[tuple[bytes, bytes]]) -> int:
+        """Estimate the disk space that the current records in these half-open key ranges need, without garbage."""
         ...
 
 

@@ -114,6 +114,7 @@ class MemoryDisk:
         temporary.data[:] = data[:written]
         self.on_step()
         if written < len(data):
+            del self.files[path + ".tmp"]
             raise OSError(ENOSPC, _FULL)
         temporary.synced = len(data)
         self.on_step()

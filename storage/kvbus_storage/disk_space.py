@@ -6,13 +6,17 @@ from contextlib import suppress
 from errno import EDQUOT, EFBIG, EMFILE, ENFILE, ENOSPC
 
 from kvbus.ports.disk import Disk, MeasuredDisk
-from kvbus.ports.disk_reserve import reserve_bytes_for
+from kvbus.ports.disk_reserve import DiskReserve, reserve_bytes_for
 from kvbus_storage.options import EngineOptions
 
 _FULL = (ENOSPC, EDQUOT, EFBIG)
 _NO_FILES = (EMFILE, ENFILE)
 
 _FULL_MESSAGE = "the disk is full: free space on it, and writes will resume automatically; reads are still served"
+_QUOTA_MESSAGE = (
+    "the disk is full although the file system reports free space, so a quota is the likely cause: raise the quota, "
+    "and writes will resume automatically; deletes and drops cannot free space until then; reads are still served"
+)
 _NO_FILES_MESSAGE = (
     "too many files are open: raise the limit (ulimit -n, LimitNOFILE), or close some, and writes will resume "
     "automatically; reads are still served"
@@ -35,11 +39,14 @@ def is_disk_full(error: OSError) -> bool:
     return error.errno in (ENOSPC, EDQUOT)
 
 
-def space_error_message(error: OSError) -> str:
+def space_error_message(error: OSError, reserve: DiskReserve) -> str:
     """Return the error message for a client whose write was rejected because of ``error``."""
     if error.errno == EFBIG:
         return _TOO_LARGE_MESSAGE
-    return _NO_FILES_MESSAGE if error.errno in _NO_FILES else _FULL_MESSAGE
+    if error.errno in _NO_FILES:
+        return _NO_FILES_MESSAGE
+    is_quota = reserve.size_bytes and not reserve.is_low
+    return _QUOTA_MESSAGE if is_quota else _FULL_MESSAGE
 
 
 def fit_to_disk(options: EngineOptions, disk: Disk, stored_bytes: int) -> EngineOptions:
@@ -59,7 +66,8 @@ def has_space(disk: Disk, reserve_bytes: int = 0) -> bool:
     try:
         file = disk.create(_PROBE_NAME)
     except FileExistsError:
-        disk.remove(_PROBE_NAME)
+        with suppress(OSError):
+            disk.remove(_PROBE_NAME)
         return False
     except OSError as error:
         if is_out_of_space(error):

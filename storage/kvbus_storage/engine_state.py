@@ -184,7 +184,8 @@ class EngineState:
             raise error
         if not self._disk_full_message:
             logger.error("the engine is read-only from LSN %d on: %s", self.last_lsn, error)
-        self._disk_full_message = space_error_message(error)
+        self.measure_space(self._stored_bytes + self._unmeasured_bytes)
+        self._disk_full_message = space_error_message(error, self.reserve)
         self.reserve.is_exhausted = is_disk_full(error)
         self.read_only = True
         self._probe_at = self._clock() + _PROBE_SECONDS

@@ -198,6 +198,11 @@ class EngineOptions:
         return min(self.memory_bytes // 8, self.max_memtable_bytes or self.memory_bytes)
 
     @property
+    def level0_table_bytes(self) -> int:
+        """The size at which a flush starts another table. A full disk must have room to rewrite each of them."""
+        return min(4 * self.memtable_bytes, self.max_memtable_bytes or self.memory_bytes)
+
+    @property
     def row_cache_bytes(self) -> int:
         """The memory budget of the row cache."""
         return self.memory_bytes // 4

@@ -233,7 +233,7 @@ def test_a_full_replica_receives_the_deletes_that_follow_records_which_it_refuse
     world.start(full)
     replica = mode(world, full)._replica
     replica.reserve = DiskReserve()
-    replica.reserve.update(free_bytes=80, stored_bytes=920)
+    replica.reserve.update(free_bytes=80_000, stored_bytes=920_000)
     world.timeline.run(5)
     records = [record for _, record in replica.scan(HEAD, HEAD + AFTER_ALL)]
     assert list(map(is_deleted, records)) == [False] * 30 + [True] * 20
@@ -248,7 +248,7 @@ def test_a_member_without_range_repair_is_reconciled_in_both_directions(old, mon
     # An old member neither sends nor understands the new requests.
     reconciler = mode(world, old)._anti_entropy.reconciler
     reconciler.response_task = None
-    reconciler._settle = lambda peer, *partition: reconciler._run_bucket_rounds(*partition)
+    reconciler._settle = lambda peer, keyspace, partition, _: reconciler._run_bucket_rounds(keyspace, partition)
     for step, name in enumerate(world.names, 2):
         add_old_siblings(world, name, KEYS[:600:step])
     world.timeline.run(6)

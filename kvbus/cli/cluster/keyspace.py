@@ -236,7 +236,7 @@ def drop(
     if output is Output.JSON:
         print_json({"keyspace": name})
     else:
-        say(f"dropped keyspace {name}; the nodes free its disk space in the background")
+        say(f"dropped keyspace {name}; each node frees its disk space in the background, once it can write to its disk")
 
 
 def _confirm_drop(name: str, cluster: str) -> None:

@@ -33,7 +33,7 @@ from kvbus.errors import (
     Unsupported,
 )
 from kvbus.node.watch.waiting import PartitionPrefixes, WaitingWatches, Watch, partition_mask
-from kvbus.ports.disk_reserve import reserve_of
+from kvbus.ports.disk_reserve import WriteKind, reserve_of
 from kvbus.ports.engine import Engine
 
 _MOVED = "this node has no replica of some of these partitions; refresh the topology and try an owner"
@@ -181,7 +181,7 @@ class WatchHandler:
         """Return an error if this node may miss changes, and None otherwise."""
         if is_stopping:
             return ShuttingDown("the node is stopping, has left the cluster or has not been accepted; try another node")
-        if self._engine.read_only or reserve_of(self._engine).refuses_replication:
+        if self._engine.read_only or reserve_of(self._engine).refuses(WriteKind.REPLICATED_DATA):
             return ReadOnly("the node's disk is full, so it does not receive writes; try another node")
         return None
 

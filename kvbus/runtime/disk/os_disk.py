@@ -6,7 +6,7 @@ import fcntl
 import os
 from collections.abc import Callable
 from contextlib import suppress
-from errno import EEXIST
+from errno import EDQUOT, EEXIST, ENOSPC
 from pathlib import Path
 from time import sleep
 
@@ -108,6 +108,10 @@ class OsFolder:
         try:
             _write_all(descriptor, data, 0)
             os.fsync(descriptor)
+        except OSError:
+            with suppress(OSError):
+                temporary.unlink()
+            raise
         finally:
             os.close(descriptor)
         temporary.replace(target)
@@ -280,6 +284,10 @@ class OsAppendFile:
         try:
             if self._preallocated_end > self._offset and not keeps_fill:
                 os.ftruncate(self._descriptor, self._offset)
+        except OSError as error:
+            # On btrfs, a truncation needs space. The zeros are harmless.
+            if error.errno not in (ENOSPC, EDQUOT):
+                raise
         finally:
             os.close(self._descriptor)
 

@@ -305,9 +305,12 @@ class CpMode(Mode):
             # The sender may not know about a new keyspace yet, so its snapshot could omit that keyspace's records.
             return
         elif header.kind == frames.SNAPSHOT:
-            self._replicas.snapshots.handle_part(peer, group_id, frame[HEAD_BYTES:], self._replicas.output, out)
+            self._replicas.snapshots.handle_part(
+                peer, group_id, frame[HEAD_BYTES:], self._replicas.output, out, size_bytes=header.batch
+            )
         elif header.kind == frames.SNAPSHOT_ANSWER:
-            self._replicas.snapshots.handle_ack(peer, group_id, frame[HEAD_BYTES:], now, out)
+            is_declined = bool(header.flags & frames.DISK_FULL)
+            self._replicas.snapshots.handle_ack(peer, group_id, frame[HEAD_BYTES:], now, out, is_declined=is_declined)
             self._replicas.schedule_transfers()
         elif header.kind in (frames.REBUILD_REQUEST, frames.REBUILD_GRANT):
             self._replicas.corrupt_replicas.handle_frame(peer, header, now, out)

@@ -224,6 +224,7 @@ class Replicas:
         self.full_disks.trim_for_stuck_followers(self.groups, now)
         self.snapshots.send((), now, out)
         self.snapshots.retry_refused_parts(self.output, out)
+        self.snapshots.report_shortfall()
         if self.background_at == inf:
             self._run_background_work(now, out)
         self._schedule_poll(now, due_at)
@@ -332,7 +333,7 @@ class Replicas:
             reserve = self.full_disks.reserve
             may_not_fit = reserve.is_low or 0 < reserve.size_bytes < 4 * len(frame)
             if may_not_fit and type(message) is AppendEntries and message.entries:
-                message = self.full_disks.fitting_part(message)
+                message = self.full_disks.fitting_part(group_id, message, self.receipt_keys)
                 if not message.entries:
                     return
             if type(message) is AppendResponse or self._prepare_for(message, group):

@@ -68,6 +68,7 @@ class CommitLog(EngineState):
         "_first_lsn",
         "_has_spare",
         "_is_closed",
+        "_is_torn",
         "_opened_at",
         "_queue",
         "_sync_began_at",
@@ -109,6 +110,8 @@ class CommitLog(EngineState):
         self.recycles_segments = options.sync == "batch"
         self._has_spare = False
         self._is_closed = False
+        # Whether the remains of a failed append follow the last record. The engine is read-only until they are gone.
+        self._is_torn = False
         self.sync_queue = SyncQueue(self)
         self.is_rotating = False
         self.rollback: Rollback | None = None
@@ -241,11 +244,18 @@ class CommitLog(EngineState):
         self._discard_spare()
 
     def _truncate(self) -> None:
-        if self._file is not None:
-            with self.stopping_on_error():
-                self._file.cut_back(self._end)
-            self._synced_end = self._end
-            self.synced_lsn = self.durable_lsn = self.last_lsn
+        """Fsync the valid records, and remove what follows them. On btrfs, even that can fail for lack of space."""
+        if self._file is None:
+            return
+        with self.stopping_on_error():
+            self._sync_file()
+        self.synced_lsn = self.durable_lsn = self.last_lsn
+        self._is_torn = False
+        try:
+            self._file.cut_back(self._end)
+        except OSError as error:
+            self.handle_write_error(error)
+            self._is_torn = True
 
     def sync(self) -> None:
         """Fsync all written records, regardless of the durability setting.
@@ -427,8 +437,9 @@ class CommitLog(EngineState):
         self._sync_to_end()
         head = encode_record_head(self.segment, self._end, self.last_lsn, self._synced_end, Kind.SEAL, b"")
         try:
-            self._file.append(head)
-            self._end += len(head)
+            if not self._is_torn or requires_seal:
+                self._file.append(head)
+                self._end += len(head)
         except OSError as error:
             if requires_seal:
                 raise
@@ -489,8 +500,11 @@ class CommitLog(EngineState):
                 self._disk.remove(name)
 
     def _has_space(self) -> bool:
+        # The header of the next segment also keeps recovery from reading the remains of a failed append.
+        if self._is_torn and (self._file is not None or self._open_next()):
+            self._truncate()
         with self.stopping_on_error():
-            return has_space(self._disk, self.reserve.size_bytes)
+            return not self._is_torn and has_space(self._disk, self.reserve.size_bytes)
 
     @property
     def tail(self) -> LogTail:

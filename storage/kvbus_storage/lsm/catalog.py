@@ -204,16 +204,30 @@ class Catalog:
         assert not self.is_syncing, "the previous edit is durable"
         size_bytes = manifest.size_bytes
         try:
+            manifest.write(edit)
+        except OSError as error:
+            if is_out_of_space(error):
+                self._discard_torn_edit(manifest, size_bytes)
+            raise
+        try:
             if self.sync_queue is None:
-                manifest.append(edit)
+                manifest.sync()
             else:
-                manifest.write(edit)
                 self.is_syncing = True
                 self.sync_queue.submit(partial(self._sync_edit, manifest, edit, size_bytes), self._on_synced)
         except OSError as error:
             if is_out_of_space(error):
                 self._truncate_manifest(manifest, size_bytes)
             raise
+
+    def _discard_torn_edit(self, manifest: Manifest, size_bytes: int) -> None:
+        try:
+            manifest.truncate(size_bytes)
+        except OSError as error:
+            if not is_out_of_space(error):
+                raise
+            # Recovery ignores a torn edit at the end of a manifest, so the next edit starts a new manifest.
+            self._roll_at_bytes = 0
 
     def _sync_edit(self, manifest: Manifest, edit: VersionEdit, offset: int) -> None:
         """Fsync the edit at ``offset`` in the syncer's thread. If the disk is full, write the edit once more.
@@ -238,8 +252,8 @@ class Catalog:
         try:
             manifest.truncate(size_bytes)
         except OSError as error:
-            # Report a fatal error rather than a full disk. Truncation needs no free space, and it is now unknown
-            # whether the manifest contains the edit.
+            # Report a fatal error rather than a full disk. An fsync has failed, and it is now unknown whether the
+            # manifest contains the edit.
             raise OSError(EIO, f"the end of the manifest is unknown: {error}") from error
 
     def _roll(self) -> None:

@@ -31,6 +31,7 @@ from kvbus_storage.lsm.levels import FilterStats, Levels
 from kvbus_storage.lsm.maintenance import Maintenance
 from kvbus_storage.lsm.memtables import Memtables
 from kvbus_storage.lsm.range_deletions import RangeTombstone
+from kvbus_storage.lsm.reclamation import live_bytes
 from kvbus_storage.lsm.snapshot import LsmSnapshot, iterate_all, scan_all
 from kvbus_storage.lsm.time_search import run_searches
 from kvbus_storage.memtable import Undo
@@ -321,6 +322,10 @@ class LsmEngine(LoggedEngine[CommitLog]):
         """Return the size of the tables whose keys all lie in a range."""
         tables = self._catalog.levels.tables()
         return sum(table.meta.size_bytes for table in tables if start <= table.first_key and table.last_key < end)
+
+    def live_bytes(self, ranges: Sequence[tuple[bytes, bytes]]) -> int:
+        """Estimate the disk space that the current records in these key ranges need, without garbage."""
+        return live_bytes(self._catalog.levels, self._memtables, ranges)
 
     def keyspace_bytes(self, spaces: Sequence[int]) -> list[int]:
         """Estimate each keyspace's size in the tables and the memtables."""

@@ -393,7 +393,7 @@ class Maintenance:
             first_number=self._catalog.next_number,
             lsn=lsn,
             guards=self._catalog.levels.guards if level < 2 else (),
-            table_bytes=options.table_bytes if level else 4 * options.memtable_bytes,
+            table_bytes=options.table_bytes if level else options.level0_table_bytes,
             block_bytes=options.block_bytes,
             compression=options.compression,
             sync_bytes=SHORT_SYNC_BYTES if self.throttle.is_low_impact else LONG_SYNC_BYTES,

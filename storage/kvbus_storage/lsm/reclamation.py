@@ -6,15 +6,21 @@ needs space only for the live records of one table, whatever the shape of the tr
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from bisect import bisect_right
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from itertools import accumulate
 
 from kvbus.errors import CorruptionError
 from kvbus_storage.lsm.compaction_picker import Compaction
 from kvbus_storage.lsm.levels import Levels, Run
+from kvbus_storage.lsm.memtables import Memtables
 from kvbus_storage.table.bloom import hash_key
 from kvbus_storage.table.table import Table
+from kvbus_storage.tombstone import TOMBSTONE
 
 _SAMPLED_BLOCKS, _KEYS_PER_BLOCK = 16, 4
+_ESTIMATE_BLOCKS = 128
 _MIN_GARBAGE_SHARE = 1 / 32
 _POLL_BYTES = 1 << 20
 """A poll ends when it has sampled this much data, because it reads in the event loop."""
@@ -73,6 +79,40 @@ class Reclaimer:
                     newer_runs=[run.tables for run in newer],
                 )
         return None
+
+
+def live_bytes(levels: Levels, memtables: Memtables, ranges: Sequence[tuple[bytes, bytes]]) -> int:
+    """Estimate the size that the half-open key ``ranges`` would have without garbage, from evenly spaced blocks."""
+    unflushed: dict[bytes, bytes] = {}
+    for memtable in reversed(memtables.newest_first()):
+        for start, end in ranges:
+            unflushed.update(zip(*memtable.range(start, end), strict=True))
+    parts = [
+        (at, table, start, end)
+        for start, end in ranges
+        for at, run in enumerate(levels.runs)
+        for table in run.overlapping(start, end)
+    ]
+    offsets = [0, *accumulate(table.approximate_bytes(start, end) for _, table, start, end in parts)]
+    live_blocks = 0.0
+    for number in range(_ESTIMATE_BLOCKS if offsets[-1] else 0):
+        offset = offsets[-1] * number // _ESTIMATE_BLOCKS
+        index = bisect_right(offsets, offset) - 1
+        at, table, start, end = parts[index]
+        # A corrupt block counts as garbage. The reads that need it report the corruption.
+        with suppress(CorruptionError):
+            first, last = table.block_of(start), table.blocks if table.last_key < end else table.block_of(end)
+            block = first + (last - first) * (offset - offsets[index]) // (offsets[index + 1] - offsets[index])
+            entries = list(zip(*table.entries(block), strict=True))
+            sample = entries[:: -max(len(entries) // _KEYS_PER_BLOCK, 1)]
+            live_blocks += sum(
+                len(key) + len(record)
+                for key, record in sample
+                if not (record is TOMBSTONE or key in unflushed or table.is_deleted(key))
+                and not _contains(levels.runs[:at], key)
+            ) / sum(len(key) + len(record) for key, record in sample)
+    unflushed_bytes = sum(len(key) + len(record) for key, record in unflushed.items() if record is not TOMBSTONE)
+    return int(offsets[-1] * live_blocks / _ESTIMATE_BLOCKS) + unflushed_bytes
 
 
 def _overlapping(runs: tuple[Run, ...], table: Table, excluded: Collection[int]) -> tuple[Run, ...]:

@@ -85,6 +85,9 @@ class _Output:
                 self._open(keys[begin])
             end = len(keys) if self._guard is None else bisect_left(keys, self._guard, begin)
             assert self._writer is not None
+            if (size_bytes := sum(map(len, records[begin:end]))) > self._plan.table_bytes:
+                # A full disk frees space one table at a time, so large records must not make a table much larger.
+                end = begin + max((end - begin) * self._plan.table_bytes // (2 * size_bytes), 1)
             self._writer.add(keys[begin:end], records[begin:end])
             begin = end
 

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from kvbus.errors import ReadOnly
-from kvbus.ports.disk_reserve import DiskReserve
+from kvbus.ports.disk_reserve import DiskReserve, WriteKind
 from kvbus.ports.raft_log import HardState
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import EngineOptions, open_engine
@@ -51,7 +51,7 @@ def test_reserve_is_a_fifth_of_the_usable_space_up_to_a_gibibyte():
 def test_burst_between_two_measurements_cannot_use_up_the_reserve():
     reserve = DiskReserve()
     reserve.update(12 * MIB, 38 * MIB)
-    assert [reserve.admit(MIB) for _ in range(3)] == [True, True, False]
+    assert [reserve.admit(MIB, WriteKind.NEW_DATA) for _ in range(3)] == [True, True, False]
 
 
 def test_entries_that_wait_to_be_applied_leave_room_for_their_records():
@@ -60,7 +60,7 @@ def test_entries_that_wait_to_be_applied_leave_room_for_their_records():
     while not engine.reserve.is_low:
         write(engine, {}, {rng.randbytes(8): rng.randbytes(2000) for _ in range(8)})
         maintain(engine, worker, clock)
-    while engine.reserve.admit_replicated(10_000):
+    while engine.reserve.admit(10_000, WriteKind.REPLICATED_DATA):
         entries.append(rng.randbytes(10_000))
         engine.raft_log.append(0, len(entries), [1], entries[-1:])
         engine.commit()

@@ -75,17 +75,15 @@ def test_an_engine_stops_when_the_end_of_its_manifest_is_unknown(monkeypatch: py
     engine, worker = opened(disk, OPTIONS)
     engine.apply([b"a"], [b"1"])
     engine.flush()
-    append = Manifest.append
 
-    def written_and_not_synced(self: Manifest, edit: VersionEdit) -> None:
-        append(self, edit)
+    def not_synced(self: Manifest) -> None:
         raise OSError(ENOSPC, "No space left on device")
 
     def not_cut(self: Manifest, size_bytes: int) -> None:
         raise OSError(EDQUOT, "Disk quota exceeded")
 
     with monkeypatch.context() as patch:
-        patch.setattr(Manifest, "append", written_and_not_synced)
+        patch.setattr(Manifest, "sync", not_synced)
         patch.setattr(Manifest, "truncate", not_cut)
         with pytest.raises(OSError, match="the end of the manifest is unknown") as caught:
             drain(worker)

@@ -21,6 +21,7 @@ from kvbus.core.request import RequestColumns
 from kvbus.core.tick import Effects
 from kvbus.core.types import BatchId, NodeIndex, NodeMask
 from kvbus.errors import Corrupt, CorruptionError, ReadOnly, RequestTimeout
+from kvbus.ports.disk_reserve import WriteKind
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.ap.batch import QuorumState
 from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData
@@ -150,12 +151,12 @@ class WriteCoordinator:
     def _reject_for_space(self, located: Located, out: Effects) -> Located:
         """Fail the writes for which this node has no disk space, and return the others."""
         reserve, columns = self._replica.reserve, located.columns
-        if reserve.admit(sum(map(len, columns.keys)) + sum(map(len, filter(None, columns.values)))):
+        if reserve.admit(sum(map(len, columns.keys)) + sum(map(len, filter(None, columns.values))), WriteKind.NEW_DATA):
             return located
         admitted, refused = list[int](), list[int]()
         for at, value in enumerate(columns.values):
-            can_free_space = value is None or columns.kind == "touch"
-            (admitted if can_free_space and not reserve.refuses_deletes else refused).append(at)
+            is_delete = value is None or columns.kind == "touch"
+            (admitted if is_delete and reserve.admit(0, WriteKind.DELETE) else refused).append(at)
         if refused:
             self._replies.fail(columns.select(refused), reserve.error(), out)
         return located.select(admitted)

@@ -117,7 +117,7 @@ class AntiEntropy:
 
         The node with the lower short id initiates the exchange. A rebuilding node always initiates one.
         """
-        self.reconciler.wall_ms = tick.wall_ms
+        self._replica.wall_ms = tick.wall_ms
         if ANTI_ENTROPY_JOB in tick.jobs:
             self.trees.expire_old(tick.now)
         if tick.is_rebuilding and not self._replica.is_rebuilding:
@@ -278,7 +278,7 @@ class AntiEntropy:
 
     def _exchange(self, peer: NodeIndex, reconcile_all: bool) -> Work:
         is_complete, compared, rollbacks = True, list[bytes](), self._replica.rollbacks
-        started_ms = self.reconciler.wall_ms
+        started_ms = self._replica.wall_ms
         for keyspace in list(self._keyspaces.values()):
             if self._replica.is_rebuilding:
                 yield from self._rebuild.stream_from(peer, keyspace)

@@ -60,8 +60,8 @@ class HintedHandoff:
         self._background_tasks = background_tasks
         self._keyspaces = keyspaces
         self._anti_entropy = anti_entropy
-        # Maps each partition that has moved away from this node to its new owner. This node reconciles with the new
-        # owner instead of sending it every record.
+        # Maps each partition that has moved away from this node to its new owner. This node compares its replica
+        # with the new owner's instead of sending it every record.
         self._targets: dict[bytes, NodeIndex] = {}
         self._topology = context.topology
         self._owners = self._owners_elsewhere()
@@ -190,7 +190,7 @@ class HintedHandoff:
         self._background_tasks.traces.append(("corrupt_replica_discarded", {"partition": partition}))
 
     def _release_moved(self, prefix: bytes, target: NodeIndex) -> Generator[PeerRequest | None, bytes, None]:
-        """Reconcile a moved replica with its target node, and then remove it.
+        """Send the target node the records of a moved replica that it lacks, and then remove the replica.
 
         Records that are written in the meantime are removed only after all owners have received them.
         """
@@ -198,7 +198,8 @@ class HintedHandoff:
         try:
             space, partition = prefix[:4], partition_of_key(prefix)
             keyspace = next(each for each in self._keyspaces.values() if each.engine_head(partition)[:4] == space)
-            yield from redirect_to(target, self._anti_entropy.reconciler.reconcile(target, keyspace, partition))
+            offload = self._anti_entropy.reconciler.reconcile(target, keyspace, partition, is_offload=True)
+            yield from redirect_to(target, offload)
             is_dropped = yield from self._drop_if_large(prefix, written_keys, rollbacks)
             # Building a Merkle tree of the remaining records is cheaper than updating it for each removal.
             self._replica.changes.discard_tree(prefix)
@@ -228,7 +229,7 @@ class HintedHandoff:
     def _drop_if_large(
         self, prefix: bytes, written_keys: set[bytes], rollbacks: int
     ) -> Generator[PeerRequest | None, bytes, bool]:
-        """Try to remove a reconciled replica with a range deletion, once all owners have its ``written_keys``."""
+        """Try to remove an offloaded replica with a range deletion, once all owners have its ``written_keys``."""
         tracked = self._replica.changes.tracked_trees.get(prefix)
         if tracked is None or tracked.tree.keys < _RANGE_DELETION_KEYS or self._replica.has_slow_range_deletions:
             return False

@@ -12,6 +12,9 @@ sides, or once all its keys have been compared. The initiator takes these steps 
 Keys are compared in ranges, and step 1 follows each range. Step 2 settles no bucket by itself, so a wrong clock or
 index costs only time.
 
+An *offload* has only half of this goal: the peer has all that the initiator had. The initiator fetches nothing, so it
+needs no disk space. It settles the buckets that would be equal if it had fetched the peer's records.
+
 The last complete exchange can lie far back, for example before a bulk load. After an outage, a quick pass over all
 large partitions therefore comes first. It compares only the keys that were written since the link was lost.
 """
@@ -19,6 +22,7 @@ large partitions therefore comes first. It compares only the keys that were writ
 from __future__ import annotations
 
 from array import array
+from collections import Counter
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -40,7 +44,7 @@ from kvbus_modes.ap.repair.durability import until_durable
 from kvbus_modes.ap.repair.merkle_trees import MerkleTrees
 from kvbus_modes.ap.repair.partition_streaming import is_nearly_empty, receive
 from kvbus_modes.ap.replica.store import Replica
-from kvbus_modes.ap.versions.expiry import is_deleted
+from kvbus_modes.ap.versions.expiry import dead_since, is_deleted
 
 _LOOK_BACK_MS = tuple(2000 * 4**step for step in range(8))
 """How far the searches for recent writes reach before the last complete exchange: from 2 seconds to 9 hours."""
@@ -66,6 +70,9 @@ class _Comparison:
 
     prefix: bytes
     tree: Tree
+    is_offload: bool = False
+    # In an offload, maps buckets to the amount by which the peer's records of the compared keys would change them.
+    offsets: Counter[int] = field(default_factory=Counter[int])
     # Maps the unsettled buckets, in ascending order, to the last difference between their two values.
     unsettled: dict[int, int] = field(default_factory=lambda: dict.fromkeys(range(BUCKETS), 0))
     # Maps buckets to keys whose records were sent in both directions. These keys need no further comparison, and a hot
@@ -77,7 +84,7 @@ class _Comparison:
     # The time (Unix ms) from which the peer expects differences, or 0 if it does not know.
     peer_since_ms: int = 0
     # Whether either side has refused records. The comparison then fails, but it first exchanges the keys that both
-    # sides have, because a node with a full disk needs their deletes to free space.
+    # sides have, because a node with a full disk needs their dead records to free space.
     is_refused: bool = False
 
 
@@ -96,8 +103,6 @@ class Reconciler:
         self._trees = trees
         # A frame is sent in one piece, so under a rate limit it may hold at most one second's worth of bytes.
         self.frame_bytes = context.repair_far_bytes_s
-        # The time (Unix ms) at which background tasks were last started.
-        self.wall_ms = 0
         # Maps peers to the time (Unix ms) at which the last complete exchange with them began.
         self.reconciled_ms: dict[NodeIndex, int] = {}
         # Maps peers to the time (Unix ms) at which their link was lost, until the writes since then are compared.
@@ -115,11 +120,14 @@ class Reconciler:
         yield from receive(keyspace, partition)
         return True
 
-    def reconcile(self, peer: NodeIndex, keyspace: Keyspace, partition: int) -> Step:
-        """Exchange records with ``peer`` until each side durably has all that the other side had at the start."""
+    def reconcile(self, peer: NodeIndex, keyspace: Keyspace, partition: int, *, is_offload: bool = False) -> Step:
+        """Exchange records with ``peer`` until each side durably has all that the other side had at the start.
+
+        In an offload, only the peer receives records, unless it lacks the feature ``range_repair``.
+        """
         rollbacks = self._replica.rollbacks
         if self._context.peer_supports(peer, RANGE_REPAIR):
-            yield from self._settle(peer, keyspace, partition)
+            yield from self._settle(peer, keyspace, partition, is_offload)
         else:
             yield from self._run_bucket_rounds(keyspace, partition)
         yield from until_durable(self._replica, rollbacks)
@@ -132,21 +140,21 @@ class Reconciler:
         comparison = _Comparison(prefix, tracked.tree)
         yield from self._compare_sums(comparison)
         if since_ms := self.outage_ms.get(peer, comparison.peer_since_ms):
-            yield from self._compare_keys(comparison, max(0, min(since_ms, self.wall_ms) - _LOOK_BACK_MS[0]))
+            yield from self._compare_keys(comparison, max(0, min(since_ms, self._replica.wall_ms) - _LOOK_BACK_MS[0]))
 
-    def _settle(self, peer: NodeIndex, keyspace: Keyspace, partition: int) -> Step:
+    def _settle(self, peer: NodeIndex, keyspace: Keyspace, partition: int, is_offload: bool) -> Step:
         prefix = keyspace.engine_head(partition)
         tree = yield from self._trees.tree(prefix)
-        comparison = _Comparison(prefix, tree)
+        comparison = _Comparison(prefix, tree, is_offload)
         yield from self._compare_sums(comparison)
         is_far_behind = tree.keys * _STREAMING_RATIO < comparison.peer_keys
-        if comparison.unsettled and is_far_behind and not self._replica.reserve.is_low:
+        if comparison.unsettled and is_far_behind and not (is_offload or self._replica.reserve.is_low):
             yield from receive(keyspace, partition)
             yield from self._compare_sums(comparison)
         # A node that has crashed no longer knows the time, but its peer does.
-        reconciled_ms = self.reconciled_ms.get(peer) or comparison.peer_since_ms or self.wall_ms
+        reconciled_ms = self.reconciled_ms.get(peer) or comparison.peer_since_ms or self._replica.wall_ms
         for look_back_ms in _LOOK_BACK_MS:
-            yield from self._compare_keys(comparison, max(0, min(reconciled_ms, self.wall_ms) - look_back_ms))
+            yield from self._compare_keys(comparison, max(0, min(reconciled_ms, self._replica.wall_ms) - look_back_ms))
             if comparison.slices * _KEYS_PER_SEARCHED_SLICE >= tree.keys:
                 break
         yield from self._compare_keys(comparison, 0)
@@ -171,9 +179,10 @@ class Reconciler:
             comparison.peer_keys, comparison.peer_since_ms = response[:2]
             sums = (yield from self._tree_for(request)).sums
             comparison.unsettled = {
-                bucket: (sums[bucket] - value) % (1 << 64)
+                bucket: difference
                 for bucket, value in zip(before, response[2:], strict=True)
                 if sums[bucket] != value
+                and (difference := (sums[bucket] + comparison.offsets[bucket] - value) % (1 << 64))
             }
             if not comparison.unsettled or not comparison.unsettled.items().isdisjoint(before.items()):
                 return
@@ -182,6 +191,8 @@ class Reconciler:
     def _compare_keys(self, comparison: _Comparison, since_ms: int) -> Step:
         """Reconcile the keys of the unsettled buckets that were written since ``since_ms``, or all if that is 0."""
         start: bytes | None = comparison.prefix
+        # This pass compares the keys of the earlier passes again.
+        comparison.offsets.clear()
         while start and comparison.unsettled:
             request = KeysRequest(start, comparison.unsettled, since_ms)
             listed = KeyRange.decode(
@@ -210,19 +221,24 @@ class Reconciler:
                     continue
                 if key in wanted or not comparison.is_refused:
                     unsent.append(key)
-                if key in wanted:
+                if key in wanted and comparison.is_offload:
+                    comparison.offsets[bucket_of(key)] -= value
+                elif key in wanted:
                     shared.append(key)
                     exchanged = comparison.exchanged.setdefault(bucket_of(key), {})
                     if len(exchanged) < frames.MAX_EXCLUDED_KEYS:
                         exchanged[key] = None
             if len(unsent) >= _WRITE_KEYS or (unsent and not resume):
                 with self._noting_refusal(comparison):
-                    yield from self.send_records(unsent, only_deletes=comparison.is_refused)
+                    yield from self.send_records(unsent, only_dead=comparison.is_refused)
                 unsent, has_sent = [], True
             if is_time_up:
                 yield None
         comparison.slices += max(slices, listed.slices)
-        if fetched := shared if comparison.is_refused else list(wanted):
+        if comparison.is_offload:
+            for key, value in wanted.items():
+                comparison.offsets[bucket_of(key)] += value
+        elif fetched := shared if comparison.is_refused else list(wanted):
             with self._noting_refusal(comparison):
                 yield PeerRequest(frames.WANTED, space_of_key(request.start), pack_full_column(fetched))
         return has_sent or bool(wanted)
@@ -297,10 +313,10 @@ class Reconciler:
             fingerprints = {key: fingerprint(key, record) for key, record in pairs if bucket_of(key) in buckets}
             yield fingerprints, resume, is_time_up
 
-    def send_records(self, keys: Sequence[bytes], *, only_deletes: bool = False) -> Step:
+    def send_records(self, keys: Sequence[bytes], *, only_dead: bool = False) -> Step:
         """Send the local records at ``keys`` to the peer, and wait for the acknowledgement of each frame.
 
-        After the peer has refused a whole frame, it receives only deletes, which a full disk still accepts.
+        After the peer has refused a whole frame, it receives only dead records, with which a full disk frees space.
         """
         at, count, is_complete = 0, _WRITE_KEYS, True
         while at < len(keys):
@@ -308,7 +324,7 @@ class Reconciler:
             records = fitting_prefix(self._replica.current_slice(chosen), self.frame_bytes)
             at, count = at + len(records), min(_WRITE_KEYS, 2 * len(records))
             present = [(key, record) for key, record in zip(chosen, records, strict=False) if record is not None]
-            if only_deletes and not (present := [pair for pair in present if is_deleted(pair[1])]):
+            if only_dead and not (present := [pair for pair in present if self._is_dead(pair[1])]):
                 yield None
             if present:
                 payload = write_payload([key for key, _ in present], [record for _, record in present])
@@ -316,12 +332,13 @@ class Reconciler:
                 ack = yield PeerRequest(WRITE, 0, NO_DIGEST + payload)
                 if int.from_bytes(ack[:4], "little") == len(present):
                     # The peer's disk is full, or all of these records are corrupt there and are being repaired.
-                    if only_deletes:
-                        raise PeerCannotServe
-                    only_deletes = True
+                    only_dead = True
                 is_complete = is_complete and not any(ack[:4])
         if not is_complete:
             raise PeerCannotServe
+
+    def _is_dead(self, record: bytes) -> bool:
+        return is_deleted(record) or dead_since(record) <= self._replica.wall_ms
 
     # ── peers without ``range_repair``, for which both sides scan the partition for each subset of the buckets ──
 

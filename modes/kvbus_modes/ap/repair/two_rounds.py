@@ -303,6 +303,9 @@ class TwoRounds(ABC):
 
     def _answer(self, peer: NodeIndex, head: Head, frame: bytes, tick: Tick, out: Effects) -> bytes | None:
         """Return the payload of the response to a COLLECT, or None if this node cannot respond now."""
+        if self._replica.reserve.is_exhausted:
+            # The log may still hold the records of a failed append, which a restart would bring back.
+            return None
         if head.flags & frames.PARTITIONS:
             self._last_request_at[peer] = tick.now
             return bytes(prefix in self._replica.empty_partitions for prefix in frames.decode_prefixes(frame))

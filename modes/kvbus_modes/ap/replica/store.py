@@ -13,7 +13,7 @@ from kvbus.core.metrics import Metrics
 from kvbus.core.tick import Effects
 from kvbus.core.types import Lsn, NodeMask
 from kvbus.errors import CorruptionError
-from kvbus.ports.disk_reserve import reserve_of
+from kvbus.ports.disk_reserve import WriteKind, reserve_of
 from kvbus.ports.engine import Engine
 from kvbus.ports.engine_ranges import iterate
 from kvbus.ports.range_removal import has_slow_range_deletions, prepare_range_drop
@@ -22,7 +22,7 @@ from kvbus_modes.ap.batch import REBUILDING
 from kvbus_modes.ap.frames import NO_DIGEST, UNREADABLE, write_digest, write_payload
 from kvbus_modes.ap.replica.tree_changes import ChangeTracker
 from kvbus_modes.ap.replica.unsynced_keys import UnsyncedKeys
-from kvbus_modes.ap.versions.expiry import RECORD_TIMES, is_deleted
+from kvbus_modes.ap.versions.expiry import RECORD_TIMES, frees_space, is_deleted
 from kvbus_modes.ap.versions.incoming import accept, check_all
 from kvbus_modes.ap.versions.overwrites import MANY, can_replace
 from kvbus_modes.ap.versions.removals import note_removed, note_stored
@@ -66,6 +66,8 @@ class Replica:
         # The corruption messages that have already been logged, up to a limit.
         self._logged_corruption: dict[str, None] = {}
         self._last_timestamp = 0
+        # The time (Unix ms) at which background tasks were last started.
+        self.wall_ms = 0
         self.changes = ChangeTracker()
         # The mask of the nodes that this replica has not been compared with since their links recovered.
         self.unreconciled_peers: NodeMask = 0
@@ -238,7 +240,7 @@ class Replica:
         the merged records that have versions which the sender did not send.
 
         Raises:
-            ReadOnly: The disk is full. Only tombstones may have been stored.
+            ReadOnly: The disk is full. Only records that free space may have been stored.
             ValueError: A record is not canonical. Nothing was stored.
             CorruptionError: A local record is corrupt. Nothing was stored.
         """
@@ -282,8 +284,8 @@ class Replica:
         current: list[bytes | None],
         out: Effects,
     ) -> tuple[Lsn, ExtraSiblings]:
-        if self.reserve.is_low and not self.reserve.admit_replicated(len(payload)):
-            self._reject_new_data(keys, records, current, out)
+        if self.reserve.is_low and not self.reserve.admit(len(payload), WriteKind.REPLICATED_DATA):
+            return self._merge_without_room(keys, records, current, out)
         if len(records) < MANY and all(map(can_replace, records, current)):
             note_stored(self._epoch_lease, records, current)
             return self.store(keys, records, payload, current, out), {}
@@ -294,27 +296,35 @@ class Replica:
         merged = list(map(accept, records, current))
         extra_siblings: ExtraSiblings = {}
         if merged != records:
-            payload = write_payload(keys, merged)
-            extra_siblings = {
-                key: new for key, new, received in zip(keys, merged, records, strict=True) if new != received
-            }
+            payload, extra_siblings = write_payload(keys, merged), _extra_siblings(keys, merged, records)
         note_stored(self._epoch_lease, merged, current)
         return self.store(keys, merged, payload, current, out), extra_siblings
 
-    def _reject_new_data(
+    def _merge_without_room(
         self, keys: list[bytes], records: list[bytes], current: list[bytes | None], out: Effects
-    ) -> None:
-        """Raise ``ReadOnly`` unless all records are tombstones. A rejected batch still has its tombstones merged."""
-        if self.reserve.refuses_deletes:
+    ) -> tuple[Lsn, ExtraSiblings]:
+        """Store the records that free space, and raise ``ReadOnly`` if the replica still lacks one of the others.
+
+        A record that the replica already has needs no space. Its sender may need the acknowledgement to free its own.
+        """
+        merged = list(map(accept, records, current))
+        lacking = [at for at, record in enumerate(merged) if record != current[at]]
+        if admitted := [at for at in lacking if self._admit_without_room(records[at], merged[at], current[at])]:
+            new_keys, new_records = [keys[at] for at in admitted], [merged[at] for at in admitted]
+            previous = [current[at] for at in admitted]
+            note_stored(self._epoch_lease, new_records, previous)
+            self.store(new_keys, new_records, write_payload(new_keys, new_records), previous, out)
+        if len(admitted) < len(lacking):
             raise self.reserve.error()
-        check_all(records)
-        deletes = [at for at, record in enumerate(records) if is_deleted(record)]
-        if len(deletes) == len(keys):
-            return
-        if deletes:
-            keys, records = [keys[at] for at in deletes], [records[at] for at in deletes]
-            self._merge(keys, records, write_payload(keys, records), NO_DIGEST, [current[at] for at in deletes], out)
-        raise self.reserve.error()
+        out.commit = True
+        return self._engine.applied_lsn, _extra_siblings(keys, merged, records)
+
+    def _admit_without_room(self, received: bytes, merged: bytes, local: bytes | None) -> bool:
+        if local is None:
+            # The tombstone frees nothing here, but its delete may need this replica for a quorum.
+            return is_deleted(received) and self.reserve.admit(len(merged), WriteKind.DELETE)
+        is_urgent = is_deleted(received) or frees_space(merged, local, self.wall_ms)
+        return is_urgent and self.reserve.admit(len(merged), WriteKind.URGENT)
 
     def repair(self, keys: list[bytes], records: list[bytes], out: Effects) -> None:
         """Store the records that were merged from all other replicas for ``keys``, which were corrupt locally.
@@ -373,6 +383,10 @@ class Replica:
         # a new version epoch, so that the identifiers of those versions are not issued again.
         self._epoch_lease.end()
         return True
+
+
+def _extra_siblings(keys: list[bytes], merged: list[bytes], received: list[bytes]) -> ExtraSiblings:
+    return {key: new for key, new, record in zip(keys, merged, received, strict=True) if new != record}
 
 
 def take_slice(records: Iterator[tuple[bytes, bytes]], count: int) -> tuple[list[tuple[bytes, bytes]], bool]:

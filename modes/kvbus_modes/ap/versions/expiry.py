@@ -12,6 +12,7 @@ from kvbus_modes.ap.versions.record import (
     DOT_END,
     EXPIRING,
     EXPIRY,
+    EXPIRY_BYTES,
     ONE_BYTES,
     ONE_SIBLING,
     SIBLING_BYTES,
@@ -83,6 +84,12 @@ RECORD_TIMES = RecordTimes(death_times, write_times)
 def is_deleted(record: bytes) -> bool:
     """Return whether the last write of ``record`` has left no live value."""
     return dead_since(record) <= _newest_timestamp(record) >> LOGICAL_BITS
+
+
+def frees_space(record: bytes, previous: bytes, wall_ms: int) -> bool:
+    """Return whether replacing ``previous`` leaves a dead record, or shortens the TTL without adding data."""
+    death_ms = dead_since(record)
+    return death_ms <= wall_ms or (death_ms < dead_since(previous) and len(record) <= len(previous) + EXPIRY_BYTES)
 
 
 def deletes_among(records: Iterable[bytes]) -> list[int]:

@@ -123,11 +123,6 @@ def decode(entry: bytes) -> Change:
     return Change(keys, values, expected, time_ms, expires_at_ms, entry[0] == _TOUCHES)
 
 
-def has_values(entry: bytes) -> bool:
-    """Return whether an entry stores any value."""
-    return any(value is not None for value in decode(entry).values)
-
-
 def read_record(record: bytes | None, now_ms: int) -> tuple[int, list[bytes]]:
     """Return a record's revision and values, or ``(0, [])`` if the key is absent or has expired."""
     if not record:

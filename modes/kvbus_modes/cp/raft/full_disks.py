@@ -1,7 +1,8 @@
 """Tracks which members have a full disk. Each member reports that with a flag in its Raft frames.
 
 A leader proposes new data only while a majority has room for it. An entry that no majority can store would block the
-log, and with it the deletes that could free space.
+log, and with it the deletes that could free space. If a disk fills while such an entry is in flight, the follower
+stores the entry in its reserve.
 """
 
 from __future__ import annotations
@@ -13,18 +14,42 @@ from kvbus.consensus.group import Group
 from kvbus.consensus.messages import AppendEntries
 from kvbus.core.quorum import mask_of
 from kvbus.core.types import NodeMask
-from kvbus.errors import ReadOnly
-from kvbus.ports.disk_reserve import FULL_DISK_ADVICE, DiskReserve, reserve_of
+from kvbus.errors import CorruptionError, ReadOnly
+from kvbus.ports.disk_reserve import FULL_DISK_ADVICE, WriteKind, reserve_of
+from kvbus.ports.engine import Engine
 from kvbus.ports.mode import ModeContext
-from kvbus_modes.cp.raft.entries import has_values
+from kvbus_modes.cp.raft.entries import decode
+from kvbus_modes.cp.raft.receipts import ReceiptKeys
 
 _STUCK_SECONDS = 30.0
 
 
-def fitting_count(reserve: DiskReserve, entries: Sequence[bytes]) -> int:
-    """Return how many of another member's entries, from the first one on, this node has room for."""
+def touched_bytes(engine: Engine, keys: Sequence[bytes]) -> int:
+    """Return the space that a touch needs, because it writes its records again."""
+    try:
+        return sum(map(len, filter(None, engine.multi_get(keys))))
+    except CorruptionError:
+        # Applying the touch reports the corruption.
+        return 0
+
+
+def fitting_count(
+    engine: Engine, receipt_keys: ReceiptKeys, entries: Sequence[bytes], kind: WriteKind = WriteKind.REPLICATED_DATA
+) -> int:
+    """Return how many of another member's entries, from the first one on, this node has room for.
+
+    ``kind`` applies to the entries with new data. Deletes and their receipts always fit.
+    """
+    reserve = reserve_of(engine)
     for at, entry in enumerate(entries if reserve.size_bytes else ()):
-        if not reserve.admit_replicated(len(entry)) and has_values(entry):
+        change = decode(entry)
+        if change.is_touch:
+            if not reserve.admit(touched_bytes(engine, change.keys), WriteKind.URGENT):
+                return at
+        elif not reserve.admit(len(entry), kind) and any(
+            value is not None and not receipt_keys.is_receipt(key)
+            for key, value in zip(change.keys, change.values, strict=True)
+        ):
             return at
     return len(entries)
 
@@ -43,6 +68,8 @@ class FullDisks:
         self.peers: NodeMask = 0
         # The time since which each full follower has been behind, by its group, its node and its match index.
         self._stuck_since: dict[tuple[int, int, int], float] = {}
+        # The highest index in each group for which this node has had no room.
+        self._refused_index: dict[int, int] = {}
 
     def trim_for_stuck_followers(self, groups: Mapping[int, Group], now: float) -> None:
         """Trim the logs that a full follower cannot replay, so that it receives a snapshot instead.
@@ -67,9 +94,15 @@ class FullDisks:
                 with suppress(ReadOnly):
                     groups[group_id].log.abandon_lagging_members()
 
-    def fitting_part(self, message: AppendEntries) -> AppendEntries:
+    def fitting_part(self, group_id: int, message: AppendEntries, receipt_keys: ReceiptKeys) -> AppendEntries:
         """Return a leader's message up to the first entry for which this node has no room."""
-        count = fitting_count(self.reserve, message.entries)
+        refused_index = self._refused_index.get(group_id, 0)
+        # If a refused entry is sent again and is still not committed, the group cannot commit it without this node.
+        is_awaited = message.commit <= message.previous_index < refused_index
+        kind = WriteKind.URGENT if is_awaited else WriteKind.REPLICATED_DATA
+        count = fitting_count(self._context.engine, receipt_keys, message.entries, kind)
+        if count < len(message.entries) and not is_awaited:
+            self._refused_index[group_id] = max(refused_index, message.previous_index + len(message.entries))
         return message._replace(terms=message.terms[:count], entries=message.entries[:count])
 
     def majority_error(self, group_id: int) -> ReadOnly | None:

@@ -3,7 +3,8 @@
 A snapshot holds a group's records as of one applied index. The leader reads the records from a point-in-time view of
 the engine and sends them in parts. It sends each part when the previous part is durable on the follower.
 
-The follower first drops its data and resets its log to end at the snapshot's last entry. Until all data has arrived,
+The first part states the snapshot's size, and a follower without room for it declines. Otherwise the follower
+first drops its data and resets its log to end at the snapshot's last entry. Until all data has arrived,
 the follower votes, but it does not accept entries, start elections or serve requests. These limits remain in force if
 the follower restarts.
 
@@ -31,7 +32,7 @@ from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly
-from kvbus.ports.disk_reserve import reserve_of
+from kvbus.ports.disk_reserve import SampledEngine, WriteKind, reserve_of
 from kvbus.ports.engine import Engine, Snapshot
 from kvbus.ports.engine_ranges import iterate
 from kvbus.ports.range_removal import RangeRemoval, prepare_range_drop
@@ -52,6 +53,10 @@ To catch up, the leader then makes each part ``_BACKLOG_PART_SCALE`` times large
 """
 _TIMEOUT_SECONDS = 5.0
 """How many seconds a leader waits for an acknowledgement, and how long it pauses after a failure."""
+_DECLINED_SECONDS = 1.0
+"""How long a leader offers no snapshot to a follower that has declined one."""
+_SMALLER_SHARE = 7 / 8
+"""A snapshot always fits if it has at most this share of the size of the data that it replaces. Both are estimates."""
 _MAX_PURGED_KEYS = 4096
 """The most keys that one step purges. A group with more keys is removed with range deletions if possible."""
 _PURGE_SLICES = 10
@@ -161,6 +166,11 @@ class Snapshots:
         # The time at which the next part is sent. It is infinite unless the previous part has been acknowledged.
         self.due_at = inf
         self._paused_until = 0.0
+        # The time at which each follower last declined each group's snapshot.
+        self._declined_at: dict[NodeIndex, dict[int, float]] = {}
+        # Maps each group whose snapshot this node has declined to the end of its log and to the missing space.
+        self._shortfalls: dict[int, tuple[int, int]] = {}
+        self._reserve = reserve_of(engine)
         # Maps each group that is receiving a snapshot to the last part that was stored.
         self._stored: dict[int, SnapshotPosition] = {}
         # The groups whose old data is being removed, and the time at which the next step of that removal is due.
@@ -191,9 +201,10 @@ class Snapshots:
             for group_id, prefixes in self._prefixes.items()
         }
 
-    def store(self, keys: list[bytes], records: list[bytes]) -> None:
+    def store(self, keys: list[bytes], records: list[bytes], kind: WriteKind) -> None:
         """Store the records of a snapshot part, or raise ``ReadOnly`` if the disk is full."""
-        reserve_of(self._engine).check_replication(sum(map(len, keys)) + sum(map(len, records)))
+        if self._reserve.is_low and not self._reserve.admit(sum(map(len, keys)) + sum(map(len, records)), kind):
+            raise self._reserve.error()
         self._engine.apply(keys, records)
         self.time_index.record_writes(keys, records)
 
@@ -221,20 +232,29 @@ class Snapshots:
             return
         assert self._outgoing is None, "only one snapshot is sent at a time"
         witnesses = self._topology.witnesses
-        for group_id, peer in followers:
+        # The groups take turns, because a follower that has declined one snapshot may have room for another.
+        for group_id, peer in sorted(followers, key=lambda each: self._declined_at.get(each[1], {}).get(each[0], -inf)):
+            if now < max(self._declined_at.get(peer, {}).values(), default=-inf) + _DECLINED_SECONDS:
+                continue
             group = self._groups[group_id]
             if group.role is Role.LEADER and not witnesses >> group.me & 1:
                 prefixes = () if witnesses >> peer & 1 else self.key_prefixes(group_id)
                 self._outgoing = OutgoingSnapshot(group, peer, self._engine.snapshot(), prefixes, self.receipt_keys)
-                self._send_part(self._outgoing, now, out)
+                self._send_part(self._outgoing, now, out, self._live_bytes(group_id) if prefixes else 0)
                 return
+
+    def _live_bytes(self, group_id: int) -> int:
+        """Estimate the disk space that a group's records need. Return 0 if the engine cannot tell."""
+        return self._engine.live_bytes(self.key_ranges(group_id)) if isinstance(self._engine, SampledEngine) else 0
 
     def has_timed_out(self, outgoing: OutgoingSnapshot, now: float) -> bool:
         """Return whether the receiver of a snapshot has stopped responding."""
         return now >= outgoing.sent_at + _TIMEOUT_SECONDS + self.delays.get(outgoing.peer, 0.0)
 
-    def handle_ack(self, peer: NodeIndex, group_id: int, payload: bytes, now: float, out: Effects) -> None:
-        """Handle the acknowledgement of a part, and schedule the next part.
+    def handle_ack(
+        self, peer: NodeIndex, group_id: int, payload: bytes, now: float, out: Effects, *, is_declined: bool = False
+    ) -> None:
+        """Handle the response to a part, and schedule the next part unless the follower has declined the snapshot.
 
         Raises:
             PeerProtocolError: The acknowledgement is malformed.
@@ -246,6 +266,10 @@ class Snapshots:
             return
         position = SnapshotPosition(*_POSITION.unpack(payload))
         if position != outgoing.position or self.due_at < inf:
+            return
+        if is_declined:
+            self._declined_at.setdefault(peer, {})[group_id] = now
+            self._stop_sending(now, pause_seconds=0.0)
             return
         outgoing.group.log.pin(peer, position.last_index, now)
         if outgoing.is_last:
@@ -261,7 +285,7 @@ class Snapshots:
             self.due_at = inf
             self._send_part(self._outgoing, now, out)
 
-    def _send_part(self, outgoing: OutgoingSnapshot, now: float, out: Effects) -> None:
+    def _send_part(self, outgoing: OutgoingSnapshot, now: float, out: Effects, size_bytes: int = 0) -> None:
         try:
             payload = outgoing.next_part()
         except CorruptionError:
@@ -270,7 +294,7 @@ class Snapshots:
             return
         outgoing.sent_at = now
         outgoing.pace(self.pacer, now)
-        head = pack_head(frames.SNAPSHOT, space=outgoing.group.group_id, batch=0, epoch=self._topology.epoch)
+        head = pack_head(frames.SNAPSHOT, space=outgoing.group.group_id, batch=size_bytes, epoch=self._topology.epoch)
         out.send_peer(outgoing.peer, head + payload)
 
     def _stop_sending(self, now: float, pause_seconds: float = _TIMEOUT_SECONDS) -> None:
@@ -286,8 +310,36 @@ class Snapshots:
         for group_id, (peer, payload) in refused.items():
             self.handle_part(peer, group_id, payload, output, out)
 
-    def handle_part(self, peer: NodeIndex, group_id: int, payload: bytes, output: Output, out: Effects) -> None:
+    def report_shortfall(self) -> None:
+        """Publish the space that declined snapshots lack. A replica that has left or has advanced lacks none."""
+        self._shortfalls = {
+            group_id: (last_index, missing_bytes)
+            for group_id, (last_index, missing_bytes) in self._shortfalls.items()
+            if group_id in self._groups and self._groups[group_id].log.last_index == last_index
+        }
+        self._reserve.shortfall_bytes = max((each for _, each in self._shortfalls.values()), default=0)
+
+    def _has_room(self, group: Group, size_bytes: int, out: Effects) -> bool:
+        """Return whether a snapshot fits in place of the group's data. Record the shortfall if it does not."""
+        group_id, reserve = group.group_id, self._reserve
+        was_declined = self._shortfalls.pop(group_id, None)
+        room_bytes = reserve.free_bytes - reserve.size_bytes // 2
+        if not (size_bytes and reserve.size_bytes) or size_bytes <= room_bytes:
+            return True
+        own_bytes = self._live_bytes(group_id)
+        if size_bytes <= max(own_bytes + room_bytes, own_bytes * _SMALLER_SHARE):
+            return True
+        self._shortfalls[group_id] = group.log.last_index, size_bytes - own_bytes - room_bytes
+        if not was_declined:
+            out.trace("snapshot_declined", group=group_id, missing_bytes=self._shortfalls[group_id][1])
+        return False
+
+    def handle_part(
+        self, peer: NodeIndex, group_id: int, payload: bytes, output: Output, out: Effects, *, size_bytes: int = 0
+    ) -> None:
         """Store and acknowledge a part. An out-of-order part is ignored, and the leader restarts the snapshot.
+
+        ``size_bytes`` is the size of the whole snapshot, if this is its first part and the leader has stated the size.
 
         Raises:
             PeerProtocolError: The part is malformed or contains keys of another group.
@@ -304,6 +356,11 @@ class Snapshots:
             self._acknowledge_snapshot(group, peer, position, output)
             return
         assert group.role is Role.FOLLOWER, "only a follower installs a snapshot"
+        if not position.part and not self._has_room(group, size_bytes, out):
+            epoch = self._topology.epoch
+            head = pack_head(frames.SNAPSHOT_ANSWER, space=group_id, batch=0, epoch=epoch, flags=frames.DISK_FULL)
+            out.send_peer(peer, head + _POSITION.pack(*position))
+            return
         self._refused.pop(group_id, None)
         previous = self._stored.pop(group_id, None)
         if position.part and previous != position._replace(part=position.part - 1):
@@ -316,7 +373,7 @@ class Snapshots:
                     out.commit = True
                     return
             assert not self.is_removing(group_id), "the old records are gone before a part is stored"
-            self.store(keys, records)
+            self.store(keys, records, WriteKind.URGENT)
             if is_last:
                 group.log.end_snapshot()
                 self._changes.invalidate()

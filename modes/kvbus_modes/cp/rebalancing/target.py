@@ -26,7 +26,7 @@ from kvbus.core.pacing import WorkKind
 from kvbus.core.tick import Effects
 from kvbus.core.types import Epoch, Lsn, NodeIndex, NodeMask
 from kvbus.errors import CorruptionError, ReadOnly
-from kvbus.ports.disk_reserve import reserve_of
+from kvbus.ports.disk_reserve import WriteKind
 from kvbus.ports.engine import Engine
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.cp import frames
@@ -234,7 +234,7 @@ class TransferTarget:
             if not self._snapshots.drop(group_id):
                 # The snapshot is requested again when the old records are gone.
                 return
-        self._snapshots.store(*self._snapshots.without_dropped(keys, records))
+        self._snapshots.store(*self._snapshots.without_dropped(keys, records), WriteKind.REPLICATED_DATA)
         incoming.snapshot_index, incoming.parts = position.last_index, position.part + 1
         if is_last:
             incoming.log.end_snapshot()
@@ -242,7 +242,8 @@ class TransferTarget:
 
     def _store_entries(self, group_id: int, incoming: IncomingReplica, payload: bytes, now: float) -> None:
         response, log = read_entries(payload), incoming.log
-        if (count := fitting_count(reserve_of(self._engine), response.entries)) < len(response.entries):
+        count = fitting_count(self._engine, self._snapshots.receipt_keys, response.entries)
+        if count < len(response.entries):
             if not count:
                 return
             response = response._replace(

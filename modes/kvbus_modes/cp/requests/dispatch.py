@@ -31,10 +31,12 @@ from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import ClientError, Corrupt, CorruptionError, NoQuorum, ReadOnly, RequestTimeout
+from kvbus.ports.disk_reserve import WriteKind
 from kvbus.wire.peer_frames import Head, pack_head
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.frames import GroupRequest, NotLeader, OperationResult
 from kvbus_modes.cp.raft.entries import Outcome, expiry_of, is_removed, removal
+from kvbus_modes.cp.raft.full_disks import touched_bytes
 from kvbus_modes.cp.replicas import TIMING, Replicas
 from kvbus_modes.cp.requests.counters import GetRecords
 from kvbus_modes.cp.requests.engine_reads import read_from_engine
@@ -412,13 +414,18 @@ class Dispatcher:
         ):
             return list(requests)
         for request in requests:
-            size_bytes = new_data_bytes(request.group_request)
-            if reserve.refuses_deletes:
+            group_request = request.group_request
+            if size_bytes := new_data_bytes(group_request):
+                if not error and (not reserve.is_low or reserve.admit(size_bytes, WriteKind.NEW_DATA)):
+                    continue
+                if not keep_deletes(request, error or reserve.error()):
+                    self._fail(request, error or reserve.error(), now, out)
+                    continue
+            size_bytes = (
+                touched_bytes(self._replicas.engine, group_request.keys) if group_request.kind == "touch" else 0
+            )
+            if not reserve.admit(size_bytes, WriteKind.DELETE):
                 self._fail(request, reserve.error(), now, out)
-            elif size_bytes and (error or (reserve.is_low and not reserve.admit(size_bytes))):
-                refusal = error or reserve.error()
-                if not keep_deletes(request, refusal):
-                    self._fail(request, refusal, now, out)
         return [request for request in requests if request.request_id in self.in_flight]
 
     def _append(self, group: Group, requests: Sequence[PendingRequest], now: float, out: Effects) -> None:
