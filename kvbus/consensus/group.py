@@ -107,7 +107,6 @@ class Group:
         self.log = GroupLog(log, group_id, incarnation, move_epoch)
         self.role = Role.FOLLOWER
         self.leader: NodeIndex | None = None
-        self.leader_changes = 0
         self.commit_index = self.log.applied_index
         self.leader_state: LeaderState | None = None
         self.me, self._peers = me, tuple(member for member in members if member != me)
@@ -412,7 +411,7 @@ class Group:
     def _record_leader_contact(self, leader: NodeIndex, now: float, output: Output) -> None:
         if self.leader != leader:
             self._become_follower(now, leader, output)
-            self.leader_changes += 1
+            output.leader_changes += 1
         self._leader_contact_at = self._leader_active_at = now
         self._election_at = now + self._election_timeout
 
@@ -524,7 +523,7 @@ class Group:
             self._become_follower(now, None, output)
             return
         self.role, self.leader_state, self.leader = Role.LEADER, leader_state, self.me
-        self.leader_changes += 1
+        output.leader_changes += 1
         for peer in self._peers:
             self._send_append(peer, output)
 

@@ -118,9 +118,10 @@ class Output:
         needs_snapshot: A (group, follower) pair for each follower that needs a snapshot.
         ready_reads: The tokens of the reads that can now be served from the applied state.
         dropped_reads: The tokens of the reads that this node can no longer serve.
+        leader_changes: The number of leader changes that all groups have seen, including groups that have moved away.
     """
 
-    __slots__ = ("dropped_reads", "groups_to_apply", "messages", "needs_snapshot", "ready_reads")
+    __slots__ = ("dropped_reads", "groups_to_apply", "leader_changes", "messages", "needs_snapshot", "ready_reads")
 
     def __init__(self) -> None:
         self.messages: list[Outgoing] = []
@@ -128,3 +129,4 @@ class Output:
         self.needs_snapshot: dict[tuple[int, NodeIndex], None] = {}
         self.ready_reads: list[object] = []
         self.dropped_reads: list[object] = []
+        self.leader_changes = 0

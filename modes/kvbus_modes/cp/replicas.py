@@ -504,7 +504,7 @@ class Replicas:
 
     def leader_changes(self) -> int:
         """Return the number of leader changes that this node has observed."""
-        return sum(group.leader_changes for group in self.groups.values())
+        return self.output.leader_changes
 
     def leaderless_group_count(self) -> int:
         """Return the number of groups whose leader this node does not know."""

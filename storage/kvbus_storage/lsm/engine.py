@@ -453,7 +453,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
             "maintenance_failures": maintenance.failures,
             "damaged_tables": maintenance.corrupt_table_count,
             "cache_bytes": self._block_cache.used_bytes,
-            "cache_hits": self._filter_stats.positives - self._block_cache.misses,
+            "cache_hits": self._block_cache.hits,
             "cache_misses": self._block_cache.misses,
             "bloom_probes": self._filter_stats.probes,
             "bloom_maybes": self._filter_stats.positives,

@@ -49,7 +49,7 @@ class BlockCache:
         self._small_bytes = self._main_bytes = 0
         # The ghost queue, which has the numbers of the blocks evicted from the small queue, oldest first.
         self._ghosts: dict[int, None] = {}
-        self.misses = 0
+        self.hits = self.misses = 0
 
     def __len__(self) -> int:
         return len(self._small) + len(self._main)

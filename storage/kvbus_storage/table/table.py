@@ -130,6 +130,7 @@ class Table:
             self._cache.put(self._blocks, index, self._first_number + index, block)
         else:
             block.uses += 1
+            self._cache.hits += 1
         return block.find(key)
 
     def without(self, start: bytes, end: bytes) -> Table:
