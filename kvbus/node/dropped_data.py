@@ -54,9 +54,9 @@ class DroppedKeyspaceCleaner:
         if remaining and has_slow_range_deletions(engine):
             with suppress(ReadOnly):
                 out.commit = True
-                name, start, end = remaining[0]
+                dropped, start, end = remaining[0]
                 if RangeRemoval(engine, [(start, end)], _PURGED_KEYS, _PURGED_KEYS).step():
-                    out.trace("dropped_keyspace_removed", keyspace=name)
+                    _log_removal(dropped, out)
             self.check_at = tick.now + _RETRY_SECONDS
             out.wake(self.check_at)
             return
@@ -69,18 +69,18 @@ class DroppedKeyspaceCleaner:
                 engine.drop_range(start, end)
         except ReadOnly:
             return
-        for name in dict.fromkeys(name for name, _, _ in remaining):
-            out.trace("dropped_keyspace_removed", keyspace=name)
+        for dropped in dict.fromkeys(dropped for dropped, _, _ in remaining):
+            _log_removal(dropped, out)
         if len(remaining) == _DROPPED_RANGES:
             self.check_at, (_, _, self._resume_at) = tick.now + _RETRY_SECONDS, remaining[-1]
             out.wake(self.check_at)
 
-    def _remaining(self) -> Iterator[tuple[str, bytes, bytes]]:
-        """Yield the keyspace's name, the start and the end of each range that still has records, in key order."""
+    def _remaining(self) -> Iterator[tuple[DroppedKeyspace, bytes, bytes]]:
+        """Yield the keyspace, the start and the end of each range that still has records, in key order."""
         for dropped in sorted(self._topology.state.dropped, key=lambda each: each.space):
             for start, end in self._ranges(dropped):
                 if self._first_key(start, end):
-                    yield dropped.name, start, end
+                    yield dropped, start, end
 
     def _ranges(self, dropped: DroppedKeyspace) -> Iterator[tuple[bytes, bytes]]:
         """Yield the ranges to remove. A switched keyspace keeps its receipts in its first generation.
@@ -104,3 +104,11 @@ class DroppedKeyspaceCleaner:
             return next((key for key, _ in iterate(self._engine, start, end)), b"")
         except CorruptionError:
             return start
+
+
+def _log_removal(dropped: DroppedKeyspace, out: Effects) -> None:
+    """Log why the records were removed, because a keyspace of the same name is still in use after a switch."""
+    cause = dropped.cause or "dropped"
+    out.trace(
+        "dropped_keyspace_removed", keyspace=dropped.name, cause=cause, mode=dropped.mode, generation=dropped.generation
+    )
