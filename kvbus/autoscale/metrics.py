@@ -8,6 +8,7 @@ from kvbus.autoscale.policy import Decision, Rules, Sample
 from kvbus.errors import ConfigError
 
 _STEPS = {1: "out", 0: "none", -1: "in"}
+_CAUSES = {"out": ("above target", "below min", "resizing"), "in": ("below target", "above max", "resizing")}
 
 
 class AutoscaleMetrics:
@@ -29,6 +30,10 @@ class AutoscaleMetrics:
 
     def record(self, cluster: str, decision: Decision, sample: Sample | None) -> None:
         """Record a decision and the sample on which it was based."""
+        # Prometheus misses the first increase of a series that it has not seen at zero.
+        for step, causes in _CAUSES.items():
+            for cause in causes:
+                self._decisions.labels(cluster, step, cause)
         self._decisions.labels(cluster, _STEPS[decision.step], decision.cause).inc()
         self._target.labels(cluster).set(self._rules.target)
         if sample is not None:

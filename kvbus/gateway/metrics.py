@@ -8,6 +8,11 @@ from __future__ import annotations
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, ProcessCollector
 
 _BUCKETS_SECONDS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5)
+_ERROR_CODES = {
+    "redis": ("ERR", "TRYAGAIN", "UNKNOWN", "NOAUTH", "NOPERM", "WRONGPASS"),
+    "http": ("no_quorum", "timeout", "unreachable", "overloaded", "read_only", "corrupt", "unauthorized"),
+}
+"""The errors that indicate an outage or wrong credentials."""
 
 
 class Metrics:
@@ -23,6 +28,11 @@ class Metrics:
         self.errors = Counter(
             "kvbus_gateway_errors", "Error replies by error code.", ["protocol", "code"], registry=registry
         )
+        # Prometheus misses the first increase of a series that it has not seen at zero.
+        for protocol, codes in _ERROR_CODES.items():
+            self.connections.labels(protocol)
+            for code in codes:
+                self.errors.labels(protocol, code)
         self.http_seconds = Histogram(
             "kvbus_gateway_http_seconds",
             "Time until an HTTP response begins.",

@@ -1,12 +1,13 @@
-"""The reply to ``INFO``. Its figures describe this gateway process, not the nodes."""
+"""The reply to ``INFO``. The section ``Keyspace`` describes the data, and the others this gateway process."""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import resource
 import struct
 import sys
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from pathlib import Path
 from time import monotonic, time_ns
 
@@ -19,22 +20,50 @@ from kvbus.gateway.users import User
 
 REDIS_VERSION = "7.0.0"
 """The version whose command syntax the gateway follows. Frameworks choose their commands by it."""
+_COUNT_SECONDS = 1.0
+"""The longest wait for the cluster. Clients send ``INFO`` when they connect, so it must work during an outage."""
+_Sections = dict[str, dict[str, object]]
 
 
-def info_reply(service: Service, user: User | None, section_names: Sequence[bytes]) -> Encoded:
-    """Return the named sections, or all sections if none is named."""
+def info_reply(
+    service: Service, user: User | None, section_names: Sequence[bytes], *, may_wait: bool
+) -> Encoded | Awaitable[Encoded]:
+    """Return the named sections, or all sections if none is named. ``Keyspace`` must wait for the cluster."""
     wanted = set(map(bytes.lower, section_names))
     wants_all = not wanted or not wanted.isdisjoint({b"all", b"default", b"everything"})
-    text = "\r\n".join(
-        f"# {title}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in fields.items())
+    sections = {
+        title: fields
         for title, fields in _sections(service, user).items()
         if wants_all or title.lower().encode() in wanted
+    }
+    if user is not None and may_wait and (wants_all or b"keyspace" in wanted):
+        return _with_keyspace(sections, service, user)
+    return _encoded(sections)
+
+
+async def _with_keyspace(sections: _Sections, service: Service, user: User) -> Encoded:
+    """Add the estimated size of each database that the user can read. As in Redis, an empty one has no line."""
+    numbers, deadline = sorted(service.gateway.settings.databases), monotonic() + _COUNT_SECONDS
+    counts = await asyncio.gather(*(service.database(user, number).scans.estimate(deadline) for number in numbers))
+    if any(each is not None for each in counts):
+        sections["Keyspace"] = {
+            f"db{number}": f"keys={each.keys},expires={each.expires},avg_ttl={each.avg_ttl}"
+            for number, each in zip(numbers, counts, strict=True)
+            if each is not None and each.keys
+        }
+    return _encoded(sections)
+
+
+def _encoded(sections: _Sections) -> Encoded:
+    text = "\r\n".join(
+        f"# {title}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in fields.items())
+        for title, fields in sections.items()
     ).encode()
     # In RESP3, the text is a verbatim string, which redis-cli prints without quotes.
     return Encoded(b"$%d\r\n%b\r\n" % (len(text), text), b"=%d\r\ntxt:%b\r\n" % (len(text) + 4, text))
 
 
-def _sections(service: Service, user: User | None) -> dict[str, dict[str, object]]:
+def _sections(service: Service, user: User | None) -> _Sections:
     metrics, usage = service.gateway.metrics, resource.getrusage(resource.RUSAGE_SELF)
     uptime_seconds, memory_bytes = int(monotonic() - service.started), _resident_bytes(usage)
     system = os.uname()

@@ -1,9 +1,13 @@
-"""The commands that visit a whole keyspace: ``SCAN``, ``KEYS``, ``DBSIZE`` and ``FLUSHDB``."""
+"""The commands that visit a whole keyspace: ``SCAN``, ``KEYS``, ``DBSIZE``, ``FLUSHDB`` and the counts of ``INFO``."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from contextlib import suppress
+from math import inf
 from secrets import randbelow
+from time import monotonic
+from typing import NamedTuple
 
 from kvbus.errors import ClientError
 from kvbus.gateway.redis.commands.arguments import ScanOptions
@@ -17,6 +21,17 @@ MAX_LISTED_KEYS = 100_000
 _PAGE_KEYS = 1000
 # JavaScript clients convert a cursor to a floating-point number.
 _CURSOR_NUMBERS = (1 << 53) - 1
+_COUNTED_PAGES, _TTL_SAMPLES = 20, 16
+_REUSE_SECONDS = 60.0
+"""An estimate that needed several pages is reused for this long."""
+
+
+class KeyCounts(NamedTuple):
+    """The estimated number of keys and of keys with a TTL, and their mean TTL in milliseconds."""
+
+    keys: int
+    expires: int
+    avg_ttl: int
 
 
 class Scans:
@@ -25,6 +40,8 @@ class Scans:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._cursors: dict[int, bytes] = {}
+        self._estimate: KeyCounts | None = None
+        self._reuse_until = -inf
 
     async def scan(self, options: ScanOptions) -> Reply:
         cursor = self._cursors.get(options.cursor)
@@ -51,8 +68,32 @@ class Scans:
     async def count(self) -> int:
         return sum([len(keys) async for keys in self._pages(b"")])
 
+    async def estimate(self, deadline: float) -> KeyCounts | None:
+        """Estimate the size of the keyspace at a bounded cost. If that fails, return the last estimate or None."""
+        if monotonic() >= self._reuse_until:
+            with suppress(ClientError, RedisError):
+                self._estimate = await self._sample(deadline)
+        return self._estimate
+
+    async def _sample(self, deadline: float) -> KeyCounts:
+        """Count the first keys, and extrapolate from the share of the partitions that they fill."""
+        page = await self._store.scan(b"", None, _PAGE_KEYS, deadline)
+        sampled = [entry.key for entry in page.entries[:: max(1, len(page.entries) // _TTL_SAMPLES)]]
+        stored = await self._store.read_with_current_settings(sampled, deadline) if sampled else {}
+        ttls_ms = [each.ttl_ms for each in stored.values() if each.ttl_ms is not None]
+        keys, pages, last_start = len(page.entries), 1, (monotonic() + deadline) / 2
+        while page.cursor is not None and pages < _COUNTED_PAGES and monotonic() < last_start:
+            page = await self._store.scan(b"", page.cursor, _PAGE_KEYS, deadline)
+            keys, pages = keys + len(page.entries), pages + 1
+        if page.cursor is not None and (await self._store.describe()).placement != "one":
+            # A cursor begins with its partition, which is half counted on average.
+            keys = round(keys * await self._store.partition_count() / (int.from_bytes(page.cursor[:2]) + 0.5))
+        if keys > _PAGE_KEYS:
+            self._reuse_until = monotonic() + _REUSE_SECONDS
+        return KeyCounts(keys, keys * len(ttls_ms) // max(1, len(stored)), sum(ttls_ms) // max(1, len(ttls_ms)))
+
     async def flush(self) -> None:
-        keyspace = await self._store.describe()
+        keyspace, self._reuse_until = await self._store.describe(), -inf
         async for keys in self._pages(b""):
             for outcome in await self._store.delete(keyspace, keys, self._store.deadline()):
                 if isinstance(outcome, ClientError):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from time import time_ns
 
 from kvbus.core.transaction import MAX_KEYS
@@ -148,8 +148,8 @@ def _function(session: Session, arguments: list[bytes]) -> Reply:
     return OK
 
 
-def _info(session: Session, arguments: list[bytes]) -> Reply:
-    return info_reply(session.service, session.user, arguments[1:])
+def _info(session: Session, arguments: list[bytes]) -> Reply | Awaitable[Reply]:
+    return info_reply(session.service, session.user, arguments[1:], may_wait=session.queued is None)
 
 
 def _select(session: Session, arguments: list[bytes]) -> Reply:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
+from kvbus.core.typed.writes import ITEM_OVERHEAD_BYTES
 from kvbus.gateway.redis.commands.arguments import MIN_INTEGER, ttl_ms
-from kvbus.gateway.redis.replies import OK, RedisError, Reply, shown, status
+from kvbus.gateway.redis.replies import OK, RedisError, Reply, shown, status, unknown_subcommand
 from kvbus.gateway.redis.view import View, type_name
 
 _UNITS = {b"EXPIRE": b"EX", b"PEXPIRE": b"PX", b"EXPIREAT": b"EXAT", b"PEXPIREAT": b"PXAT"}
@@ -27,6 +30,20 @@ def exists(view: View, arguments: list[bytes]) -> Reply:
 
 def type_(view: View, arguments: list[bytes]) -> Reply:
     return status(type_name(view.value(arguments[1])))
+
+
+def memory(view: View, arguments: list[bytes]) -> Reply:
+    """Serve ``MEMORY USAGE`` with the size of the key and its contents, without replicas or compression."""
+    options = [*map(bytes.upper, arguments[3:])]
+    if arguments[1].upper() != b"USAGE" or len(arguments) not in (3, 5) or options[:1] not in ([], [b"SAMPLES"]):
+        raise unknown_subcommand(arguments, "MEMORY USAGE key [SAMPLES count]")
+    key = arguments[2]
+    if (value := view.value(key)) is None:
+        return None
+    if isinstance(value, bytes):
+        return len(key) + len(value)
+    items = [*value, *value.values()] if isinstance(value, Mapping) else value
+    return len(key) + sum(map(len, items)) + ITEM_OVERHEAD_BYTES * len(value)
 
 
 def rename(view: View, arguments: list[bytes]) -> Reply:

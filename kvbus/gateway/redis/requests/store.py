@@ -151,6 +151,9 @@ class Store:
 
         return await self._user.with_current_settings(read)
 
+    async def partition_count(self) -> int:
+        return len(cast("Sequence[object]", (await self._client.topology())["owners"]))
+
     async def scan(self, prefix: bytes, cursor: bytes | None, page_keys: int, deadline: float) -> ScanPage:
         return await retry(
             lambda timeout_ms: self._client.scan_page(
