@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections import deque
-from collections.abc import Mapping
+from collections import defaultdict, deque
+from collections.abc import Collection, Mapping
+
+from kvbus.core.metrics import by_keyspace, stat_name
 
 WINDOW_SECONDS = 10.0
 """The length of the window. A finished repair remains on the screen for this long."""
@@ -74,3 +76,20 @@ class StatsWindow:
             return 0.0, {}
         begin = self._samples[-1][0] - seconds
         return next(sample for sample in self._samples if sample[0] >= begin)
+
+
+def keyspace_rates(windows: Collection[StatsWindow], counter: str) -> dict[str, float]:
+    """Return the rate of a counter for each keyspace, summed over the nodes that have two samples of it."""
+    rates: defaultdict[str, float] = defaultdict(float)
+    for window in windows:
+        for name in by_keyspace(window.stats, counter):
+            if (rate := window.per_second(stat_name(name, counter))) is not None:
+                # The counter falls if the keyspace is dropped and added again.
+                rates[name] += max(rate, 0)
+    return rates
+
+
+def stored_kib(windows: Collection[StatsWindow], keyspace: str) -> int | None:
+    """Return the size of a keyspace's replicas on the nodes that respond, or None if no node reports it."""
+    sizes = [kib for window in windows if (kib := window.stats.get(stat_name(keyspace, "stored_kib"))) is not None]
+    return sum(sizes) if sizes else None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import cast
 
 from kvbus.cli.connection import Progress, keyspace_capabilities, moving_replicas
@@ -10,6 +10,7 @@ from kvbus.cli.status.command import clock_warnings, node_state, status_report
 from kvbus.cli.status.findings import findings, replica_set
 from kvbus.cli.status.guarantees import guarantees
 from kvbus.cli.status.monitor import Monitor
+from kvbus.cli.status.rates import StatsWindow, keyspace_rates, stored_kib
 from kvbus.cli.status.survey import Survey, lost_links
 from kvbus.client.replies import Fields
 
@@ -38,6 +39,7 @@ def cluster_view(monitor: Monitor) -> dict[str, object]:
             for node, described in zip(survey.members, cast("Sequence[Fields]", report["nodes"]), strict=True)
         ],
         "keyspaces": _keyspaces(survey, cast("Mapping[str, Fields]", report["keyspaces"])),
+        "keyspace_loads": _keyspace_loads(monitor.windows.values(), cast("Mapping[str, Fields]", report["keyspaces"])),
         "owners": [[names[index] for index in row] for row in owners],
         "moves": [(partition, names[target]) for partition, _, target in moving_replicas(survey.topology)],
         "rebalancing": Progress.of(survey.topology).text(leaving, [each.stats for each in responding.values()]),
@@ -70,4 +72,25 @@ def _keyspaces(survey: Survey, settings: Mapping[str, Fields]) -> list[Fields]:
     return [
         {**each, "name": name, "guarantees": guarantees(each, keyspace_capabilities(survey.hello, name), replicas)}
         for name, each in settings.items()
+    ]
+
+
+def _keyspace_loads(windows: Collection[StatsWindow], names: Iterable[str]) -> list[Fields]:
+    """Return the load and the size of each keyspace. A figure is None if no node reports it."""
+    served, refused = keyspace_rates(windows, "operations_total"), keyspace_rates(windows, "refused_total")
+    received, sent = keyspace_rates(windows, "received_kib_total"), keyspace_rates(windows, "sent_kib_total")
+
+    def in_bytes(kib: float | None) -> int | None:
+        return None if kib is None else round(kib * 1024)
+
+    return [
+        {
+            "name": name,
+            "ops_per_second": served.get(name),
+            "refused_per_second": refused.get(name),
+            "received_bytes_per_second": in_bytes(received.get(name)),
+            "sent_bytes_per_second": in_bytes(sent.get(name)),
+            "stored_bytes": in_bytes(stored_kib(windows, name)),
+        }
+        for name in names
     ]

@@ -12,16 +12,16 @@ from rich.table import Table
 from rich.text import Text
 
 from kvbus.cli.status.findings import names
-from kvbus.cli.status.rates import StatsWindow
-from kvbus.core.metrics import BACKGROUND_STAT, UNKNOWN_KEYSPACE, by_keyspace, stat_name
+from kvbus.cli.status.rates import StatsWindow, keyspace_rates, stored_kib
+from kvbus.core.metrics import BACKGROUND_STAT, UNKNOWN_KEYSPACE
 
 
 def refusal_note(windows: Mapping[str, StatsWindow]) -> str:
     """Name the nodes that refuse operations and the keyspace that is affected most. Return "" if there are none."""
-    nodes = [name for name, window in windows.items() if any(_rates([window], "refused_total").values())]
+    nodes = [name for name, window in windows.items() if any(keyspace_rates([window], "refused_total").values())]
     if not nodes:
         return ""
-    rates = _rates(windows.values(), "refused_total")
+    rates = keyspace_rates(windows.values(), "refused_total")
     return (
         f"{names(nodes)} {'refuses' if len(nodes) == 1 else 'refuse'} {max(sum(rates.values()), 1):,.0f} ops/s "
         f"as overloaded, most in keyspace {max(rates, key=rates.__getitem__)}."
@@ -48,8 +48,8 @@ def _background(windows: Collection[StatsWindow]) -> Text | None:
 
 def _keyspaces(windows: Collection[StatsWindow]) -> Table | None:
     """Tabulate the sums over all nodes, with the busiest keyspace first."""
-    served, refused = _rates(windows, "operations_total"), _rates(windows, "refused_total")
-    received, sent = _rates(windows, "received_kib_total"), _rates(windows, "sent_kib_total")
+    served, refused = keyspace_rates(windows, "operations_total"), keyspace_rates(windows, "refused_total")
+    received, sent = keyspace_rates(windows, "received_kib_total"), keyspace_rates(windows, "sent_kib_total")
     if not served:
         return None
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="bold")
@@ -59,26 +59,16 @@ def _keyspaces(windows: Collection[StatsWindow]) -> Table | None:
     for name in sorted(served, key=lambda name: (-served[name] - refused[name], name)):
         if name == UNKNOWN_KEYSPACE and not (served[name] or refused[name]):
             continue
-        stored = [kib for window in windows if (kib := window.stats.get(stat_name(name, "stored_kib"))) is not None]
+        stored = stored_kib(windows, name)
         table.add_row(
             Text(name),
             f"{served[name]:,.0f}",
             Text(f"{refused[name]:,.0f}", "bold red" if refused[name] else ""),
             _size(received[name]),
             _size(sent[name]),
-            _size(sum(stored)) if stored else "–",
+            "–" if stored is None else _size(stored),
         )
     return table
-
-
-def _rates(windows: Collection[StatsWindow], counter: str) -> dict[str, float]:
-    """Return the rate of a counter for each keyspace, summed over the nodes."""
-    rates: defaultdict[str, float] = defaultdict(float)
-    for window in windows:
-        for name in by_keyspace(window.stats, counter):
-            # The counter falls if the keyspace is dropped and added again.
-            rates[name] += max(window.per_second(stat_name(name, counter)) or 0, 0)
-    return rates
 
 
 def _size(kib: float) -> str:

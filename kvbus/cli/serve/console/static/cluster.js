@@ -96,6 +96,11 @@ const keyspaceTable = (cluster) =>
   table([["Keyspace"], ["Mode"], ["Read", "minor"], ["Write", "minor"], ["A read sees", "minor wrap"], ["Without a quorum"]],
     cluster.keyspaces.map(({ name, mode, guarantees }) => [name, html("span", { class: `mode ${mode}` }, mode.toUpperCase()), ...guarantees]));
 
+const loadTable = (cluster) =>
+  table([["Keyspace"], ["Ops/s", "number"], ["Refused/s", "number"], ["Received/s", "number minor"], ["Sent/s", "number minor"], ["Stored", "number"]],
+    cluster.keyspace_loads.map((load) => [load.name, count(load.ops_per_second), count(load.refused_per_second),
+      size(load.received_bytes_per_second), size(load.sent_bytes_per_second), size(load.stored_bytes)]));
+
 export function show(cluster) {
   render(byId("tiles"), tiles(cluster));
   render(byId("ring-size"), ringCaption(cluster));
@@ -103,6 +108,7 @@ export function show(cluster) {
   render(byId("findings"), findings(cluster));
   render(byId("nodes"), nodeTable(cluster));
   render(byId("keyspaces"), keyspaceTable(cluster));
+  render(byId("loads"), loadTable(cluster));
   byId("rebalancing").hidden = !cluster.rebalancing;
   render(byId("rebalancing"),
     html("h2", {}, "Rebalancing"),
