@@ -51,6 +51,8 @@ _PANELS = {
         "status": ("status.command:status", "Show the state of the nodes and keyspaces."),
         "check": ("status.check:check", "Run a health check; exit with status 1 on problems."),
         "top": ("status.top.command:top", "Show live throughput, latency and repairs."),
+        "slowlog": ("status.diagnostics:slowlog", "List recent slow or timed-out requests."),
+        "hotkeys": ("status.diagnostics:hotkeys", "Find the busiest keys and clients."),
         "ui": ("serve.console.command:ui", "Serve a web console for the cluster."),
         "ring": ("status.ring:ring", "Show which nodes own each partition."),
     },

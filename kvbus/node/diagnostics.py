@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvbus.core.diagnostics.hot_keys import MAX_SAMPLE_SECONDS, TrafficSample
+from kvbus.core.diagnostics.hot_keys import MAX_SAMPLE_SECONDS, REPORTED_RANKS, TrafficSample
 from kvbus.core.metrics import Metrics
 from kvbus.core.request import NodeRequest
 from kvbus.core.tick import Effects, Tick
@@ -11,8 +11,6 @@ from kvbus.errors import BadRequest
 from kvbus.wire import request_fields
 
 _MAX_SAMPLES = 4
-_REPORTED = 100
-"""The number of keys or clients that a node reports for each ranking."""
 
 
 class Diagnostics:
@@ -69,10 +67,10 @@ def _result(sample: TrafficSample) -> dict[str, object]:
         "bytes": sample.size_bytes,
         "keys": [
             {"ks": name[0], "key": name[1], "operations": sample.key_operations[name], "bytes": sample.key_bytes[name]}
-            for name in sample.top_keys(_REPORTED)
+            for name in sample.top_keys(REPORTED_RANKS)
         ],
         "clients": [
             {"client": client._asdict(), "operations": operations}
-            for client, operations in sample.client_operations.most_common(_REPORTED)
+            for client, operations in sample.client_operations.most_common(REPORTED_RANKS)
         ],
     }

@@ -14,6 +14,8 @@ from typing import TypeVar
 from kvbus.core.request import Call, ClientIdentity, ClientOrigin
 
 MAX_SAMPLE_SECONDS = 300
+REPORTED_RANKS = 100
+"""The number of keys or clients that a node reports for each ranking."""
 _MAX_COUNTERS, _KEPT_COUNTERS = 8192, 512
 _Name = TypeVar("_Name", bound=Hashable)
 

@@ -326,8 +326,10 @@ class Dispatcher:
         for request in self.in_flight.values():
             started_at = request.deadline - request.group_request.deadline_ms / 1000
             if request.columns is not None and now >= min(started_at + SLOW_SECONDS, request.deadline):
-                request.columns.note_late(self._awaited_nodes(request, now))
-                request.columns = None
+                late = self._awaited_nodes(request, now)
+                if late:
+                    request.columns.note_late(late)
+                    request.columns = None
 
     def _awaited_nodes(self, request: PendingRequest, now: float) -> NodeMask:
         if request.phase is Phase.FORWARDED and request.peer is not None:
