@@ -8,16 +8,18 @@ from grafana_foundation_sdk.builders import timeseries
 from grafana_foundation_sdk.cog.encoder import JSONEncoder
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
-from grafana.panels import board, graph, number, quantile, quantiles, states
+from grafana.panels import board, graph, nodes_up, number, quantile, quantiles, states
 
 FOLDER = Path(__file__).parent / "dashboards"
-_WRITES, _READS = 'kvbus_request_seconds{op=~"put|delete"}', 'kvbus_request_seconds{op="get"}'
-_CP_WRITES = 'kvbus_request_seconds{mode="cp", op=~"put|delete|cas"}'
+_IS_WRITE = 'op!~"get|scan"'
+_WRITES, _READS = f"kvbus_request_seconds{{{_IS_WRITE}}}", 'kvbus_request_seconds{op="get"}'
+_CP_WRITES = f'kvbus_request_seconds{{mode="cp", {_IS_WRITE}}}'
 _SYNCS = {"{{instance}}": quantile(0.99, "kvbus_wal_fsync_seconds", "instance")}
-_FAILURES = 'sum(rate(kvbus_quorum_failures_total{{reason="{}"}}[rate])) or vector(0)'
+_FAILURES = 'sum(rate(kvbus_quorum_failures_total{{reason="{}"}}[rate]))'
 _HITS, _MISSES = "sum(rate(kvbus_cache_hits_total[rate]))", "sum(rate(kvbus_cache_misses_total[rate]))"
-_NOT_OK = 'sum(rate(kvbus_request_seconds_count{outcome!="ok"}[rate]))'
-_ALL = "sum(rate(kvbus_request_seconds_count[rate]))"
+# A conflict is a regular result of a conditional write. Clients repeat an operation that gets one of the other two.
+_FAILED = 'sum(rate(kvbus_operations_total{outcome!~"ok|conflict|shutting_down|stale_epoch"}[rate]))'
+_ALL = "sum(rate(kvbus_operations_total[rate]))"
 _DOWN = (
     'avg by (job, member) (kvbus_gossip_status{status="down"}) > 0.5'
     ' or min by (job, member) (kvbus_member_state{state="down"}) == 1'
@@ -32,18 +34,18 @@ def overview() -> Dashboard:
         "overview",
         "Overview",
         "Cluster health, throughput, errors and latency.",
-        number("Nodes up", "Nodes that respond to Prometheus scrapes.", "count(kvbus_build_info)"),
+        nodes_up(),
         number(
             "Members down",
             "Members that most nodes consider down.",
             f"count({_DOWN}) or vector(0)",
             alarm=1,
         ),
-        number("Operations", "Completed client operations per second, including failed ones.", _ALL, unit="ops"),
+        number("Operations", "Client operations per second, including failed and refused ones.", _ALL, unit="ops"),
         number(
             "Failed",
-            "Share of operations that failed with an error.",
-            f"{_NOT_OK} / ({_ALL} > 0) or vector(0)",
+            "Share of operations that failed or were refused. Conflicts and redirections to another node do not count.",
+            f"{_FAILED} / ({_ALL} > 0)",
             unit="percentunit",
             warn=0.001,
             alarm=0.01,
@@ -51,35 +53,34 @@ def overview() -> Dashboard:
         number(
             "Degraded",
             "Share of operations answered by fewer replicas than the keyspace's r or w.",
-            f"sum(rate(kvbus_degraded_total[rate])) / ({_ALL} > 0) or vector(0)",
+            f"sum(rate(kvbus_degraded_total[rate])) / ({_ALL} > 0)",
             unit="percentunit",
             warn=0.001,
         ),
         number(
             "Latency p99",
             "The 99th percentile of the latency of all operations.",
-            f"{quantile(0.99, 'kvbus_request_seconds')} > 0 or vector(0)",
+            f"{quantile(0.99, 'kvbus_request_seconds')} > 0",
             unit="s",
         ),
         graph(
             "Operations",
-            "Operations per second by type. Each key in a batch counts as one operation.",
-            {"{{op}}": "sum by (op) (rate(kvbus_request_seconds_count[rate]))"},
+            "Operations per second by type, without refusals. Each key in a batch counts as one operation.",
+            {"{{op}}": 'sum by (op) (rate(kvbus_request_seconds_count{outcome!="overloaded"}[rate])) > 0'},
             unit="ops",
         ),
         graph(
             "Errors and degraded replies",
             "Failed operations by error code, and operations answered by fewer replicas than r or w.",
             {
-                "{{outcome}}": 'sum by (outcome) (rate(kvbus_request_seconds_count{outcome!="ok"}[rate]))',
-                "all refusals": "sum(rate(kvbus_keyspace_refused_total[rate]))",
+                "{{outcome}}": 'sum by (outcome) (rate(kvbus_operations_total{outcome!="ok"}[rate])) > 0',
                 "degraded": "sum(rate(kvbus_degraded_total[rate]))",
             },
             unit="ops",
         ),
         graph(
             "Latency",
-            "Time from a request's arrival at a node to its reply, for all operation types.",
+            "Time from a request's arrival at a node to its reply, including queues. See also kvbus slowlog.",
             quantiles("kvbus_request_seconds"),
             unit="s",
         ),
@@ -138,7 +139,7 @@ def load() -> Dashboard:
         ),
         graph(
             "Refusals by node",
-            "If only some nodes refuse operations, look for hot keys, a slow disk or clients that use only one node.",
+            "If only some nodes refuse operations, run kvbus hotkeys, and look for a slow disk.",
             {"{{instance}}": "sum by (instance) (rate(kvbus_keyspace_refused_total[rate]))"},
             unit="ops",
             width=24,
@@ -157,17 +158,17 @@ def quorum_latency() -> Dashboard:
         "quorum-latency",
         "Quorum latency",
         "Read and write latency, and the time spent waiting for quorums and disks.",
-        graph("Write latency", "Puts and deletes, from arrival to reply.", quantiles(_WRITES), unit="s"),
+        graph("Write latency", "All writes and transactions, from arrival to reply.", quantiles(_WRITES), unit="s"),
         graph("Read latency", "Gets, from arrival to reply.", quantiles(_READS), unit="s"),
         graph(
             "Time to quorum p99",
-            "Time until enough replicas have responded, by operation type. The rest of the latency is queueing time.",
-            {"{{op}}": quantile(0.99, "kvbus_quorum_seconds", "op")},
+            "Time until enough replicas have responded to a successful operation. It omits the time in queues.",
+            {"{{op}} ({{mode}})": f"{quantile(0.99, 'kvbus_quorum_seconds', 'op, mode')} > 0"},
             unit="s",
         ),
         graph(
             "Latency p99 by node",
-            "Latency of the operations that each node coordinated.",
+            "Latency of the operations that each node received from clients.",
             {"{{instance}}": quantile(0.99, "kvbus_request_seconds", "instance")},
             unit="s",
         ),
@@ -254,7 +255,6 @@ def repairs() -> Dashboard:
             "How long the oldest removable record has waited. Disk usage grows while this value keeps rising.",
             {"{{instance}} {{mode}}": "max by (instance, mode) (kvbus_collection_lag_seconds)"},
             unit="s",
-            width=24,
         ),
     )
 
@@ -349,7 +349,7 @@ def raft() -> Dashboard:
         number(
             "Without a leader",
             "Raft groups in which no member knows a leader. Operations on their keys are rejected.",
-            "count(max by (group) (kvbus_raft_group_has_leader) == 0) or vector(0)",
+            "sum(max by (group) (kvbus_raft_group_has_leader) == bool 0)",
             width=8,
             alarm=1,
         ),
@@ -359,7 +359,7 @@ def raft() -> Dashboard:
         number(
             "Latency p99",
             "The 99th percentile of the write latency of CP keyspaces.",
-            f"{quantile(0.99, _CP_WRITES)} > 0 or vector(0)",
+            f"{quantile(0.99, _CP_WRITES)} > 0",
             unit="s",
             width=8,
         ),

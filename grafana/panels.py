@@ -14,9 +14,12 @@ _Panel = TypeVar("_Panel", timeseries.Panel, stat.Panel, statetimeline.Panel)
 PROMETHEUS = model.DataSourceRef(type_val="prometheus", uid="${datasource}")
 # Select the data source from provisioning/datasources by default. Its name is also its uid.
 _DATA_SOURCE = model.VariableOption(selected=True, text="kvbus", value="kvbus")
-_CHOSEN = 'job=~"$job", instance=~"$instance"'
+# Without a namespace label, the variable is empty, which matches the missing label.
+_IN_NAMESPACE = 'job=~"$job", namespace=~"$namespace"'
+_CHOSEN = f'{_IN_NAMESPACE}, instance=~"$instance"'
 # kvbus autoscale is not a node, so its metrics are selected by their cluster label.
-_OF_AUTOSCALE = 'cluster="$cluster"'
+_OF_AUTOSCALE = 'namespace=~"$namespace|", cluster="$cluster"'
+_NEUTRAL = "text"
 _METRIC = re.compile(r"\b(kvbus_\w+)(?:\{([^}]*)\})?")
 
 
@@ -80,13 +83,33 @@ def number(
     warn: float | None = None,
     alarm: float | None = None,
 ) -> stat.Panel:
-    """Build a panel that shows the latest value. It turns yellow at ``warn`` and red at ``alarm``."""
+    """Build a panel that shows the current value. It turns yellow at ``warn`` and red at ``alarm``.
+
+    While no node responds, the panel has no value, because a rate would outlast the nodes by its whole interval.
+    """
+    # Green means "healthy", so a value without limits is blue.
+    colors = {0.0: "blue" if warn is None and alarm is None else "green", warn: "yellow", alarm: "red"}
+    return _stat(title, description, f"({query}) and on () kvbus_build_info", unit, width, colors)
+
+
+def nodes_up() -> stat.Panel:
+    """Build the panel that counts the nodes. It is the only one that has a value while no node responds."""
+    description = "Nodes that respond to Prometheus scrapes."
+    return _stat("Nodes up", description, "count(kvbus_build_info) or vector(0)", "short", 4, {0: "red", 1: "blue"})
+
+
+def _stat(
+    title: str, description: str, query: str, unit: str, width: int, colors: Mapping[float | None, str]
+) -> stat.Panel:
+    # Grafana draws "No data" in the colour of the base step.
+    steps = [model.Threshold(value=None, color=_NEUTRAL)]
+    steps += [model.Threshold(value=value, color=color) for value, color in colors.items() if value is not None]
     panel = (
         stat.Panel()
-        .reduce_options(common.ReduceDataOptions().calcs(["lastNotNull"]))
+        .reduce_options(common.ReduceDataOptions().calcs(["last"]))
         .color_mode(looks.BigValueColorMode.VALUE)
-        .graph_mode(looks.BigValueGraphMode.AREA)
-        .thresholds(_thresholds(warn, alarm))
+        .graph_mode(looks.BigValueGraphMode.NONE)
+        .thresholds(dashboard.ThresholdsConfig().mode(model.ThresholdsMode.ABSOLUTE).steps(steps))
         .color_scheme(dashboard.FieldColor().mode(model.FieldColorModeId.THRESHOLDS))
     )
     return _finish(panel, title, description, {title: query}, unit, width, 4)
@@ -143,9 +166,14 @@ def board(
         )
         .with_variable(_choice("job", "Job", "label_values(kvbus_build_info, job)").all_value(".*"))
         # Sums and member names are meaningful only within one cluster, so "All" selects the instances of one cluster.
-        .with_variable(_variable("cluster", "Cluster", 'label_values(kvbus_build_info{job=~"$job"}, cluster)'))
+        .with_variable(_variable("namespace", "Namespace", 'label_values(kvbus_build_info{job=~"$job"}, namespace)'))
+        .with_variable(_variable("cluster", "Cluster", f"label_values(kvbus_build_info{{{_IN_NAMESPACE}}}, cluster)"))
         .with_variable(
-            _choice("instance", "Instance", 'label_values(kvbus_build_info{job=~"$job", cluster="$cluster"}, instance)')
+            _choice(
+                "instance",
+                "Instance",
+                f'label_values(kvbus_build_info{{{_IN_NAMESPACE}, cluster="$cluster"}}, instance)',
+            )
         )
     )
     for index, panel in enumerate(panels, 1):
@@ -159,17 +187,11 @@ def _finish(
     panel: _Panel, title: str, description: str, queries: Mapping[str, str], unit: str, width: int, height: int
 ) -> _Panel:
     for letter, (legend, query) in zip("ABCDEFGH", queries.items(), strict=False):
-        made = prometheus.Dataquery().expr(expression(query)).legend_format(legend).ref_id(letter).range()
+        made = prometheus.Dataquery().expr(expression(query)).legend_format(legend).ref_id(letter)
+        # A range query would keep showing the last value of a series that has ended.
+        made = made.instant() if isinstance(panel, stat.Panel) else made.range()
         panel.with_target(made.datasource(PROMETHEUS))
     return panel.title(title).description(description).unit(unit).datasource(PROMETHEUS).span(width).height(height)
-
-
-def _thresholds(warn: float | None, alarm: float | None) -> dashboard.ThresholdsConfig:
-    # Green means "healthy", so a value without limits has a neutral colour.
-    steps = [model.Threshold(value=None, color="blue" if warn is None and alarm is None else "green")]
-    steps += [model.Threshold(value=warn, color="yellow")] if warn is not None else []
-    steps += [model.Threshold(value=alarm, color="red")] if alarm is not None else []
-    return dashboard.ThresholdsConfig().mode(model.ThresholdsMode.ABSOLUTE).steps(steps)
 
 
 def _variable(name: str, label: str, query: str) -> dashboard.QueryVariable:

@@ -271,6 +271,42 @@ tests:
             value: 1
       - { eval_time: 305m, expr: ALERTS }
 
+  - name: all nodes in one namespace die, and another namespace has a cluster and instances of the same names
+    interval: 1m
+    input_series:
+      - { series: 'kvbus_build_info{job="kv", namespace="staging", instance="n1", cluster="kvbus"}', values: "1x20" }
+      - { series: 'up{job="kv", namespace="staging", instance="n1"}', values: "1x20" }
+      - { series: 'kvbus_build_info{job="kv", namespace="prod", instance="n1", cluster="kvbus"}', values: "1 1 stale" }
+      - { series: 'up{job="kv", namespace="prod", instance="n1"}', values: "1 1 0x18" }
+    promql_expr_test:
+      - eval_time: 10m
+        expr: sum by (alertname, namespace, cluster) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvbusNoNodeAnswers", namespace="prod", cluster="kvbus"}', value: 1 }]
+
+  - name: puts are slow and refused in one namespace, and a busier namespace has one slow request
+    interval: 1m
+    input_series:
+      - { series: 'kvbus_build_info{job="kv", namespace="prod", instance="n1", cluster="kvbus"}', values: "1x30" }
+      - { series: 'kvbus_request_seconds_bucket{job="kv", namespace="prod", instance="n1", op="put", le="0.5"}', values: "0+90x30" }
+      - { series: 'kvbus_request_seconds_bucket{job="kv", namespace="prod", instance="n1", op="put", le="1.0"}', values: "0+100x30" }
+      - { series: 'kvbus_request_seconds_bucket{job="kv", namespace="prod", instance="n1", op="put", le="+Inf"}', values: "0+100x30" }
+      - { series: 'kvbus_keyspace_refused_total{job="kv", namespace="prod", instance="n1", keyspace="carts"}', values: "0+600x30" }
+      - { series: 'kvbus_shed_total{job="kv", namespace="prod", instance="n1"}', values: "0+6x30" }
+      - { series: 'kvbus_build_info{job="kv", namespace="staging", instance="n1", cluster="kvbus"}', values: "1x30" }
+      - { series: 'kvbus_request_seconds_bucket{job="kv", namespace="staging", instance="n1", op="put", le="0.5"}', values: "0+9000x30" }
+      - { series: 'kvbus_request_seconds_bucket{job="kv", namespace="staging", instance="n1", op="put", le="1.0"}', values: "0+9000x30" }
+      - { series: 'kvbus_request_seconds_bucket{job="kv", namespace="staging", instance="n1", op="put", le="+Inf"}', values: "0+9000x30" }
+      - { series: 'kvbus_request_seconds_bucket{job="kv", namespace="staging", instance="n1", op="scan", le="0.5"}', values: "0x30" }
+      - { series: 'kvbus_request_seconds_bucket{job="kv", namespace="staging", instance="n1", op="scan", le="1.0"}', values: "0x17 1x12" }
+      - { series: 'kvbus_request_seconds_bucket{job="kv", namespace="staging", instance="n1", op="scan", le="+Inf"}', values: "0x17 1x12" }
+    promql_expr_test:
+      - { eval_time: 10m, expr: 'ALERTS{alertname="KvbusSlowRequests", alertstate="firing"}' }
+      - eval_time: 20m
+        expr: sum by (alertname, namespace) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - { labels: '{alertname="KvbusSlowRequests", namespace="prod"}', value: 1 }
+          - { labels: '{alertname="KvbusOverloaded", namespace="prod"}', value: 1 }
+
   - name: a new cluster reuses the ports of a stopped cluster
     interval: 1m
     input_series:

@@ -12,16 +12,27 @@ from tests.tidy.tree import CHECKOUT
 
 FOLDER = CHECKOUT / "grafana"
 RULES = FOLDER / "rules" / "kvbus.yml"
+BOARDS = sorted(path.stem for path in (FOLDER / "dashboards").glob("*.json"))
 ALERTS = re.findall(r"alert: (\w+)", RULES.read_text(encoding="utf-8"))
 _METRIC = re.compile(r"(?<![\w:])kvbus_\w+(?![\w:])")
 
 
+def panels(board: str) -> list[dict]:
+    """Return the panels of a dashboard."""
+    return json.loads((FOLDER / "dashboards" / f"{board}.json").read_text())["panels"]
+
+
+def expanded(query: str, interval: str) -> str:
+    """Return a panel's query for all jobs and instances, with rates over ``interval``."""
+    values = {"$__rate_interval": interval, "$job": ".*", "$namespace": "", "$instance": ".*", "$cluster": "kvbus"}
+    return re.sub(r"\$\w+", lambda found: values[found[0]], query)
+
+
 def panel_expressions(interval: str) -> list[str]:
-    """Return the queries of all panels, for all jobs and instances, with rates over ``interval``."""
-    boards = [json.loads(path.read_text()) for path in sorted((FOLDER / "dashboards").glob("*.json"))]
-    asked = [target["expr"] for board in boards for panel in board["panels"] for target in panel["targets"]]
-    values = {"$__rate_interval": interval, "$job": ".*", "$instance": ".*", "$cluster": "kvbus"}
-    return [re.sub(r"\$\w+", lambda found: values[found[0]], each) for each in asked]
+    """Return the expanded queries of all panels."""
+    return [
+        expanded(each["expr"], interval) for board in BOARDS for panel in panels(board) for each in panel["targets"]
+    ]
 
 
 def metrics_asked_for(*, of_autoscale: bool = False) -> set[str]:

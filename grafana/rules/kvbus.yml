@@ -1,6 +1,7 @@
 # Each alert has a runbook under its name in docs/operations/runbooks.md. The recording rules at the top are used by
 # the alerts and can be used in your own queries. Their names have the form level:metric:operation, where the level
-# lists the labels that the rule aggregates by, in addition to job and cluster.
+# lists the labels that the rule aggregates by, in addition to job, namespace and cluster. The namespace keeps clusters
+# of the same name apart in Kubernetes, and it may be absent.
 groups:
   - name: kvbus
     rules:
@@ -8,39 +9,40 @@ groups:
       # not respond keeps its last known cluster.
       - record: instance:kvbus_cluster:last
         expr: >-
-          topk by (job, instance) (1, kvbus_build_info)
-          or on (job, instance) (instance:kvbus_cluster:last and on (job, instance) up == 0)
+          topk by (job, namespace, instance) (1, kvbus_build_info)
+          or on (job, namespace, instance) (instance:kvbus_cluster:last and on (job, namespace, instance) up == 0)
       - record: job_op_outcome:kvbus_requests:rate5m
         expr: >-
-          sum by (job, cluster, op, outcome) (rate(kvbus_request_seconds_count[5m])
-          * on (job, instance) group_left (cluster) instance:kvbus_cluster:last)
+          sum by (job, namespace, cluster, op, outcome) (rate(kvbus_request_seconds_count[5m])
+          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last)
       - record: job_op:kvbus_request_seconds:p99_5m
         expr: >-
-          histogram_quantile(0.99, sum by (job, cluster, op, le) (rate(kvbus_request_seconds_bucket[5m])
-          * on (job, instance) group_left (cluster) instance:kvbus_cluster:last))
+          histogram_quantile(0.99, sum by (job, namespace, cluster, op, le) (rate(kvbus_request_seconds_bucket[5m])
+          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last))
       - record: instance:kvbus_wal_fsync_seconds:p99_5m
-        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(kvbus_wal_fsync_seconds_bucket[5m])))
+        expr: histogram_quantile(0.99, sum by (job, namespace, instance, le) (rate(kvbus_wal_fsync_seconds_bucket[5m])))
       # This series has no instance label, so its history continues when nodes get new addresses.
       - record: job:kvbus_last_backup_timestamp_seconds:max
         expr: >-
-          max by (job, cluster) (kvbus_last_backup_timestamp_seconds
-          * on (job, instance) group_left (cluster) instance:kvbus_cluster:last) > 0
+          max by (job, namespace, cluster) (kvbus_last_backup_timestamp_seconds
+          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) > 0
       # The members that most nodes consider down according to gossip, or to which no responding node has a link.
       - record: job_member:kvbus_member_down:most
         expr: >-
-          avg by (job, cluster, member) (kvbus_gossip_status{status="down"}
-          * on (job, instance) group_left (cluster) instance:kvbus_cluster:last) > 0.5
-          or min by (job, cluster, member) (kvbus_member_state{state="down"}
-          * on (job, instance) group_left (cluster) instance:kvbus_cluster:last) == 1
+          avg by (job, namespace, cluster, member) (kvbus_gossip_status{status="down"}
+          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) > 0.5
+          or min by (job, namespace, cluster, member) (kvbus_member_state{state="down"}
+          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) == 1
 
       - alert: KvbusNoNodeAnswers
         expr: >-
-          group by (job, cluster) (instance:kvbus_cluster:last) unless on (job, cluster) kvbus_build_info
+          group by (job, namespace, cluster) (instance:kvbus_cluster:last)
+          unless on (job, namespace, cluster) kvbus_build_info
           or on () absent(kvbus_build_info)
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "No node {{ with $labels.cluster }}of {{ . }} {{ end }}responds to Prometheus."
+          summary: "No node {{ with $labels.cluster }}of {{ . }} {{ end }}{{ with $labels.namespace }}in {{ . }} {{ end }}responds to Prometheus."
           runbook: docs/operations/runbooks.md#kvbusnonodeanswers
 
       - alert: KvbusMemberDown
@@ -53,8 +55,9 @@ groups:
 
       - alert: KvbusLinkDown
         expr: >-
-          kvbus_member_state{state="down"} * on (job, instance) group_left (cluster) instance:kvbus_cluster:last == 1
-          unless on (job, cluster) job_member:kvbus_member_down:most
+          kvbus_member_state{state="down"}
+          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last == 1
+          unless on (job, namespace, cluster) job_member:kvbus_member_down:most
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -63,9 +66,9 @@ groups:
 
       - alert: KvbusQuorumFailures
         expr: >-
-          sum by (job, cluster) (rate(kvbus_quorum_failures_total[5m])
-          * on (job, instance) group_left (cluster) instance:kvbus_cluster:last)
-          / sum by (job, cluster) (job_op_outcome:kvbus_requests:rate5m) > 0.01
+          sum by (job, namespace, cluster) (rate(kvbus_quorum_failures_total[5m])
+          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last)
+          / sum by (job, namespace, cluster) (job_op_outcome:kvbus_requests:rate5m) > 0.01
         for: 2m
         labels: { severity: critical }
         annotations:
@@ -75,8 +78,8 @@ groups:
       # A group is available while any member knows its leader, because that member forwards the others' operations.
       - alert: KvbusNoLeader
         expr: >-
-          count by (job, cluster) (max by (job, cluster, group) (kvbus_raft_group_has_leader
-          * on (job, instance) group_left (cluster) instance:kvbus_cluster:last) == 0)
+          count by (job, namespace, cluster) (max by (job, namespace, cluster, group) (kvbus_raft_group_has_leader
+          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) == 0)
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -84,12 +87,20 @@ groups:
           runbook: docs/operations/runbooks.md#kvbusnoleader
 
       - alert: KvbusOverloaded
-        expr: rate(kvbus_shed_total[5m]) > 0
+        expr: sum without (keyspace) (rate(kvbus_keyspace_refused_total[5m])) > 0 or rate(kvbus_shed_total[5m]) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} is overloaded and rejects {{ $value | humanize }} operations per second."
           runbook: docs/operations/runbooks.md#kvbusoverloaded
+
+      - alert: KvbusSlowRequests
+        expr: max by (job, namespace, cluster) (job_op:kvbus_request_seconds:p99_5m > 0.5)
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The p99 latency of some operations in {{ $labels.cluster }} is {{ $value | humanizeDuration }}."
+          runbook: docs/operations/runbooks.md#kvbusslowrequests
 
       - alert: KvbusSlowDiskSyncs
         expr: instance:kvbus_wal_fsync_seconds:p99_5m > 0.5
@@ -159,9 +170,9 @@ groups:
       - alert: KvbusCopiesNotHandedOver
         expr: >-
           (kvbus_hints_pending > 0 or kvbus_fallback_partitions > 0)
-          * on (job, instance) group_left (cluster) instance:kvbus_cluster:last
-          unless on (job, cluster) kvbus_member_state{state="down"}
-          * on (job, instance) group_left (cluster) instance:kvbus_cluster:last == 1
+          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last
+          unless on (job, namespace, cluster) kvbus_member_state{state="down"}
+          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last == 1
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -187,8 +198,8 @@ groups:
       # Use the minimum, because a node behind a network partition keeps reporting its last known value.
       - alert: KvbusMovingForLong
         expr: >-
-          min by (job, cluster) (kvbus_moving_replicas
-          * on (job, instance) group_left (cluster) instance:kvbus_cluster:last) > 0
+          min by (job, namespace, cluster) (kvbus_moving_replicas
+          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) > 0
         for: 1h
         labels: { severity: warning }
         annotations:
@@ -196,7 +207,7 @@ groups:
           runbook: docs/operations/runbooks.md#kvbusmovingforlong
 
       - alert: KvbusStrangerAtPeerPort
-        expr: sum by (job, instance) (increase(kvbus_refused_connections_total{port!="client"}[10m])) > 0
+        expr: sum by (job, namespace, instance) (increase(kvbus_refused_connections_total{port!="client"}[10m])) > 0
         labels: { severity: warning }
         annotations:
           summary: "A process without the cluster's credentials is connecting to the peer or gossip port of {{ $labels.instance }}."
@@ -206,7 +217,7 @@ groups:
       - alert: KvbusBackupTooOld
         expr: >-
           time() - max_over_time(job:kvbus_last_backup_timestamp_seconds:max[30d]) > 26 * 3600
-          and on (job, cluster) instance:kvbus_cluster:last
+          and on (job, namespace, cluster) instance:kvbus_cluster:last
         labels: { severity: warning }
         annotations:
           summary: "The last complete backup of {{ $labels.cluster }} began {{ $value | humanizeDuration }} ago."

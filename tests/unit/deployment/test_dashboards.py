@@ -40,11 +40,34 @@ def test_states_are_shown_by_their_names() -> None:
 def test_a_dashboard_shows_one_cluster() -> None:
     for text in dashboards.files().values():
         choices = {each["name"]: each for each in json.loads(text)["templating"]["list"]}
-        assert not choices["cluster"]["multi"]
-        assert not choices["cluster"]["includeAll"]
-        assert 'cluster="$cluster"' in choices["instance"]["query"]
+        for name in ("namespace", "cluster"):
+            assert not choices[name]["multi"]
+            assert not choices[name]["includeAll"]
+        assert 'namespace=~"$namespace", cluster="$cluster"' in choices["instance"]["query"]
         # Without a custom value, "All" expands to the results of the query.
         assert "allValue" not in choices["instance"]
+
+
+def test_every_aggregation_and_join_of_the_rules_keeps_namespaces_apart() -> None:
+    labels = re.findall(r"\b(?:by|on) \((job[^)]*)\)", RULES.read_text(encoding="utf-8"))
+    assert labels
+    assert [each for each in labels if "namespace" not in each] == []
+
+
+def test_panels_fit_into_the_grid_without_overlapping() -> None:
+    for name, text in dashboards.files().items():
+        boxes = [panel["gridPos"] for panel in json.loads(text)["panels"]]
+        cells = [(box["x"] + x, box["y"] + y) for box in boxes for x in range(box["w"]) for y in range(box["h"])]
+        assert len(cells) == len(set(cells)), name
+        assert max(x for x, _ in cells) < 24, name
+
+
+def test_numbers_are_current_and_not_green_without_data() -> None:
+    for text in dashboards.files().values():
+        for panel in json.loads(text)["panels"]:
+            if panel["type"] == "stat":
+                assert [(target["instant"], target["range"]) for target in panel["targets"]] == [(True, False)]
+                assert panel["fieldConfig"]["defaults"]["thresholds"]["steps"][0]["color"] == "text"
 
 
 def test_dashboard_defaults_to_the_provisioned_data_source() -> None:
