@@ -19,6 +19,7 @@ from kvbus.testing.verdict import Verdict
 from kvbus.testing.visibility import visibility
 from kvbus.torture.checks import invariants
 from kvbus.torture.checks.availability import STRICT_KEYS, AvailabilityRecorder
+from kvbus.torture.checks.counters import CounterCheck
 from kvbus.torture.checks.ledger import Ledger
 from kvbus.torture.cp_scenario import CpScenario
 from kvbus.torture.fault_injector import FaultInjector
@@ -89,10 +90,10 @@ def run_plan(plan: Plan, *, watch: Callable[[World], object] = lambda world: Non
         repair_far_bytes_s=_WAN_REPAIR_BYTES_S, raft_log_bytes=_SMALL_LOG_BYTES if plan.small_logs else None,
     )  # fmt: skip
     watch(world)
-    scenario = _scenario(plan, world)
+    scenario, counters = _scenario(plan, world), CounterCheck(world)
     try:
         scenario.run()
-        verdicts = scenario.verdicts()
+        verdicts = (*scenario.verdicts(), counters.verdict())
     except Exception:
         verdicts = (Verdict(checker="machine", ok=False, reason=traceback.format_exc(), judged=1),)
     history = scenario.history()

@@ -2,92 +2,21 @@
 
 from __future__ import annotations
 
-import json
-import re
-import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from threading import Event, Thread
-from time import monotonic, sleep, time
-from typing import Any
-from urllib.parse import urlencode
+from time import sleep
 
 import pytest
 
 from kvbus.client import Client
 from kvbus.errors import ClientError
-from tests.live.local_cluster import LocalCluster, local_cluster, open_here, run_kvbus
-from tests.live.ports import free_base_port
-from tests.monitoring import RULES, metrics_asked_for, need_promtool, panel_expressions
+from tests.live.local_cluster import LocalCluster, local_cluster, run_kvbus
+from tests.live.prometheus import Prometheus
+from tests.monitoring import metrics_asked_for, need_promtool, panel_expressions
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
-PATIENCE_SECONDS = 60.0
-# A busy machine may trigger other alerts too.
-WATCHED = ("KvbusMemberDown", "KvbusLinkDown", "KvbusQuorumFailures")
-CONFIGURATION = """
-global: {{ scrape_interval: 1s, evaluation_interval: 1s }}
-rule_files: [rules.yml]
-scrape_configs: [{{ job_name: kvbus, static_configs: [{{ targets: {targets} }}] }}]
-"""
-
-
-class Prometheus:
-    """A private Prometheus server that scrapes every second and uses shortened alert rules."""
-
-    def __init__(self, folder: Path, cluster: LocalCluster) -> None:
-        folder.mkdir()
-        quick = re.sub(r"for: \w+", "for: 2s", RULES.read_text(encoding="utf-8"))
-        (folder / "rules.yml").write_text(re.sub(r"\[\d+m\]", "[10s]", quick), encoding="utf-8")
-        targets = json.dumps([cluster.node(name).http for name in cluster.names])
-        (folder / "prometheus.yml").write_text(CONFIGURATION.format(targets=targets), encoding="utf-8")
-        self._address = f"127.0.0.1:{free_base_port(1)}"
-        self._began = time()
-        with (folder / "log").open("w") as log:
-            self._process = subprocess.Popen(
-                [
-                    "prometheus",
-                    "--config.file=prometheus.yml",
-                    "--storage.tsdb.path=data",
-                    f"--web.listen-address={self._address}",
-                ],
-                cwd=folder,
-                stderr=log,
-            )
-
-    def close(self) -> None:
-        self._process.kill()
-        self._process.wait()
-
-    def ask(self, expression: str) -> list[dict[str, Any]]:
-        """Return the series of an expression since the server started."""
-        query = urlencode({"query": expression, "start": self._began, "end": time(), "step": 1})
-        with open_here(f"http://{self._address}/api/v1/query_range?{query}", timeout=10) as answer:
-            found: list[dict[str, Any]] = json.load(answer)["data"]["result"]
-        return found
-
-    def firing(self) -> set[tuple[str, str]]:
-        """Return the watched alerts that are firing, each with its member label, if any."""
-        with open_here(f"http://{self._address}/api/v1/alerts", timeout=10) as answer:
-            alerts = json.load(answer)["data"]["alerts"]
-        return {
-            (each["labels"]["alertname"], each["labels"].get("member", ""))
-            for each in alerts
-            if each["state"] == "firing" and each["labels"]["alertname"] in WATCHED
-        }
-
-    def wait_for(self, *alerts: tuple[str, str], absent: bool = False) -> set[tuple[str, str]]:
-        """Wait until all ``alerts`` fire, or until none does if ``absent`` is set. Return the firing alerts."""
-        give_up = monotonic() + PATIENCE_SECONDS
-        while True:
-            try:
-                firing = self.firing()
-                if not firing & set(alerts) if absent else firing >= set(alerts):
-                    return firing
-            except OSError:
-                firing = set()  # The server is still starting.
-            assert monotonic() < give_up, f"{alerts}: {firing} fire"
-            sleep(0.2)
 
 
 @contextmanager
@@ -142,6 +71,9 @@ def test_alerts_fire_and_clear_and_every_panel_has_data(tmp_path: Path) -> None:
                 # Only reads from tables use the block cache.
                 assert run_kvbus("flush", "--wait", "--dir", str(cluster.folder)).returncode == 0
                 sleep(3)
+                with Client(cluster.addresses, keyspace="bank") as client:
+                    client.put(b"key", b"value")
+                sleep(2)
             assert [each for each in panel_expressions("5s") if not prometheus.ask(each)] == []
             without_samples = [name for name in sorted(metrics_asked_for()) if not prometheus.ask(name)]
             assert without_samples == ["kvbus_refused_connections_total"], "only a secured cluster refuses connections"

@@ -1,0 +1,88 @@
+"""A real Prometheus server for tests."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+from pathlib import Path
+from time import monotonic, sleep, time
+from typing import Any
+from urllib.parse import urlencode
+
+from tests.live.local_cluster import LocalCluster, open_here
+from tests.live.ports import free_base_port
+from tests.monitoring import RULES
+
+PATIENCE_SECONDS = 60.0
+# A busy machine may trigger other alerts too.
+WATCHED = ("KvbusMemberDown", "KvbusLinkDown", "KvbusQuorumFailures")
+CONFIGURATION = """
+global: {{ scrape_interval: 1s, evaluation_interval: 1s }}
+rule_files: [rules.yml]
+scrape_configs: [{{ job_name: kvbus, static_configs: [{{ targets: {targets} }}] }}]
+"""
+
+
+class Prometheus:
+    """A private Prometheus server that scrapes every second and uses shortened alert rules."""
+
+    def __init__(self, folder: Path, cluster: LocalCluster) -> None:
+        folder.mkdir()
+        quick = re.sub(r"for: \w+", "for: 2s", RULES.read_text(encoding="utf-8"))
+        (folder / "rules.yml").write_text(re.sub(r"\[\d+m\]", "[10s]", quick), encoding="utf-8")
+        targets = json.dumps([cluster.node(name).http for name in cluster.names])
+        (folder / "prometheus.yml").write_text(CONFIGURATION.format(targets=targets), encoding="utf-8")
+        self._address = f"127.0.0.1:{free_base_port(1)}"
+        self._began = time()
+        with (folder / "log").open("w") as log:
+            self._process = subprocess.Popen(
+                [
+                    "prometheus",
+                    "--config.file=prometheus.yml",
+                    "--storage.tsdb.path=data",
+                    f"--web.listen-address={self._address}",
+                ],
+                cwd=folder,
+                stderr=log,
+            )
+
+    def close(self) -> None:
+        self._process.kill()
+        self._process.wait()
+
+    def ask(self, expression: str) -> list[dict[str, Any]]:
+        """Return the series of an expression since the server started."""
+        query = urlencode({"query": expression, "start": self._began, "end": time(), "step": 1})
+        with open_here(f"http://{self._address}/api/v1/query_range?{query}", timeout=10) as answer:
+            found: list[dict[str, Any]] = json.load(answer)["data"]["result"]
+        return found
+
+    def ask_at(self, expression: str, at: float) -> list[dict[str, Any]]:
+        """Return the result of an instant query for a Unix time."""
+        query = urlencode({"query": expression, "time": at})
+        with open_here(f"http://{self._address}/api/v1/query?{query}", timeout=10) as answer:
+            return json.load(answer)["data"]["result"]
+
+    def firing(self) -> set[tuple[str, str]]:
+        """Return the watched alerts that are firing, each with its member label, if any."""
+        with open_here(f"http://{self._address}/api/v1/alerts", timeout=10) as answer:
+            alerts = json.load(answer)["data"]["alerts"]
+        return {
+            (each["labels"]["alertname"], each["labels"].get("member", ""))
+            for each in alerts
+            if each["state"] == "firing" and each["labels"]["alertname"] in WATCHED
+        }
+
+    def wait_for(self, *alerts: tuple[str, str], absent: bool = False) -> set[tuple[str, str]]:
+        """Wait until all ``alerts`` fire, or until none does if ``absent`` is set. Return the firing alerts."""
+        give_up = monotonic() + PATIENCE_SECONDS
+        while True:
+            try:
+                firing = self.firing()
+                if not firing & set(alerts) if absent else firing >= set(alerts):
+                    return firing
+            except OSError:
+                firing = set()  # The server is still starting.
+            assert monotonic() < give_up, f"{alerts}: {firing} fire"
+            sleep(0.2)
