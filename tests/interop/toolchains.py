@@ -1,4 +1,4 @@
-"""Build the Node.js and C clients, or skip the tests if a toolchain is missing."""
+"""Build the Node.js, C and Java clients, or skip the tests if a toolchain is missing."""
 
 from __future__ import annotations
 
@@ -13,6 +13,11 @@ import pytest
 NODE_FOLDER = Path(__file__).parent / "node"
 _SOURCE = Path(__file__).parent / "c" / "client.c"
 _LIBRARIES = ("libzmq", "libcbor")
+_JAVA_FOLDER = Path(__file__).parent / "java"
+_JARS = [
+    Path(f"/usr/share/java/{name}.jar")
+    for name in ("jeromq", "jackson-core", "jackson-annotations", "jackson-databind", "jackson-dataformat-cbor")
+]
 _OLDEST_NODE = 18
 # This is below the test timeout, so that a hanging installation causes a skip instead of a failure.
 _INSTALL_TIMEOUT_SECONDS = 90
@@ -70,6 +75,18 @@ def c_command(folder: Path) -> list[str]:
     done = subprocess.run(compile_it, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     return [str(program)]
+
+
+def java_command(folder: Path) -> list[str]:
+    """Compile the Java client into ``folder`` and return its command; skip where the JDK or a library is missing."""
+    _need("javac", "default-jdk-headless")
+    if not all(jar.exists() for jar in _JARS):
+        pytest.skip("install Debian's libjeromq-java, libjackson2-databind-java and libjackson2-dataformat-cbor")
+    class_path = ":".join(map(str, [folder, *_JARS]))
+    compile_it = ["javac", "-cp", class_path, "-d", str(folder), *map(str, _JAVA_FOLDER.glob("*.java"))]
+    done = subprocess.run(compile_it, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return ["java", "-cp", class_path, "Driver"]
 
 
 def _need(program: str, package: str) -> None:
