@@ -1,9 +1,9 @@
-"""Parsing of cluster URLs (``kvbus://host:port[,host:port…][/keyspace]``) and lists of node addresses."""
+"""Parsing of cluster URLs (``kvbus://host:port[,host:port…][/keyspace][?routing=direct]``) and of node addresses."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from socket import inet_aton
 from typing import NamedTuple
 from urllib.parse import unquote
@@ -12,6 +12,12 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
 
 DEFAULT_PORT = 7400
+DIRECT_ROUTING = "?routing=direct"
+"""The end of a URL whose client sends all requests to the first reachable address."""
+SIMULATION = "?simulation="
+"""The start of the query in the URL of a simulated cluster."""
+simulated_clients: dict[str, Callable[[int], object]] = {}
+"""Maps each URL of a running simulated cluster to a function that opens a client with the given ``deadline_ms``."""
 _SCHEME = "kvbus://"
 _HOST = re.compile(r"[\w.-]+|\[[0-9A-Fa-f:.]+(%[\w.-]+)?\]")
 _EXAMPLE = "write it as kvbus://host:port,host:port/keyspace"
@@ -35,9 +41,15 @@ def parse_url(url: str) -> Endpoint:
     """
     if not url.startswith(_SCHEME):
         raise ConfigError(f"{url!r} does not start with {_SCHEME}; {_EXAMPLE}")
-    hosts, _, path = url.removeprefix(_SCHEME).partition("/")
-    if "/" in path or "?" in url or "#" in url or "@" in hosts:
-        raise ConfigError(f"{url!r} may contain only nodes and a keyspace; {_EXAMPLE}")
+    if SIMULATION in url:
+        raise ConfigError(
+            f"{url!r} belongs to a simulated cluster, which only Client.from_url can reach during the test and in its "
+            "process; run pytest with --kvbus-mode real"
+        )
+    location = url.removeprefix(_SCHEME).removesuffix(DIRECT_ROUTING)
+    hosts, _, path = location.partition("/")
+    if "/" in path or "?" in location or "#" in location or "@" in hosts:
+        raise ConfigError(f"{url!r} may contain only nodes, a keyspace and {DIRECT_ROUTING}; {_EXAMPLE}")
     addresses = tuple(f"tcp://{_host_and_port(part.strip(), url)}" for part in hosts.split(","))
     return Endpoint(addresses, unquote(path) or DEFAULT_KEYSPACE)
 

@@ -138,6 +138,8 @@ class Links:
         self.delays: dict[NodeIndex, float] = {}
         self._congested_until: dict[NodeIndex, float] = {}
         self.lost_total = 0
+        # The peers whose link has an injected fault. The transport sets this mask.
+        self.faulty_peers: NodeMask = 0
         # The reason why this node rejects all clients, or empty while it serves them. The reason is set in two cases:
         # the node has left the cluster, or peers have rejected the node and no peer has accepted it since it started.
         self.rejected_reason = ""

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
+from kvbus.client.machine.state_machine import Routing
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
 
@@ -86,6 +87,8 @@ class Settings:
     expected: Expected = field(default_factory=lambda: ANY_MEMBER)
     scripts: bool = True
     """Whether Redis clients may run Lua scripts."""
+    routing: Routing = "topology"
+    """With ``"direct"``, all requests go to the first of ``nodes`` that is reachable."""
 
     def __post_init__(self) -> None:
         if self.redis is None and self.http is None:

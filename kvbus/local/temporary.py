@@ -13,6 +13,7 @@ from typing import Self
 
 from kvbus.client import Client
 from kvbus.config.data_centres import Sites, cross_dc_links
+from kvbus.core.faults.link_rules import MAX_MS, PARTITION, Rule
 from kvbus.core.faults.partition_spec import LinkDirection
 from kvbus.errors import ConfigError
 from kvbus.local.add_node import write_joining_config
@@ -113,8 +114,13 @@ class TemporaryCluster:
     def adopt(self, node: LocalNode) -> None:
         """Adopt a node that other code has started in this directory, so that it is stopped with the cluster."""
         self.nodes[node.name] = node
-        if self._watchdog is not None and node.pid is not None:
-            self._watchdog.watch(node.pid, node.config)
+        if node.pid is not None:
+            self.watch(node.pid, node.config)
+
+    def watch(self, pid: int, argument: str) -> None:
+        """Kill a process with the cluster. ``argument`` is one of its arguments, which guards against a reused PID."""
+        if self._watchdog is not None:
+            self._watchdog.watch(pid, argument)
 
     def add(self) -> str:
         """Start a new node, wait until it is a member, and return its name.
@@ -150,7 +156,20 @@ class TemporaryCluster:
 
     def cut(self, ways: Sequence[LinkDirection]) -> None:
         """Block the traffic in each ``(sender, receiver)`` direction. Both nodes of a link enforce the block."""
-        self._send_fault_operation([name for name in self.nodes if any(name in way for way in ways)], "partition", ways)
+        for name in self.nodes:
+            self.inject(name, ways, Rule(kind=PARTITION, sides=""))
+
+    def inject(self, name: str, ways: Sequence[LinkDirection], rule: Rule) -> None:
+        """Make one node enforce its part of a fault. A delay is added to the delay between data centres."""
+        if rule.kind == PARTITION:
+            if any(name in way for way in ways):
+                self._send_fault_operation([name], "partition", ways)
+            return
+        remote = cross_dc_links(self.dcs) if rule.kind == "delay" else []
+        for way in (way for way in ways if way[0] == name):
+            ms = min(rule.ms + (self._delay_ms // 2 if way in remote else 0), MAX_MS)
+            fields = {"kind": rule.kind, "chance": rule.chance, "ms": ms, "jitter_ms": rule.jitter_ms}
+            self._send_fault_operation([name], "fault", [way], fields)
 
     def apply_dc_delay(self, *names: str) -> None:
         """Delay the traffic from ``names`` (by default all nodes) to other data centres.
@@ -163,10 +182,10 @@ class TemporaryCluster:
             if outgoing := [way for way in ways if way[0] == name]:
                 self._send_fault_operation([name], "fault", outgoing, delay)
 
-    def heal(self) -> None:
-        """Heal all network partitions. The delay between data centres remains."""
-        self._send_fault_operation(list(self.nodes), "heal", ())
-        self.apply_dc_delay()
+    def heal(self, *names: str) -> None:
+        """Clear the faults of ``names`` (by default all nodes). The delay between data centres remains."""
+        self._send_fault_operation(list(names or self.nodes), "heal", ())
+        self.apply_dc_delay(*names)
 
     def data_bytes(self) -> int:
         """Return the total size of the nodes' data directories in bytes."""
@@ -222,8 +241,7 @@ class TemporaryCluster:
             earlier.process.wait()
         started = self._started[name] = start(self.nodes[name])
         self.nodes[name] = replace(started.node, pid=started.process.pid)
-        if self._watchdog is not None:
-            self._watchdog.watch(started.process.pid, started.node.config)
+        self.watch(started.process.pid, started.node.config)
         return started
 
 

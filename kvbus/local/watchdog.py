@@ -36,7 +36,7 @@ class Watchdog:
         _open_pipes[self._pipe] = None
 
     def watch(self, pid: int, config: str) -> None:
-        """Register a node, so that it does not outlive its owner."""
+        """Register a process that has the argument ``config``, so that it does not outlive its owner."""
         os.write(self._pipe, f"{pid} {config}\n".encode())
 
     def close(self) -> None:

@@ -58,8 +58,8 @@ class DirectGetHandler:
             operations += len(columns.keys)
         if operations >= _BUSY_OPERATIONS:
             self._busy_until = tick.now + _BUSY_SECONDS
-        # A client may reach both sides of a network partition, but each side must behave as if it did not.
-        reachable = context.links.reachable() if is_serving else 0
+        # A client may reach both ends of a link that is down or has an injected fault, but it must not bypass the link.
+        reachable = context.links.reachable() & ~context.links.faulty_peers if is_serving else 0
         for get in tick.direct_gets:
             fields: dict[str, object] = {"node": context.me}
             if get.epoch != context.topology.epoch:

@@ -220,6 +220,7 @@ class Server:
                 topology=directory.topology,
                 handshake=handshake,
                 remember_peers=lambda: directory.remember_peers(handshake),
+                mark_faulty_peers=partial(setattr, assembly.node.links, "faulty_peers"),
             ),
             metrics=self._metrics,
             log=self._log_event,

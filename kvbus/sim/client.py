@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
-from typing import Protocol
+from typing import NoReturn, Protocol
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import NO_OPTIONS, RequestParams
@@ -13,6 +13,7 @@ from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.state_machine import SWEEP_SECONDS, ClientMachine, Routing
 from kvbus.client.sync.operations import BlockingOperations
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.errors import ConfigError
 from kvbus.sim.network import Network, SimConnection
 from kvbus.sim.timeline import Timeline
 
@@ -179,6 +180,14 @@ class SimClient(BlockingOperations):
     def degraded_writes(self) -> int:
         """The number of this client's writes that were acknowledged by fewer replicas than the keyspace's W."""
         return self._shell.machine.degraded_writes
+
+    def watch(self, *arguments: object, **options: object) -> NoReturn:
+        """Raise :class:`kvbus.errors.ConfigError`, because only a real client has watches."""
+        raise ConfigError("a simulated client has no watches; run pytest with --kvbus-mode real")
+
+    def lock(self, *arguments: object, **options: object) -> NoReturn:
+        """Raise :class:`kvbus.errors.ConfigError`, because a lock needs a thread to renew it."""
+        raise ConfigError("a simulated client has no locks; run pytest with --kvbus-mode real")
 
     def _sleep(self, seconds: float) -> None:
         timeline = self._shell.timeline

@@ -23,11 +23,13 @@ from kvbus.testing.visibility import visibility
 
 if TYPE_CHECKING:
     from kvbus.testing.harness.cluster import Cluster, NotConverged
+    from kvbus.testing.harness.gateway import Gateway
 
-_HARNESS_NAMES = ("Cluster", "NotConverged")
+_HARNESS_NAMES = ("Cluster", "Gateway", "NotConverged")
 
 __all__ = [
     "Cluster",
+    "Gateway",
     "History",
     "HistoryError",
     "Kind",

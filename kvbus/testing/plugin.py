@@ -9,12 +9,13 @@
 
 ``nodes={"east": 3, "west": 3, "north": "witness"}, delay_ms=80`` places the nodes in data centres with a round-trip
 time of 80 ms between them. The keyspace "default" always exists. Command-line options supply the settings that the
-marker omits. Source: docs/guides/testing.md.
+marker omits. ``kvbus_cluster_factory`` starts clusters for fixtures of a wider scope. Source: docs/guides/testing.md.
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, cast
 
 import pytest
@@ -60,13 +61,38 @@ def kvbus_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     Raises:
         pytest.UsageError: The marker or an option is invalid.
     """
-    settings = _marker_settings(request)
-    nodes = _nodes(settings.get("nodes", request.config.getoption("--kvbus-nodes")))
+    with _start(request.config, _marker_settings(request)) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="session")
+def kvbus_cluster_factory(request: pytest.FixtureRequest) -> Iterator[Callable[..., Cluster]]:
+    """Provide a function that starts a cluster, for fixtures of any scope.
+
+    Args:
+        request: The pytest request, which provides the command-line options.
+
+    Yields:
+        A function that takes the arguments of the ``kvbus`` marker and returns a cluster. The cluster runs until it is
+        closed or the session ends.
+    """
+    with ExitStack() as clusters:
+
+        def start(**settings: object) -> Cluster:
+            if unknown := [name for name in settings if name not in _KNOWN]:
+                raise pytest.UsageError(f"a kvbus cluster has no setting {unknown[0]!r}; use {', '.join(_KNOWN)}")
+            return clusters.enter_context(_start(request.config, settings))
+
+        yield start
+
+
+def _start(config: pytest.Config, settings: Mapping[str, object]) -> Cluster:
+    nodes = _nodes(settings.get("nodes", config.getoption("--kvbus-nodes")))
     delay_ms = cast("int", settings.get("delay_ms", 0))
     if type(delay_ms) is not int or delay_ms < 0:
         raise pytest.UsageError(f"delay_ms must be a whole number of at least 0, not {delay_ms!r}")
-    mode = settings.get("mode", request.config.getoption("--kvbus-mode"))
-    seed = cast("int", settings.get("seed", request.config.getoption("--kvbus-seed")))
+    mode = settings.get("mode", config.getoption("--kvbus-mode"))
+    seed = cast("int", settings.get("seed", config.getoption("--kvbus-seed")))
     keyspaces = {"default": "ap", **cast("Mapping[str, Any]", settings.get("keyspaces", {}))}
     if mode not in MODES:
         raise pytest.UsageError(f"kvbus mode {mode!r}: choose one of {', '.join(MODES)}")
@@ -74,23 +100,20 @@ def kvbus_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     if secure and mode == "sim":
         raise pytest.UsageError("a simulated cluster has no connections to encrypt; secure=True needs mode='real'")
     if mode == "sim":
-        cluster = _simulated(nodes, keyspaces, seed, delay_ms)
-    else:
-        cluster = _real(nodes, keyspaces, secure, delay_ms)
-    try:
-        yield cluster
-    finally:
-        cluster.close()
+        return _simulated(nodes, keyspaces, seed, delay_ms)
+    return _real(nodes, keyspaces, secure, delay_ms)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Add the options that reproduce a simulated run to the report of a failed test."""
     report = yield
-    cluster = getattr(item, "funcargs", {}).get("kvbus_cluster")
-    seed = getattr(cluster, "seed", None)
-    if report.failed and seed is not None:
-        report.sections.append(("kvbus_cluster", f"repeat with: --kvbus-mode sim --kvbus-seed {seed}"))
+    fixtures: Mapping[str, object] = getattr(item, "funcargs", {})
+    if report.failed and fixtures.keys() & {"kvbus_cluster", "kvbus_cluster_factory"}:
+        from kvbus.testing.harness.simulated import SimulatedCluster
+
+        for seed in dict.fromkeys(each.seed for each in fixtures.values() if isinstance(each, SimulatedCluster)):
+            report.sections.append(("kvbus_cluster", f"repeat with: --kvbus-mode sim --kvbus-seed {seed}"))
     return report
 
 

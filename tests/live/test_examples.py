@@ -72,6 +72,15 @@ def test_example_test_passes(programs, mode):
     assert "1 passed" in run("-m", "pytest", "-q", "test_ticket_shop.py", "--kvbus-mode", mode, folder=programs)
 
 
+@pytest.mark.parametrize("mode", ["real", "sim"])
+def test_wishlist_test_fails_only_for_the_lossy_version(programs, mode):
+    command = [sys.executable, "-m", "pytest", "-q", "test_wishlist.py", "--kvbus-mode", mode]
+    output = subprocess.run(command, cwd=programs, capture_output=True, text=True, timeout=120, check=False).stdout
+    assert "FAILED test_wishlist.py::test_no_wish_is_lost[LossyWishlist]" in output
+    assert re.search(r"assert \['(bike|kite)'\] == \['bike', 'kite'\]", output)
+    assert "1 failed, 1 passed" in output
+
+
 def test_each_example_is_short_and_listed():
     for path in EXAMPLES.glob("*.py"):
         assert len(path.read_text(encoding="utf-8").splitlines()) < 80

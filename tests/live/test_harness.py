@@ -187,6 +187,8 @@ def test_documented_examples_pass_in_real_and_simulated_mode(pytester: pytest.Py
         )
         if "def test_" in example
     ]
+    # The first example must fail, and tests/live/test_examples.py runs it.
+    assert (CHECKOUT / "examples/test_wishlist.py").read_text(encoding="utf-8").endswith(examples.pop(0))
     assert examples
     for number, example in enumerate(examples):
         pytester.makepyfile(**{f"test_page_{number}": example})

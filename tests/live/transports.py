@@ -63,7 +63,13 @@ def open_transport(
             request_bytes=1 << 20,
             reply_bytes=1 << 20,
         ),
-        PeerSide(me=NodeIndex(me), topology=topology, handshake=handshake, remember_peers=lambda: None),
+        PeerSide(
+            me=NodeIndex(me),
+            topology=topology,
+            handshake=handshake,
+            remember_peers=lambda: None,
+            mark_faulty_peers=lambda peers: None,
+        ),
         metrics=metrics,
         log=lambda event, fields: None,
     )

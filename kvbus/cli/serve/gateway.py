@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -15,6 +16,13 @@ if TYPE_CHECKING:
     from asyncio import Event
 
 _SECURITY = "Security"
+
+
+class RoutingChoice(StrEnum):
+    """The values of ``--routing``."""
+
+    TOPOLOGY = "topology"
+    DIRECT = "direct"
 
 
 def gateway(
@@ -68,6 +76,10 @@ def gateway(
             "--insecure", help="Allow a non-loopback address without TLS or passwords.", rich_help_panel=_SECURITY
         ),
     ] = False,
+    routing: Annotated[
+        RoutingChoice,
+        typer.Option(help="Send each request to a replica (topology), or to the first reachable node given (direct)."),
+    ] = RoutingChoice.TOPOLOGY,
     folder: FolderOption = None,
     connect: ConnectOption = None,
 ) -> None:
@@ -116,6 +128,7 @@ def gateway(
             insecure=insecure,
             hosts=[name.strip().lower().removesuffix(".") for name in allow_host or ()],
             expected=expected_members(folder, connect),
+            routing="direct" if routing is RoutingChoice.DIRECT else "topology",
         )
         raise_open_files_limit()
         configure_logs("gateway")

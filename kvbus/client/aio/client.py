@@ -57,7 +57,7 @@ from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry,
 from kvbus.client.transport.connection import DealerConnection
 from kvbus.client.transport.credentials import Credentials
 from kvbus.client.transport.sockets import SocketPool
-from kvbus.client.url import parse_addresses, parse_url
+from kvbus.client.url import DIRECT_ROUTING, parse_addresses, parse_url
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError
 
@@ -140,7 +140,7 @@ class AsyncClient:
 
         Args:
             url: A URL of the form ``kvbus://host:port,host:port/keyspace``. The port defaults to 7400, and the keyspace
-                defaults to ``default``.
+                defaults to ``default``. A URL that ends in ``?routing=direct`` overrides ``routing``.
             deadline_ms: The timeout in milliseconds for operations that do not set one.
             routing: ``"topology"`` sends each request to a replica of its key. ``"direct"`` sends all requests to the
                 first reachable address.
@@ -161,7 +161,7 @@ class AsyncClient:
             addresses,
             keyspace=keyspace,
             deadline_ms=deadline_ms,
-            routing=routing,
+            routing="direct" if url.endswith(DIRECT_ROUTING) else routing,
             packing=packing,
             expected=expected,
             key=key,

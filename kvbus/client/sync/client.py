@@ -8,7 +8,7 @@ from pathlib import Path
 from random import getrandbits, random
 from select import POLLIN, poll
 from time import monotonic, sleep
-from typing import Self
+from typing import Self, cast
 
 from kvbus.client.api.lease import lock_settings
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
@@ -25,7 +25,7 @@ from kvbus.client.sync.watch import Changes
 from kvbus.client.transport.connection import DealerConnection
 from kvbus.client.transport.credentials import Credentials
 from kvbus.client.transport.sockets import SocketPool
-from kvbus.client.url import parse_addresses, parse_url
+from kvbus.client.url import DIRECT_ROUTING, parse_addresses, parse_url, simulated_clients
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.operations import WRITES
 
@@ -98,7 +98,7 @@ class Client(BlockingOperations):
 
         Args:
             url: A URL of the form ``kvbus://host:port,host:port/keyspace``. The port defaults to 7400, and the keyspace
-                defaults to ``default``.
+                defaults to ``default``. A URL that ends in ``?routing=direct`` overrides ``routing``.
             deadline_ms: The timeout in milliseconds for operations that do not set one.
             routing: ``"topology"`` sends each request to a replica of its key. ``"direct"`` sends all requests to the
                 first reachable address.
@@ -114,12 +114,14 @@ class Client(BlockingOperations):
         Raises:
             ConfigError: The URL is malformed, or the credentials file cannot be used.
         """
+        if url in simulated_clients:
+            return cast("Self", simulated_clients[url](deadline_ms))
         addresses, keyspace = parse_url(url)
         return cls(
             addresses,
             keyspace=keyspace,
             deadline_ms=deadline_ms,
-            routing=routing,
+            routing="direct" if url.endswith(DIRECT_ROUTING) else routing,
             packing=packing,
             expected=expected,
             key=key,

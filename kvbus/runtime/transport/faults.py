@@ -12,7 +12,8 @@ from collections.abc import Callable, Mapping, Sequence
 from random import Random
 
 from kvbus.core.faults.link_rules import FaultyDirection
-from kvbus.core.types import NodeIndex
+from kvbus.core.quorum import mask_of
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.wire.fault_requests import End, FaultRequest, parse_fault_request, rule_map
 
 Deliver = Callable[[NodeIndex, list[bytes]], object]
@@ -94,6 +95,11 @@ class LinkFaults:
                     for rule in direction.rules.values()
                 ]
         return rules
+
+    def faulty_peers(self) -> NodeMask:
+        """Return the peers whose link has a rule in either direction."""
+        streams = (self.outgoing, self.incoming)
+        return mask_of(peer for stream in streams for peer, direction in stream.directions.items() if direction.rules)
 
     def counters(self) -> dict[str, int]:
         """Return the number of rules in force and the number of peer frames that rules have dropped."""

@@ -17,7 +17,7 @@ from kvbus.core.metrics import Metrics
 from kvbus.core.request import Call, ClientOrigin, NodeRequest
 from kvbus.core.tick import Tick
 from kvbus.core.topology import Member, Topology
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import ClientError, ConfigError, Overloaded, Unauthorized, Unsupported
 from kvbus.node.request_queue import RequestQueue
 from kvbus.runtime.transport.authentication import Authenticator
@@ -94,12 +94,14 @@ class PeerSide:
     """The members to connect to, and the handshake that verifies them.
 
     ``remember_peers`` is a callback that saves what the handshake has learnt about the members.
+    ``mark_faulty_peers`` receives the peers whose link has an injected fault, whenever they may have changed.
     """
 
     me: NodeIndex
     topology: Topology
     handshake: Handshake
     remember_peers: Callable[[], None]
+    mark_faulty_peers: Callable[[NodeMask], None]
 
 
 class ZmqTransport:
@@ -121,6 +123,7 @@ class ZmqTransport:
         self._context = open_context()
         self._request_queue, self._request_parser = request_queue, request_queue.parser
         self._handshake = handshake
+        self._mark_faulty_peers = peer_side.mark_faulty_peers
         self._metrics = metrics
         self._log = log
         self.has_pending_input = False
@@ -295,6 +298,7 @@ class ZmqTransport:
             call.fail(error)
         else:
             if call.op != "admin.faults":
+                self._mark_faulty_peers(self._faults.faulty_peers())
                 self._log("faults_changed", {"op": call.op, "rules": len(self._faults.rules())})
         self.send_replies([call])
 

@@ -6,12 +6,15 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Self, cast
+from typing import NamedTuple, Self, cast
 
+from kvbus.client.aio.client import AsyncClient
 from kvbus.client.sync.operations import BlockingOperations
 from kvbus.config.data_centres import expand_dc_names
+from kvbus.core.faults.link_rules import PARTITION, Rule
 from kvbus.core.faults.partition_spec import LinkDirection, parse_partition
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.testing.harness.gateway import Gateway
 from kvbus.testing.harness.recording import RecordingClient
 from kvbus.testing.history import History
 from kvbus.testing.history_file import write_history
@@ -51,11 +54,18 @@ Trouble = Fault
 """The former name of :class:`Fault`."""
 
 
+class LinkFault(NamedTuple):
+    """A rule, and the link directions to which it applies."""
+
+    directions: Sequence[LinkDirection]
+    rule: Rule
+
+
 class Cluster(ABC):
     """A cluster under test, with nodes named ``n1``, ``n2`` and so on.
 
     A fault is active as soon as the method that injects it returns. Use the result as a context manager, or call its
-    ``end`` method. Faults do not outlast the test.
+    ``end`` method. Leaving a ``with`` block of the cluster itself closes the cluster.
 
     Args:
         names: The names of the initial nodes.
@@ -64,8 +74,61 @@ class Cluster(ABC):
     def __init__(self, names: Sequence[str]) -> None:
         self.names = list(names)
         self.recorder = Recorder()
-        self._network_partitions: dict[Fault, list[LinkDirection]] = {}
+        self._link_faults: dict[Fault, LinkFault] = {}
+        self._opened: list[BlockingOperations | Gateway] = []
         self._recorded = 0
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self.close()
+
+    @abstractmethod
+    def url(self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE) -> str:
+        """Return a URL for an application that opens its own client with ``from_url``.
+
+        Args:
+            name: The only node that the client uses. The client is on that node's side of a network partition. With
+                None, the client uses all nodes and therefore routes around a network partition.
+            keyspace: The default keyspace of the client.
+
+        Returns:
+            The URL. That of a simulated cluster works only with :meth:`kvbus.Client.from_url` in the test's process.
+        """
+
+    @abstractmethod
+    def gateway(
+        self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, options: Sequence[str] = ()
+    ) -> Gateway:
+        """Start a gateway for Redis and HTTP clients (real mode only). It is stopped with the cluster.
+
+        Args:
+            name: The only node that the gateway uses. The gateway is on that node's side of a network partition. With
+                None, the gateway uses all nodes and therefore routes around a network partition.
+            keyspace: The keyspace of the Redis database 0.
+            options: Further arguments for ``kvbus gateway``.
+
+        Returns:
+            The running gateway.
+        """
+
+    @abstractmethod
+    def async_client(
+        self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000
+    ) -> AsyncClient:
+        """Open an asyncio client (real mode only).
+
+        Args:
+            name: The only node that the client connects to. None connects to all nodes.
+            keyspace: The default keyspace of the client.
+            deadline_ms: The default timeout of a request, in milliseconds.
+
+        Returns:
+            The client, for use with ``async with``.
+        """
 
     @abstractmethod
     def client(
@@ -125,15 +188,7 @@ class Cluster(ABC):
         Raises:
             ConfigError: ``text`` does not describe a network partition.
         """
-        directions = parse_partition(expand_dc_names(text, self._dcs()), self.names)
-        fault = Fault(lambda: self._end_partition(fault))
-        self._network_partitions[fault] = directions
-        try:
-            self._apply_partition(directions)
-        except BaseException:
-            self.heal()
-            raise
-        return fault
+        return self._inject(Rule(kind=PARTITION, sides=text))
 
     def one_way(self, sender: str, receivers: str) -> Fault:
         """Create a one-way network partition. Traffic in the opposite direction is not blocked.
@@ -147,10 +202,65 @@ class Cluster(ABC):
         """
         return self.partition(f"{sender} -> {receivers}")
 
+    def delay(self, text: str, *, ms: int, jitter_ms: int = 0) -> Fault:
+        """Delay the messages between nodes without reordering them, as ``kvbus fault delay`` does.
+
+        Args:
+            text: The directions, such as ``"n1 -> n2,n3"`` or ``"* -> *"``, or the sides as for :meth:`partition`.
+            ms: The delay in milliseconds.
+            jitter_ms: The maximum random extra delay in milliseconds.
+
+        Returns:
+            The active fault.
+
+        Raises:
+            ConfigError: An argument is invalid.
+        """
+        return self._inject(Rule(kind="delay", sides=text, ms=ms, jitter_ms=jitter_ms))
+
+    def drop(self, text: str, *, chance: float = 1.0) -> Fault:
+        """Drop messages between nodes at random, as ``kvbus fault drop`` does.
+
+        Args:
+            text: The directions, such as ``"n1 -> n2,n3"`` or ``"* -> *"``, or the sides as for :meth:`partition`.
+            chance: The probability that a message is dropped. A probability of 1 is a network partition.
+
+        Returns:
+            The active fault.
+
+        Raises:
+            ConfigError: An argument is invalid.
+        """
+        return self._inject(Rule(kind=PARTITION if chance == 1 else "drop", sides=text, chance=chance))
+
     def heal(self) -> None:
-        """Heal all network partitions."""
-        self._network_partitions.clear()
-        self._heal()
+        """End all network partitions, delays and drops."""
+        self._link_faults.clear()
+        self._reapply_link_faults()
+
+    def reset(self) -> None:
+        """Prepare a shared cluster for the next test.
+
+        This method closes the clients and gateways that the cluster has opened, ends all faults, starts the nodes that
+        are down, deletes all keys and clears the history. It does not undo changes of the members or the keyspaces.
+
+        Raises:
+            NotConverged: The cluster did not recover.
+        """
+        self._close_opened()
+        self.heal()
+        for name in self.names:
+            if self.is_up(name):
+                self.resume(name)
+            else:
+                self.start(name)
+        self.wait_converged()
+        with self.client(deadline_ms=int(DEFAULT_TIMEOUT_SECONDS * 1000)) as client:
+            for keyspace, settings in cast("Mapping[str, Mapping[str, object]]", client.hello()["keyspaces"]).items():
+                level = "all" if settings["mode"] == "ap" else None
+                for entry in list(client.scan(keyspace=keyspace)):
+                    client.delete(entry.key, keyspace=keyspace, cl=level)
+        self.recorder = Recorder()
 
     @abstractmethod
     def kill(self, name: str) -> None:
@@ -304,10 +414,12 @@ class Cluster(ABC):
         """Return the data centre of each node. The result may be empty if there is only one data centre."""
 
     @abstractmethod
-    def _apply_partition(self, directions: Sequence[LinkDirection]) -> None: ...
+    def _apply(self, fault: LinkFault) -> None:
+        """Make the nodes enforce a fault that has just been added to ``_link_faults``."""
 
     @abstractmethod
-    def _heal(self) -> None: ...
+    def _reapply_link_faults(self) -> None:
+        """Make the nodes enforce only ``_link_faults``. No message may cross a network partition meanwhile."""
 
     @abstractmethod
     def _pause(self, name: str) -> None: ...
@@ -333,11 +445,24 @@ class Cluster(ABC):
     def _describe_divergence(self) -> str:
         """Describe the partitions whose replicas differ. Return an empty string if there are none."""
 
-    def _end_partition(self, fault: Fault) -> None:
-        if self._network_partitions.pop(fault, None) is not None:
-            self._heal()
-            for directions in self._network_partitions.values():
-                self._apply_partition(directions)
+    def _inject(self, rule: Rule) -> Fault:
+        fault = Fault(lambda: self._end_link_fault(fault))
+        directions = parse_partition(expand_dc_names(rule.sides, self._dcs()), self.names)
+        self._link_faults[fault] = LinkFault(directions, rule)
+        try:
+            self._apply(self._link_faults[fault])
+        except BaseException:
+            self.heal()
+            raise
+        return fault
+
+    def _end_link_fault(self, fault: Fault) -> None:
+        if self._link_faults.pop(fault, None) is not None:
+            self._reapply_link_faults()
+
+    def _close_opened(self) -> None:
+        while self._opened:
+            self._opened.pop().close()
 
 
 def _pending_rebalancing(client: BlockingOperations, leaving: str | None = None) -> str:

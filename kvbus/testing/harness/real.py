@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from itertools import count
 from time import monotonic, sleep
 from typing import cast
 
 from kvbus.client import AsyncClient, Client
 from kvbus.client.machine.state_machine import Routing
+from kvbus.client.url import DIRECT_ROUTING
 from kvbus.config.data_centres import Sites
-from kvbus.core.faults.partition_spec import LinkDirection
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError, ConfigError
 from kvbus.local.folder import LocalNode
 from kvbus.local.launch import StartError, readiness
 from kvbus.local.temporary import TemporaryCluster
 from kvbus.testing.convergence import digests_converged
-from kvbus.testing.harness.cluster import Cluster, NotConverged
+from kvbus.testing.harness.cluster import Cluster, LinkFault, NotConverged
+from kvbus.testing.harness.gateway import Gateway
 
 _POLL_SECONDS = 0.05
 _ADMIN_DEADLINE_MS = 2000
@@ -49,10 +51,10 @@ class RealCluster(Cluster):
         delay_ms: int = 0,
     ) -> None:
         sites = nodes if isinstance(nodes, Sites) else None
-        count = nodes if isinstance(nodes, int) else len(nodes.dcs)
-        self._processes = TemporaryCluster(count, keyspaces, secure=secure, sites=sites, delay_ms=delay_ms).__enter__()
+        size = nodes if isinstance(nodes, int) else len(nodes.dcs)
+        self._processes = TemporaryCluster(size, keyspaces, secure=secure, sites=sites, delay_ms=delay_ms).__enter__()
         self._keyspaces = list(keyspaces)
-        self._clients: list[Client] = []
+        self._gateway_numbers = count(1)
         self._lost: tuple[object, ...] = ()
         self._steady_since = 0.0
         super().__init__(list(self._processes.nodes))
@@ -64,7 +66,7 @@ class RealCluster(Cluster):
 
     @property
     def addresses(self) -> list[str]:
-        """The client addresses of the nodes, as ``tcp://host:port``, for code that opens its own connections."""
+        """The client addresses of the nodes, as ``tcp://host:port``. Use :meth:`url` to keep a client on one node."""
         return [node.client for node in self._processes.nodes.values()]
 
     @property
@@ -79,23 +81,31 @@ class RealCluster(Cluster):
             client = self._processes.client(name, keyspace=keyspace, deadline_ms=deadline_ms)
         else:
             client = self._processes.cluster_client(keyspace=keyspace, deadline_ms=deadline_ms)
-        self._clients.append(client)
+        self._opened.append(client)
         return client
+
+    def url(self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE) -> str:
+        """Return a URL for an application's own client. See :meth:`Cluster.url`."""
+        hosts = self._joined_addresses(name).replace("tcp://", "")
+        return f"kvbus://{hosts}/{keyspace}{'' if name is None else DIRECT_ROUTING}"
+
+    def gateway(
+        self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, options: Sequence[str] = ()
+    ) -> Gateway:
+        """Start a gateway that is stopped with the cluster. See :meth:`Cluster.gateway`."""
+        addresses, routing = self._joined_addresses(name), "topology" if name is None else "direct"
+        arguments = ["--connect", addresses, "--routing", routing, "--db", f"0={keyspace}", *options]
+        gateway = Gateway(arguments, self.key, self._processes.folder / f"gateway{next(self._gateway_numbers)}.log")
+        self._opened.append(gateway)
+        self._processes.watch(gateway.pid, addresses)
+        gateway.wait_listening()
+        return gateway
 
     def async_client(
         self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000
     ) -> AsyncClient:
-        """Open an asyncio client.
-
-        Args:
-            name: The only node that the client connects to. None connects to all nodes.
-            keyspace: The default keyspace of the client.
-            deadline_ms: The default timeout of a request, in milliseconds.
-
-        Returns:
-            The client, for use with ``async with``.
-        """
-        addresses = self.addresses if name is None else self._node(name).client
+        """Open an asyncio client. See :meth:`Cluster.async_client`."""
+        addresses = self._joined_addresses(name)
         routing: Routing = "topology" if name is None else "direct"
         return AsyncClient(addresses, keyspace=keyspace, deadline_ms=deadline_ms, routing=routing, key=self.key)
 
@@ -108,24 +118,20 @@ class RealCluster(Cluster):
         self._node(name).stop()
 
     def start(self, name: str) -> None:
-        """Start a node, wait until it serves requests, and apply the active network partitions to it."""
+        """Start a node, wait until it serves requests, and apply the active faults to it."""
         self._node(name)
         self._processes.launch(name)
         self._wait(lambda: self._describe_not_ready(name), _START_SECONDS)
-        self._processes.apply_dc_delay(name)
-        for directions in self._network_partitions.values():
-            self._apply_partition(directions)
+        self._reapply_link_faults_at(name)
 
     def is_up(self, name: str) -> bool:
         """Return whether a node's process exists, even if it is paused."""
         return self._node(name).is_running()
 
     def resume(self, name: str) -> None:
-        """Resume a paused node (SIGCONT), and apply the active network partitions to it."""
+        """Resume a paused node (SIGCONT), and apply the active faults to it."""
         self._node(name).resume()
-        self._heal()
-        for directions in self._network_partitions.values():
-            self._apply_partition(directions)
+        self._reapply_link_faults_at(name)
 
     def sleep(self, seconds: float) -> None:
         """Sleep in real time."""
@@ -136,10 +142,9 @@ class RealCluster(Cluster):
         return monotonic()
 
     def close(self) -> None:
-        """Close the clients, stop the nodes and delete their data."""
+        """Close the clients and gateways, stop the nodes and delete their data."""
         try:
-            for client in self._clients:
-                client.close()
+            self._close_opened()
         finally:
             self._processes.close()
 
@@ -148,6 +153,9 @@ class RealCluster(Cluster):
         if node is None:
             raise ConfigError(f"no node {name!r}; there are: {', '.join(self.names)}")
         return node
+
+    def _joined_addresses(self, name: str | None) -> str:
+        return ",".join(self.addresses) if name is None else self._node(name).client
 
     def _join(self) -> str:
         return self._processes.add()
@@ -158,11 +166,19 @@ class RealCluster(Cluster):
     def _dcs(self) -> Mapping[str, str]:
         return self._processes.dcs
 
-    def _apply_partition(self, directions: Sequence[LinkDirection]) -> None:
-        self._processes.cut(directions)
+    def _apply(self, fault: LinkFault) -> None:
+        for name in self.names:
+            self._processes.inject(name, *fault)
 
-    def _heal(self) -> None:
-        self._processes.heal()
+    def _reapply_link_faults(self) -> None:
+        # Both ends of a link enforce a network partition, so it holds while one node at a time is healed.
+        for name in self.names:
+            self._reapply_link_faults_at(name)
+
+    def _reapply_link_faults_at(self, name: str) -> None:
+        self._processes.heal(name)
+        for fault in self._link_faults.values():
+            self._processes.inject(name, *fault)
 
     def _pause(self, name: str) -> None:
         self._node(name).pause()

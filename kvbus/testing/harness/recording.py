@@ -7,6 +7,7 @@ from types import TracebackType
 from typing import Self, TypeVar, Unpack, cast
 
 from kvbus.client.api.options import CasOptions, ReadOptions, WriteOptions
+from kvbus.client.api.requests import Text
 from kvbus.client.replies import GetReply, PutReply
 from kvbus.client.sync.operations import BlockingOperations
 from kvbus.errors import ClientError
@@ -48,7 +49,7 @@ class RecordingClient:
         self._number = number
         self._node = node
 
-    def put(self, key: bytes, value: bytes, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]) -> PutReply:
+    def put(self, key: Text, value: Text, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]) -> PutReply:
         """Call :meth:`kvbus.Client.put` and record the operation.
 
         Args:
@@ -65,7 +66,7 @@ class RecordingClient:
         )
         return self._call_and_record(operation, lambda: self.client.put(key, value, ctx=ctx, **options))
 
-    def get(self, key: bytes, *, final: bool = False, **options: Unpack[ReadOptions]) -> GetReply:
+    def get(self, key: Text, *, final: bool = False, **options: Unpack[ReadOptions]) -> GetReply:
         """Call :meth:`kvbus.Client.get` and record the operation.
 
         Args:
@@ -81,7 +82,7 @@ class RecordingClient:
             operation, lambda: self.client.get(key, **options), found=lambda reply: reply.values
         )
 
-    def delete(self, key: bytes, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]) -> PutReply:
+    def delete(self, key: Text, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]) -> PutReply:
         """Call :meth:`kvbus.Client.delete` and record the operation.
 
         Args:
@@ -95,7 +96,7 @@ class RecordingClient:
         operation = self._recorder.begin(self._clock(), self._number, "delete", _text(key), node=self._node)
         return self._call_and_record(operation, lambda: self.client.delete(key, ctx=ctx, **options))
 
-    def cas(self, key: bytes, value: bytes | None, *, rev: int, **options: Unpack[CasOptions]) -> PutReply:
+    def cas(self, key: Text, value: Text | None, *, rev: int, **options: Unpack[CasOptions]) -> PutReply:
         """Call :meth:`kvbus.Client.cas` and record the operation.
 
         Args:
@@ -113,7 +114,7 @@ class RecordingClient:
         )
         return self._call_and_record(operation, lambda: self.client.cas(key, value, rev=rev, **options))
 
-    def add(self, key: bytes, element: bytes, **options: Unpack[WriteOptions]) -> PutReply:
+    def add(self, key: Text, element: Text, **options: Unpack[WriteOptions]) -> PutReply:
         """Add an element to a set by reading its siblings and writing their union with the element.
 
         Args:
@@ -129,11 +130,11 @@ class RecordingClient:
         )
 
         def union(siblings: list[bytes]) -> bytes:
-            return _SEPARATOR.join(sorted({*_elements(siblings), element}))
+            return _SEPARATOR.join(sorted({*_elements(siblings), _bytes(element)}))
 
         return self._call_and_record(operation, lambda: self.client.modify(key, union, **options))
 
-    def elements(self, key: bytes, *, final: bool = False, **options: Unpack[ReadOptions]) -> list[bytes]:
+    def elements(self, key: Text, *, final: bool = False, **options: Unpack[ReadOptions]) -> list[bytes]:
         """Read a set and record the operation.
 
         Args:
@@ -182,5 +183,9 @@ def _elements(values: Sequence[bytes]) -> list[bytes]:
     return sorted({element for value in values for element in value.split(_SEPARATOR)})
 
 
-def _text(data: bytes) -> str:
-    return data.replace(b"\\", b"\\\\").decode(errors="backslashreplace")
+def _bytes(data: Text) -> bytes:
+    return data.encode() if isinstance(data, str) else bytes(data)
+
+
+def _text(data: Text) -> str:
+    return _bytes(data).replace(b"\\", b"\\\\").decode(errors="backslashreplace")

@@ -3,19 +3,31 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from itertools import count
 from math import inf
+from typing import NoReturn
 
+from kvbus.client.url import SIMULATION, simulated_clients
 from kvbus.config.data_centres import Sites
+from kvbus.core.faults.link_rules import PARTITION
 from kvbus.core.faults.partition_spec import LinkDirection
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
+from kvbus.core.quorum import mask_of
 from kvbus.errors import ConfigError
 from kvbus.sim.client import SimClient
+from kvbus.sim.network import BadLine
 from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
-from kvbus.testing.harness.cluster import Cluster, NotConverged
+from kvbus.testing.harness.cluster import Cluster, LinkFault, NotConverged
 
 _POLL_SECONDS = 0.05
 _START_SECONDS = 30.0
+_NO_SOCKETS = (
+    "the simulated cluster has no sockets; code that opens its own connections needs a real cluster: "
+    'mark the test with kvbus(mode="real"), or run pytest with --kvbus-mode real'
+)
+_numbers = count(1)
 
 
 class SimulatedCluster(Cluster):
@@ -34,10 +46,13 @@ class SimulatedCluster(Cluster):
         self, nodes: int | Sites, keyspaces: Mapping[str, Keyspace], *, seed: int = 0, delay_ms: int = 0
     ) -> None:
         self.seed = seed
+        self.key = ""
+        self._url_query = f"{SIMULATION}{next(_numbers)}"
+        self._lines: dict[LinkDirection, BadLine] = {}
         sites = nodes if isinstance(nodes, Sites) else None
-        count = nodes if isinstance(nodes, int) else len(nodes.dcs)
+        size = nodes if isinstance(nodes, int) else len(nodes.dcs)
         delay = delay_ms / 2000
-        self.world = World(count, seed=seed, keyspaces=keyspaces, grows=True, sites=sites, site_delay=delay)
+        self.world = World(size, seed=seed, keyspaces=keyspaces, grows=True, sites=sites, site_delay=delay)
         super().__init__(self.world.names)
         self.world.settle()
         self._wait(self._describe_learners, _START_SECONDS)
@@ -49,10 +64,27 @@ class SimulatedCluster(Cluster):
         Raises:
             ConfigError: On every access.
         """
-        raise ConfigError(
-            "the simulated cluster has no sockets; code that opens its own connections needs a real cluster: "
-            'mark the test with kvbus(mode="real"), or run pytest with --kvbus-mode real'
-        )
+        raise ConfigError(_NO_SOCKETS)
+
+    def gateway(
+        self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, options: Sequence[str] = ()
+    ) -> NoReturn:
+        """Raise :class:`kvbus.errors.ConfigError`, because a simulated cluster has no sockets."""
+        raise ConfigError(_NO_SOCKETS)
+
+    def async_client(
+        self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000
+    ) -> NoReturn:
+        """Raise :class:`kvbus.errors.ConfigError`, because a simulated cluster has no sockets."""
+        raise ConfigError(_NO_SOCKETS)
+
+    def url(self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE) -> str:
+        """Return a URL for which ``Client.from_url`` opens a simulated client. See :meth:`Cluster.url`."""
+        if name is not None:
+            self._check(name)
+        url = f"kvbus://{name or ','.join(self.names)}/{keyspace}{self._url_query}"
+        simulated_clients[url] = lambda deadline_ms: self.client(name, keyspace=keyspace, deadline_ms=deadline_ms)
+        return url
 
     def client(
         self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000
@@ -60,7 +92,9 @@ class SimulatedCluster(Cluster):
         """Open a blocking client that runs in virtual time. See :meth:`Cluster.client`."""
         if name is not None:
             self._check(name)
-        return self.world.client(name, keyspace=keyspace, deadline_ms=deadline_ms)
+        client = self.world.client(name, keyspace=keyspace, deadline_ms=deadline_ms)
+        self._opened.append(client)
+        return client
 
     def kill(self, name: str) -> None:
         """Crash a node as SIGKILL does. Use ``world.lose_power`` to lose unsynced writes as well."""
@@ -77,6 +111,7 @@ class SimulatedCluster(Cluster):
         """Start a node that was killed or stopped."""
         self._check(name)
         self.world.start(name)
+        self._mark_faulty_peers()
 
     def is_up(self, name: str) -> bool:
         """Return whether a node's process exists, even if it is paused."""
@@ -98,7 +133,9 @@ class SimulatedCluster(Cluster):
         return self.world.timeline.now
 
     def close(self) -> None:
-        """Do nothing, because a simulated cluster holds no external resources."""
+        """Withdraw the cluster's URLs. A simulated cluster holds no external resources."""
+        for url in [url for url in simulated_clients if url.endswith(self._url_query)]:
+            del simulated_clients[url]
 
     def _join(self) -> str:
         name = f"n{len(self.world.names) + 1}"
@@ -112,11 +149,33 @@ class SimulatedCluster(Cluster):
     def _dcs(self) -> Mapping[str, str]:
         return self.world.dcs()
 
-    def _apply_partition(self, directions: Sequence[LinkDirection]) -> None:
-        self.world.cut(directions)
+    def _apply(self, fault: LinkFault) -> None:
+        directions, rule = fault
+        if rule.kind == PARTITION:
+            self.world.cut(directions)
+        else:
+            for direction in directions:
+                line = self._lines.get(direction, BadLine())
+                delayed = replace(line, delay=rule.ms / 1000, jitter=rule.jitter_ms / 1000)
+                self._lines[direction] = delayed if rule.kind == "delay" else replace(line, loss=rule.chance)
+                self.world.rule([direction], self._lines[direction])
+        self._mark_faulty_peers()
 
-    def _heal(self) -> None:
+    def _reapply_link_faults(self) -> None:
         self.world.heal()
+        self._lines.clear()
+        self._mark_faulty_peers()
+        for fault in self._link_faults.values():
+            self._apply(fault)
+
+    def _mark_faulty_peers(self) -> None:
+        """Tell each node which of its links have a fault, as the transport of a real node does."""
+        processes = self.world.processes
+        directions = [direction for fault in self._link_faults.values() for direction in fault.directions]
+        for name, process in processes.items():
+            if process.is_up:
+                peers = (processes[receiver].index for sender, receiver in directions if sender == name)
+                process.node.links.faulty_peers = mask_of(peers)
 
     def _check(self, name: str) -> None:
         if name not in self.names:

@@ -12,6 +12,8 @@ from kvbus.errors import ConfigError
     ("url", "addresses", "keyspace"),
     [
         ("kvbus://db1:7400,db2:7401/ledger", ("tcp://db1:7400", "tcp://db2:7401"), "ledger"),
+        ("kvbus://db1/ledger?routing=direct", ("tcp://db1:7400",), "ledger"),
+        ("kvbus://db1?routing=direct", ("tcp://db1:7400",), "default"),
         ("kvbus://db1", ("tcp://db1:7400",), "default"),
         ("kvbus://db1:1/", ("tcp://db1:1",), "default"),
         ("kvbus://[::1]:7400/a%20b", ("tcp://[::1]:7400",), "a b"),
@@ -37,6 +39,7 @@ def test_a_url_names_nodes_and_keyspace(url: str, addresses: tuple[str, ...], ke
         "kvbus://[::1/x",
         "kvbus://db1/a/b",
         "kvbus://db1/a?w=2",
+        "kvbus://db1/a?routing=nearest",
         "kvbus://me@db1/a",
     ],
 )
