@@ -16,6 +16,7 @@ Overlap = Literal["never", "equal_options", "equal_action", "always"]
 
 WATCH = "watch"
 DIRECT_GET = "direct_get"
+AWAIT_STOP = "await_stop"
 
 
 class OperationSpec(NamedTuple):
@@ -145,6 +146,7 @@ OPERATIONS: Mapping[str, OperationSpec] = {
     # needs the list of active faults.
     "hello": OperationSpec("node", "any", ("v", "client")),
     "ping": OperationSpec("node", "any"),
+    AWAIT_STOP: OperationSpec("node", "any"),
     "topology": OperationSpec("node", "any", ("epoch",)),
     "stats": OperationSpec("node", "any"),
     "admin.faults": OperationSpec("fault", "any"),

@@ -1,7 +1,7 @@
 """The handlers of the requests that the node serves itself. Source: PROTOCOL.md, "Operations".
 
-These are ``hello``, ``ping``, ``topology``, ``stats``, ``watch`` and the ``admin.*`` operations. Requests for keys go
-to the modes instead.
+These are ``hello``, ``ping``, ``topology``, ``stats``, ``watch``, ``await_stop`` and the ``admin.*`` operations.
+Requests for keys go to the modes instead.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from kvbus.core.faults import link_rules
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.core.links import Links
 from kvbus.core.metrics import Metrics
-from kvbus.core.operations import WATCH
+from kvbus.core.operations import AWAIT_STOP, WATCH
 from kvbus.core.quorum import mask_of
-from kvbus.core.request import ClientOrigin, NodeRequest, ScanRequest
+from kvbus.core.request import Call, ClientOrigin, NodeRequest, ScanRequest
 from kvbus.core.tick import REPAIR_NOW, Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.topology.features import gated_values
@@ -137,6 +137,7 @@ class AdminRequests:
             "topology": self._topology,
             "stats": self._stats,
             WATCH: self._watch,
+            AWAIT_STOP: self._await_stop,
             "admin.flush": self._flush,
             "admin.compact": self._compact,
             "admin.repair": self._repair,
@@ -152,6 +153,8 @@ class AdminRequests:
         self._scans: list[ScanRequest] = []
         self._jobs: list[str] = []
         self._repairs: list[int] = []
+        # The ``await_stop`` request of each connection.
+        self._stop_waiters: dict[bytes, Call] = {}
 
     def handle(self, tick: Tick, out: Effects) -> Tick:
         """Serve the tick's node requests. Return ``tick`` plus the scans and repairs that they need from the modes."""
@@ -165,6 +168,10 @@ class AdminRequests:
             if reply is not None:
                 call.fields = reply
                 out.reply(call)
+        for client in tick.disconnected:
+            self._stop_waiters.pop(client, None)
+        while tick.is_stopping and self._stop_waiters:
+            out.reply(self._stop_waiters.popitem()[1])
         if self._scans or self._jobs or self._repairs:
             tick = tick.replace(
                 scans=tick.scans + self._scans, jobs=tick.jobs + self._jobs, repairs=tick.repairs + self._repairs
@@ -208,6 +215,8 @@ class AdminRequests:
             "with_leader": True,
             "fragments": True,
             "direct_get": True,
+            AWAIT_STOP: True,
+            **({"stopping": True} if tick.is_stopping else {}),
             "previous_us": True,
             **({"not_accepted": node.links.rejected_reason} if node.links.is_refused else {}),
             "limits": {
@@ -219,6 +228,15 @@ class AdminRequests:
                 "scan_keys": limits.scan_keys,
             },
         }
+
+    def _await_stop(self, request: NodeRequest, tick: Tick, out: Effects) -> None:
+        call = request.call
+        if not isinstance(call.origin, ClientOrigin):
+            raise BadRequest("await_stop cannot be relayed")
+        if (earlier := self._stop_waiters.get(call.origin.routing_id)) is not None:
+            out.fail(earlier, BadRequest("a later await_stop has replaced this one; send one for each connection"))
+        call.fields = {}
+        self._stop_waiters[call.origin.routing_id] = call
 
     def _topology(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply:
         node, topology = self._node, self._node.topology

@@ -239,7 +239,7 @@ class Node:
         if self.stopping:
             tick = tick.replace(is_stopping=True)
         self._wait_queue.expire(now, out)
-        if tick.node_requests:
+        if tick.node_requests or tick.disconnected or tick.is_stopping:
             tick = self._admin_requests.handle(tick, out)
         if is_switching := self._switch_gate.is_active:
             tick = self._admission.pass_gate(tick, out)

@@ -50,6 +50,8 @@ _WATCH_SECONDS = 1.0
 _DRAIN_SECONDS = 5.0
 _DRAIN_STEP_SECONDS = 0.01
 _LAST_REQUESTS_SECONDS = 0.1
+_NOTICE_SECONDS = 0.3
+"""The round-trip time within which a client learns of the stop and its last request arrives."""
 # Each step of the node creates and frees a few thousand objects without reference cycles. The default threshold of 700
 # would trigger a useless garbage collection in every step.
 _GC_THRESHOLD = 50_000
@@ -248,10 +250,8 @@ class Server:
         self._log_event("stopping", {"pending": node.pending()})
         node.stopping = True
         driver.run_job(STOP_JOB)
-        # Wait briefly, because requests that were sent just before the stop signal are still in transit and need a
-        # reply.
-        await asyncio.sleep(_LAST_REQUESTS_SECONDS)
-        await _wait_until_idle(node, transport, _DRAIN_SECONDS - _LAST_REQUESTS_SECONDS)
+        await asyncio.sleep(_NOTICE_SECONDS)
+        await _wait_until_idle(node, transport, _DRAIN_SECONDS - _NOTICE_SECONDS)
 
     def _close(self, assembly: Assembly) -> None:
         """Sync the engine and save the epoch lease for the next start. Only a clean shutdown may save the lease.

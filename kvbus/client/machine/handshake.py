@@ -15,11 +15,15 @@ from kvbus.client.api.requests import PROTOCOL_VERSION
 from kvbus.client.machine.batching import FRAME_KEYS
 from kvbus.client.machine.routing import RoutingTable
 from kvbus.client.replies import Fields
+from kvbus.core.operations import AWAIT_STOP
 from kvbus.errors import Overloaded
 from kvbus.wire.cbor import dumps
 
 HELLO_ID = b"hello"
 """The request id of every hello. Operations have numeric ids."""
+AWAIT_STOP_ID = b"stop"
+"""The id of the request whose reply announces a node's graceful stop."""
+AWAIT_STOP_BODY = dumps({"id": AWAIT_STOP_ID, "op": AWAIT_STOP})
 _FIRST_PAUSE_SECONDS = 1.0
 _LONGEST_PAUSE_SECONDS = 30.0
 
@@ -45,7 +49,7 @@ class Handshakes:
 
     Attributes:
         cluster: The cluster name of the first node that the client used, or None until it has used one.
-        is_due: Whether a hello is waiting to be sent.
+        is_due: Whether a hello or an ``await_stop`` is waiting to be sent.
         batch_keys: The maximum number of operations in a batch, which is within the nodes' limit.
         reports_leaders: The addresses of the verified nodes that accept the request field ``with_leader``.
         accepts_fragments: The addresses of the verified nodes that accept fragments.
@@ -66,6 +70,7 @@ class Handshakes:
         self._members: Mapping[str, MemberId] = {}
         self._node_ids: Mapping[str, str] = {}
         self._pending: dict[str, _PendingHello] = {}
+        self._await_stop_due: dict[str, None] = {}
         # The identities that verified nodes reported, by address.
         self._verified: dict[str, MemberId] = {}
 
@@ -78,6 +83,7 @@ class Handshakes:
         """Forget a lost connection. A different node may respond at this address next time."""
         self._pending.pop(address, None)
         self._verified.pop(address, None)
+        self._await_stop_due.pop(address, None)
         self.reports_leaders.discard(address)
         self.accepts_fragments.discard(address)
         self.accepts_direct_gets.pop(address, None)
@@ -123,6 +129,11 @@ class Handshakes:
                 hellos.append((address, dumps(hello), is_retry))
         return hellos
 
+    def take_await_stop_addresses(self) -> list[str]:
+        """Return the newly verified nodes that must be asked to announce their stop."""
+        addresses, self._await_stop_due = list(self._await_stop_due), {}
+        return addresses
+
     def hello_sent_at(self, address: str) -> float | None:
         """Return when the last hello was sent to ``address``, or None if no handshake is in progress there."""
         pending = self._pending.get(address)
@@ -145,6 +156,8 @@ class Handshakes:
             del self._pending[address]
             self._verified[address] = identity
             self._learn_limits(reply)
+            if reply.get(AWAIT_STOP) is True:
+                self._await_stop_due[address], self.is_due = None, True
             if reply.get("with_leader") is True:
                 self.reports_leaders.add(address)
             if reply.get("fragments") is True:

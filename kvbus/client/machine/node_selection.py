@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from enum import Enum, auto
+from math import inf
 
 
 class LinkState(Enum):
@@ -28,6 +29,7 @@ class NodeLinks:
     def __init__(self, seeds: Sequence[str]) -> None:
         self._seeds = tuple(seeds)
         self._states = dict.fromkeys(seeds, LinkState.CONNECTING)
+        # The time until which each node is avoided. It is inf while the node is stopping.
         self._avoided: dict[str, float] = {}
         self._unresponsive: dict[str, None] = {}
         self.any_up = False
@@ -65,6 +67,8 @@ class NodeLinks:
         if address in self._states:
             self.choices.clear()
             self._states[address] = state
+            if self._is_stopping(address):
+                del self._avoided[address]
             self._unresponsive.pop(address, None)
             self._unauthorized.pop(address, None)
             if state is not LinkState.CONNECTING:
@@ -116,8 +120,14 @@ class NodeLinks:
 
     def avoid(self, address: str, until: float) -> None:
         """Prefer other nodes to ``address`` until the given time."""
+        if not self._is_stopping(address):
+            self.choices.clear()
+            self._avoided[address], self._avoids_until = until, max(until, self._avoids_until)
+
+    def mark_stopping(self, address: str) -> None:
+        """Prefer every other node to ``address`` for as long as its connection lasts."""
         self.choices.clear()
-        self._avoided[address], self._avoids_until = until, max(until, self._avoids_until)
+        self._avoided[address] = inf
 
     def avoid_local(self, address: str, until: float) -> None:
         """Avoid ``address`` until the given time. If it is local, avoid all local nodes."""
@@ -147,6 +157,7 @@ class NodeLinks:
             if preferred:
                 return preferred[index % len(preferred)]
         live = [address for address, state in states.items() if state is LinkState.UP]
+        live = [address for address in live if not self._is_stopping(address)] or live
         return live[index % len(live)] if live else None
 
     def first(self, now: float) -> str | None:
@@ -164,5 +175,9 @@ class NodeLinks:
             if state is LinkState.UP:
                 if self._avoided.get(address, 0.0) <= now:
                     return address
-                fallback = fallback or address
+                if fallback is None or self._is_stopping(fallback):
+                    fallback = address
         return fallback
+
+    def _is_stopping(self, address: str) -> bool:
+        return self._avoided.get(address) == inf

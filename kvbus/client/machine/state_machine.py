@@ -36,7 +36,7 @@ from kvbus.client.machine.batching import FRAME_KEYS, Frame, frame_of, pack
 from kvbus.client.machine.coordinators import Coordinators
 from kvbus.client.machine.direct_gets import DirectGets
 from kvbus.client.machine.discovery import TopologyDiscovery
-from kvbus.client.machine.handshake import HELLO_ID, Handshakes
+from kvbus.client.machine.handshake import AWAIT_STOP_BODY, AWAIT_STOP_ID, HELLO_ID, Handshakes
 from kvbus.client.machine.leader_hints import SILENCE_SECONDS, LeaderHints
 from kvbus.client.machine.locality import Locality
 from kvbus.client.machine.node_selection import LinkState, NodeLinks
@@ -80,7 +80,7 @@ MAX_FRAMES_IN_FLIGHT = 8192
 """The maximum number of frames in flight. A node buffers 16,384 unread replies per client."""
 _FLUSH_OPERATIONS = 16_384
 _UNTRACKED = 0
-"""The ``Send.request_id`` of hellos and direct gets. A failure to send them is handled like a missing reply."""
+"""The ``Send.request_id`` of handshakes and direct gets. A failure to send them is handled like a missing reply."""
 
 
 class Send(NamedTuple):
@@ -270,7 +270,7 @@ class ClientMachine:
         return sends
 
     def _hellos(self, now: float) -> list[Send]:
-        sends: list[Send] = []
+        sends = [Send(address, _UNTRACKED, AWAIT_STOP_BODY) for address in self._handshakes.take_await_stop_addresses()]
         for unverified, hello, is_retry in self._handshakes.hellos(now):
             sends.append(Send(unverified, _UNTRACKED, hello))
             if is_retry:
@@ -381,6 +381,9 @@ class ClientMachine:
         ):
             if request_id == HELLO_ID:
                 self._on_hello_reply(address, reply, now)
+            elif request_id == AWAIT_STOP_ID:
+                if reply.get("ok") is True:
+                    self.links.mark_stopping(address)
             elif not self._direct_gets.on_reply(address, reply, now):
                 # The reply arrived after the timeout, or it belongs to a frame that the node could not parse.
                 self.unmatched_replies += 1
@@ -607,6 +610,8 @@ class ClientMachine:
             self._refresh_topology()
         else:
             self.links.set(address, LinkState.UP)
+            if reply.get("stopping") is True:
+                self.links.mark_stopping(address)
             self._locality.record_round_trip(address, now - sent_at)
             self.links.local = self._locality.local
             if self._coordinators is not None and self._coordinators.local != self.links.local:
