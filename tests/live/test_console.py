@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import subprocess
@@ -93,6 +94,14 @@ def tab_to(page, selector):
         if page.evaluate("selector => document.activeElement.matches(selector)", selector):
             return
     raise AssertionError(f"Tab does not reach {selector}")
+
+
+def test_load_and_size_of_each_keyspace_are_shown(page, client):
+    client.put("large", os.urandom(5000), keyspace="ledger")
+    row = page.locator("#loads tr", has_text="ledger")
+    expect(row.locator("td").first).to_have_text(re.compile(r"\d+"))
+    expect(row.locator("td").last).to_contain_text("KiB")
+    client.delete("large", keyspace="ledger")
 
 
 def test_requests_without_the_token_are_refused(page, url, client):

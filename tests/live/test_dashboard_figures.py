@@ -13,6 +13,7 @@ from kvbus.client import Client
 from kvbus.core.metrics import SECONDS_BUCKETS
 from kvbus.errors import ClientError
 from tests.live.local_cluster import local_cluster, run_kvbus
+from tests.live.polling import wait_for
 from tests.live.prometheus import Prometheus
 from tests.live.wire_socket import WireSocket
 from tests.monitoring import BOARDS, expanded, need_promtool, panels
@@ -196,10 +197,12 @@ def compare_phases(prometheus, cluster, client, mode, slow_flag):
     def kvbus(*arguments):
         assert run_kvbus(*arguments, "--dir", str(cluster.folder)).returncode == 0
 
+    def is_healthy():
+        return run_kvbus("check", "--dir", str(cluster.folder)).returncode == 0
+
     comparison = Comparison(prometheus, cluster, mode)
     client.put_many({key: os.urandom(5000) for key in COLD_KEYS}, deadline_ms=30_000)
-    while not has_scraped(prometheus):
-        sleep(0.2)
+    wait_for(lambda: has_scraped(prometheus))
     shown = comparison.check("healthy", steady_load((client, {})))
     assert shown.number("overview", "Members down") == 0
     assert shown.number("raft", "Without a leader") == (0 if mode == "cp" else None)
@@ -208,7 +211,7 @@ def compare_phases(prometheus, cluster, client, mode, slow_flag):
     for name in cluster.names:
         cluster.stop(name)  # A restart empties the caches.
         cluster.start(name)
-    cluster.wait_until_whole()
+    wait_for(is_healthy)
     sleep(2)
     slow_flag.touch()
     shown = comparison.check("slow disks", steady_load((client, {}), keys=COLD_KEYS))
@@ -232,7 +235,7 @@ def compare_phases(prometheus, cluster, client, mode, slow_flag):
         assert shown.number("overview", "Members down") == 1
         assert (sum(shown.lines("repairs", "Hints pending").values()) > 0) == (mode == "ap")
         kvbus("heal")
-    cluster.wait_until_whole()
+    wait_for(is_healthy)
     sleep(3)
 
     shown = comparison.check("overload", flood(cluster.addresses[0]), is_queueing=True)

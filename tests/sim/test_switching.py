@@ -537,3 +537,11 @@ def test_console_shows_a_key_whose_keyspace_is_switched_just_before_the_read(mod
         user.client.before["get"] = lambda: switch(world)
         view = asyncio.run(key_view(Call(None, user, {"keyspace": "default", "key": b"key-1"}), survey))
     assert (view["values"], view["rev"] is None) == (["value-1"], mode == "cp")
+
+
+def test_log_says_that_the_removed_records_belong_to_the_mode_before_a_switch():
+    world = cluster("ap")
+    switch(world)
+    world.timeline.run(1)
+    logged = [fields for _, _, event, fields in world.trace.events if event == "dropped_keyspace_removed"]
+    assert logged == [{"keyspace": "default", "cause": "switched", "mode": "ap", "generation": 0}] * 3
