@@ -182,7 +182,7 @@ class AdminRequests:
     def _hello(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply:
         if request.fields.get("v") != PROTOCOL_VERSION:
             raise BadRequest(f"this node speaks protocol version {PROTOCOL_VERSION}; send v: {PROTOCOL_VERSION}")
-        if isinstance(origin := request.call.origin, ClientOrigin) and origin.details is not None:
+        if isinstance(origin := request.call.origin, ClientOrigin) and origin.details and not origin.details.name:
             origin.details.name = request_fields.text(request.fields, "client", "")[:_CLIENT_NAME_CHARACTERS]
         node, info, limits = self._node, self._node.info, self._node.limits
         replicas = len(node.topology.owners[0])

@@ -53,6 +53,7 @@ from kvbus.client.api.transactions import AsyncTransaction, TransactLoop, reject
 from kvbus.client.api.watch import Watch
 from kvbus.client.machine.batching import FRAME_KEYS
 from kvbus.client.machine.state_machine import ClientMachine, Routing
+from kvbus.client.naming import CLIENT_NAME, new_client_name
 from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
 from kvbus.client.transport.connection import DealerConnection
 from kvbus.client.transport.credentials import Credentials
@@ -61,7 +62,6 @@ from kvbus.client.url import DIRECT_ROUTING, parse_addresses, parse_url
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError
 
-ASYNC_CLIENT_NAME = "kvbus-python/asyncio"
 T = TypeVar("T")
 
 
@@ -169,7 +169,7 @@ class AsyncClient:
 
     def _connect(self) -> None:
         self._process = os.getpid()
-        self._machine = self._make_machine(client_name=ASYNC_CLIENT_NAME, node_offset=getrandbits(16))
+        self._machine = self._make_machine(client_name=new_client_name(), node_offset=getrandbits(16))
         self._sockets = SocketPool(self._machine, self._register, self._unregister, Credentials(self._key))
         self._call_order = CallOrder(self._machine.submit)
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -718,7 +718,7 @@ class AsyncClient:
         Raises:
             ClientError: The operation failed.
         """
-        return await self._perform(procedures.hello(self._caller, ASYNC_CLIENT_NAME, options))
+        return await self._perform(procedures.hello(self._caller, CLIENT_NAME, options))
 
     @starts_at_once(_can_use)
     async def topology(self, **options: Unpack[NodeOptions]) -> Fields:

@@ -18,8 +18,9 @@ from kvbus.client.api.requests import Text
 from kvbus.client.api.watch import Watch
 from kvbus.client.machine.state_machine import ClientMachine, Routing
 from kvbus.client.machine.timeouts import unknown_outcome
+from kvbus.client.naming import new_client_name
 from kvbus.client.sync.lock import Lock
-from kvbus.client.sync.operations import CLIENT_NAME, BlockingOperations
+from kvbus.client.sync.operations import BlockingOperations
 from kvbus.client.sync.shared_polling import Call, ConditionCall, SharedPoller
 from kvbus.client.sync.watch import Changes
 from kvbus.client.transport.connection import DealerConnection
@@ -218,7 +219,7 @@ class Client(BlockingOperations):
             self._addresses,
             routing=self._routing,
             packing=self._packing,
-            client_name=CLIENT_NAME,
+            client_name=new_client_name(),
             node_offset=getrandbits(16),
             expected=self._expected,
         )

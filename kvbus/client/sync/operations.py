@@ -28,12 +28,12 @@ from kvbus.client.api.procedures import Caller, Pause, Procedure, Turn
 from kvbus.client.api.requests import FieldChanges, Items, Puts, Revisions, Text, Value
 from kvbus.client.api.scan import Entries, Scan, ScanPage
 from kvbus.client.api.transactions import Transaction, TransactLoop, reject_lazy_result
+from kvbus.client.naming import CLIENT_NAME
 from kvbus.client.pipeline import Pipeline
 from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
 from kvbus.client.sync.modify_locks import ModifyLocks
 from kvbus.errors import ClientError
 
-CLIENT_NAME = "kvbus-python/blocking"
 T = TypeVar("T")
 
 
