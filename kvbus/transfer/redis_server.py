@@ -29,6 +29,7 @@ class Refused(NamedTuple):
     """The error reply to one command."""
 
     message: str
+    advice: str
 
 
 class RedisServer:
@@ -66,7 +67,7 @@ class RedisServer:
         """Return the reply to a command, or raise ``SourceFailed``."""
         (reply,) = self.pipeline([command])
         if isinstance(reply, Refused):
-            raise SourceFailed(f"{self.name} has refused {command[0]!s}: {reply.message}; the user needs +@read")
+            raise SourceFailed(f"{self.name} has refused {command[0]!s}: {reply.message}; {reply.advice}")
         return reply
 
     def pipeline(self, commands: Sequence[Sequence[bytes | str | int]]) -> list[Any]:
@@ -76,21 +77,35 @@ class RedisServer:
             self._connection.send_packed_command(self._connection.pack_commands(commands))
             return [self._reply() for _ in commands]
         except (self._redis.RedisError, OSError, ValueError) as error:
-            if isinstance(error, self._redis.AuthenticationError):
-                advice = f"check the user and the password in the URL, or the password in {_PASSWORD_VARIABLE}"
-            elif isinstance(error, self._redis.ResponseError):
-                advice = "check the database number and the user's permissions"
-            elif "CERTIFICATE" in str(error) or isinstance(error.__context__, FileNotFoundError):
-                advice = "check the URL's options ssl_ca_certs, ssl_certfile and ssl_keyfile"
-            else:
-                advice = "check that the server runs at this address, and use rediss:// only if it has TLS"
-            raise SourceFailed(f"{self.name} cannot be read: {self._message(error)}; {advice}") from None
+            raise SourceFailed(f"{self.name} cannot be read: {self._message(error)}; {self._advice(error)}") from None
 
     def _reply(self) -> Any:
         try:
             return self._connection.read_response()
         except self._redis.ResponseError as error:
-            return Refused(self._message(error))
+            return Refused(self._message(error), self._advice(error))
+
+    def _advice(self, error: Exception) -> str:
+        errors, message = self._redis.exceptions, str(error)
+        if isinstance(error, errors.AuthenticationError):
+            return f"check the user and the password in the URL, or the password in {_PASSWORD_VARIABLE}"
+        if isinstance(error, errors.BusyLoadingError):
+            return "wait until it has loaded its data, and try again"
+        if isinstance(error, errors.NoPermissionError):
+            return "the user needs ~* +@read +select"
+        if isinstance(error, errors.MasterDownError):
+            return "load from the primary, or restore the replica's link to it"
+        if message.startswith("BUSY"):
+            return "wait until its script has finished, and try again"
+        if message.startswith("unknown command"):
+            return "enable that command; if this server is a Sentinel, load from the primary that it monitors"
+        if message.startswith("max number of clients"):
+            return "close some of its connections, or raise its maxclients"
+        if isinstance(error, errors.ResponseError):
+            return "check the database number and the server's settings"
+        if "CERTIFICATE" in message or isinstance(error.__context__, FileNotFoundError):
+            return "check the URL's options ssl_ca_certs, ssl_certfile and ssl_keyfile"
+        return "check that the server runs at this address, and use rediss:// only if it has TLS"
 
     def _message(self, error: Exception) -> str:
         # A server repeats the arguments of a command that it does not know, which may be AUTH.

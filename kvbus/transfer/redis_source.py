@@ -6,11 +6,11 @@ The size of each key is checked before its value is read, so that memory use doe
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from heapq import heappush, heappushpop
 from time import time
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from kvbus.core.keyspace import raise_limit_advice
 from kvbus.core.typed.values import TypedValue
@@ -23,7 +23,9 @@ _PAGE_KEYS = 2000
 _CHUNK_BYTES = 4 << 20
 _DECODED_ITEM_BYTES = 64
 _MEMORY_FACTOR = 16
-"""Redis needs less than this multiple of the size that kvbus counts for a hash or a set."""
+"""A hash or a set that occupies this multiple of the keyspace's limit is too large, unless it has shrunk."""
+_MIN_UNMEASURED_BYTES = 16 << 10
+_SCAN_MEMBERS = 1000
 _LENGTH = {"string": "STRLEN", "hash": "HLEN", "set": "SCARD", "list": "LLEN", "zset": "ZCARD", "stream": "XLEN"}
 _READ = {"string": "GET", "hash": "HGETALL", "set": "SMEMBERS"}
 _NO_KEY, _NO_TTL = -2, -1
@@ -72,12 +74,15 @@ class RedisSource:
         self._server, self._target = server, target
         self.scanned = 0
         self.skipped: dict[tuple[str, str], Skipped] = {}
+        # The assumed size of a hash or a set if the server refuses MEMORY. It follows the sizes in the last chunk.
+        self._unmeasured_bytes = target.collection_bytes
 
     def describe(self) -> tuple[int | None, list[str]]:
         """Return the number of keys, and notices about data that a load misses, as far as the server reveals them."""
         count, info = self._server.pipeline([("DBSIZE",), ("INFO",)])
         notices = {
             rb"cluster_enabled:1": "the source is one node of a Redis Cluster; load each of its primaries",
+            rb"master_link_status:down": "the source is a replica that has lost its primary, so it may lack writes",
             rb"(subexpiry|keys_with_volatile_items)=[1-9]": "the source has hash fields with TTLs, which lose them",
         }
         found = [text for pattern, text in notices.items() if isinstance(info, bytes) and re.search(pattern, info)]
@@ -129,18 +134,39 @@ class RedisSource:
         usages = self._server.pipeline([("MEMORY", "USAGE", key.name, "SAMPLES", 0) for key in collections])
         for key, usage in zip(collections, usages, strict=True):
             # Some hosted servers do not offer MEMORY.
-            size = usage if isinstance(usage, int) else self._target.collection_bytes
-            if size <= _CHUNK_BYTES or self._check_size(key, size // _MEMORY_FACTOR):
+            size = usage if isinstance(usage, int) else self._unmeasured_bytes
+            is_suspect = size > max(_CHUNK_BYTES, self._target.collection_bytes * _MEMORY_FACTOR)
+            if not is_suspect or self._check_size(key, self._measure(key)):
                 yield key, size + key.length * _DECODED_ITEM_BYTES
+
+    def _measure(self, key: _Key) -> int:
+        """Return the size of a hash or a set, or some size above the limit, while reading as little as possible."""
+        if key.type == "hash":
+            (names,) = self._server.pipeline([("HKEYS", key.name)])
+            names = [] if isinstance(names, Refused) else cast("list[bytes]", names)
+            lengths = self._server.pipeline([("HSTRLEN", key.name, name) for name in names])
+            return _counted_bytes(names) + sum(length for length in lengths if isinstance(length, int))
+        members, cursor = set[bytes](), None
+        while cursor != b"0" and _counted_bytes(members) <= self._target.collection_bytes:
+            (page,) = self._server.pipeline([("SSCAN", key.name, cursor or 0, "COUNT", _SCAN_MEMBERS)])
+            if isinstance(page, Refused):
+                break
+            cursor = page[0]
+            members.update(page[1])
+        return _counted_bytes(members)
 
     def _read(self, keys: Sequence[_Key]) -> Iterator[Record]:
         read_at_ms = int(time() * 1000)
         replies = self._server.pipeline([(command, key.name) for key in keys for command in (_READ[key.type], "PTTL")])
+        largest = 0
         for key, content, ttl_ms in zip(keys, replies[::2], replies[1::2], strict=True):
             if isinstance(content, Refused) or isinstance(ttl_ms, Refused):
                 self._skip(key, _UNREADABLE)
             elif content not in (None, []) and ttl_ms != _NO_KEY:
                 value, size = _value(key.type, content)
+                if key.type != "string":
+                    largest = max(largest, size)
+                    self._unmeasured_bytes = min(max(largest, _MIN_UNMEASURED_BYTES), self._target.collection_bytes)
                 if self._check_size(key, size):
                     version = Version(value, None if ttl_ms == _NO_TTL else min(ttl_ms, MAX_TTL_MS))
                     yield Record(key.name, (version,), dumped_at_ms=None if ttl_ms == _NO_TTL else read_at_ms)
@@ -162,6 +188,10 @@ class RedisSource:
             heappush(group.largest, listed)
         else:
             heappushpop(group.largest, listed)
+
+
+def _counted_bytes(names: Collection[bytes]) -> int:
+    return sum(map(len, names)) + ITEM_OVERHEAD_BYTES * len(names)
 
 
 def _value(type_: str, content: bytes | list[bytes]) -> tuple[bytes | TypedValue, int]:

@@ -8,6 +8,7 @@ from contextlib import closing
 import pytest
 import redis
 
+from kvbus.transfer import redis_source
 from kvbus.transfer.redis_server import RedisServer
 from kvbus.transfer.redis_source import RedisSource, Target
 from tests.live.local_cluster import LocalCluster, run_kvbus
@@ -115,3 +116,55 @@ def test_each_mistake_gets_its_remedy_and_never_shows_the_password(nodes, source
         assert remedy in load(nodes, given, code=1).stderr
     assert "kvbus keyspace add none" in load(nodes, source.url, "--ks", "none", code=1).stderr
     assert "extra argument" in load(nodes, "keyspace", source.url, code=2).stderr
+
+
+def chunk_sizes(url, collection_bytes=1 << 20):
+    with closing(RedisServer(url)) as server:
+        return list(map(len, RedisSource(server, Target("k", True, 1024, 1 << 20, collection_bytes)).chunks()))
+
+
+@pytest.mark.parametrize(("keys", "value_bytes", "chunks"), [(600, 10, 4), (16, 1_000_000, 5)])
+def test_chunks_follow_the_sizes_that_were_read_if_the_source_refuses_memory(source, keys, value_bytes, chunks):
+    source.execute_command("ACL SETUSER reader -memory")
+    for number in range(keys):
+        source.hset(f"hash{number}", "f", b"x" * value_bytes)
+    sizes = chunk_sizes(source.url)
+    assert (sum(sizes), len(sizes)) == (keys, chunks)
+
+
+def test_size_of_a_collection_is_measured_if_it_occupies_much_memory(source, monkeypatch):
+    """A drained set or hash can keep its large table. The smaller constants make every key look like that."""
+    monkeypatch.setattr(redis_source, "_CHUNK_BYTES", 1)
+    monkeypatch.setattr(redis_source, "_MEMORY_FACTOR", 1e-6)
+    source.sadd("set", *range(50))
+    source.hset("hash", mapping=dict.fromkeys(range(5), "v"))
+    source.sadd("large set", b"x" * 1000)
+    source.hset("large hash", "f", b"x" * 1000)
+    assert sum(chunk_sizes(source.url, collection_bytes=1000)) == 2
+
+
+def test_replica_without_its_primary_is_reported(nodes, source):
+    source.replicaof("127.0.0.1", free_base_port(1))
+    assert "replica that has lost its primary" in load(nodes, source.url, code=0).stderr
+    source.config_set("replica-serve-stale-data", "no")
+    assert "load from the primary" in load(nodes, source.url, code=1).stderr.splitlines()[-1]
+
+
+@pytest.mark.parametrize("database", [0, 1])
+def test_sentinel_is_recognised(nodes, tmp_path, database):
+    need("redis-server")
+    port = free_base_port(1)
+    (tmp_path / "sentinel.conf").write_text(f"port {port}\nbind 127.0.0.1\n")
+    with running(["redis-server", "sentinel.conf", "--sentinel"], cwd=tmp_path) as server:
+        assert any("Sentinel ID" in line for line in server.stdout)
+        assert "is a Sentinel" in load(nodes, f"redis://127.0.0.1:{port}/{database}", code=1).stderr
+
+
+def test_server_that_is_loading_its_data_asks_for_patience(nodes, source, tmp_path):
+    source.mset(dict.fromkeys(range(3000), "v"))
+    source.save()
+    port = free_base_port(1)
+    options = f"--bind 127.0.0.1 --port {port} --key-load-delay 20000 --loading-process-events-interval-bytes 1024"
+    with running(["redis-server", *options.split()], cwd=tmp_path) as server:
+        assert any("Loading RDB" in line for line in server.stdout)
+        assert "wait until it has loaded" in load(nodes, f"redis://127.0.0.1:{port}/0", code=1).stderr
