@@ -7,7 +7,9 @@ from collections.abc import Mapping, Sequence
 from math import inf
 from time import monotonic, time
 
+from kvbus.client.replies import TxnConflict
 from kvbus.core.transaction import MAX_KEYS
+from kvbus.errors import ClientError
 from kvbus.gateway.redis.commands.keys import delete, exists, ttl, type_
 from kvbus.gateway.redis.commands.strings import mset, msetnx, set_, setex
 from kvbus.gateway.redis.job import Call, Job, Transaction
@@ -27,6 +29,8 @@ _SHARED_VOID_RUNS = 3
 _MANY_VOID_RUNS = 16
 """A script that runs out of time after this many void runs would do so again, so its error does not invite a retry."""
 _MAX_REPLY_ITEMS = MAX_REPLY_BYTES // len(b"$1\r\nx\r\n")
+_COLLECTION_WEIGHT = 4
+"""An item of a set or a hash in a reply counts as this many, because it keeps its hash table in memory."""
 _IGNORE_VALUES = frozenset({delete, exists, ttl, type_, mset, msetnx, setex})
 _TOO_MANY_KEYS = f"a script may use {MAX_KEYS} keys, and nothing was written; split its work"
 _TOO_MANY_RUNS = "the script kept using new keys, and nothing was written; pass them in KEYS"
@@ -72,6 +76,30 @@ class Evaluation:
             raise RedisError(_TOO_MANY_KEYS, kind=LIMIT_KIND)
         self._jobs, self._keys = self._jobs[: len(self._jobs) // 2], self._jobs[0].keys
         return await self.run()
+
+    async def run_on_snapshot(self, conflict: TxnConflict) -> list[Reply] | None:
+        """Run jobs that have written nothing again, on their keys as they were at the time of ``conflict``.
+
+        A snapshot needs no validation, so writers cannot starve these jobs. Return None if there is no snapshot, or if
+        the jobs now write or use other keys.
+        """
+        calls = [call for job in self._jobs for call in job.calls]
+        with_ttl = self.has_scripts or any(call.command.writes or call.command.run is ttl for call in calls)
+        try:
+            snapshot = await self._store.read_snapshot(
+                self._keyspace, self._stored, conflict, self._deadline, with_ttl=with_ttl
+            )
+            if snapshot is None:
+                return None
+            self._stored |= snapshot
+            view, replies = await self._run_jobs()
+        except (ClientError, RedisError):
+            # The next cycle reports the error if it persists.
+            return None
+        needs_commit = any(
+            entry.is_written or (entry.is_observed and key not in snapshot) for key, entry in view.entries.items()
+        )
+        return None if needs_commit or self._attempt.undeclared else replies
 
     async def run_on_stored(self, job: Job) -> Reply:
         """Run a job that needs no commit on the keys as they were last read."""
@@ -147,7 +175,10 @@ class Evaluation:
             if monotonic() >= stop_at:
                 raise ScriptsBusy if job.has_scripts else RedisError(_TOO_SLOW, "TRYAGAIN")
             reply = await self._run_call(call, view)
-            items += len(reply) if isinstance(reply, list | dict | frozenset) else 1
+            if isinstance(reply, dict | frozenset):
+                items += _COLLECTION_WEIGHT * len(reply)
+            else:
+                items += len(reply) if isinstance(reply, list) else 1
             if items <= _MAX_REPLY_ITEMS:
                 replies.append(reply)
         return replies if items <= _MAX_REPLY_ITEMS else REPLY_TOO_LARGE

@@ -113,8 +113,8 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
         jobs = jobs[: len(replies)]
         if refusals := refusals + _keyspace_refusals(replies, jobs):
             await _confirm_settings(store, keyspace, refusals)
+        written = [key for key, entry in view.entries.items() if entry.is_written]
         try:
-            written = [key for key, entry in view.entries.items() if entry.is_written]
             lost = await store.turns.taken(written, losses) if keyspace.is_cp and monotonic() < urgent_at else []
             if not lost:
                 if _is_one_increment(jobs, view):
@@ -122,6 +122,11 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
                 await _write(store, view, jobs, written)
                 return replies
         except Conflict as conflict:
+            if not written and isinstance(conflict, TxnConflict):
+                # The outdated replies can be as large as the new ones.
+                replies.clear()
+                if snapshot_replies := await evaluation.run_on_snapshot(conflict):
+                    return snapshot_replies
             lost = _changed_keys(conflict, view)
         except ClientError as error:
             is_script_denied = evaluation.has_scripts and isinstance(error, Unauthorized)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple, TypeAlias
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple, TypeAlias, cast
 
 from kvbus.core.keyspace import escaped
 from kvbus.errors import KvbusError
@@ -11,6 +11,8 @@ from kvbus.errors import KvbusError
 MAX_REPLY_BYTES = 64 << 20
 _SHOWN_BYTES = 64
 _PARTS_PER_STEP = 30_000
+_MAX_SORTED_MEMBERS = 1 << 16
+"""A single key cannot have more members."""
 
 
 class RedisError(KvbusError):
@@ -93,21 +95,39 @@ def encode(reply: Reply, is_resp3: bool) -> bytes:
     return b"".join(parts)
 
 
-def encode_in_steps(items: Sequence[Reply], is_resp3: bool) -> Iterator[bytes | None]:
-    """Encode an array like :func:`encode`. Yield None after each bounded amount of work, and finally the result."""
+def encode_in_steps(reply: Reply, is_resp3: bool) -> Iterator[bytes | None]:
+    """Encode a reply like :func:`encode`. Yield None after each bounded amount of work, and finally the result."""
     chunks: list[bytes] = []
-    parts, size = [b"*%d\r\n" % len(items)], 0
-    for count, item in enumerate(items, 1):
-        _append(item, is_resp3, parts)
-        if len(parts) >= _PARTS_PER_STEP or count == len(items):
-            if (size := size + sum(map(len, parts))) > MAX_REPLY_BYTES:
-                yield encode(REPLY_TOO_LARGE, is_resp3)
-                return
-            if count < len(items):
-                chunks.append(b"".join(parts))
-                parts.clear()
-                yield None
-    yield b"".join(chunks + parts)
+    parts: list[bytes] = []
+    size = 0
+    for _ in _append_in_steps(reply, is_resp3, parts):
+        if (size := size + sum(map(len, parts))) > MAX_REPLY_BYTES:
+            break
+        chunks.append(b"".join(parts))
+        parts.clear()
+        yield None
+    if size + sum(map(len, parts)) > MAX_REPLY_BYTES:
+        yield encode(REPLY_TOO_LARGE, is_resp3)
+    else:
+        yield b"".join(chunks + parts)
+
+
+def _append_in_steps(reply: Reply, is_resp3: bool, parts: list[bytes]) -> Iterator[None]:
+    """Append an array or a set, and yield whenever the caller must empty ``parts``."""
+    items = cast("Collection[Reply]", reply)
+    parts.append(b"%b%d\r\n" % (b"~" if is_resp3 and type(reply) is frozenset else b"*", len(items)))
+    for item in items:
+        if len(parts) >= _PARTS_PER_STEP:
+            yield
+        if is_large_set(item):
+            yield from _append_in_steps(item, is_resp3, parts)
+        else:
+            _append(item, is_resp3, parts)
+
+
+def is_large_set(reply: Reply) -> bool:
+    """Return whether a reply is a set that is encoded in steps and unsorted, because sorting it would take too long."""
+    return type(reply) is frozenset and len(reply) > _MAX_SORTED_MEMBERS
 
 
 def _append(reply: Reply, is_resp3: bool, parts: list[bytes]) -> None:

@@ -21,10 +21,10 @@ from kvbus.client.retry_budget import RetryBudget
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.typed.values import TypedValue
 from kvbus.core.typed.writes import MAX_COLLECTION_BYTES
-from kvbus.errors import BadRequest, ClientError, Overloaded, TooLarge, Unsupported
+from kvbus.errors import BadRequest, ClientError, Overloaded, TooLarge, Unsupported, WrongType
 from kvbus.gateway.redis.refusals import RefusalLog
 from kvbus.gateway.redis.replies import MAX_REPLY_BYTES
-from kvbus.gateway.redis.requests.retries import retry, retry_each
+from kvbus.gateway.redis.requests.retries import SHORTEST_ATTEMPT_SECONDS, retry, retry_each
 from kvbus.gateway.redis.requests.turns import Turns
 from kvbus.gateway.redis.view import Edit, Entry, Increment, KeyspaceInfo, Put, Touch, Update, Value
 from kvbus.gateway.users import Description, User
@@ -34,6 +34,10 @@ from kvbus.rejections import rejected_field
 MIN_READ_KEYS = 64
 """The number of keys that may be read at once under any value limit, so that pipelines of small values stay fast."""
 _READ_BYTES = 16 << 20
+_COLLECTION_READ_BYTES = 8 << 20
+"""Sets and hashes are read in smaller slices than strings, because decoding multiplies their size by up to eight."""
+_ITEM_MEMORY_BYTES = 96
+"""The memory that a member or a field occupies in the gateway, in addition to its contents."""
 _ID_BYTES = 16
 _REPLY_SECONDS = 0.1
 """The part of a command's time that is reserved for noticing a timeout and sending the reply."""
@@ -41,6 +45,10 @@ _WRITE_SHARE = 0.25
 """The part of a command's time that a large write must have left when it stops waiting for other large writes."""
 _FEATURE_RETRY_SECONDS = 10.0
 """After older nodes have rejected ``keep_ttl`` in a transaction, the store does without it for this long."""
+_TOO_MUCH_MEMORY = (
+    f"the values exceed {MAX_REPLY_BYTES} bytes, including {_ITEM_MEMORY_BYTES} for each member or field, "
+    "and nothing was written; read fewer keys"
+)
 
 
 class Stored(NamedTuple):
@@ -126,22 +134,75 @@ class Store:
         gets a small value of the right type. ``known`` has the result of an earlier read, which this one extends.
 
         Raises:
-            TooLarge: The needed values exceed the size of a reply.
+            TooLarge: The needed values would occupy more memory than a reply may have.
         """
-        by_key = dict(known or {})
-        size, step = sum(_size(each.value) for each in by_key.values()), self.max_read_keys
-        is_large = len(by_key) + len(keys) > step
-        for first in range(0, len(keys), step):
-            part = keys[first : first + step]
-            replies = await self.get(part, deadline, with_ttl=True, any_type=keyspace.is_typed)
-            for key, reply in zip(part, replies, strict=True):
-                if isinstance(reply, ClientError):
-                    raise reply
-                stored = _stored(reply)
-                by_key[key] = stored if needed is None or key in needed else _without_content(stored)
-            if is_large and (size := size + sum(_size(by_key[key].value) for key in part)) > MAX_REPLY_BYTES:
-                raise TooLarge(f"the values exceed {MAX_REPLY_BYTES} bytes, and nothing was written; read fewer keys")
+        by_key, step = dict(known or {}), self.max_read_keys
+        typed_step = min(step, _COLLECTION_READ_BYTES // keyspace.collection_bytes) if keyspace.is_typed else step
+        is_large, size = len(by_key) + len(keys) > typed_step, sum(_memory(each.value) for each in by_key.values())
+        # Many keys are read as strings first, so that only their sets and hashes need small slices.
+        any_type, unread = keyspace.is_typed and len(keys) <= typed_step, keys
+        while unread:
+            collections: list[bytes] = []
+            for first in range(0, len(unread), step):
+                part = unread[first : first + step]
+                replies = await self.get(part, deadline, with_ttl=True, any_type=any_type)
+                for key, reply in zip(part, replies, strict=True):
+                    if isinstance(reply, WrongType) and keyspace.is_typed and not any_type:
+                        collections.append(key)
+                        continue
+                    if isinstance(reply, ClientError):
+                        raise reply
+                    stored = _stored(reply)
+                    stored = by_key[key] = stored if needed is None or key in needed else _without_content(stored)
+                    if is_large and (size := size + _memory(stored.value)) > MAX_REPLY_BYTES:
+                        raise TooLarge(_TOO_MUCH_MEMORY)
+            any_type, unread, step = True, collections, typed_step
         return by_key
+
+    async def read_snapshot(
+        self,
+        keyspace: KeyspaceInfo,
+        stored: Mapping[bytes, Stored],
+        conflict: TxnConflict,
+        deadline: float,
+        *,
+        with_ttl: bool,
+    ) -> dict[bytes, Stored] | None:
+        """Return the keys of a conflict as they were at one point in time, or None if they keep changing.
+
+        A conflict has the revisions of its keys at one point in time, so only the keys that differ from ``stored`` are
+        needed again. Their TTLs are unknown unless ``with_ttl`` is set.
+        """
+        current = conflict.current
+        changed = {key: reply for key, reply in current.items() if reply.rev != stored[key].rev}
+        # A conflict omits the values if they are too large together. The changed ones may still fit into a reply.
+        while not (with_ttl or _has_values(changed)) and monotonic() + SHORTEST_ATTEMPT_SECONDS < deadline:
+            expect = {key: stored[key].rev for key in current if key not in changed}
+            try:
+                reads = await self._get_if_unchanged(list(changed), expect, deadline)
+                changed = dict(zip(changed, reads, strict=True))
+            except TxnConflict as later:
+                changed = {key: each for key, each in later.current.items() if each.rev != expect.get(key)}
+            except TooLarge:
+                break
+        if with_ttl or not _has_values(changed):
+            fresh = await self.read(keyspace, list(changed), deadline)
+            if any(fresh[key].rev != reply.rev for key, reply in changed.items()):
+                return None
+        else:
+            fresh = {key: _stored(reply) for key, reply in changed.items()}
+        return {key: fresh.get(key, stored[key]) for key in current}
+
+    async def _get_if_unchanged(
+        self, keys: list[bytes], expect: Mapping[bytes, int], deadline: float
+    ) -> list[GetReply]:
+        reply = await retry(
+            lambda timeout_ms: self._client.txn(expect=expect, get=keys, keyspace=self._name, deadline_ms=timeout_ms),
+            deadline,
+            self._retry_budget,
+            is_repeatable=True,
+        )
+        return reply.reads
 
     async def read_with_current_settings(self, keys: Sequence[bytes], deadline: float) -> dict[bytes, Stored]:
         """Return the types, TTLs and revisions of keys, but not their contents."""
@@ -300,7 +361,11 @@ class Store:
         async def send(timeout_ms: int) -> TxnReply:
             attempts.append(timeout_ms)
             return await self._client.txn(
-                delete=[unused_key], id=idempotency_key, keyspace=self._name, deadline_ms=timeout_ms
+                expect={unused_key: 0},
+                delete=[unused_key],
+                id=idempotency_key,
+                keyspace=self._name,
+                deadline_ms=timeout_ms,
             )
 
         try:
@@ -389,6 +454,14 @@ def _size(value: Value) -> int:
     if value is None or isinstance(value, bytes):
         return len(value or b"")
     return sum(map(len, value)) + (sum(map(len, value.values())) if isinstance(value, Mapping) else 0)
+
+
+def _memory(value: Value) -> int:
+    return _size(value) + (0 if value is None or isinstance(value, bytes) else _ITEM_MEMORY_BYTES * len(value))
+
+
+def _has_values(replies: Mapping[bytes, GetReply]) -> bool:
+    return all(not reply.rev or reply.values or reply.typed_value for reply in replies.values())
 
 
 def _for_client(value: Value) -> bytes | TypedValue:

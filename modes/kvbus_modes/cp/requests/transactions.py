@@ -103,6 +103,7 @@ def evaluate(
     current: list[Success] = [(0, [])] * len(actions)
     writes: Writes = {}
     kept_expiries: dict[bytes, int] = {}
+    missing: set[bytes] = set()
     is_conflict = False
     read_bytes = observed_bytes = 0
     for at, record in zip(observed, records, strict=False):
@@ -116,9 +117,11 @@ def evaluate(
         else:
             values = []
         current[at] = revision, values
-        if record and not revision:
+        if not record:
+            missing.add(keys[at])
+        elif not revision:
             writes[keys[at]] = None, 0
-        elif record and actions[at][0] & _KEEP_TTL:
+        elif actions[at][0] & _KEEP_TTL:
             kept_expiries[keys[at]] = expiry_of(record)
         if (condition := conditions[at]) and int.from_bytes(condition, "little") != revision:
             is_conflict = True
@@ -139,7 +142,10 @@ def evaluate(
             expiry = kept_expiries[key] if key in kept_expiries else ttl_ms and time_ms + ttl_ms
             writes[key], revision = (action[_ACTION.size :], expiry), index
         elif flags & _DELETE:
-            writes[key], revision = (None, 0), index
+            revision = index
+            # A watch would report the deletion of a key that has never existed.
+            if key not in missing:
+                writes[key] = None, 0
     if receipts and revision:
         # The receipt detects a retry. It needs no value, because its revision is that of the transaction. Its expiry
         # time is ignored, so it takes that of a put, which usually saves the entry a column of expiry times.

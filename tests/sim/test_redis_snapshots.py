@@ -1,0 +1,137 @@
+"""A command that reads several keys returns a consistent result, even if a key changes before every request."""
+
+from __future__ import annotations
+
+from functools import partial
+from itertools import count
+
+import hiredis
+import pytest
+
+from kvbus.gateway.redis import evaluation
+from kvbus.gateway.redis.refusals import RefusalLog
+from kvbus.gateway.redis.replies import encode_in_steps
+from kvbus.gateway.redis.requests import store
+from tests.sim.redis_gateway import simulated_cluster, simulated_gateway
+
+
+@pytest.fixture
+def cluster():
+    return simulated_cluster(value_bytes=1 << 20)
+
+
+@pytest.fixture
+def gateway(cluster):
+    with simulated_gateway(cluster, deadline_ms=2000) as running:
+        yield running
+
+
+def write_before(gateway, names, write):
+    """Call ``write`` with a growing number before each of the gateway's requests that has one of ``names``."""
+    numbers = count(1)
+
+    def send(original, *arguments, **options):
+        write(next(numbers))
+        return original(*arguments, **options)
+
+    for name in names:
+        setattr(gateway.client, name, partial(send, getattr(gateway.client, name)))
+
+
+def test_union_is_not_starved(cluster, gateway):
+    redis, other = gateway.connect("typed"), cluster.client(keyspace="typed")
+    write_before(gateway, ["txn", "get_many"], lambda number: other.add("ab"[number % 2], b"%d" % number))
+    assert redis("SUNION a b") == [b"1", b"2"]
+
+
+@pytest.mark.parametrize("cold_keys", [0, 3])
+def test_read_only_transaction_sees_one_point_in_time(cluster, gateway, cold_keys):
+    """With cold keys, the values are too large to be part of the conflict."""
+    redis, other = gateway.connect("typed"), cluster.client(keyspace="typed")
+    for number in range(cold_keys):
+        other.put(f"cold{number}", bytes(900_000))
+    write_before(gateway, ["txn", "get_many"], lambda number: other.txn(put={"a": f"{number}", "b": f"{-number}"}))
+    a, b, *sizes = redis.pipeline("MULTI", "GET a", "GET b", *(f"STRLEN cold{n}" for n in range(cold_keys)), "EXEC")[-1]
+    assert (int(a), sizes) == (-int(b), [900_000] * cold_keys)
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        ["MULTI", "GET a", "TTL b", "EXEC"],
+        [("EVAL", "return {redis.call('GET', KEYS[1]), redis.call('TTL', KEYS[2])}", 2, "a", "b")],
+    ],
+)
+def test_ttl_of_a_changed_key_is_current(cluster, gateway, commands):
+    redis, other = gateway.connect("typed"), cluster.client(keyspace="typed")
+    write_before(gateway, ["txn"], lambda number: other.txn(put={"a": f"{number}", "b": ""}, ttl_ms=number * 100_000))
+    number, ttl = redis.pipeline(*commands)[-1]
+    assert ttl == int(number) * 100
+
+
+def test_write_that_only_the_newer_state_causes_is_committed(cluster, gateway):
+    redis, other = gateway.connect("typed"), cluster.client(keyspace="typed")
+    other.put("lock", "theirs")
+    gateway.client.before["txn"] = lambda: other.delete("lock")
+    assert redis.pipeline("MULTI", "GET other", "SETNX lock ours", "EXEC")[-1] == [None, 1]
+    assert other.get("lock").value == b"ours"
+
+
+def test_watched_key_that_changes_aborts_a_read_only_transaction(cluster, gateway):
+    redis, other = gateway.connect("typed"), cluster.client(keyspace="typed")
+    redis("WATCH a")
+    gateway.client.before["txn"] = lambda: other.put("a", "new")
+    assert redis.pipeline("MULTI", "GET b", "EXEC")[-1] is None
+
+
+def test_small_members_count_with_their_memory_and_are_read_in_small_slices(gateway, monkeypatch):
+    redis, keys = gateway.connect("typed"), [f"set{number}" for number in range(40)]
+    redis.pipeline(*(("SADD", key, *range(10)) for key in keys))
+    sizes, get_many = [], gateway.client.get_many
+
+    def recording(keys, **options):
+        sizes.extend([len(keys)] * options["any_type"])
+        return get_many(keys, **options)
+
+    gateway.client.get_many = recording
+    assert len(redis("SUNION", *keys)) == 10
+    assert sizes == [8] * 5
+    monkeypatch.setattr(store, "MAX_REPLY_BYTES", 10_000)
+    assert "read fewer keys" in redis("SUNION", *keys)
+    assert len(sizes) == 7
+
+
+def test_sets_in_the_reply_of_a_transaction_count_with_their_memory(gateway, monkeypatch):
+    redis = gateway.connect("typed")
+    redis("SADD", "a", *range(10))
+    monkeypatch.setattr(evaluation, "_MAX_REPLY_ITEMS", 100)
+    assert "read fewer keys" in redis.pipeline("MULTI", *["SUNION a b"] * 5, "EXEC")[-1]
+
+
+def test_watch_names_no_key_that_a_reservation_or_a_fence_deletes(cluster, gateway):
+    redis, replies = gateway.connect("one"), []
+    redis("SET other v")
+    node, watch = cluster.world.open_plain_client("n1"), {"op": "watch", "ks": "one", "placement": "one"}
+    cluster.sleep(0.5)
+    node.ask(watch, replies.append, patience=5.0)
+    cluster.sleep(0.5)
+    own = store.Store(gateway.service.gateway.users.anonymous, "one", 2000, [0], RefusalLog())
+    assert [gateway.loop.run_until_complete(own.turns._was_reserved(b"k", 1, reserves=True)) for _ in range(2)] == [
+        False,
+        True,
+    ]
+    assert gateway.loop.run_until_complete(own._fence(b"k", b"id", own.deadline())) == "fenced"
+    redis("SET k v")
+    node.ask({**watch, "position": replies[0]["position"]}, replies.append, patience=5.0)
+    cluster.sleep(0.5)
+    assert replies[1]["keys"] == [b"k"]
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_large_set_is_encoded_in_steps(is_nested):
+    members = frozenset(b"%d" % number for number in range(70_000))
+    *pauses, encoded = encode_in_steps([members] if is_nested else members, is_resp3=False)
+    reader = hiredis.Reader()
+    reader.feed(encoded)
+    assert len(pauses) > 5
+    assert set(reader.gets()[0] if is_nested else reader.gets()) == members
