@@ -145,6 +145,35 @@ tests:
           - { labels: '{alertname="KvbusMaintenanceFails", instance="n1"}', value: 1 }
           - { labels: '{alertname="KvbusCompactionBehind", instance="n1"}', value: 1 }
 
+  - name: disks fill up, with tables (n1), with room left (n2), without tables (n3) and completely (n4)
+    interval: 1m
+    input_series:
+      - { series: 'kvbus_disk_free_bytes{job="kv", instance="n1"}', values: "30x10" }
+      - { series: 'kvbus_disk_reserve_bytes{job="kv", instance="n1"}', values: "20x10" }
+      - { series: 'kvbus_log_bytes{job="kv", instance="n1"}', values: "10x10" }
+      - { series: 'kvbus_sstable_bytes{job="kv", instance="n1", level="0"}', values: "30x10" }
+      - { series: 'kvbus_sstable_bytes{job="kv", instance="n1", level="1"}', values: "30x10" }
+      - { series: 'kvbus_disk_free_bytes{job="kv", instance="n2"}', values: "40x10" }
+      - { series: 'kvbus_disk_reserve_bytes{job="kv", instance="n2"}', values: "20x10" }
+      - { series: 'kvbus_log_bytes{job="kv", instance="n2"}', values: "0x10" }
+      - { series: 'kvbus_sstable_bytes{job="kv", instance="n2", level="0"}', values: "30x10" }
+      - { series: 'kvbus_sstable_bytes{job="kv", instance="n2", level="1"}', values: "30x10" }
+      - { series: 'kvbus_disk_free_bytes{job="kv", instance="n3"}', values: "30x10" }
+      - { series: 'kvbus_disk_reserve_bytes{job="kv", instance="n3"}', values: "20x10" }
+      - { series: 'kvbus_log_bytes{job="kv", instance="n3"}', values: "70x10" }
+      - { series: 'kvbus_disk_free_bytes{job="kv", instance="n4"}', values: "10x10" }
+      - { series: 'kvbus_disk_reserve_bytes{job="kv", instance="n4"}', values: "20x10" }
+      - { series: 'kvbus_log_bytes{job="kv", instance="n4"}', values: "90x10" }
+      - { series: 'kvbus_read_only{job="kv", instance="n4"}', values: "1x10" }
+      - { series: 'kvbus_build_info{job="kv", instance="n4"}', values: "1x10" }
+    promql_expr_test:
+      - eval_time: 8m
+        expr: sum by (alertname, instance) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - { labels: '{alertname="KvbusDiskFilling", instance="n1"}', value: 1 }
+          - { labels: '{alertname="KvbusDiskFilling", instance="n3"}', value: 1 }
+          - { labels: '{alertname="KvbusReadOnly", instance="n4"}', value: 1 }
+
   - name: jobs fail on a node whose engine has no maintenance metrics
     interval: 1m
     input_series:

@@ -69,7 +69,18 @@ try_kubectl() {
   exit 1
 }
 
-has_stopped='' reported=''
+# Exit if a pod refuses new data. The other pods may follow it once they are replaced.
+check_writable() {
+  name=$1
+  shift
+  if kubectl get --raw "/api/v1/namespaces/$namespace/pods/$name:7403/proxy/metrics" --request-timeout 10s "$@" \
+    2>/dev/null | grep -q '^kvbus_read_only.* 1'; then
+    echo "$name is read-only; free space on its volume before you replace the next pod" >&2
+    exit 1
+  fi
+}
+
+has_stopped='' reported='' replaced=''
 while :; do
   fields=$(kubectl get statefulset kvbus --output "jsonpath=$set_fields" "$@")
   IFS='|' read -r namespace version generation observed type replicas revision stopping <<EOF
@@ -89,10 +100,11 @@ EOF
   case $action in
     stop | delete)
       if [ "$action" = stop ]; then
+        if [ -n "$replaced" ]; then check_writable "$replaced" "$@"; fi
         # Record the choice first, so that two runs of this script cannot stop different pods.
         try_kubectl annotate statefulset kvbus "kvbus-stopping=$uid" --overwrite --resource-version "$version" "$@" ||
           continue
-        has_stopped=yes
+        has_stopped=yes replaced=$pod
       fi
       echo "replacing $pod"
       reported=

@@ -33,8 +33,13 @@ _SAMPLES = (
     "live/test_first_session.py",
     "live/test_pages.py",
 )
-# Long simulations that check the torture runs themselves, or that fuzz the peer protocol.
-_NIGHTLY = ("sim/test_campaign.py", "sim/test_cp_campaign.py", "sim/test_malformed_frames.py")
+# Long simulations that check the torture runs themselves, run all cases of full disks, or fuzz the peer protocol.
+_NIGHTLY = (
+    "sim/test_campaign.py",
+    "sim/test_cp_campaign.py",
+    "sim/test_full_disk_matrix.py",
+    "sim/test_malformed_frames.py",
+)
 # The tests on real processes that guard against lost, corrupt or wrongly ordered data.
 _DATA_GUARDS = tuple(
     f"live/test_{name}.py"

@@ -110,6 +110,18 @@ groups:
           summary: "The p99 fsync latency of {{ $labels.instance }} is {{ $value | humanizeDuration }}."
           runbook: docs/operations/runbooks.md#kvbusslowdisksyncs
 
+      # The data takes more than 80% of the space that it can use. The memory engine has no tables.
+      - alert: KvbusDiskFilling
+        expr: >-
+          kvbus_disk_free_bytes - kvbus_disk_reserve_bytes
+          < (kvbus_log_bytes + sum without (level) (kvbus_sstable_bytes) or kvbus_log_bytes) / 4
+          unless kvbus_read_only == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has room for only {{ $value | humanize1024 }}B of new data."
+          runbook: docs/operations/runbooks.md#kvbusdiskfilling
+
       - alert: KvbusReadOnly
         expr: kvbus_read_only == 1
         for: 1m

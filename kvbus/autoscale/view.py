@@ -13,6 +13,7 @@ from kvbus.client import Client
 from kvbus.client.api.member_id import ANY_MEMBER, Expected, MemberId
 from kvbus.core.metrics import by_keyspace
 from kvbus.errors import ClientError
+from kvbus.ports.disk_reserve import disk_usage
 
 _DEADLINE_MS = 3000
 
@@ -84,14 +85,6 @@ def read_members(topology: Mapping[str, object]) -> tuple[Member, ...]:
             is_witness=entry.get("witness") is True,
         )
         for entry in cast("Sequence[Mapping[str, object]]", topology["nodes"])
-    )
-
-
-def disk_utilisation(stats: Mapping[str, int]) -> float:
-    """Return the disk usage as data size / (data size + free space), which ignores other programs' files."""
-    data_bytes = stats.get("engine_table_bytes", 0) + stats.get("engine_log_bytes", 0)
-    return (
-        data_bytes / (data_bytes + (stats["disk_free_mib"] << 20)) if data_bytes and "disk_free_mib" in stats else 0.0
     )
 
 
@@ -194,7 +187,7 @@ class ClusterMonitor:
             dcs=Counter(members[node].dc for node in max(owners, key=len)),
             copysets=topology.get("copysets") is True,
             load=sum(loads) / len(loads) if loads and len(replies) == len(holders) else None,
-            disk=max(map(disk_utilisation, replies.values()), default=0.0),
+            disk=max(map(disk_usage, replies.values()), default=0.0),
             refused=self._refusals.update(replies),
         )
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import chain
 from time import monotonic
 
 from kvbus.backup.driver import Driver
@@ -26,10 +27,14 @@ from kvbus.core.keyspace import MAX_VALUE_BYTES
 from kvbus.core.typed.values import decode_value
 from kvbus.core.typed.writes import MAX_ENCODED_BYTES, max_put_bytes
 from kvbus.errors import BadRequest, ClientError, ConfigError, NoQuorum, ReadOnly, TooLarge
+from kvbus.ports.disk_reserve import SpaceRequest, space_shortages
 from kvbus.ports.mode import Limits
 from kvbus.system.byte_text import readable
 
 _PAGES_IN_FLIGHT = 3
+_BLOCK_BYTES, _SAMPLED_BLOCKS = 4096, 16
+_RECORD_OVERHEAD_BYTES = 16
+"""The approximate size of a record's version and index entries in a table."""
 _ADVICE = "the restore is unfinished, so run the same command again"
 
 
@@ -96,8 +101,8 @@ class Restore:
     def _verify(self, survey: Survey, value_bytes: int) -> tuple[list[Target], int]:
         """Read every object, and check that the cluster can store the selected values.
 
-        Return the targets, with a higher value limit where a new keyspace needs one. Also return the compressed size
-        of the selected keys, except in keyspaces where they may replace existing keys.
+        Return the targets, with a higher value limit where a new keyspace needs one. Also return the disk space
+        for the selected keys, except in keyspaces where they may replace existing keys.
         """
         pages, needed_bytes = self._pages(), {target.name: 0 for target in self.targets}
         size_bytes = 0
@@ -112,8 +117,7 @@ class Restore:
                     if key.startswith(self.prefix) and not 0 < expiry_ms <= now_ms
                 ]
                 if rows and not (self._marker.is_merge and target.name in survey.keyspaces):
-                    selected_bytes = sum(len(key) + len(value) for key, value in rows)
-                    size_bytes += stored.size_bytes * selected_bytes // sum(map(len, (*page.keys, *page.values)))
+                    size_bytes += _table_bytes(rows)
                 limits = Limits(value_bytes=value_bytes).in_keyspace(_value_bytes(target, survey))
                 sizes = [_oversize_bytes(target, value, limits) for _, value in rows]
                 needed_bytes[target.name] = max([needed_bytes[target.name], *sizes])
@@ -135,13 +139,15 @@ class Restore:
         """Reject a restore that does not fit on a node, unless an earlier run has already written a part of it."""
         if any(self._marker in each for each in markers.values()):
             return
-        for node, reply in survey.replies.items():
-            needed_mib, room_mib = int(size_bytes * survey.shares.get(node, 0.0)) >> 20, reply.get("room_mib")
-            if room_mib is not None and needed_mib > room_mib:
-                raise ReadOnly(
-                    f"the restore needs about {needed_mib:,} MiB on {node}, whose disk has room for {room_mib:,} MiB; "
-                    "nothing was restored; enlarge the disk, add nodes, or select less with --ks or --prefix"
-                )
+        if clauses := space_shortages(
+            SpaceRequest(node, int(size_bytes * survey.shares.get(node, 0.0)), reply["room_mib"], reply.get("disk_id"))
+            for node, reply in survey.replies.items()
+            if reply.get("room_mib") is not None
+        ):
+            raise ReadOnly(
+                f"the restore does not fit: {'; '.join(clauses)}; nothing was restored; enlarge the disk, add nodes, "
+                "or select less with --ks or --prefix"
+            )
 
     def _with_room(self, target: Target, needed_bytes: int, survey: Survey, node_bytes: int) -> Target:
         """Return ``target`` with a value limit of at least ``needed_bytes``, which is 0 if all values fit.
@@ -285,6 +291,18 @@ def _value_bytes(target: Target, survey: Survey) -> int:
     """Return the setting ``value_bytes`` that the target keyspace has, or will be created with."""
     existing = survey.keyspaces.get(target.name)
     return target.backup.value_bytes if existing is None else int(existing.get("value_bytes", 0))
+
+
+def _table_bytes(rows: Sequence[tuple[bytes, bytes]]) -> int:
+    """Estimate the size of keys and values in tables, whose small blocks compress less than a backup does."""
+    from zstandard import compress
+
+    data = b"".join(chain.from_iterable(rows))
+    step = max(len(data) // _SAMPLED_BLOCKS, _BLOCK_BYTES)
+    blocks = [data[at : at + _BLOCK_BYTES] for at in range(0, len(data), step)]
+    # A negative level compresses about as well as LZ4, which tables use by default.
+    ratio = sum(len(compress(block, -1)) for block in blocks) / max(sum(map(len, blocks)), 1)
+    return int(len(data) * min(ratio, 1.0)) + _RECORD_OVERHEAD_BYTES * len(rows)
 
 
 def _oversize_bytes(target: Target, value: bytes, limits: Limits) -> int:

@@ -46,6 +46,7 @@ from kvbus.node.switch.gate import SwitchGate
 from kvbus.node.switch.handler import SwitchHandler
 from kvbus.node.watch.handler import WatchHandler
 from kvbus.node.watch.relay import RELAY_FRAME_KINDS, WatchRelay
+from kvbus.ports.disk_reserve import FULL_DISK_REMEDIES, reserve_of
 from kvbus.ports.mode import DataState, Mode, ModeContext, data_state_of
 from kvbus.wire.client_requests import ServedKeyspace
 from kvbus.wire.peer_fragments import CONGESTION, decode_congestion
@@ -484,13 +485,14 @@ class Node:
                 "node's links and free disk space"
             )
         if self.lacks_data():
-            reasons["rebuilding"] = (
-                "the node's replicas are incomplete; if this lasts, start or force-remove the members that are down"
-            )
+            advice = self._recovery_advice("start or force-remove the members that are down")
+            reasons["rebuilding"] = f"the node's replicas are incomplete; {advice}"
         elif self.is_catching_up():
+            advice = self._recovery_advice(
+                f"start the members that are down, and check this node's links; {SALVAGE_ADVICE}"
+            )
             reasons["catching_up"] = (
-                "the node's CP replicas have not caught up with their Raft groups since it started; if this lasts, "
-                f"start the members that are down, and check this node's links and free disk space; {SALVAGE_ADVICE}"
+                f"the node's CP replicas have not caught up with their Raft groups since it started; {advice}"
             )
         if peers := self._readiness.peers_without_inbound_link():
             reasons["not_reached"] = (
@@ -498,6 +500,15 @@ class Node:
                 "its advertised peer address leads here"
             )
         return reasons
+
+    def _recovery_advice(self, if_unreachable: str) -> str:
+        """Return the remedy for replicas that do not become current."""
+        reserve = reserve_of(self.engine)
+        if reserve.is_reached or reserve.is_exhausted or reserve.shortfall_bytes:
+            return f"the disk has no room for them, so {FULL_DISK_REMEDIES}"
+        if self.topology.member_mask & ~self.links.reachable() & ~(1 << self.links.me):
+            return f"if this lasts, {if_unreachable}"
+        return "if this lasts, run kvbus check, which reports the members whose data is corrupt or whose disk is full"
 
     def lacks_data(self) -> bool:
         """Return whether this node has yet to receive data that it should have."""

@@ -5,7 +5,7 @@ The engine measures the disk. The modes decide what to refuse, because only they
 ==================  =========================================================================================
 free space below    consequence
 ==================  =========================================================================================
-twice the reserve   The node deletes optional files, and ``kvbus check`` and an alert warn.
+twice the reserve   The node deletes optional files.
 the reserve         The node refuses new data from clients, and the engine reclaims the space of old records.
 half of it          The node also refuses new data from other members.
 a quarter of it     The node also refuses deletes from clients.
@@ -15,15 +15,16 @@ an eighth of it     The node also refuses urgent writes. Votes, expiry and drops
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum
-from typing import Protocol, runtime_checkable
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from kvbus.errors import ReadOnly
 from kvbus.ports.engine import Engine
 
 MAX_RESERVE_BYTES = 1 << 30
-FULL_DISK_ADVICE = "delete keys, drop a keyspace or enlarge the disk, and writes will resume automatically"
+FULL_DISK_REMEDIES = "delete keys, drop a keyspace, add a node or enlarge the disk"
+FULL_DISK_ADVICE = f"{FULL_DISK_REMEDIES}, and writes will resume automatically"
 _DISK_PARTS = 5
 """The reserve is one of this many parts of the space that the node's data and the free space have together."""
 _RESUME_FACTOR = 1.125
@@ -45,12 +46,52 @@ class WriteKind(Enum):
     NEW_DATA = 1, 1 / 4
     REPLICATED_DATA = 1 / 2, 1 / 4
     DELETE = 1 / 4, 1 / 8
-    URGENT = 1 / 8, 1 / 8
+    URGENT = 1 / 8, 0
 
 
 def reserve_bytes_for(free_bytes: int, stored_bytes: int) -> int:
     """Return the size of the reserve. Other programs' files do not count as part of the disk."""
     return min((free_bytes + stored_bytes) // _DISK_PARTS + 1, MAX_RESERVE_BYTES)
+
+
+def disk_usage(stats: Mapping[str, int]) -> float:
+    """Return the share of a node's usable space that its data takes. At 1, the node refuses new data.
+
+    The usable space is the data and the room above the reserve. The result is 0 if ``stats`` lacks the sizes.
+    """
+    data_bytes = stats.get("engine_table_bytes", 0) + stats.get("engine_log_bytes", 0)
+    if not data_bytes or "disk_free_mib" not in stats:
+        return 0.0
+    return data_bytes / (data_bytes + (room_mib_of(stats) << 20))
+
+
+def room_mib_of(stats: Mapping[str, int]) -> int:
+    """Return the free space above the reserve, from the statistics of a node that reports ``disk_free_mib``."""
+    return max(stats["disk_free_mib"] - (stats.get("engine_disk_reserve_bytes", 0) >> 20), 0)
+
+
+class SpaceRequest(NamedTuple):
+    """The space that an operation needs on one node. Nodes with the same ``disk_id`` share a file system."""
+
+    node: str
+    needed_bytes: int
+    room_mib: int
+    disk_id: int | None
+
+
+def space_shortages(requests: Iterable[SpaceRequest]) -> list[str]:
+    """Return a clause for each file system that lacks the space for the requests of its nodes."""
+    by_disk: dict[int | str, list[SpaceRequest]] = {}
+    for request in sorted(requests, key=lambda request: request.node):
+        by_disk.setdefault(request.node if request.disk_id is None else request.disk_id, []).append(request)
+    clauses: list[str] = []
+    for sharing in by_disk.values():
+        needed_mib, room_mib = sum(each.needed_bytes for each in sharing) >> 20, min(each.room_mib for each in sharing)
+        if needed_mib > room_mib:
+            nodes = ", ".join(each.node for each in sharing)
+            room = "has room" if len(sharing) == 1 else "share a disk that has room"
+            clauses.append(f"{nodes} would receive about {needed_mib:,} MiB and {room} for {room_mib:,} MiB")
+    return clauses
 
 
 class DiskReserve:

@@ -25,11 +25,13 @@ from kvbus.errors import (
     ClientError,
     NoQuorum,
     Overloaded,
+    ReadOnly,
     RequestTimeout,
     StaleEpoch,
     Unauthorized,
     Unsupported,
 )
+from kvbus.ports.disk_reserve import SpaceRequest, space_shortages
 from kvbus.switch.copier import PARTITION_BYTES, Copier, Route, gather, outcome_of
 
 Phase = Literal["copy", "freeze", "done"]
@@ -182,7 +184,19 @@ class ModeSwitch:
                 raise Unauthorized(f"a switch needs credentials with the role admin; {node} reports: {error.message}")
             kind = NoQuorum if isinstance(error, RequestTimeout) else type(error)
             raise kind(f"a switch needs every member, and {node} cannot take part: {error.message}", definite=True)
-        return [each for each in replies if not isinstance(each, ClientError)]
+        by_node = {
+            node: each for node, each in zip(self._members, replies, strict=True) if not isinstance(each, ClientError)
+        }
+        if clauses := space_shortages(
+            SpaceRequest(node, reply["needed_mib"] << 20, reply["room_mib"], reply["disk_id"])
+            for node, reply in by_node.items()
+            if "disk_id" in reply
+        ):
+            raise ReadOnly(
+                f"a switch stores {self._options.keyspace} twice: {'; '.join(clauses)}; enlarge the disk, or delete "
+                "keys and run kvbus flush and kvbus compact"
+            )
+        return list(by_node.values())
 
     def _prepare_fields(self, **more: object) -> dict[str, object]:
         options = self._options

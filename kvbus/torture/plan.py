@@ -87,7 +87,7 @@ FAULT_FIELDS: Mapping[str, Mapping[str, type]] = {
     "raise_replicas": {"by": int, "via": str},
     "add_scratch": {"mode": str, "via": str},
     "drop_scratch": {"via": str},
-    "fill_with_data": {"mode": str, "bytes": int},
+    "fill_with_data": {"mode": str, "bytes": int, "node": str},
     "corrupt_table": {"node": str, "position": float},
     "edit_file": {"node": str, "omits_stored": bool},
     "backup": {},
@@ -327,7 +327,8 @@ def _fault(number: int, entry: object) -> Fault:
             raise ConfigError(f"{location}: {alias!r} and {short_name!r} are the same parameter; remove one of them")
         params[short_name] = _checked(f"{location}.{name}", value, types[short_name])
     for name in types:
-        if name not in params and name != "via" and (short_kind != "rule" or name == "ways"):
+        is_optional = name == "via" or (short_kind, name) == ("fill_with_data", "node")
+        if name not in params and not is_optional and (short_kind != "rule" or name == "ways"):
             raise ConfigError(
                 f"{location}: {kind} needs the parameter {descriptive_names([name], PARAMETER_ALIASES)!r}"
             )

@@ -136,6 +136,8 @@ def test_start_on_a_full_disk_reports_it_and_succeeds_once_space_is_freed(tmp_pa
             disk.fill(100 << 10)
             writer.write_until(all_read_only, _FILL_SECONDS)
             nodes.kill("n1")
+            # The node would start with the space of this file.
+            (disk.mounts.view(nodes.data("n1")) / "topology.reserve").unlink()
             disk.fill(0)
             nodes.launch("n1", disk.mounts.within)
             assert nodes.wait_for_exit("n1") == 1

@@ -2,9 +2,10 @@
 
 import pytest
 
+from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import CorruptionError
-from kvbus.sim.disk import PowerCut
+from kvbus.sim.disk import MemoryDisk, PowerCut
 from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
 from kvbus_storage.lsm.engine import LsmEngine
@@ -154,3 +155,33 @@ def test_a_rebuild_that_is_interrupted_while_it_drops_the_old_data_starts_again(
     process.disk.capacity_bytes = None
     wait_until_repaired(world)
     assert readable(world, "n3") == len(KEYS)
+
+
+def test_corrupt_leader_reports_that_the_intact_replica_is_too_far_behind(monkeypatch):
+    limit_logs(monkeypatch, 1000)
+    sites = Sites.read("east=2,north=witness")
+    world = World(3, seed=1, partitions=2, raft_groups=1, keyspaces={"default": KEYSPACE}, sites=sites)
+    world.settle()
+    world.client().put(b"early", VALUE)
+    world.timeline.run(1)
+    world.kill("n1")
+    client = world.client("n2")
+    for key in KEYS[:200]:
+        client.put(key, VALUE)
+    world.timeline.run(10)
+    corrupt(world, {"n2": 0.1})
+    world.timeline.run(15)
+    assert world.processes["n2"].node.stats()["cp_unrepairable_groups"] == 1
+    assert "kvbus check" in world.processes["n1"].node.unready_reasons()["catching_up"]
+
+    # The manual's remedy gives up the writes that n1 has missed.
+    for name in ("n2", "n3"):
+        world.kill(name)
+        world.processes[name].disk = MemoryDisk()
+    world.skip_directory_wait()
+    for name in ("n2", "n3"):
+        world.start(name)
+    wait_until_repaired(world)
+    client = world.client("n1")
+    client.put(b"late", VALUE)
+    assert [reply.value for reply in client.get_many([b"early", KEYS[199], b"late"])] == [VALUE, None, VALUE]

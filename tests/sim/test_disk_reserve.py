@@ -8,8 +8,11 @@ from random import Random
 import pytest
 
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.tick import Effects
 from kvbus.errors import ClientError, ReadOnly
 from kvbus.sim.world import World
+from kvbus_modes.ap.frames import NO_DIGEST, write_payload
+from tests.sim import full_disk_matrix
 
 DISK_BYTES = 1_300_000
 VALUE = Random(1).randbytes(10_000)
@@ -199,3 +202,67 @@ def test_follower_takes_only_the_part_of_a_long_backlog_that_fits():
     world.timeline.run(20)
     assert world.client("n3").get(b"{one}69", stale=True).value == VALUE
     assert not world.processes["n3"].engine.stats()["failed_batches"]
+
+
+@pytest.mark.parametrize("remedy", full_disk_matrix.REMEDIES)
+def test_cluster_recovers_in_a_seeded_sample_of_the_matrix(remedy):
+    full_disk_matrix.run(Random(remedy).choice([case for case in full_disk_matrix.CASES if case.remedy == remedy]))
+
+
+def leave_share(world, name, share):
+    """Let other files take a node's free space, except for this share of its reserve."""
+    process = world.processes[name]
+    stats = process.engine.stats()
+    free_bytes = int((stats["table_bytes"] + stats["log_bytes"]) * share / (5 - share))
+    process.disk.size_bytes = process.disk.used_bytes() + free_bytes
+    process.engine.compact_due()
+
+
+def test_followers_store_an_entry_that_was_in_flight_when_their_disks_filled():
+    world = cluster("cp", ALL, placement="one")
+    leader, *followers = world.owners("default", b"key")
+    client = world.client(leader)
+    for number in range(50):
+        client.put(b"%d" % number, VALUE)
+        world.timeline.run(0.1)
+    world.timeline.run(10)
+    for name in followers:
+        leave_share(world, name, 0.4)
+    client.put(b"key", b"the leader has not heard of the full disks yet")
+    client.delete(b"0")
+    assert full_nodes(world) == sorted(followers)
+
+
+def test_follower_keeps_its_data_while_the_snapshot_would_not_fit():
+    world = cluster("cp", ["n3"], placement="one")
+    client, process = world.client("n1"), world.processes["n3"]
+    for number in range(180):
+        client.put(b"%d" % number, VALUE)
+        world.timeline.run(0.05)
+    world.timeline.run(25)
+    for _ in range(30):
+        world.timeline.run(1)
+        assert process.disk.used_bytes() > DISK_BYTES // 2
+    assert process.engine.reserve.shortfall_bytes > 400_000
+    world.kill("n3")
+    world.start("n3")
+    world.timeline.run(5)
+    assert "disk has no room" in process.node.unready_reasons()["catching_up"]
+
+    process.disk.size_bytes *= 3
+    world.timeline.run(20, until=process.node.is_ready)
+    world.timeline.run(2)
+    digests = world.digests("default")
+    assert (digests["n3"], process.engine.reserve.shortfall_bytes) == (digests["n1"], 0)
+
+
+def test_full_replica_acknowledges_the_records_that_it_already_has():
+    world = cluster("ap", ALL)
+    keys, _ = fill(world, world.client("n1"))
+    leave_share(world, "n2", 0.4)
+    head = world.processes["n1"].node.keyspaces["default"].engine_head(world.partition_of("default", keys[0]))
+    replica, engine = world.processes["n2"].node.modes["ap"]._replica, world.processes["n2"].engine
+    key, record, lsn = head + keys[0], engine.get(head + keys[0]), engine.applied_lsn
+    assert replica.merge_in([key], [record], write_payload([key], [record]), NO_DIGEST, Effects()) == (lsn, {})
+    with pytest.raises(ReadOnly):
+        replica.merge_in([key + b"new"], [record], write_payload([key + b"new"], [record]), NO_DIGEST, Effects())

@@ -1,6 +1,7 @@
 """A node whose disk fills up during a shutdown still stops cleanly, and it loses no acknowledged write."""
 
 import json
+from random import Random
 
 import pytest
 
@@ -32,3 +33,21 @@ def test_node_stops_while_a_write_waits_for_a_slow_fsync(is_full):
     world.start("n1")
     world.settle()
     assert [world.client("n1").get(key, r=3).value for key in ("before", "syncing", "queued")] == [b"1", b"2", LARGE]
+
+
+@pytest.mark.parametrize("free_bytes", [0, 3000])
+def test_clean_stop_leaves_no_optional_file_in_the_reserve_and_the_node_starts(free_bytes):
+    world = World(2, partitions=2)
+    world.settle()
+    world.client().put_many({b"%d" % number: Random(number).randbytes(200) for number in range(2000)})
+    world.timeline.run(5)
+    process = world.processes["n1"]
+    process.disk.size_bytes = process.disk.used_bytes() + free_bytes
+    world.timeline.run(1.5)
+    world.stop("n1")
+    world.timeline.run(10)
+    assert [name for name in process.disk.files if name.startswith("shutdown") or name.endswith(".tmp")] == []
+    process.disk.size_bytes = process.disk.used_bytes()
+    world.start("n1")
+    world.settle()
+    assert world.client("n1").get(b"7", r=2).value == Random(7).randbytes(200)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
+from kvbus.ports.disk_reserve import SpaceRequest, room_mib_of, space_shortages
+
 Stats = Mapping[str, int]
 
 
@@ -14,7 +16,7 @@ def shortages(
     owners: Sequence[Sequence[int]],
     moving: Sequence[tuple[int, int | None, int]],
 ) -> list[str]:
-    """Return a clause for each node that lacks space. Nodes that report no sizes are not checked.
+    """Return a clause for each disk that lacks space. Nodes that report no sizes are not checked.
 
     ``names`` is indexed by the nodes' numbers in ``owners`` and ``moving``. A replica is assumed to have the average
     size of the replicas on the owner where that average is lowest, because tables also hold garbage.
@@ -31,10 +33,8 @@ def shortages(
         growth[names[target]] += size_bytes
         if source is not None:
             growth[names[source]] -= size_bytes
-    clauses: list[str] = []
-    for name, size_bytes in sorted(growth.items()):
-        if "disk_free_mib" in (reported := stats.get(name, {})):
-            room_mib = max(reported["disk_free_mib"] - (reported.get("engine_disk_reserve_bytes", 0) >> 20), 0)
-            if size_bytes >> 20 > room_mib:
-                clauses.append(f"{name} would receive about {size_bytes >> 20:,} MiB and has room for {room_mib:,} MiB")
-    return clauses
+    return space_shortages(
+        SpaceRequest(name, size_bytes, room_mib_of(reported), reported.get("disk_id"))
+        for name, size_bytes in growth.items()
+        if "disk_free_mib" in (reported := stats.get(name, {}))
+    )

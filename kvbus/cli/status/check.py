@@ -16,7 +16,7 @@ from kvbus.cli.options import (
     OutputOption,
 )
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say
-from kvbus.cli.status.findings import findings, names
+from kvbus.cli.status.findings import disk_warnings, findings, names
 from kvbus.cli.status.survey import survey_cluster
 from kvbus.core.capabilities import BUILT_IN
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
@@ -33,7 +33,8 @@ def check(
 
     The command prints "ok" if the cluster is healthy. Otherwise it prints one line per problem and exits with status 1.
     It reports members that are down or suspect, links that are down, keyspaces that reject requests, and missing
-    replicas. It also warns on standard error if replicas of a partition share a host, which is not a failure.
+    replicas. It also warns on standard error if a disk is filling up or replicas of a partition share a host. A warning
+    is not a failure.
     """
     with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as connection:
         survey = survey_cluster(connection, deadline_ms)
@@ -53,7 +54,7 @@ def check(
             f"; kvbus cannot check the data of {names(unchecked)}" if unchecked else ", and no replica is missing"
         )
         say(f"ok: all {len(survey.members)} nodes of {survey.hello['cluster']} are up{replicas}")
-    for warning in _warnings(survey.topology):
+    for warning in (*disk_warnings(survey), *_warnings(survey.topology)):
         print_stderr(f"kvbus: {warning}")
     if problems:
         raise typer.Exit(EXIT_ERROR)

@@ -15,7 +15,7 @@ from kvbus.cli.options import (
     OutputOption,
 )
 from kvbus.cli.output import Output, print_json, print_styled, report_errors, size_text, table
-from kvbus.cli.status.findings import findings, names, replica_set, wrong_clocks
+from kvbus.cli.status.findings import disk_warnings, findings, names, replica_set, wrong_clocks
 from kvbus.cli.status.guarantees import guarantees, known_settings
 from kvbus.cli.status.survey import NodeReport, Survey, skewed_clocks, survey_cluster
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
@@ -124,7 +124,7 @@ def _notes(survey: Survey) -> Iterator[tuple[str, str]]:
     if message := progress.text([node.name for node in survey.members if node.is_leaving], stats):
         yield f"{message}; kvbus ring shows which" if progress.moving else message, "yellow"
         yield "moved records are counted on their source node, up to twice, until a compaction", ""
-    for warning in clock_warnings(survey):
+    for warning in (*disk_warnings(survey), *clock_warnings(survey)):
         yield warning, "yellow"
     if any(node.is_witness for node in survey.members):
         yield "a witness votes in CP keyspaces and holds no data", ""

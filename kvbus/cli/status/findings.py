@@ -12,14 +12,19 @@ from kvbus.cluster.clock import TOLERANCE_MS
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.quorum import ReplicaSet, Requirement, mask_of, target_clauses
 from kvbus.core.types import NodeIndex
+from kvbus.ports.disk_reserve import disk_usage, room_mib_of
 
 _MAX_NAMES = 5
 _MAX_COLLECTION_LAG_SECONDS = 900
 """The same threshold as in the alert KvbusCollectionBehind."""
+_MAX_DISK_USAGE = 0.8
+"""The same threshold as in the alert KvbusDiskFilling."""
 IS_READ_ONLY = "is read-only; check its log to see whether the disk is full"
 _STAT_MESSAGES = {
     "engine_read_only": IS_READ_ONLY,
     "engine_damaged_tables": "has corrupt tables, so other replicas serve those keys; see kvbus verify",
+    "cp_unrepairable_groups": "has corrupt CP data, and the other replicas are too far behind to repair it; see "
+    '"Corrupt data" in docs/operations/recovery.md',
     "ap_filling": "had its data directory emptied or restored; it is rebuilding from all other owners of its keys",
     "cp_learners": "has new, restored or corrupt data; it counts towards CP quorums once it has been rebuilt from a "
     "majority of the other nodes, or once all members are up",
@@ -48,6 +53,16 @@ def findings(survey: Survey) -> list[Finding]:
         *_missing_replicas(survey),
         *wrong_clocks(survey),
         *_collection_backlogs(survey),
+    ]
+
+
+def disk_warnings(survey: Survey) -> list[str]:
+    """Return a warning for each node whose disk is filling up. The cluster is still healthy."""
+    return [
+        f"the disk of {name} is {usage:.0%} full, and the node refuses new data after another "
+        f"{room_mib_of(report.stats):,} MiB; enlarge the disk, add a node or delete keys"
+        for name, report in survey.reports.items()
+        if (usage := disk_usage(report.stats)) > _MAX_DISK_USAGE and not report.stats.get("engine_read_only")
     ]
 
 

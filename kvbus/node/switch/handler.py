@@ -193,11 +193,11 @@ class SwitchHandler:
         if reasons := self._unready_reasons():
             raise NoQuorum(f"the node is not ready: {'; '.join(reasons.values())}")
         self._check_disk()
-        if (keyspace := self._context.keyspaces.get(str(fields.get("ks", "")))) is not None:
-            self._check_room(keyspace)
-        return {}
+        keyspace = self._context.keyspaces.get(str(fields.get("ks", "")))
+        return {} if keyspace is None else self._check_room(keyspace)
 
-    def _check_room(self, keyspace: Keyspace) -> None:
+    def _check_room(self, keyspace: Keyspace) -> Reply:
+        """Check that a copy fits, and return the sizes, because other nodes may need room on the same disk."""
         engine = self._context.engine
         room_bytes = reserve_of(engine).room_bytes
         size_bytes = engine.range_bytes(*key_range(keyspace.space)) if isinstance(engine, SizedEngine) else 0
@@ -206,6 +206,10 @@ class SwitchHandler:
                 f"a second copy of {keyspace.name} needs about {size_bytes >> 20:,} MiB, and the node's disk has room "
                 f"for {room_bytes >> 20:,} MiB; enlarge the disk, or delete keys and run kvbus flush and kvbus compact"
             )
+        disk_id = self._context.metrics.resources().get("disk_id")
+        if room_bytes is None or disk_id is None:
+            return {}
+        return {"needed_mib": size_bytes >> 20, "room_mib": room_bytes >> 20, "disk_id": disk_id}
 
     def _check_disk(self) -> None:
         free_mib = self._context.metrics.resources().get("disk_free_mib", inf)

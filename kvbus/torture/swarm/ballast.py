@@ -18,6 +18,7 @@ _WRITE_SECONDS = 0.04
 _VALUE_BYTES = 10_000
 _REFUSALS = 40
 """The client deletes every second key after this many refused puts."""
+_OTHER_DISKS_FACTOR = 4
 _LARGE_DISK_BYTES = 1 << 40
 
 
@@ -32,10 +33,14 @@ class Ballast:
         self._refusals = 0
 
     def apply(self, fault: Fault) -> None:
-        """Leave each disk between one and two times ``bytes`` of free space, and start to write."""
-        free_bytes = cast("int", fault.params["bytes"])
-        for process in self._world.processes.values():
-            process.disk.size_bytes = process.disk.used_bytes() + self._rng.randint(free_bytes, 2 * free_bytes)
+        """Leave each disk between one and two times ``bytes`` of free space, and start to write.
+
+        If the fault names a ``node``, that node fills first, and misses writes while the others have room.
+        """
+        free_bytes, first = cast("int", fault.params["bytes"]), fault.params.get("node")
+        for name, process in self._world.processes.items():
+            factor = 1 if first in (None, name) else _OTHER_DISKS_FACTOR
+            process.disk.size_bytes = process.disk.used_bytes() + factor * self._rng.randint(free_bytes, 2 * free_bytes)
         self._world.change_members("admin.keyspace", {"name": _NAME, "mode": fault.params["mode"]}, self._write)
 
     def full_members(self) -> list[str]:

@@ -56,7 +56,9 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
     rng = Random(f"own data {seed}")
     if rng.random() < 1 / 8:
         params = {"mode": rng.choice(list(plan.keyspaces().values())), "bytes": _SMALL_DISK_BYTES}
-        faults.append(Fault(rounded(rng.uniform(0.0, seconds / 8)), "fill_with_data", params))
+        at = rounded(rng.uniform(0.0, seconds / 8))
+        first = {"node": f"n{rng.randint(1, nodes)}"} if rng.random() < 1 / 2 else {}
+        faults.append(Fault(at, "fill_with_data", params | first))
     faults += _draw_backups(seed, seconds, faults)
     faults += _draw_switches(plan, faults)
     faults = _draw_file_edits(plan, faults) + faults

@@ -378,13 +378,19 @@ class SwarmScenario:
         return ""
 
     def _is_as_ready_as_expected(self, name: str) -> bool:
-        """Return True if a member is ready, or if a corrupt table blocks the member's rebuild.
+        """Return True if a member is ready, or if a corrupt table blocks its rebuild or its catch-up.
 
-        Such a rebuild cannot finish until the operator replaces the data directory.
+        Neither can finish until the operator replaces the corrupt data directory.
         """
-        node = self._world.processes[name].node
+        node, corrupted = self._world.processes[name].node, self._operator.injector.corrupted
+        if node.is_catching_up() and any(
+            self._world.processes[each].node.stats().get("cp_unrepairable_groups")
+            for each in self._world.members()
+            if each in corrupted
+        ):
+            return True
         is_rebuilding = any(mode.status().get("filling") for mode in node.modes.values())
-        return node.is_ready() or (is_rebuilding and name in self._operator.injector.corrupted)
+        return node.is_ready() or (is_rebuilding and name in corrupted)
 
     def _check_keyspace_modes(self) -> Verdict:
         """Check that each keyspace was created with only one mode, and that every member serves it in that mode."""

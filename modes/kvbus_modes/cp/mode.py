@@ -240,6 +240,7 @@ class CpMode(Mode):
             "leader_changes_total": self._replicas.leader_changes(),
             "pending_proposals": self._dispatcher.proposed_count(),
             "learners": self._replicas.learner_count(),
+            "unrepairable_groups": self._replicas.corrupt_replicas.unrepairable_count(),
             "collection_lag_seconds": self._replicas.collection_lag_seconds(),
         }
 

@@ -373,7 +373,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
     @property
     def rest_seconds(self) -> float:
         """The time that writers should pause after a commit. It is 0 unless the worker has fallen behind."""
-        return self._maintenance.throttle.rest_seconds
+        return self._maintenance.rest_seconds
 
     def flush_due(self) -> bool:
         """Commit, freeze the memtable if its log segment is old, and return whether a flush was started."""
@@ -390,7 +390,8 @@ class LsmEngine(LoggedEngine[CommitLog]):
     def _is_old(self) -> bool:
         is_old = self._log.is_old(has_closed=bool(self._segments), tombstones=self._memtables.active.tombstones)
         # A full disk gets frequent flushes, because a delete frees space only after its flush.
-        frees_space = self.reserve.is_reached and self._log.has_new_batches and not self._memtables.frozen
+        is_urgent = self.reserve.is_reached or (self.reserve.is_low and self._memtables.active.tombstones > 0)
+        frees_space = is_urgent and self._log.has_new_batches and not self._memtables.frozen
         return is_old or frees_space or len(self._segments) > _MAX_SEGMENTS
 
     def flush(self) -> None:

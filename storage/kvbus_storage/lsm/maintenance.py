@@ -9,8 +9,8 @@ If a flush finds the disk full or leaves level 0 very deep, a file deletion and 
 Otherwise, flushes could keep these jobs from ever freeing space. If level 0 still grows, compactions continue until the
 frozen memtables are as large as one flush may be.
 
-A compaction starts only if its output fits on the disk. If none fits, or the disk reserve is reached, single tables are
-rewritten without their garbage (:mod:`.reclamation`).
+A compaction starts only if its output fits on the disk. If none fits, or the disk is nearing its reserve, single tables
+are rewritten without their garbage (:mod:`.reclamation`).
 
 If the engine's fsyncs run in the background, a result is installed only while no fsync is in flight, and the next job
 starts only when the manifest edit is durable. :meth:`Maintenance.resume_after_sync` continues this work after each
@@ -45,7 +45,7 @@ from kvbus_storage.lsm.memtables import FrozenMemtable, Memtables
 from kvbus_storage.lsm.obsolete_files import Sweeper, SweepTask, sweep
 from kvbus_storage.lsm.range_deletions import RangeTombstone, ranges_deleted_by
 from kvbus_storage.lsm.reclamation import Reclaimer
-from kvbus_storage.lsm.throttling import Throttle
+from kvbus_storage.lsm.throttling import Throttle, space_pause_seconds
 from kvbus_storage.options import MANY_TOMBSTONES, EngineOptions
 from kvbus_storage.raft_log import SegmentRaftLog
 from kvbus_storage.table.format import table_number
@@ -129,6 +129,14 @@ class Maintenance:
     def depth(self) -> int:
         """The maximum number of overlapping runs in level 0."""
         return self._picker.depth(self._catalog.levels)
+
+    @property
+    def rest_seconds(self) -> float:
+        """The time that writers should pause after a commit."""
+        reserve = self._log.reserve
+        if reserve.is_low and self._reclaimer.is_freeing and (room_bytes := reserve.room_bytes):
+            return max(self.throttle.rest_seconds, space_pause_seconds(room_bytes))
+        return self.throttle.rest_seconds
 
     def measure_space(self) -> None:
         """Update the disk reserve."""
@@ -241,11 +249,12 @@ class Maintenance:
         """Return the next compaction or rewrite that fits on the disk."""
         picker, reserve = self._picker, self._log.reserve
         picker.options, picker.max_bytes = self._log.options, self._compaction_room_bytes()
-        reclaims = reserve.is_reached or picker.lacks_space
+        reclaims = reserve.is_low or picker.lacks_space or self._reclaimer.is_in_pass
         picker.expects_tombstones = not reclaims and self._expects_tombstones()
         # In a deep level 0, one compaction frees the space of many rewrites.
         if picker.lacks_space or (reclaims and not self.throttle.is_compaction_starved(self._depth_to_compact)):
-            rewrite = self._reclaimer.pick(self._catalog.levels, self._corrupt_tables, picker.max_bytes)
+            room_share = 0 if picker.lacks_space else (reserve.room_bytes or 0) / max(reserve.size_bytes, 1)
+            rewrite = self._reclaimer.pick(self._catalog.levels, self._corrupt_tables, picker.max_bytes, room_share)
             if rewrite is not None:
                 return rewrite
         compaction = self._pick_compaction()
@@ -459,7 +468,7 @@ class Maintenance:
         elif (failure := self._installer.attempt(lambda: self._install_flush(frozen, outcome))) is None:
             self.throttle.record_flush(sum(meta.size_bytes for meta in outcome))
             is_starved = self.throttle.is_compaction_starved(self._depth_to_compact)
-            self._sweeps_first = self._compacts_first = is_starved or self._log.reserve.is_reached
+            self._sweeps_first = self._compacts_first = is_starved or self._log.reserve.is_low
             self._start_next_job()
         if isinstance(failure, ReadOnly) or (isinstance(failure, OSError) and is_out_of_space(failure)):
             self._sweeps_first = self._compacts_first = True

@@ -21,18 +21,24 @@ from kvbus_storage.tombstone import TOMBSTONE
 
 _SAMPLED_BLOCKS, _KEYS_PER_BLOCK = 16, 4
 _ESTIMATE_BLOCKS = 128
-_MIN_GARBAGE_SHARE = 1 / 32
+_MIN_GARBAGE_SHARE, _MAX_GARBAGE_SHARE = 1 / 32, 1 / 4
+"""The share of garbage from which a table is rewritten. It falls from the maximum as the disk nears its reserve."""
 _POLL_BYTES = 1 << 20
 """A poll ends when it has sampled this much data, because it reads in the event loop."""
 
 
 class Reclaimer:
-    """Finds tables with garbage by sampling their keys. A *pass* examines each table once."""
+    """Finds tables with garbage by sampling their keys. A *pass* examines each table once.
+
+    Attributes:
+        is_freeing: Whether the current pass, or else the last one, has found a rewrite that fits.
+    """
 
     def __init__(self) -> None:
         # The numbers of the tables that the current pass has yet to examine, with the next one last.
         self._pending: list[int] = []
         self._is_pass_due = True
+        self.is_freeing = self._has_found = False
 
     @property
     def is_in_pass(self) -> bool:
@@ -43,10 +49,16 @@ class Reclaimer:
         """Examine all tables again after the current pass, because they may have more garbage now."""
         self._is_pass_due = True
 
-    def pick(self, levels: Levels, excluded: Collection[int], max_bytes: float) -> Compaction | None:
-        """Continue the pass. Return a rewrite whose output should fit into ``max_bytes``, if one is found."""
-        if not self._pending and self._is_pass_due:
-            self._pending, self._is_pass_due = [table.number for table in levels.tables()], False
+    def pick(self, levels: Levels, excluded: Collection[int], max_bytes: float, room_share: float) -> Compaction | None:
+        """Continue the pass. Return a rewrite whose output should fit into ``max_bytes``, if one is found.
+
+        ``room_share`` is the room above the disk reserve, as a share of the reserve.
+        """
+        min_share = max(_MIN_GARBAGE_SHARE, _MAX_GARBAGE_SHARE * min(room_share, 1))
+        if not self._pending:
+            self.is_freeing, self._has_found = self._has_found, False
+            if self._is_pass_due:
+                self._pending, self._is_pass_due = [table.number for table in levels.tables()], False
         if not self._pending:
             return None
         positions = {table.number: (at, table) for at, run in enumerate(levels.runs) for table in run.tables}
@@ -63,13 +75,14 @@ class Reclaimer:
                 garbage_share, read_bytes = _sample(table, newer)
             except CorruptionError:
                 # The rewrite reads the same block, and reports the corrupt table.
-                garbage_share, read_bytes = _MIN_GARBAGE_SHARE, 0
+                garbage_share, read_bytes = min_share, 0
             sampled_bytes += read_bytes
-            if garbage_share < _MIN_GARBAGE_SHARE:
+            if garbage_share < min_share:
                 continue
             # Another pass retries a rewrite that does not fit yet, or that fails.
             self._is_pass_due = True
             if table.meta.size_bytes * (1 - garbage_share) <= max_bytes:
+                self.is_freeing = self._has_found = True
                 return Compaction(
                     runs=[[table]],
                     output_level=levels.runs[at].level,

@@ -18,6 +18,8 @@ Writers pause if more than ``_SLOWDOWN_MEMTABLES`` memtables are frozen, or if l
 _BASE_PAUSE_SECONDS, _MAX_PAUSE_SECONDS = 0.0033, 0.1
 _MAX_DOUBLINGS = 6
 _SLOWDOWN_MEMORY_FRACTION, _FULL_MEMORY_PAUSE_SECONDS = 0.7, 0.5
+_SPACE_PAUSE_BYTES = 128 << 10
+"""The room at which the pause would be a second. Writers then need about two seconds to use any remaining room."""
 _RETRY_SECONDS = 1.0
 """The delay before the next job after a job found the disk full."""
 _COMPACTION_RETRY_SECONDS = 30.0
@@ -117,6 +119,11 @@ class Throttle:
         now = self._clock()
         is_allowed = now >= self._rate_limited_until or depth >= _URGENT_DEPTH_FACTOR * self._options.level0_runs
         return is_allowed and now >= self._compaction_retry_at
+
+
+def space_pause_seconds(room_bytes: int) -> float:
+    """Return the pause that gives compactions the time to free space before ``room_bytes`` are used up."""
+    return min(_SPACE_PAUSE_BYTES / room_bytes, _MAX_PAUSE_SECONDS)
 
 
 def _pause_seconds(excess: float) -> float:

@@ -15,9 +15,10 @@ from kvbus.autoscale.policy import Decision, Rules, Sample
 from kvbus.autoscale.providers.command import CommandFailed, CommandProvider
 from kvbus.autoscale.providers.local import LocalProvider, lock_cluster
 from kvbus.autoscale.settings import autoscale_settings
-from kvbus.autoscale.view import Member, UtilisationTracker, View, disk_utilisation, read_members
+from kvbus.autoscale.view import Member, UtilisationTracker, View, read_members
 from kvbus.errors import ConfigError
 from kvbus.local.folder import ClusterFolder, planned_node
+from kvbus.ports.disk_reserve import disk_usage
 from tests.monitoring import metrics_asked_for
 
 LOCAL: dict[str, Any] = {"provider": "local", "max": 5}
@@ -149,8 +150,11 @@ def test_members_are_read_from_an_older_versions_topology() -> None:
 
 
 def test_disk_share_is_own_data_over_own_data_plus_free_space() -> None:
-    assert disk_utilisation({"engine_table_bytes": 50 << 20, "engine_log_bytes": 10 << 20, "disk_free_mib": 40}) == 0.6
-    assert disk_utilisation({"engine_log_bytes": 0, "disk_free_mib": 0}) == 0.0
+    stats = {"engine_table_bytes": 50 << 20, "engine_log_bytes": 10 << 20, "disk_free_mib": 40}
+    assert disk_usage(stats) == 0.6
+    assert disk_usage(stats | {"engine_disk_reserve_bytes": 20 << 20}) == 0.75
+    assert disk_usage(stats | {"engine_disk_reserve_bytes": 50 << 20}) == 1.0
+    assert disk_usage({"engine_log_bytes": 0, "disk_free_mib": 0}) == 0.0
 
 
 def test_busy_share_is_measured_between_two_samples() -> None:

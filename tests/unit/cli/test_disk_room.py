@@ -1,6 +1,7 @@
 """The estimate of the disk space that a rebalance needs."""
 
 from kvbus.cli.cluster.disk_room import shortages
+from kvbus.ports.disk_reserve import SpaceRequest, space_shortages
 
 NAMES, OWNERS, MOVING = ["a", "b", "c"], [[0, 1], [0, 1]], [(0, 0, 2), (1, None, 2)]
 SOURCES = {"a": {"engine_table_bytes": 900 << 20}, "b": {"engine_table_bytes": 100 << 20}}
@@ -20,3 +21,9 @@ def test_target_needs_room_for_the_smallest_replicas_besides_its_reserve():
 def test_nodes_that_report_no_sizes_are_not_checked():
     assert shortages(NAMES, SOURCES, OWNERS, MOVING) == []
     assert shortages(NAMES, {"c": {"disk_free_mib": 0}}, OWNERS, MOVING) == []
+
+
+def test_nodes_on_one_file_system_share_its_room():
+    requests = [SpaceRequest(name, 40 << 20, 60, disk_id) for name, disk_id in (("a", 1), ("b", 1), ("c", 2))]
+    assert space_shortages(requests) == ["a, b would receive about 80 MiB and share a disk that has room for 60 MiB"]
+    assert space_shortages(request._replace(disk_id=None) for request in requests) == []

@@ -1,6 +1,9 @@
 """The version and disk use of each node in ``kvbus status``."""
 
+import pytest
+
 from kvbus.cli.status.command import _draw_nodes, status_report
+from kvbus.cli.status.findings import disk_warnings
 from kvbus.cli.status.survey import NodeReport, Survey
 from tests.unit.cli.node_views import view
 
@@ -32,3 +35,18 @@ def test_the_table_shows_disk_use_and_version(capsys):
     lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
     assert lines[2] == "node state disk version client"
     assert lines[4:] == ["n1 up 3.2 MB 0.1.0 h:1", "n2 up h:1", "n3 no answer h:1"]
+
+
+@pytest.mark.parametrize(("free_mib", "read_only", "warns"), [(40, 0, False), (30, 0, True), (15, 1, False)])
+def test_warning_comes_while_the_disk_still_has_room_above_its_reserve(free_mib, read_only, warns):
+    stats = {
+        "engine_table_bytes": (100 - free_mib) << 20,
+        "engine_disk_reserve_bytes": 20 << 20,
+        "disk_free_mib": free_mib,
+        "engine_read_only": read_only,
+    }
+    warning = (
+        "the disk of n1 is 88% full, and the node refuses new data after another 10 MiB; enlarge the disk, add a node "
+        "or delete keys"
+    )
+    assert disk_warnings(SURVEY._replace(reports={"n1": NodeReport(stats=stats)})) == [warning] * warns

@@ -1,7 +1,7 @@
 """An engine whose own data has filled its disk frees the space of deleted records without running out of space."""
 
 import gc
-from errno import ENOSPC
+from errno import EDQUOT, ENOSPC
 from random import Random
 
 import pytest
@@ -10,8 +10,10 @@ from kvbus.errors import ReadOnly
 from kvbus.ports.disk_reserve import DiskReserve, WriteKind
 from kvbus.ports.raft_log import HardState
 from kvbus.sim.disk import MemoryDisk
+from kvbus.sim.disk_file import MemoryFile
 from kvbus_storage import EngineOptions, open_engine
 from kvbus_storage.lsm.catalog import Catalog
+from kvbus_storage.lsm.manifest import Manifest
 from tests.unit.storage.lsm_workload import Clock, drain, opened, settle, state_of
 
 MIB = 1 << 20
@@ -251,3 +253,94 @@ def test_flush_that_cannot_be_installed_pins_no_table_until_a_garbage_collection
         assert [name for name in disk.files if name.startswith("table")] == []
     finally:
         gc.enable()
+
+
+@pytest.mark.parametrize("then", ["raised", "rotated", "killed"])
+def test_engine_survives_a_quota_at_which_even_a_truncation_fails(then, monkeypatch):
+    disk, clock, state = small_disk(100 * MIB), Clock(), {}
+    engine, worker = opened(disk, OPTIONS, clock)
+    write(engine, state, {b"before": b"1"})
+
+    def cut_back(file, offset):
+        raise OSError(EDQUOT, "Disk quota exceeded")
+
+    disk.capacity_bytes = disk.used_bytes() + 500
+    with monkeypatch.context() as patch:
+        patch.setattr(MemoryFile, "cut_back", cut_back)
+        with pytest.raises(ReadOnly, match="a quota is the likely cause"):
+            write(engine, {}, {b"refused": bytes(1000)})
+        # A write must not follow the remains of the failed one, even if it would fit.
+        disk.capacity_bytes = None
+        maintain(engine, worker, clock, 2)
+        assert engine.read_only
+        if then == "rotated":
+            engine.flush()
+    if then == "killed":
+        engine, worker = opened(disk := disk.kill(), OPTIONS, clock)
+    maintain(engine, worker, clock, 2)
+    write(engine, state, {b"after": b"2"})
+    assert state_of(engine) == state_of(opened(disk.kill(), OPTIONS)[0]) == state
+
+
+def test_torn_manifest_edit_that_cannot_be_truncated_starts_a_new_manifest(monkeypatch):
+    disk, clock, state = small_disk(), Clock(), {}
+    engine, worker = opened(disk, OPTIONS, clock)
+    write(engine, state, {b"key": b"1"})
+    engine.flush()
+
+    def torn(manifest, edit):
+        manifest._file.append(b"torn")
+        raise OSError(EDQUOT, "Disk quota exceeded")
+
+    def truncate(manifest, size_bytes):
+        raise OSError(EDQUOT, "Disk quota exceeded")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Manifest, "write", torn)
+        patch.setattr(Manifest, "truncate", truncate)
+        drain(worker)
+    assert state_of(opened(disk.kill(), OPTIONS)[0]) == state
+    maintain(engine, worker, clock, 3)
+    assert (engine.stats()["flushes"], engine.stats()["maintenance_failures"]) == (1, 1)
+    assert state_of(opened(disk.kill(), OPTIONS)[0]) == state
+
+
+def test_large_records_do_not_make_a_table_too_large_to_rewrite():
+    disk, clock, rng = small_disk(8 * MIB), Clock(), Random(1)
+    engine, worker = opened(disk, OPTIONS, clock)
+    write(engine, {}, {rng.randbytes(8): rng.randbytes(10_000) for _ in range(150)})
+    engine.flush()
+    maintain(engine, worker, clock)
+    sizes = [len(file.data) for name, file in disk.files.items() if name.startswith("table-")]
+    assert sum(sizes) > 1_500_000
+    assert max(sizes) < engine.reserve.size_bytes / 8
+
+
+def test_estimate_of_live_bytes_leaves_out_garbage_and_other_ranges():
+    disk, clock, rng, state = MemoryDisk(), Clock(), Random(1), {}
+    engine, worker = opened(disk, OPTIONS, clock)
+    for _ in range(2):
+        write(engine, state, {b"%04d" % number: rng.randbytes(500) for number in range(2000)})
+        engine.flush()
+        drain(worker)
+    engine.purge(list(state)[:500])
+    write(engine, state, {b"0500+": rng.randbytes(50_000)})
+    assert engine.live_bytes([(b"", b"1000")]) == pytest.approx(500 * 504 + 50_000, rel=0.1)
+
+
+@pytest.mark.parametrize("overwrites", [False, True])
+def test_writers_pause_near_the_reserve_only_while_space_is_being_freed(overwrites):
+    disk, clock, rng, pauses = small_disk(6 * MIB), Clock(), Random(1), []
+    engine, worker = opened(disk, OPTIONS, clock)
+    keys = [rng.randbytes(8) for _ in range(700)]
+    for _ in range(70 if overwrites else 24):
+        chosen = rng.sample(keys, 30) if overwrites else [rng.randbytes(8) for _ in range(30)]
+        write(engine, {}, {key: rng.randbytes(5500) for key in chosen})
+        engine.flush()
+        while worker.jobs:
+            worker.work()
+            pauses.append(engine.rest_seconds)
+        clock.now_s += 1
+        engine.compact_due()
+        assert not engine.reserve.is_reached
+    assert any(pauses) == overwrites

@@ -8,7 +8,8 @@
    log or a snapshot.
 
 Invariant: a replica is discarded only when an intact one exists. At most one replica of a group is discarded at a time.
-If all replicas are corrupt, each keeps the records that it can still read.
+If all replicas are corrupt, each keeps the records that it can still read. A corrupt leader cannot send a
+snapshot, so a group is *unrepairable* if its intact replicas all need one. Only an operator can accept that loss.
 
 Source: PEER_PROTOCOL.md, "CP frames".
 """
@@ -22,6 +23,7 @@ from math import inf
 from kvbus.consensus.group import Group, Role
 from kvbus.consensus.messages import Output
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES, after_partition
+from kvbus.core.quorum import mask_of
 from kvbus.core.tick import Effects
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, ReadOnly
@@ -45,6 +47,7 @@ class _Health:
     """The known health of one group's replicas. Times are in monotonic seconds."""
 
     is_corrupt: bool = False
+    is_unrepairable: bool = False
     intact_at: float = -inf
     retry_at: float = -inf
     # Used on a follower: the time until which the leader's grant allows this replica to be discarded.
@@ -75,6 +78,10 @@ class CorruptReplicas:
     def is_scanning(self) -> bool:
         """Whether :meth:`poll` has more records to read."""
         return bool(self._scans)
+
+    def unrepairable_count(self) -> int:
+        """Return the number of groups that this node leads with corrupt data that no other replica can replace."""
+        return sum(health.is_unrepairable for health in self._health.values())
 
     def suspect(self, group_id: int) -> None:
         """Schedule a scan of a group in which a read may have encountered corruption."""
@@ -142,6 +149,7 @@ class CorruptReplicas:
             starts.append(records[-1][0] + b"\0")
 
     def _request_repair(self, group: Group, health: _Health, now: float, output: Output, out: Effects) -> None:
+        was_unrepairable, health.is_unrepairable = health.is_unrepairable, False
         if group.leader_state is None:
             if group.leader is not None:
                 self._send(group.leader, frames.REBUILD_REQUEST, group, out)
@@ -160,6 +168,10 @@ class CorruptReplicas:
                 and group.transfer_leadership(peer, now, output)
             ):
                 return
+        owners = mask_of(self._topology.raft_owners[group.group_id]) & ~(1 << group.me)
+        health.is_unrepairable = not owners & ~responsive and group.has_follower_needing_snapshot(owners)
+        if health.is_unrepairable and not was_unrepairable:
+            out.trace("corrupt_replica_unrepairable", group=group.group_id)
 
     def _maybe_grant(self, group: Group, health: _Health, peer: NodeIndex, now: float, out: Effects) -> None:
         leader_state = group.leader_state

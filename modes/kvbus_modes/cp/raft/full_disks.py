@@ -25,9 +25,9 @@ _STUCK_SECONDS = 30.0
 
 
 def touched_bytes(engine: Engine, keys: Sequence[bytes]) -> int:
-    """Return the space that a touch needs, because it writes its records again."""
+    """Return the size of a put that needs as much space as a touch, which rewrites its records but has no values."""
     try:
-        return sum(map(len, filter(None, engine.multi_get(keys))))
+        return sum(map(len, filter(None, engine.multi_get(keys)))) // 2
     except CorruptionError:
         # Applying the touch reports the corruption.
         return 0

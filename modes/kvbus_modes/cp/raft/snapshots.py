@@ -54,7 +54,7 @@ To catch up, the leader then makes each part ``_BACKLOG_PART_SCALE`` times large
 _TIMEOUT_SECONDS = 5.0
 """How many seconds a leader waits for an acknowledgement, and how long it pauses after a failure."""
 _DECLINED_SECONDS = 1.0
-"""How long a leader offers no snapshot to a follower that has declined one."""
+"""How long a leader waits before it offers a declined snapshot again, for each snapshot that is waiting."""
 _SMALLER_SHARE = 7 / 8
 """A snapshot always fits if it has at most this share of the size of the data that it replaces. Both are estimates."""
 _MAX_PURGED_KEYS = 4096
@@ -166,8 +166,8 @@ class Snapshots:
         # The time at which the next part is sent. It is infinite unless the previous part has been acknowledged.
         self.due_at = inf
         self._paused_until = 0.0
-        # The time at which each follower last declined each group's snapshot.
-        self._declined_at: dict[NodeIndex, dict[int, float]] = {}
+        # Maps a group and a follower that has declined its snapshot to the time of the next offer.
+        self._declined_until: dict[tuple[int, NodeIndex], float] = {}
         # Maps each group whose snapshot this node has declined to the end of its log and to the missing space.
         self._shortfalls: dict[int, tuple[int, int]] = {}
         self._reserve = reserve_of(engine)
@@ -232,9 +232,8 @@ class Snapshots:
             return
         assert self._outgoing is None, "only one snapshot is sent at a time"
         witnesses = self._topology.witnesses
-        # The groups take turns, because a follower that has declined one snapshot may have room for another.
-        for group_id, peer in sorted(followers, key=lambda each: self._declined_at.get(each[1], {}).get(each[0], -inf)):
-            if now < max(self._declined_at.get(peer, {}).values(), default=-inf) + _DECLINED_SECONDS:
+        for group_id, peer in followers:
+            if now < self._declined_until.get((group_id, peer), -inf):
                 continue
             group = self._groups[group_id]
             if group.role is Role.LEADER and not witnesses >> group.me & 1:
@@ -268,7 +267,8 @@ class Snapshots:
         if position != outgoing.position or self.due_at < inf:
             return
         if is_declined:
-            self._declined_at.setdefault(peer, {})[group_id] = now
+            self._declined_until = {each: until for each, until in self._declined_until.items() if now < until}
+            self._declined_until[group_id, peer] = now + _DECLINED_SECONDS * (1 + len(self._declined_until))
             self._stop_sending(now, pause_seconds=0.0)
             return
         outgoing.group.log.pin(peer, position.last_index, now)
