@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from html import escape
 
 import uvicorn
-from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from starlette.applications import Starlette
 from starlette.requests import Request
@@ -18,6 +18,7 @@ from starlette.routing import Route
 
 from kvbus import __version__
 from kvbus.errors import ConfigError
+from kvbus.runtime.metrics import exposition
 
 _DATE_SECONDS = 1.0
 """The interval at which the ``Date`` header of responses is refreshed."""
@@ -52,7 +53,7 @@ def http_app(registry: CollectorRegistry, ready: Ready, *, node: str, cluster: s
         return HTMLResponse(page)
 
     async def metrics(_: Request) -> Response:
-        return Response(generate_latest(registry), media_type=CONTENT_TYPE_PLAIN_0_0_4)
+        return Response(await exposition(registry), media_type=CONTENT_TYPE_PLAIN_0_0_4)
 
     async def healthz(_: Request) -> Response:
         return JSONResponse({"status": "ok"})

@@ -5,10 +5,11 @@ The collector reads the state machines' own counters at scrape time, so exportin
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from itertools import count as count_up
 
-from prometheus_client import CollectorRegistry
+from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, SummaryMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
@@ -19,6 +20,8 @@ from kvbus.core.topology.tables import Topology
 from kvbus.core.types import NodeIndex
 from kvbus.node.keyspace_stats import stored_bytes
 from kvbus.node.machine import Node
+
+_SAMPLES_PER_SLICE = 100
 
 Gauges = Callable[[], Mapping[str, float]]
 Refused = Mapping[tuple[str, str], int]
@@ -390,6 +393,30 @@ def registry_for(collector: NodeCollector) -> CollectorRegistry:
     registry = CollectorRegistry()
     registry.register(collector)
     return registry
+
+
+async def exposition(registry: CollectorRegistry) -> bytes:
+    """Return the text of a scrape. Formatting the histograms takes about 10 ms, so the node runs between slices."""
+    parts: list[bytes] = []
+    for family in list(registry.collect()):
+        samples = family.samples
+        for start in range(0, max(1, len(samples)), _SAMPLES_PER_SLICE):
+            family.samples = samples[start : start + _SAMPLES_PER_SLICE]
+            text = generate_latest(_OneFamily(family))
+            if start:
+                # Only the first slice keeps the lines HELP and TYPE.
+                text = text.split(b"\n", 2)[2]
+                await asyncio.sleep(0)
+            parts.append(text)
+    return b"".join(parts)
+
+
+class _OneFamily(Collector):
+    def __init__(self, family: Metric) -> None:
+        self._family = family
+
+    def collect(self) -> Iterable[Metric]:
+        return [self._family]
 
 
 def _add(family: HistogramMetricFamily, labels: tuple[str, ...], histogram: Histogram) -> None:

@@ -127,8 +127,6 @@ def hotkeys(
 
     Nodes count keys only while a sample is being taken. In a secured cluster, this command needs the admin role.
     """
-    if not seconds > 0:
-        raise typer.BadParameter("must be a number", param_hint="--seconds")
     sample = {"sample": randbits(48)}
     with report_errors(output):
         nodes = members(folder, connect)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
@@ -10,7 +12,7 @@ from kvbus.core.metrics import BACKGROUND_STAT
 from kvbus.core.pacing import WorkKind
 from kvbus.core.types import NodeIndex
 from kvbus.plugins import mode_plugin
-from kvbus.runtime.metrics import NodeCollector, registry_for
+from kvbus.runtime.metrics import NodeCollector, exposition, registry_for
 from tests.monitoring import metrics_asked_for
 from tests.sim.world import World
 
@@ -85,6 +87,19 @@ def test_histograms_and_failures_are_exported_per_label(world: World) -> None:
     assert sample("kvbus_quorum_seconds_count", op="put", mode="ap") == 23
     assert sample("kvbus_quorum_failures_total", reason="no_quorum") == 3
     assert sample("kvbus_quorum_failures_total", reason="timeout") == 6
+
+
+def test_scrape_yields_to_the_event_loop_and_has_the_standard_text(world: World) -> None:
+    registry = registry_for(NodeCollector(world.nodes[0], dict, lambda: 0.0))
+
+    async def scrape():
+        task, turns = asyncio.create_task(exposition(registry)), 0
+        while not task.done():
+            await asyncio.sleep(0)
+            turns += 1
+        return task.result(), turns > 3
+
+    assert asyncio.run(scrape()) == (generate_latest(registry), True)
 
 
 def test_histogram_buckets_are_cumulative(world: World) -> None:
