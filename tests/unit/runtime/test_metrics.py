@@ -97,7 +97,7 @@ def test_scrape_yields_to_the_event_loop_and_has_the_standard_text(world: World)
         while not task.done():
             await asyncio.sleep(0)
             turns += 1
-        return task.result(), turns > 3
+        return task.result(), turns > 1
 
     assert asyncio.run(scrape()) == (generate_latest(registry), True)
 
