@@ -9,12 +9,12 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from kvbus.autoscale.view import disk_utilisation
 from kvbus.cli.connection import NO_REBALANCING, NodeView, Progress
 from kvbus.cli.status.findings import IS_READ_ONLY, absence, names
 from kvbus.cli.status.rates import WINDOW_SECONDS, StatsWindow
 from kvbus.cli.status.survey import lost_links
 from kvbus.cli.status.top.load import refusal_note
+from kvbus.ports.disk_reserve import disk_usage
 
 _SENT = "ap_repaired_keys_total"
 _BAD, _BUSY, _GOOD = "bold red", "yellow", "green"
@@ -99,7 +99,7 @@ def _notes(nodes: Sequence[NodeView], windows: Mapping[str, StatsWindow]) -> lis
             notes.append(Text(f"{message}.", _BAD))
         if node_window.stats.get("engine_read_only"):
             notes.append(Text(f"{node.name} {IS_READ_ONLY}.", _BAD))
-        elif (disk := disk_utilisation(node_window.stats)) >= _FULL:
+        elif (disk := disk_usage(node_window.stats)) >= _FULL:
             notes.append(Text(f"{node.name} uses {disk:.0%} of its available disk space.", _BUSY))
         hint_holders = {name: count for name, window in windows.items() if (count := window.stats.get(hints, 0))}
         if hint_holders:
