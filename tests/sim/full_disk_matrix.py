@@ -86,6 +86,8 @@ class _Cluster:
         self.connections = [self.world.open_plain_client(name) for name in self.world.names]
         # The values that each key may have in the end, by keyspace. None stands for an absent key.
         self.allowed = {name: {} for name in keyspaces}
+        # The AP writes that too few replicas have stored. As after a network partition, a removal may miss them.
+        self.degraded = {}
         self.keys = [b"%d" % number for number in range(_KEYS // len(self.modes))]
         self.kept, self.doomed = self.keys[::3], [key for at, key in enumerate(self.keys) if at % 3]
         self.is_writing = case.writers == "writing"
@@ -138,6 +140,8 @@ class _Cluster:
             for (key, value), reply in zip(items.items(), replies, strict=True):
                 error = reply if isinstance(reply, ClientError) else None
                 self._record(keyspace, key, value, error is None, error is not None and error.definite)
+                if error is None and reply.degraded:
+                    self.degraded[keyspace, key] = value
                 errors += [error] * (error is not None)
             self.timeline.run(0.03)
         return errors
@@ -150,22 +154,23 @@ class _Cluster:
     def _write(self, keyspace, connection, numbers):
         """Keep writing small new keys, and delete every second one again."""
 
-        def send(key, value, then):
-            def on_reply(reply):
-                is_acknowledged = bool(reply and reply["ok"])
-                self._record(
-                    keyspace, key, value, is_acknowledged, reply and not reply["ok"] and reply["error"]["definite"]
-                )
-                self.timeline.at(self.timeline.now + _WRITE_SECONDS, then if is_acknowledged else again)
+        def send(key, fields):
+            request = {**fields, "ks": keyspace, "key": key, "deadline_ms": 1000}
+            connection.ask(request, partial(on_reply, key, fields.get("value")), patience=2.0)
 
-            fields = {"op": "delete"} if value is None else {"op": "put", "value": value}
-            connection.ask({**fields, "ks": keyspace, "key": key, "deadline_ms": 1000}, on_reply, patience=2.0)
+        def on_reply(key, value, reply):
+            is_acknowledged = bool(reply and reply["ok"])
+            self._record(keyspace, key, value, is_acknowledged, reply and reply.get("error", {}).get("definite"))
+            following = partial(self._write, keyspace, connection, numbers)
+            if is_acknowledged and value and int(key) % 2:
+                context = {"ctx": reply["ctx"]} if "ctx" in reply else {}
+                following = partial(send, key, {"op": "delete", **context})
+            if self.is_writing:
+                self.timeline.at(self.timeline.now + _WRITE_SECONDS, following)
 
-        if self.is_writing:
-            number, again = next(numbers), partial(self._write, keyspace, connection, numbers)
-            if "n3" not in self.world.members():
-                connection.move_to(self.world.processes[self.world.members()[-1]].index)
-            send(b"%d" % number, b"value", partial(send, b"%d" % number, None, again) if number % 2 else again)
+        if "n3" not in self.world.members():
+            connection.move_to(self.world.processes[self.world.members()[-1]].index)
+        send(b"%d" % next(numbers), {"op": "put", "value": b"value"})
 
     # ── the remedy ──
 
@@ -177,7 +182,7 @@ class _Cluster:
             self.expired_at = self.timeline.now + _TOUCH_SECONDS
         if remedy in ("delete", "txn", "touch", "expire"):
             for mode in self.modes:
-                self.allowed[mode] |= {key: {None} for key in self.doomed}
+                self.allowed[mode] |= {key: {None, self.degraded.get((mode, key))} for key in self.doomed}
         elif remedy == "drop":
             for mode in self.modes:
                 world.change_members("admin.drop_keyspace", {"name": mode, "generation": 0})
@@ -232,6 +237,7 @@ class _Cluster:
         deadline = self.timeline.now + _RECOVERY_SECONDS
         for second in count(1):
             self.timeline.run(1.0)
+            self._stop_former_members()
             if not second % 8:
                 self.check_reads()
             if not (problem := self._problem()):
@@ -240,6 +246,13 @@ class _Cluster:
                 # Replicas can be compared only without writes in flight.
                 self.is_writing = False
             assert self.timeline.now < deadline, problem
+
+    def _stop_former_members(self):
+        members = self.world.members()
+        for name in self.full:
+            if name not in members and self.world.processes[name].is_up:
+                self.world.kill(name)
+                self.clients = {each: self.world.client(members[0], keyspace=each) for each in self.clients}
 
     def _problem(self):
         """Return why the cluster is not healthy, or None."""
@@ -265,9 +278,10 @@ class _Cluster:
                 self._check(mode, self.kept[:_BATCH_KEYS])
 
     def check_data(self):
-        self.timeline.run(max(self.expired_at - self.timeline.now, 0))
+        # The leaders learn of free space with the next heartbeats.
+        self.timeline.run(max(self.expired_at - self.timeline.now, 0.5))
         for keyspace, allowed in self.allowed.items():
-            assert not self._put(keyspace, [b"new"])
+            assert self._put(keyspace, [b"new"]) == []
             self._check(keyspace, list(allowed))
 
     def _check(self, keyspace, keys):

@@ -256,6 +256,29 @@ def test_follower_keeps_its_data_while_the_snapshot_would_not_fit():
     assert (digests["n3"], process.engine.reserve.shortfall_bytes) == (digests["n1"], 0)
 
 
+def test_full_source_that_restarts_during_a_takeover_receives_nothing_and_leaves():
+    world = World(4, seed=1, partitions=4)
+    process, client = world.processes["n1"], world.client("n2")
+    process.disk.size_bytes = DISK_BYTES
+    world.settle()
+    keys = [b"%d" % number for number in range(80)]
+    for key in keys:
+        client.put(key, VALUE)
+        world.timeline.run(0.1)
+    world.timeline.run(5)
+    leave_share(world, "n1", 0.3)
+    world.change_members("admin.leave", {"name": "n1"})
+    world.timeline.run(20, until=lambda: bool(world.topology.state.moves))
+    # The source loses its lists of changed keys, and the targets receive writes that it cannot store.
+    world.kill("n1")
+    world.timeline.run(1)
+    client.put_many({key + b"+": VALUE for key in keys}, raise_on_error=True)
+    world.start("n1")
+    world.timeline.run(40, until=lambda: "n1" not in world.members())
+    assert "n1" not in world.members()
+    assert {reply.value for reply in client.get_many([*keys, *(key + b"+" for key in keys)])} == {VALUE}
+
+
 def test_full_replica_acknowledges_the_records_that_it_already_has():
     world = cluster("ap", ALL)
     keys, _ = fill(world, world.client("n1"))

@@ -29,6 +29,7 @@ from kvbus_modes.ap.repair.background import (
     Work,
     redirect_to,
 )
+from kvbus_modes.ap.repair.reconciliation import Direction
 from kvbus_modes.ap.repair.salvage import send_readable, write_to
 from kvbus_modes.ap.replica.store import Replica, take_slice
 
@@ -198,7 +199,7 @@ class HintedHandoff:
         try:
             space, partition = prefix[:4], partition_of_key(prefix)
             keyspace = next(each for each in self._keyspaces.values() if each.engine_head(partition)[:4] == space)
-            offload = self._anti_entropy.reconciler.reconcile(target, keyspace, partition, is_offload=True)
+            offload = self._anti_entropy.reconciler.reconcile(target, keyspace, partition, Direction.SEND)
             yield from redirect_to(target, offload)
             is_dropped = yield from self._drop_if_large(prefix, written_keys, rollbacks)
             # Building a Merkle tree of the remaining records is cheaper than updating it for each removal.

@@ -8,7 +8,8 @@ A move transfers a partition from its previous owner (the *source*) to its new o
   source has lost its list of those keys, the two replicas are reconciled again instead.
 
 If the source is lost or rebuilding, the target reconciles with all other owners. Both phases restart after any
-interruption, and they then transfer only the missing records.
+interruption, and they then transfer only the missing records. The target sends nothing, because the source's disk may
+be full.
 
 If the source is corrupt, another owner supplies the copy. At the takeover, the source sends the records that it can
 still read, and the target reconciles with all other owners. If the target's own replica is corrupt, the target drops
@@ -34,6 +35,7 @@ from kvbus_modes.ap.repair.anti_entropy_frames import CHANGED, LACKS, LIST_ID_BY
 from kvbus_modes.ap.repair.background import BackgroundTasks, PeerCannotServe, PeerCorrupt, PeerRequest, Work
 from kvbus_modes.ap.repair.hinted_handoff import HintedHandoff
 from kvbus_modes.ap.repair.partition_streaming import receive
+from kvbus_modes.ap.repair.reconciliation import Direction
 from kvbus_modes.ap.replica.ownership import Ownership
 
 _COPY, _TAKE_OVER, _DISCARD = "copy", "take over", "discard"
@@ -153,7 +155,7 @@ class Rebalancer:
                 for keyspace in list(self._keyspaces.values()):
                     list_id = yield from self._fetch_changed(keyspace, partition)
                     yield from self._reconciler.stream_if_empty(keyspace, partition)
-                    yield from self._reconciler.reconcile(peer, keyspace, partition)
+                    yield from self._reconciler.reconcile(peer, keyspace, partition, Direction.FETCH)
                     progress.change_list_ids[peer, keyspace.space] = list_id
             except PeerCorrupt:
                 progress.corrupt_peers.add(peer)
@@ -229,14 +231,14 @@ class Rebalancer:
             if list_id == progress.change_list_ids.get((peer, keyspace.space)):
                 continue
             try:
-                yield from self._reconciler.reconcile(peer, keyspace, partition)
+                yield from self._reconciler.reconcile(peer, keyspace, partition, Direction.FETCH)
             except PeerCorrupt:
                 is_complete = False
                 progress.corrupt_peers.add(peer)
                 with suppress(PeerCorrupt):
                     # A corrupt replica cannot be compared, but it sends all records that it can read.
                     yield from receive(keyspace, partition)
-                    yield from self._reconciler.reconcile(peer, keyspace, partition)
+                    yield from self._reconciler.reconcile(peer, keyspace, partition, Direction.FETCH)
         return is_complete
 
     def _restart_move(self, partition: int, *, is_locally_corrupt: bool) -> None:

@@ -12,8 +12,8 @@ sides, or once all its keys have been compared. The initiator takes these steps 
 Keys are compared in ranges, and step 1 follows each range. Step 2 settles no bucket by itself, so a wrong clock or
 index costs only time.
 
-An *offload* has only half of this goal: the peer has all that the initiator had. The initiator fetches nothing, so it
-needs no disk space. It settles the buckets that would be equal if it had fetched the peer's records.
+When a partition moves, records travel in one direction only, so that the source needs no disk space. A bucket is then
+also settled if it differs only by records that would have travelled the other way.
 
 The last complete exchange can lie far back, for example before a bulk load. After an outage, a quick pass over all
 large partitions therefore comes first. It compares only the keys that were written since the link was lost.
@@ -26,6 +26,7 @@ from collections import Counter
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from itertools import repeat
 from typing import TypeAlias
 
@@ -64,18 +65,26 @@ _WRITE_KEYS = 256
 Step: TypeAlias = Generator[PeerRequest | None, bytes, None]
 
 
+class Direction(Enum):
+    """Whether the initiator of a reconciliation sends records, fetches them, or does both."""
+
+    BOTH = auto()
+    SEND = auto()
+    FETCH = auto()
+
+
 @dataclass(slots=True)
 class _Comparison:
     """The initiator's progress in one partition."""
 
     prefix: bytes
     tree: Tree
-    is_offload: bool = False
-    # In an offload, maps buckets to the amount by which the peer's records of the compared keys would change them.
+    direction: Direction = Direction.BOTH
+    # Maps buckets to the difference that remains because records travel in one direction only.
     offsets: Counter[int] = field(default_factory=Counter[int])
     # Maps the unsettled buckets, in ascending order, to the last difference between their two values.
     unsettled: dict[int, int] = field(default_factory=lambda: dict.fromkeys(range(BUCKETS), 0))
-    # Maps buckets to keys whose records were sent in both directions. These keys need no further comparison, and a hot
+    # Maps buckets to keys that both sides had and have exchanged. These keys need no further comparison, and a hot
     # key would keep its bucket from ever being equal.
     exchanged: dict[int, dict[bytes, None]] = field(default_factory=dict[int, dict[bytes, None]])
     # The number of slices that the busier side has read.
@@ -120,14 +129,16 @@ class Reconciler:
         yield from receive(keyspace, partition)
         return True
 
-    def reconcile(self, peer: NodeIndex, keyspace: Keyspace, partition: int, *, is_offload: bool = False) -> Step:
+    def reconcile(
+        self, peer: NodeIndex, keyspace: Keyspace, partition: int, direction: Direction = Direction.BOTH
+    ) -> Step:
         """Exchange records with ``peer`` until each side durably has all that the other side had at the start.
 
-        In an offload, only the peer receives records, unless it lacks the feature ``range_repair``.
+        A ``direction`` limits this goal to one side, unless the peer lacks the feature ``range_repair``.
         """
         rollbacks = self._replica.rollbacks
         if self._context.peer_supports(peer, RANGE_REPAIR):
-            yield from self._settle(peer, keyspace, partition, is_offload)
+            yield from self._settle(peer, keyspace, partition, direction)
         else:
             yield from self._run_bucket_rounds(keyspace, partition)
         yield from until_durable(self._replica, rollbacks)
@@ -142,13 +153,18 @@ class Reconciler:
         if since_ms := self.outage_ms.get(peer, comparison.peer_since_ms):
             yield from self._compare_keys(comparison, max(0, min(since_ms, self._replica.wall_ms) - _LOOK_BACK_MS[0]))
 
-    def _settle(self, peer: NodeIndex, keyspace: Keyspace, partition: int, is_offload: bool) -> Step:
+    def _settle(self, peer: NodeIndex, keyspace: Keyspace, partition: int, direction: Direction) -> Step:
         prefix = keyspace.engine_head(partition)
         tree = yield from self._trees.tree(prefix)
-        comparison = _Comparison(prefix, tree, is_offload)
+        comparison = _Comparison(prefix, tree, direction)
         yield from self._compare_sums(comparison)
         is_far_behind = tree.keys * _STREAMING_RATIO < comparison.peer_keys
-        if comparison.unsettled and is_far_behind and not (is_offload or self._replica.reserve.is_low):
+        if (
+            comparison.unsettled
+            and is_far_behind
+            and direction is not Direction.SEND
+            and not self._replica.reserve.is_low
+        ):
             yield from receive(keyspace, partition)
             yield from self._compare_sums(comparison)
         # A node that has crashed no longer knows the time, but its peer does.
@@ -219,9 +235,9 @@ class Reconciler:
                 if wanted.get(key) == value:
                     del wanted[key]
                     continue
-                if key in wanted or not comparison.is_refused:
+                if comparison.direction is not Direction.FETCH and (key in wanted or not comparison.is_refused):
                     unsent.append(key)
-                if key in wanted and comparison.is_offload:
+                if comparison.direction is (Direction.SEND if key in wanted else Direction.FETCH):
                     comparison.offsets[bucket_of(key)] -= value
                 elif key in wanted:
                     shared.append(key)
@@ -235,7 +251,7 @@ class Reconciler:
             if is_time_up:
                 yield None
         comparison.slices += max(slices, listed.slices)
-        if comparison.is_offload:
+        if comparison.direction is Direction.SEND:
             for key, value in wanted.items():
                 comparison.offsets[bucket_of(key)] += value
         elif fetched := shared if comparison.is_refused else list(wanted):
