@@ -110,9 +110,10 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     report = yield
     fixtures: Mapping[str, object] = getattr(item, "funcargs", {})
     if report.failed and fixtures.keys() & {"kvbus_cluster", "kvbus_cluster_factory"}:
-        from kvbus.testing.harness.simulated import SimulatedCluster
+        from kvbus.testing.harness.cluster import Cluster
 
-        for seed in dict.fromkeys(each.seed for each in fixtures.values() if isinstance(each, SimulatedCluster)):
+        seeds = [getattr(each, "seed", None) for each in fixtures.values() if isinstance(each, Cluster)]
+        for seed in dict.fromkeys(seed for seed in seeds if seed is not None):
             report.sections.append(("kvbus_cluster", f"repeat with: --kvbus-mode sim --kvbus-seed {seed}"))
     return report
 

@@ -70,7 +70,7 @@ class _Decoders(local):
         self.decoder = CBORDecoder(
             BytesIO(),
             tag_hook=_refuse_tag,
-            semantic_decoders=dict.fromkeys(_BUILT_IN_TAGS, _refuse_value) | _ACCEPTED_TAGS,
+            semantic_decoders={**dict.fromkeys(_BUILT_IN_TAGS, _refuse_value), **_ACCEPTED_TAGS},
             max_depth=MAX_DEPTH,
             allow_duplicate_keys=False,
             strict_hashable_types=True,

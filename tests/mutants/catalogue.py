@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from tests.mutants import (
     backups,
+    clients,
     consensus,
     dead_owners,
     direct_gets,
@@ -29,6 +30,7 @@ from tests.mutants import (
 
 CATALOGUE = [
     *makers.MUTANTS,
+    *clients.MUTANTS,
     *dead_owners.MUTANTS,
     *direct_gets.MUTANTS,
     *metrics.MUTANTS,

@@ -12,7 +12,7 @@ from prometheus_client import Counter
 
 from kvbus.gateway.redis.job import SET, Job, Pending
 from kvbus.gateway.redis.parser import MAX_REQUEST_BYTES, ProtocolError, RequestParser
-from kvbus.gateway.redis.replies import RedisError, Reply, encode, encode_in_steps, is_large_set
+from kvbus.gateway.redis.replies import RedisError, Reply, encode, encode_in_steps, needs_steps
 from kvbus.gateway.redis.requests.store import MIN_READ_KEYS
 from kvbus.gateway.redis.service import Service
 from kvbus.gateway.redis.session import Session
@@ -228,7 +228,7 @@ class RedisConnection(asyncio.Protocol):
                 self._in_flight_bytes -= reply.request_bytes
                 self._read_keys -= reply.read_keys
                 reply = reply.reply
-            if type(reply) is list or is_large_set(reply):
+            if needs_steps(reply):
                 self._encoding = self._encoding or encode_in_steps(reply, is_resp3)
                 if (data := next(self._encoding)) is None:
                     replies[0] = reply

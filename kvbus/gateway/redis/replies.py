@@ -119,13 +119,18 @@ def _append_in_steps(reply: Reply, is_resp3: bool, parts: list[bytes]) -> Iterat
     for item in items:
         if len(parts) >= _PARTS_PER_STEP:
             yield
-        if is_large_set(item):
+        if _is_large_set(item):
             yield from _append_in_steps(item, is_resp3, parts)
         else:
             _append(item, is_resp3, parts)
 
 
-def is_large_set(reply: Reply) -> bool:
+def needs_steps(reply: Reply) -> bool:
+    """Return whether a reply must be passed to :func:`encode_in_steps`."""
+    return type(reply) is list or _is_large_set(reply)
+
+
+def _is_large_set(reply: Reply) -> bool:
     """Return whether a reply is a set that is encoded in steps and unsorted, because sorting it would take too long."""
     return type(reply) is frozenset and len(reply) > _MAX_SORTED_MEMBERS
 

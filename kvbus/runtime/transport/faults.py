@@ -99,7 +99,7 @@ class LinkFaults:
     def faulty_peers(self) -> NodeMask:
         """Return the peers whose link has a rule in either direction."""
         streams = (self.outgoing, self.incoming)
-        return mask_of(peer for stream in streams for peer, direction in stream.directions.items() if direction.rules)
+        return mask_of([peer for stream in streams for peer, direction in stream.directions.items() if direction.rules])
 
     def counters(self) -> dict[str, int]:
         """Return the number of rules in force and the number of peer frames that rules have dropped."""

@@ -122,7 +122,8 @@ class RealCluster(Cluster):
         self._node(name)
         self._processes.launch(name)
         self._wait(lambda: self._describe_not_ready(name), _START_SECONDS)
-        self._reapply_link_faults_at(name)
+        self._processes.apply_dc_delay(name)
+        self._apply_link_faults_at(name)
 
     def is_up(self, name: str) -> bool:
         """Return whether a node's process exists, even if it is paused."""
@@ -177,6 +178,9 @@ class RealCluster(Cluster):
 
     def _reapply_link_faults_at(self, name: str) -> None:
         self._processes.heal(name)
+        self._apply_link_faults_at(name)
+
+    def _apply_link_faults_at(self, name: str) -> None:
         for fault in self._link_faults.values():
             self._processes.inject(name, *fault)
 

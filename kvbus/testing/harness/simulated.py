@@ -174,7 +174,7 @@ class SimulatedCluster(Cluster):
         directions = [direction for fault in self._link_faults.values() for direction in fault.directions]
         for name, process in processes.items():
             if process.is_up:
-                peers = (processes[receiver].index for sender, receiver in directions if sender == name)
+                peers = [processes[receiver].index for sender, receiver in directions if sender == name]
                 process.node.links.faulty_peers = mask_of(peers)
 
     def _check(self, name: str) -> None:
