@@ -33,8 +33,8 @@ from kvbus.system.byte_text import readable
 
 _PAGES_IN_FLIGHT = 3
 _BLOCK_BYTES, _SAMPLED_BLOCKS = 4096, 16
-_RECORD_OVERHEAD_BYTES = 16
-"""The approximate size of a record's version and index entries in a table."""
+_AP_OVERHEAD_BYTES, _OVERHEAD_BYTES = 24, 8
+"""The approximate size of a record's version and index entries in a table, in mode ``ap`` and in other modes."""
 _ADVICE = "the restore is unfinished, so run the same command again"
 
 
@@ -117,7 +117,8 @@ class Restore:
                     if key.startswith(self.prefix) and not 0 < expiry_ms <= now_ms
                 ]
                 if rows and not (self._marker.is_merge and target.name in survey.keyspaces):
-                    size_bytes += _table_bytes(rows)
+                    mode = survey.keyspaces.get(target.name, {}).get("mode", target.backup.mode)
+                    size_bytes += _table_bytes(rows, mode)
                 limits = Limits(value_bytes=value_bytes).in_keyspace(_value_bytes(target, survey))
                 sizes = [_oversize_bytes(target, value, limits) for _, value in rows]
                 needed_bytes[target.name] = max([needed_bytes[target.name], *sizes])
@@ -293,16 +294,16 @@ def _value_bytes(target: Target, survey: Survey) -> int:
     return target.backup.value_bytes if existing is None else int(existing.get("value_bytes", 0))
 
 
-def _table_bytes(rows: Sequence[tuple[bytes, bytes]]) -> int:
+def _table_bytes(rows: Sequence[tuple[bytes, bytes]], mode: str) -> int:
     """Estimate the size of keys and values in tables, whose small blocks compress less than a backup does."""
     from zstandard import compress
 
     data = b"".join(chain.from_iterable(rows))
     step = max(len(data) // _SAMPLED_BLOCKS, _BLOCK_BYTES)
     blocks = [data[at : at + _BLOCK_BYTES] for at in range(0, len(data), step)]
-    # A negative level compresses about as well as LZ4, which tables use by default.
-    ratio = sum(len(compress(block, -1)) for block in blocks) / max(sum(map(len, blocks)), 1)
-    return int(len(data) * min(ratio, 1.0)) + _RECORD_OVERHEAD_BYTES * len(rows)
+    # This level compresses about as well as LZ4, which tables use by default.
+    ratio = sum(len(compress(block, -3)) for block in blocks) / max(sum(map(len, blocks)), 1)
+    return int(len(data) * min(ratio, 1.0)) + (_AP_OVERHEAD_BYTES if mode == "ap" else _OVERHEAD_BYTES) * len(rows)
 
 
 def _oversize_bytes(target: Target, value: bytes, limits: Limits) -> int:

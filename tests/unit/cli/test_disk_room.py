@@ -1,7 +1,17 @@
 """The estimate of the disk space that a rebalance needs."""
 
+import json
+from random import Random
+
+import pytest
+
+from kvbus.backup.restore import _table_bytes
 from kvbus.cli.cluster.disk_room import shortages
 from kvbus.ports.disk_reserve import SpaceRequest, space_shortages
+from kvbus.sim.disk import MemoryDisk
+from kvbus_modes.cp.raft.entries import make_record
+from kvbus_storage import EngineOptions
+from tests.unit.storage.lsm_workload import drain, opened
 
 NAMES, OWNERS, MOVING = ["a", "b", "c"], [[0, 1], [0, 1]], [(0, 0, 2), (1, None, 2)]
 SOURCES = {"a": {"engine_table_bytes": 900 << 20}, "b": {"engine_table_bytes": 100 << 20}}
@@ -27,3 +37,18 @@ def test_nodes_on_one_file_system_share_its_room():
     requests = [SpaceRequest(name, 40 << 20, 60, disk_id) for name, disk_id in (("a", 1), ("b", 1), ("c", 2))]
     assert space_shortages(requests) == ["a, b would receive about 80 MiB and share a disk that has room for 60 MiB"]
     assert space_shortages(request._replace(disk_id=None) for request in requests) == []
+
+
+def test_restore_estimates_the_size_of_tables_and_not_of_the_backup():
+    rng = Random(1)
+    rows = {
+        b"%06d" % number: json.dumps(
+            [{"article": rng.randrange(900), "count": rng.randrange(5)} for _ in range(9)]
+        ).encode()
+        for number in range(3000)
+    }
+    engine, worker = opened(MemoryDisk(), EngineOptions())
+    engine.apply(list(rows), [make_record(at, value, 0) for at, value in enumerate(rows.values())])
+    engine.flush()
+    drain(worker)
+    assert _table_bytes(list(rows.items()), "cp") == pytest.approx(engine.stats()["table_bytes"], rel=0.2)
