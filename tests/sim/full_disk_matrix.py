@@ -109,9 +109,11 @@ class _Cluster:
             assert self.timeline.now < _TTL_SECONDS
             self.timeline.run(1.2)
         assert set(self._full_nodes()) == set(self.full)
+        # A replica that has missed the last write of an expired key cannot remove that key by itself.
+        overwritten = self.doomed if ttl and self.case.free != "reserve" else self.doomed[:12]
         for mode in self.modes:
             self._put(mode, self.kept[-4:])
-            self._put(mode, self.doomed[:12], **ttl)
+            self._put(mode, overwritten, **ttl)
         self.expired_at = self.timeline.now + ttl.get("ttl_ms", 0) / 1000
 
     def _take_space(self):
@@ -248,11 +250,11 @@ class _Cluster:
             assert self.timeline.now < deadline, problem
 
     def _stop_former_members(self):
-        members = self.world.members()
+        newest = self.world.names[-1]
         for name in self.full:
-            if name not in members and self.world.processes[name].is_up:
+            if name not in self.world.members() and self.world.processes[name].is_up:
                 self.world.kill(name)
-                self.clients = {each: self.world.client(members[0], keyspace=each) for each in self.clients}
+                self.clients = {each: self.world.client(newest, keyspace=each) for each in self.clients}
 
     def _problem(self):
         """Return why the cluster is not healthy, or None."""

@@ -116,9 +116,21 @@ class Operator:
             self.injector.repair_machine(name)
         self._reconcile_processes()
 
+    def has_unrepairable_group(self) -> bool:
+        """Return whether a member whose tables a fault has corrupted holds the only current replica of a Raft group."""
+        processes = [self._world.processes[name] for name in self.injector.corrupted if self._is_managed(name)]
+        return any(each.is_up and each.node.stats().get("cp_unrepairable_groups") for each in processes)
+
     def replace_corrupt_directories(self) -> None:
-        """Give each member with corrupt tables an empty data directory, which is the remedy in the manual."""
-        for name in [each for each in self.injector.corrupted if self._is_managed(each)]:
+        """Give each member with corrupt tables an empty data directory, which is the remedy in the manual.
+
+        A witness gets one too if it would otherwise insist on the writes of an unrepairable group.
+        """
+        topology = self._world.topology
+        witnesses = topology.names(topology.witnesses) if self.has_unrepairable_group() else []
+        for name in [
+            each for each in {**self.injector.corrupted, **dict.fromkeys(witnesses)} if self._is_managed(each)
+        ]:
             self._install(name, None)
 
     def restart_all(self) -> None:

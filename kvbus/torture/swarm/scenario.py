@@ -141,6 +141,7 @@ class SwarmScenario:
         self._watcher: Watcher | None = None
         self._scratch: Scratch | None = None
         self._ballast: Ballast | None = None
+        self._has_destroyed_cp_writes = False
         self._backups = Backups(
             world, Random(f"backup {plan.seed}"), lambda: [each.session for each in self._workloads]
         )
@@ -203,8 +204,9 @@ class SwarmScenario:
             return
         if self._ballast is not None:
             self._ballast.enlarge_disks()
+        self._has_destroyed_cp_writes = operator.has_unrepairable_group()
         operator.replace_corrupt_directories()
-        if not self._recover("after corrupt directories were emptied"):
+        if not self._recover("after corrupt directories were emptied") or self._has_destroyed_cp_writes:
             return
         if self._switching is not None:
             self._switching.run_refused()
@@ -241,7 +243,7 @@ class SwarmScenario:
         self._stop_when_quiet()
 
     def verdicts(self) -> tuple[Verdict, ...]:
-        """Check the run. If the cluster did not recover, the data are not checked."""
+        """Check the run. The data are not checked if the cluster did not recover or the faults destroyed CP writes."""
         operator, operations = self._operator, self.history().operations
         reason = self._recovery_failure or "rebalancing finished and every member became ready"
         verdicts = [
@@ -249,7 +251,7 @@ class SwarmScenario:
             Verdict(checker="recovered", ok=not self._recovery_failure, reason=reason, judged=1),
             self._check_keyspace_modes(),
         ]
-        if self._recovery_failure or not verdicts[-1].passed:
+        if self._recovery_failure or self._has_destroyed_cp_writes or not verdicts[-1].passed:
             return tuple(verdicts)
         verdicts += [
             invariants.expected_errors(operations, (*_EXPECTED_ERRORS, *self._errors_of_corruption())),
@@ -382,15 +384,13 @@ class SwarmScenario:
 
         Neither can finish until the operator replaces the corrupt data directory.
         """
-        node, corrupted = self._world.processes[name].node, self._operator.injector.corrupted
-        if node.is_catching_up() and any(
-            self._world.processes[each].node.stats().get("cp_unrepairable_groups")
-            for each in self._world.members()
-            if each in corrupted
-        ):
-            return True
+        node = self._world.processes[name].node
         is_rebuilding = any(mode.status().get("filling") for mode in node.modes.values())
-        return node.is_ready() or (is_rebuilding and name in corrupted)
+        return (
+            node.is_ready()
+            or (is_rebuilding and name in self._operator.injector.corrupted)
+            or (node.is_catching_up() and self._operator.has_unrepairable_group())
+        )
 
     def _check_keyspace_modes(self) -> Verdict:
         """Check that each keyspace was created with only one mode, and that every member serves it in that mode."""
