@@ -63,7 +63,7 @@ class _Cluster:
     """Each mode has a keyspace for the bulk of the data, and one with the suffix ``_log`` for the other writers."""
 
     def __init__(self, case):
-        self.case, self.rng = case, Random(str(case))
+        self.case, self.rng = case, Random(f"{case.full} {case.free} {case.modes} {case.writers}")
         self.modes, self.full = MODES[case.modes], FULL_NODES[case.full]
         keyspaces = {
             name: Keyspace(name=name, mode=mode, n=3, r=2, w=2) for mode in self.modes for name in (mode, f"{mode}_log")

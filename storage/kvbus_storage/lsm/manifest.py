@@ -13,9 +13,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
+from contextlib import suppress
 
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.ports.disk import AppendFile, Disk
+from kvbus_storage.disk_space import is_out_of_space
 from kvbus_storage.format_error import RECOVERY_ADVICE, FormatError, VersionError
 from kvbus_storage.lsm.manifest_format import (
     HEADER_BYTES,
@@ -126,8 +128,11 @@ def write_manifest(disk: Disk, number: int, state: VersionEdit) -> Manifest:
         file.append(encode_header(number))
         manifest = Manifest(file, number)
         manifest.append(state)
-    except BaseException:
+    except BaseException as error:
         file.close()
+        if isinstance(error, OSError) and is_out_of_space(error):
+            with suppress(OSError):
+                disk.remove(name)
         raise
     return manifest
 

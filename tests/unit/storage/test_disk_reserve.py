@@ -13,7 +13,8 @@ from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.disk_file import MemoryFile
 from kvbus_storage import EngineOptions, open_engine
 from kvbus_storage.lsm.catalog import Catalog
-from kvbus_storage.lsm.manifest import Manifest
+from kvbus_storage.lsm.manifest import Manifest, write_manifest
+from kvbus_storage.lsm.manifest_format import VersionEdit
 from tests.unit.storage.lsm_workload import Clock, drain, opened, settle, state_of
 
 MIB = 1 << 20
@@ -344,3 +345,11 @@ def test_writers_pause_near_the_reserve_only_while_space_is_being_freed(overwrit
         engine.compact_due()
         assert not engine.reserve.is_reached
     assert any(pauses) == overwrites
+
+
+def test_failed_writes_of_whole_files_leave_no_partial_file():
+    disk = small_disk(10)
+    for write_file in (lambda: disk.replace("file", bytes(20)), lambda: write_manifest(disk, 1, VersionEdit())):
+        with pytest.raises(OSError, match="No space"):
+            write_file()
+        assert disk.list() == []
