@@ -169,7 +169,7 @@ class SimulatedCluster(Cluster):
             self._apply(fault)
 
     def _mark_faulty_peers(self) -> None:
-        """Tell each node which of its links have a fault, as the transport of a real node does."""
+        """Mark the links of each node that have a fault, as the transport of a real node does."""
         processes = self.world.processes
         directions = [direction for fault in self._link_faults.values() for direction in fault.directions]
         for name, process in processes.items():
