@@ -98,7 +98,7 @@ def test_holder_renews_and_releases_but_cannot_extend_its_successor(five):
 
 def test_cp_touch_survives_snapshots_rebalancing_restarts_and_expiry_scans(monkeypatch):
     world, parts, handle_part = cluster(), [], Snapshots.handle_part
-    monkeypatch.setattr(Snapshots, "handle_part", lambda *args: parts.append(1) or handle_part(*args))
+    monkeypatch.setattr(Snapshots, "handle_part", lambda *args, **more: parts.append(1) or handle_part(*args, **more))
     client = world.client(keyspace="bank")
     revisions = {key: client.put(key, b"v", ttl_ms=3000).rev for key in (b"%d" % number for number in range(12))}
     assert all(client.touch(key, HOUR_MS, rev=rev) for key, rev in revisions.items())
