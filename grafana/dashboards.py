@@ -142,7 +142,13 @@ def load() -> Dashboard:
             "If only some nodes refuse operations, run kvbus hotkeys, and look for a slow disk.",
             {"{{instance}}": "sum by (instance) (rate(kvbus_keyspace_refused_total[rate]))"},
             unit="ops",
-            width=24,
+        ),
+        graph(
+            "Limited requests",
+            "Requests that a limit has refused or delayed by 50 ms or more. The runbook KvbusOverloaded explains each.",
+            {"{{limit}}": "sum by (limit) (rate(kvbus_limited_requests_total[rate]))"},
+            unit="reqps",
+            stacked=True,
         ),
     )
 

@@ -33,8 +33,6 @@ _REFRESH_SAMPLES = 32
 _MARK_BYTES = 1 << 20
 _CONGESTION_SECONDS = 1.0
 """How long a link counts as congested after the last report."""
-_MIN_LAG_SECONDS, _MAX_LAG_SECONDS = 0.15, 0.55
-"""A peer *lags* while its timed write has this age. The upper bound keeps a very slow peer from setting the pace."""
 
 
 class PeerLink:
@@ -52,8 +50,6 @@ class PeerLink:
         "sent_bytes",
         "silent_at",
         "stalled_at",
-        "timed_at",
-        "timed_batch",
     )
 
     def __init__(self, hedge_first_seconds: float) -> None:
@@ -68,8 +64,6 @@ class PeerLink:
         # When the peer becomes silent unless it acknowledges a write first. It is inf if no write was sent since the
         # last acknowledgement.
         self.stalled_at = inf
-        # One unacknowledged write at a time is timed. The time at which it was sent is inf if there is none.
-        self.timed_batch, self.timed_at = 0, inf
         self.hedge_after = hedge_first_seconds
         self._samples: list[float] = []
         self._cursor = 0
@@ -162,7 +156,7 @@ class Links:
             self._was_accepted, self.rejected_reason, self.is_refused = True, "", False
         link.is_up = is_up
         link.outstanding = 0
-        link.silent_at = link.stalled_at = link.timed_at = inf
+        link.silent_at = link.stalled_at = inf
         link.sent_bytes = link.acked_bytes = 0
         link.marks.clear()
         self._backpressured &= ~(1 << peer)
@@ -232,11 +226,6 @@ class Links:
         self._had_silent = min(times) <= now
         return True
 
-    def lagging(self, now: float) -> list[int]:
-        """Return the peers that acknowledge writes late, but that may catch up if they get no new ones for a moment."""
-        ages = (now - link.timed_at for link in self._links)
-        return [peer for peer, age in enumerate(ages) if _MIN_LAG_SECONDS < age < _MAX_LAG_SECONDS]
-
     def writable(self) -> NodeMask:
         """Return the reachable nodes that are not under backpressure."""
         return self._up & ~self._backpressured
@@ -250,8 +239,6 @@ class Links:
         link.outstanding += 1
         if size:
             self.wrote(peer, size, batch)
-            if link.timed_at == inf:
-                link.timed_batch, link.timed_at = batch, now
         if link.silent_at == inf:
             link.silent_at = at = now + self.silent_after
             if at < self.next_silence:
@@ -300,8 +287,6 @@ class Links:
         """Record that ``peer`` has finished storing all writes up to ``batch``. Batch ids increase."""
         link = self._links[peer]
         link.stalled_at = inf
-        if batch >= link.timed_batch:
-            link.timed_at = inf
         marks = link.marks
         while marks and marks[0][0] <= batch:
             link.acked_bytes = marks.popleft()[1]

@@ -11,6 +11,7 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import StrEnum
 from itertools import accumulate
 from typing import cast
 
@@ -31,6 +32,19 @@ _KINDS = tuple(dict.fromkeys(KIND_OF.values()))
 _OK = "ok"
 _OUTCOMES = (_OK, *(kind.code for kind in ClientError.__subclasses__() if kind.__module__ == ClientError.__module__))
 _QUORUM_FAILURES = (NoQuorum.code, RequestTimeout.code)
+LIMITED_SECONDS = 0.05
+"""A request that has waited for this long counts as limited."""
+
+
+class Limit(StrEnum):
+    """A reason for which a node delays or refuses requests. The values are labels of a metric."""
+
+    CPU = "cpu"
+    WINDOW = "window"
+    STORAGE = "storage"
+    KEY_ORDER = "key_order"
+    PENDING_OPS = "pending_ops"
+    UNREAD_REPLIES = "unread_replies"
 
 
 class Histogram:
@@ -109,6 +123,7 @@ class Metrics:
         self.siblings = Histogram(SIBLING_BUCKETS)
         self.degraded_total = 0
         self.shed_total = 0
+        self.limited_requests = dict.fromkeys(Limit, 0)
         self.peer_protocol_errors_total = 0
         self.bad_requests_total = 0
         self.damaged_reads_total = 0
@@ -207,11 +222,17 @@ class Metrics:
 
     def record_refusal(self, keyspace: str | None, operations: int, request_bytes: int) -> None:
         """Count a request that was refused as overloaded before it became a call."""
+        self.shed_total += 1
         if keyspace is not None:
             load = self.keyspaces.get(keyspace, self._unknown_keyspace)
             load.refused += operations
             load.received_bytes += request_bytes
             self._rejected[Overloaded.code] += operations
+
+    def record_pending_limit(self, operations: int) -> None:
+        """Count a batch that a mode has refused because of the limit ``pending_ops``."""
+        self.shed_total += operations
+        self.limited_requests[Limit.PENDING_OPS] += 1
 
     def outcomes(self) -> dict[str, int]:
         """Return the number of operations with each outcome, including those that were rejected before they started."""

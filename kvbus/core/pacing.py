@@ -13,13 +13,11 @@ step really took. That time is divided among the step's work in proportion to th
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
 
-from kvbus.core.tick import Effects, Tick
-from kvbus.core.types import NodeIndex
+from kvbus.core.storage_budget import StorageBudget
+from kvbus.core.tick import Tick
 
 SLICE_SECONDS = 0.001
 """The estimated CPU time of one slice."""
@@ -44,12 +42,6 @@ _TIMER_SLACK_SECONDS = 0.001
 """Timers fire late. A slice that starts up to this much late does not delay the following slices."""
 _NEXT_STEP_SECONDS = 1e-6
 """The shortest pause in spare time. It lets the node receive input between any two slices."""
-_PACED_BYTES = 64 << 10
-"""All transfers together may send this much for each pause that the storage engine demands."""
-_MIN_TRANSFER_BYTES = 4096
-"""A smaller message is not part of a bulk transfer, and is never delayed."""
-_MAX_ACK_DELAY_SECONDS = 2.0
-"""This is well below the time after which a sender abandons its transfer."""
 
 
 class WorkKind(StrEnum):
@@ -89,54 +81,12 @@ class _Account:
     due_at: float = 0.0
 
 
-class TransferThrottle:
-    """Limits the combined rate of the transfers to a node whose storage engine has fallen behind.
-
-    Such a node pauses after each commit, and the pause grows with the engine's backlog. An unthrottled transfer would
-    raise the pause until client requests miss their deadlines. Every transfer waits for a message from its receiver
-    before it continues, so the receiver limits the rate by delaying that message.
-
-    Args:
-        rest_seconds: A function that returns the pause that the storage engine demands after a commit.
-
-    Attributes:
-        delayed: The acknowledgements that have not been sent, in the order of their due times.
-    """
-
-    def __init__(self, rest_seconds: Callable[[], float] = lambda: 0.0) -> None:
-        self._rest_seconds = rest_seconds
-        self._paced_until = 0.0
-        self.delayed: deque[tuple[float, NodeIndex, bytes]] = deque()
-
-    def charge(self, size_bytes: int, now: float) -> float:
-        """Record received data, and return the time at which its sender may continue."""
-        if size_bytes < _MIN_TRANSFER_BYTES or not (rest_seconds := self._rest_seconds()):
-            return now
-        due_at = max(self._paced_until, now) + rest_seconds * size_bytes / _PACED_BYTES
-        self._paced_until = min(due_at, now + _MAX_ACK_DELAY_SECONDS)
-        return self._paced_until
-
-    def acknowledge(self, peer: NodeIndex, frame: bytes, size_bytes: int, now: float, out: Effects) -> None:
-        """Send the acknowledgement ``frame`` for ``size_bytes`` of data when ``peer`` may continue."""
-        if (due_at := self.charge(size_bytes, now)) > now:
-            self.delayed.append((due_at, peer, frame))
-        else:
-            out.send_peer(peer, frame)
-
-    def send_due(self, now: float, out: Effects) -> None:
-        """Send the delayed acknowledgements that are due, and request a step for the next one."""
-        while self.delayed and self.delayed[0][0] <= now:
-            out.send_peer(*self.delayed.popleft()[1:])
-        if self.delayed:
-            out.wake(self.delayed[0][0])
-
-
 class Pacer:
     """Divides one node's time between clients and background work. All modes of the node share it.
 
     Args:
         max_share: The largest share of a core that background work may use.
-        incoming: The throttle for the data that the background work of peers sends to this node.
+        incoming: The node's storage budget, which limits the data that the background work of peers sends to it.
 
     Attributes:
         step_slices: The background work of the current step, by kind.
@@ -145,9 +95,9 @@ class Pacer:
         cpu_seconds: The measured CPU time of all background work so far, by kind.
     """
 
-    def __init__(self, max_share: float = 1.0, incoming: TransferThrottle | None = None) -> None:
+    def __init__(self, max_share: float = 1.0, incoming: StorageBudget | None = None) -> None:
         self._max_share = max_share
-        self.incoming = incoming or TransferThrottle()
+        self.incoming = incoming or StorageBudget()
         self._accounts = {kind: _Account() for kind in WorkKind}
         self._accounts[WorkKind.TRANSFER].amount = self._accounts[WorkKind.OTHER].amount = 1.0
         self.step_slices: dict[WorkKind, float] = {}

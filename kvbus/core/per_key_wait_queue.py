@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import ceil, inf
 
+from kvbus.core.metrics import LIMITED_SECONDS, Limit, Metrics
 from kvbus.core.operations import WRITES
 from kvbus.core.ordering.per_key_order import KeyOrder
 from kvbus.core.request import DEADLINE_SHARE, Call, Options, RequestColumns
@@ -51,8 +52,8 @@ class PerKeyWaitQueue:
         is_active: Whether operations may be waiting. While it is False, :meth:`expire` has nothing to do.
     """
 
-    def __init__(self, max_waiting: int) -> None:
-        self._max_waiting = max_waiting
+    def __init__(self, max_waiting: int, metrics: Metrics) -> None:
+        self._max_waiting, self._limited = max_waiting, metrics.limited_requests
         self._orders: dict[tuple[object, str], Order] = {}
         # The arrival time of each waiting operation. Those that arrived after the last step have no time yet.
         self._arrived_at: dict[RequestColumns, float] = {}
@@ -88,16 +89,12 @@ class PerKeyWaitQueue:
                 order.open = kinds
             return True
         if len(self._new_arrivals) + len(self._arrived_at) >= self._max_waiting:
+            self._limited[Limit.KEY_ORDER] += 1
             raise Overloaded(
                 "too many operations are waiting for earlier ones on the same keys; await some before sending more",
                 details={"retry_after_ms": _RETRY_AFTER_MS},
             )
         return False
-
-    def keys_in_flight(self, client: bytes, keyspace: str) -> int:
-        """Return the number of keys on which a connection has operations in flight."""
-        order = self._orders.get((client, keyspace))
-        return 0 if order is None else len(order.open)
 
     def hold(self, columns: RequestColumns) -> RequestColumns:
         """Queue the operations of one call that must wait, and return those that can start."""
@@ -187,7 +184,7 @@ class PerKeyWaitQueue:
                 if awaited:
                     break
                 del self._awaited[part]
-            self._arrived_at.pop(part, None)
+            self._limited[Limit.KEY_ORDER] += now - self._arrived_at.pop(part, now) >= LIMITED_SECONDS
             part.options = options
             part.leave_queue(now)
             size += sum(map(len, filter(None, part.values)))
@@ -198,6 +195,7 @@ class PerKeyWaitQueue:
 
     def _reject(self, part: RequestColumns, out: Effects) -> None:
         del self._arrived_at[part]
+        self._limited[Limit.KEY_ORDER] += 1
         call = part.calls[0]
         assert call.order is not None
         # The reply releases the keys that a transaction has already reserved.

@@ -139,6 +139,7 @@ class Call:
         view: How the reply presents the values of a typed keyspace. It is None in other keyspaces, and for a peer.
         keyspace: The keyspace that the metrics charge for this call, or None. It may not exist.
         request_bytes: The size of the request, if ``keyspace`` is set.
+        cost: The work that the request queue counts as in flight until the call is answered.
         all_keys: The keys of the request, or the prefix of a scan. It is empty unless the parser has accepted the
             request as an operation on keys.
         written_values: The values of a batch of writes.
@@ -150,6 +151,7 @@ class Call:
     __slots__ = (
         "acks",
         "all_keys",
+        "cost",
         "degraded",
         "error",
         "errors",
@@ -209,7 +211,7 @@ class Call:
         self.keys: Sequence[bytes] = ()
         self.is_divided = False
         self.keyspace: str | None = None
-        self.request_bytes = 0
+        self.request_bytes = self.cost = 0
         self.all_keys: Sequence[bytes] = ()
         self.written_values: Sequence[bytes | None] = ()
         self.started_at = self.queue_seconds = 0.0

@@ -20,14 +20,16 @@ from kvbus.config.loader import NodeConfig
 from kvbus.core.keyspace import AFTER_ALL, Keyspace
 from kvbus.core.links import Links
 from kvbus.core.metrics import Metrics
-from kvbus.core.pacing import Pacer, TransferThrottle
+from kvbus.core.pacing import Pacer
 from kvbus.core.per_key_wait_queue import PerKeyWaitQueue
 from kvbus.core.topology import Topology
-from kvbus.core.topology.features import FEATURES, FILE_KEYSPACES, FRAGMENTS, mode_features
+from kvbus.core.topology.features import FEATURES, FILE_KEYSPACES, FRAGMENTS, STORAGE_BACKLOG, mode_features
 from kvbus.core.topology.file_keyspaces import layouts_of
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError
 from kvbus.node.admin import NodeInfo
+from kvbus.node.flow_control.request_queue import TICK_COST, RequestQueue
+from kvbus.node.flow_control.storage_backlog import BACKLOG
 from kvbus.node.identity import NodeIdentity
 from kvbus.node.jobs import Job
 from kvbus.node.machine import ClusterProtocols, ModeTable, Node
@@ -61,7 +63,7 @@ class Assembly:
     """
 
     node: Node
-    request_parser: RequestParser
+    request_queue: RequestQueue
     handshake: Handshake
     jobs: tuple[Job, ...]
     step_jobs: Mapping[str, float]
@@ -154,7 +156,7 @@ def _context(
         hold_floor=_saved_lease_start(identity, engine),
         repair_seconds=config.repair_seconds,
         repair_far_bytes_s=config.repair_far_bytes_s,
-        pacer=Pacer(config.repair_cpu_share, TransferThrottle(lambda: engine.rest_seconds)),
+        pacer=Pacer(config.repair_cpu_share),
         tombstone_grace_seconds=config.tombstone_grace_seconds,
         prunable_actors=config.prunable_actors,
         raft_log_bytes=config.raft_log_bytes,
@@ -187,11 +189,14 @@ def _clock(context: ModeContext, handshake: Handshake, registry: ModeRegistry) -
 
 
 def _features(registry: ModeRegistry) -> tuple[str, ...]:
-    """Return the features to announce. Omit fragments if a mode uses their frame kinds, as in :func:`_watch_relay`."""
+    """Return the features to announce. Omit those whose frame kinds a mode uses, as in :func:`_watch_relay`."""
     features = [*FEATURES, *mode_features(registry.capabilities)]
     if mode := registry.frame_modes.get(FRAGMENT[0]) or registry.frame_modes.get(CONGESTION[0]):
         logger.warning("%s, so this node uses no fragments; change its frame_kinds", registry.frame_conflict(mode))
         features.remove(FRAGMENTS)
+    if mode := registry.frame_modes.get(BACKLOG[0]):
+        logger.warning("%s, so this node reports no backlog; change its frame_kinds", registry.frame_conflict(mode))
+        features.remove(STORAGE_BACKLOG)
     return tuple(features)
 
 
@@ -302,11 +307,12 @@ def assemble(
     save: Callable[[PaxosState], bool] = _never_save,
     find_mode: Callable[[str], ModePlugin] = mode_plugin,
     shutdown_states: dict[str, bytes] | None = None,
+    tick_cost: int = TICK_COST,
 ) -> Assembly:
     """Build the node that ``identity`` belongs to. Its modes recover their state from ``engine``.
 
     ``paxos_state`` is the node's stored topology state. ``save`` persists that state and returns False if it fails.
-    Each mode removes its entry from ``shutdown_states``.
+    Each mode removes its entry from ``shutdown_states``. ``tick_cost`` is lower only for a simulated slow CPU.
 
     Raises:
         ConfigError: A keyspace's mode is unknown.
@@ -352,7 +358,7 @@ def assemble(
     )
     feature_gate = FeatureGate(topology, links, handshake.features)
     clock = _clock(context, handshake, registry)
-    wait_queue = PerKeyWaitQueue(config.limits.pending_ops)
+    wait_queue = PerKeyWaitQueue(config.limits.pending_ops, metrics)
     rng = Random(f"topology {config.name} {identity.node_id} {identity.incarnation}")
     membership = Membership(
         context,
@@ -394,9 +400,10 @@ def assemble(
         watch_relay=_watch_relay(context, feature_gate, registry),
         serves_digests=config.faults_enabled,
     )
+    parser = RequestParser(registry.served_keyspaces, config.limits, wait_queue)
     return Assembly(
         node=node,
-        request_parser=RequestParser(registry.served_keyspaces, config.limits, wait_queue),
+        request_queue=RequestQueue(parser, context.pacer.incoming, metrics, tick_cost),
         handshake=handshake,
         jobs=(
             Job(name=FLUSH_JOB, every_seconds=_FLUSH_SECONDS, run=engine.flush_due),

@@ -10,7 +10,7 @@ A step passes its tick through these stages:
 3. :mod:`kvbus.node.admin` serves the requests about the node itself.
 4. :mod:`kvbus.node.admission` queues or rejects the client requests that cannot run now.
 5. Each mode receives the requests for its keyspaces and the frames of its kinds. Direct gets are answered next.
-6. Watches and backups observe the result.
+6. Watches and backups observe the result, and the node updates its storage budget.
 
 No stage modifies a tick. A stage that has something to add or remove returns a copy (``Tick.replace``). Most steps need
 no copy.
@@ -42,6 +42,7 @@ from kvbus.node.admission import Admission
 from kvbus.node.backup.handler import BackupHandler
 from kvbus.node.direct_gets import DirectGetHandler
 from kvbus.node.dropped_data import DroppedKeyspaceCleaner
+from kvbus.node.flow_control.storage_backlog import BACKLOG, StorageBacklog
 from kvbus.node.switch.gate import SwitchGate
 from kvbus.node.switch.handler import SwitchHandler
 from kvbus.node.watch.handler import WatchHandler
@@ -131,7 +132,7 @@ class Node:
         self._membership = protocols.membership
         self._feature_gate = protocols.feature_gate
         self._readiness = protocols.readiness or Readiness(self.topology, self.links)
-        self._wait_queue = wait_queue or PerKeyWaitQueue(0)
+        self._wait_queue = wait_queue or PerKeyWaitQueue(0, self.metrics)
         self._watches = watches
         self._watch_relay = watch_relay
         self._backups = BackupHandler(context, self.modes, self.capabilities)
@@ -154,12 +155,14 @@ class Node:
         self._open_keyspace, self._drop_keyspace = mode_table.open_keyspace, mode_table.drop_keyspace
         self._open_target = mode_table.open_target
         self._frame_modes, self._served_keyspaces = mode_table.frame_modes, mode_table.served_keyspaces
+        self._storage_backlog = StorageBacklog(context, can_report=BACKLOG[0] not in self._frame_modes)
         # The first bytes of the peer frames that the node handles itself and does not pass on to the modes.
         handlers = (
             (self._membership, TOPOLOGY_FRAME_KINDS),
             (watch_relay, RELAY_FRAME_KINDS),
             (self.clock, CLOCK_FRAME_KINDS),
             (None if CONGESTION[0] in self._frame_modes else self.links, (CONGESTION,)),
+            (None if BACKLOG[0] in self._frame_modes else self._storage_backlog, (BACKLOG,)),
         )
         self._node_frame_kinds = frozenset(kind for handler, kinds in handlers if handler is not None for kind in kinds)
         # The newest log sequence number (LSN) when each mode finished rebuilding. The mode's rebuild is complete once
@@ -218,8 +221,8 @@ class Node:
             self._start_waiting_operations(tick, out)
         if self._has_observers:
             self._step_observers(tick, out)
-        if pacer.incoming.delayed:
-            pacer.incoming.send_due(now, out)
+        if out.commit or self._storage_backlog.is_active:
+            self._storage_backlog.step(now, out, is_stopping=self.stopping)
 
     def _step_control(self, tick: Tick, has_cluster_input: bool, out: Effects) -> Tick:
         """Step the cluster protocols, the admin requests and the admission control. Return the tick for the modes."""
@@ -318,6 +321,8 @@ class Node:
                     self.metrics.peer_protocol_errors_total += 1
                 else:
                     self.links.record_congestion(peer, delay_seconds, tick.now)
+            elif frame[:1] == BACKLOG and BACKLOG in self._node_frame_kinds:
+                self._storage_backlog.record_report(peer, frame, tick.now)
         if self.clock is not None:
             tick = self._step_clock(self.clock, tick, out)
         if self._watch_relay is not None:
@@ -461,10 +466,6 @@ class Node:
     def pending(self) -> int:
         """Return the number of client operations in flight in all modes."""
         return self._admission.pending() + sum(mode.pending() for mode in self.modes.values())
-
-    def has_lagging_replica(self, now: float) -> bool:
-        """Return whether a peer in this data centre has fallen behind with this node's writes."""
-        return any(self.topology.members[peer].dc == self.links.dc for peer in self.links.lagging(now))
 
     def is_ready(self) -> bool:
         """Return whether this node can serve clients. A rolling restart waits for this before it stops another node."""

@@ -53,7 +53,6 @@ class Driver:
     ) -> None:
         self._node = node
         self._transport = transport
-        self._engine = engine
         self._syncer = SyncThread()
         self._group_commit = GroupCommit(engine, node.modes, self._syncer)
         self._trace = trace
@@ -66,10 +65,6 @@ class Driver:
         self._stopped = False
         # True while a turn is scheduled. That turn will process all input that arrives in the meantime.
         self._turn_scheduled = False
-        # Seconds to wait before the next turn. This throttles writes when the engine's worker has fallen behind.
-        self._throttle_seconds = 0.0
-        # The end of that wait. Timers also wait, because their steps would receive more writes.
-        self._paused_until = 0.0
         # The driver calls this when a keyspace mode (AP or CP) has just started and needs a periodic job scheduled. The
         # arguments are the job's name and its interval in seconds.
         self.on_new_job: Callable[[str, float], object] = lambda name, every: None
@@ -123,7 +118,7 @@ class Driver:
 
     def _finish_turn(self) -> None:
         """Process the input that the last step has left, if no descriptor will signal it."""
-        if self._transport.has_pending_input or self._throttle_seconds:
+        if self._transport.has_pending_input:
             self._turn()
 
     def _turn(self) -> None:
@@ -141,8 +136,6 @@ class Driver:
                 transport.receive(tick)
                 if tick:
                     self._step(tick, turn_deadline)
-                if self._throttle_seconds:
-                    break
                 if not transport.has_pending_input:
                     return
                 now = monotonic()
@@ -150,11 +143,7 @@ class Driver:
             self._fatal(error)
             return
         self._turn_scheduled = True
-        if self._throttle_seconds:
-            self._loop.call_later(self._throttle_seconds, self._resume_turn)
-            self._paused_until, self._throttle_seconds = monotonic() + self._throttle_seconds, 0.0
-        else:
-            self._loop.call_soon(self._resume_turn)
+        self._loop.call_soon(self._resume_turn)
 
     def _resume_turn(self) -> None:
         self._turn_scheduled = False
@@ -182,14 +171,12 @@ class Driver:
             self._step_seconds = monotonic() - tick.now
             # Reading the CPU time is a system call, and only background work needs the result.
             self._step_cpu_seconds = thread_time() - cpu_before if self._node.pacer.step_slices else 0.0
-            if out.commit:
-                self._throttle_seconds = self._engine.rest_seconds
-            elif tick.persisted is None:
+            if not out.commit and tick.persisted is None:
                 return
             if not (group_commit.has_result() or self._syncer.wait_briefly()):
                 return
             tick = Tick(monotonic(), int(time() * 1000))
-            if tick.now < turn_deadline and not self._throttle_seconds:
+            if tick.now < turn_deadline:
                 self._transport.receive(tick)
 
     def _on_sync_end(self) -> None:
@@ -253,11 +240,8 @@ class Driver:
         self._timer, self._timer_at = None, inf
         if self._stopped:
             return
-        if (now := monotonic()) < self._paused_until:
-            self._set_timer(self._paused_until)
-            return
         try:
-            tick = Tick(now, int(time() * 1000))
+            tick = Tick(monotonic(), int(time() * 1000))
             self._transport.receive(tick)
             self._step(tick)
         except Exception as error:

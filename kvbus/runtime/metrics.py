@@ -112,6 +112,7 @@ class NodeCollector(Collector):
         )
         yield from _keyspace_metrics(node)
         yield _background_metric(node)
+        yield _limited_metric(node)
         yield from self._other_metrics()
 
     def _other_metrics(self) -> Iterable[Metric]:
@@ -215,6 +216,17 @@ def _keyspace_metrics(node: Node) -> Iterable[Metric]:
     for name, size in stored_bytes(node.engine, node.keyspaces).items():
         stored.add_metric([name], size)
     yield from (operations, refused, received, sent, stored)
+
+
+def _limited_metric(node: Node) -> Metric:
+    limited = CounterMetricFamily(
+        "kvbus_limited_requests",
+        "Requests that a limit has refused, or has delayed by 50 ms or more.",
+        labels=["limit"],
+    )
+    for limit, count in node.metrics.limited_requests.items():
+        limited.add_metric([limit.value], count)
+    return limited
 
 
 def _background_metric(node: Node) -> Metric:

@@ -25,7 +25,6 @@ from kvbus.node.assembly import FLUSH_JOB, Assembly, assemble, has_keys
 from kvbus.node.data_directory import DataDirectory
 from kvbus.node.jobs import Job
 from kvbus.node.machine import Node
-from kvbus.node.request_queue import RequestQueue
 from kvbus.plugins import engine_plugin
 from kvbus.ports.engine import Engine
 from kvbus.runtime.disk.os_disk import OsDisk
@@ -154,7 +153,7 @@ class Server:
             save=directory.save_topology,
             shutdown_states=directory.take_shutdown_states(engine),
         )
-        node, transport = assembly.node, self._open_transport(assembly, engine, listen)
+        node, transport = assembly.node, self._open_transport(assembly, listen)
         driver = Driver(node, transport, engine, trace=self._log_event, fatal=self._fatal)
         step_jobs = [
             Job(name=name, every_seconds=every, run=partial(driver.run_job, name))
@@ -202,18 +201,13 @@ class Server:
         self._service_manager.close()
         return 0
 
-    def _open_transport(self, assembly: Assembly, engine: Engine, listen: Addresses) -> ZmqTransport:
+    def _open_transport(self, assembly: Assembly, listen: Addresses) -> ZmqTransport:
         config, directory, handshake = self._config, self._directory, assembly.handshake
         keys, limits = Path(config.keys) if config.keys else None, config.limits
         return ZmqTransport(
             NetworkSettings(listen=listen, keys=keys, faults_enabled=config.faults_enabled),
             ClientSide(
-                request_queue=RequestQueue(
-                    assembly.request_parser,
-                    assembly.node.pending,
-                    rest_seconds=lambda: engine.rest_seconds,
-                    has_lagging_replica=assembly.node.has_lagging_replica,
-                ),
+                request_queue=assembly.request_queue,
                 request_bytes=limits.request_bytes,
                 reply_bytes=limits.reply_bytes,
             ),

@@ -8,7 +8,7 @@ from __future__ import annotations
 from kvbus.core.request import Call, ClientOrigin
 from kvbus.core.tick import Tick
 from kvbus.core.types import NodeIndex
-from kvbus.wire.client_requests import RequestParser
+from kvbus.node.flow_control.request_queue import RequestQueue
 
 
 class Arrivals:
@@ -16,11 +16,13 @@ class Arrivals:
 
     Buffered ``gossip`` does not trigger a tick by itself. ``is_rebuilding`` is True if a peer has reported that this
     node's data must be rebuilt. ``has_left`` is True once a peer has reported that this node has left the cluster, and
-    is never reset.
+    is never reset. ``received_requests`` counts the client requests that ticks have read from the socket.
     """
 
-    def __init__(self, request_parser: RequestParser) -> None:
-        self._request_parser = request_parser
+    def __init__(self, queue: RequestQueue) -> None:
+        self._queue = queue
+        self._socket: list[tuple[ClientOrigin, bytes]] = []
+        self.received_requests = 0
         self._has_requests = self.is_rebuilding = self.has_left = False
         self._reset()
 
@@ -47,16 +49,25 @@ class Arrivals:
 
     def receive_requests(self, routing_id: bytes, bodies: list[bytes]) -> None:
         """Buffer a batch of requests from one client."""
-        for body in bodies:
-            self._request_parser.add(ClientOrigin(routing_id, False), body)
+        self._socket += [(ClientOrigin(routing_id, False), body) for body in bodies]
         self._has_requests = True
 
+    def poll_queue(self) -> None:
+        """Count the queued requests as input again, because they may now be started or refused."""
+        self._has_requests |= self._queue.count > 0
+
     def drain_into(self, tick: Tick) -> list[Call]:
-        """Move all buffered input into ``tick``, and return the requests that are rejected immediately."""
+        """Move the buffered input and one tick's requests into ``tick``, and return the rejected requests."""
         tick.frames, tick.links, tick.jobs, tick.gossip = self.frames, self.links, self.jobs, self.gossip
         tick.peer_epochs, tick.inbound_peers = self.peer_epochs, self.inbound_peers
         tick.fencing_reasons, tick.offered_document = self.fencing_reasons, self.offered_document
         tick.is_rebuilding, tick.has_left = self.is_rebuilding, self.has_left
-        has_requests, self._has_requests, self.is_rebuilding = self._has_requests, False, False
+        self.is_rebuilding = False
         self._reset()
-        return self._request_parser.drain_into(tick) if has_requests else []
+        queue, parser, requests, self._socket = self._queue, self._queue.parser, self._socket, []
+        self.received_requests += len(requests)
+        queue.begin_tick(tick.now)
+        for origin, body in requests:
+            queue.add(origin, body, tick.now)
+        self._has_requests = queue.count > 0 and queue.dispatch(tick.now)
+        return parser.drain_into(tick)

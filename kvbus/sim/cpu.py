@@ -15,7 +15,7 @@ from kvbus.core.types import Lsn
 from kvbus.ports.engine import Engine, IndexingEngine, RecordTimes, Search
 from kvbus.ports.engine_ranges import iterate
 
-OPERATIONS_PER_TICK = 8
+TICK_COST = 8
 """The limit on the client operations in a tick. It is scaled down, so that a tick stays far below the timeouts."""
 _STEP_SECONDS = 0.001
 _MESSAGE_SECONDS = 0.0001

@@ -30,6 +30,7 @@ from kvbus.core.types import NodeIndex
 from kvbus.errors import ReadOnly, Unsupported
 from kvbus.node.assembly import Assembly, assemble, has_keys
 from kvbus.node.data_directory import DataDirectory, Join
+from kvbus.node.flow_control.request_queue import TICK_COST
 from kvbus.node.group_commit import GroupCommit
 from kvbus.node.jobs import Job
 from kvbus.plugins import engine_plugin, mode_plugin
@@ -68,6 +69,8 @@ class Process:
         disk: The node's disk, which survives restarts.
         ended_at: The virtual time at which the process last exited.
     """
+
+    _tick_cost = TICK_COST
 
     def __init__(
         self,
@@ -151,15 +154,15 @@ class Process:
         self.assembly: Assembly = assemble(
             directory.config, self.topology, directory.identity, self._engine_for_node(), self.metrics,
             paxos_state=directory.paxos_state, save=directory.save_topology, find_mode=self._find_mode,
-            shutdown_states=directory.take_shutdown_states(self.engine),
+            shutdown_states=directory.take_shutdown_states(self.engine), tick_cost=self._tick_cost,
         )  # fmt: skip
         self.node = self.assembly.node
         # The callbacks that wait for the end of an fsync.
         self._disk_waits: list[Callable[[], None]] = []
         self.syncer = VirtualSyncer(self._after_sync, self._on_sync_end)
         self._group_commit = GroupCommit(self.engine, self.node.modes, self.syncer)
-        self.arrivals = self._new_arrivals()
-        self._is_busy = self._commit_ended = self.is_paused = False
+        self.arrivals = Arrivals(self.assembly.request_queue)
+        self._is_busy = self._commit_ended = self._is_poll_scheduled = self.is_paused = False
         self._wake_at, self._missed_wake = inf, False
         # Actions that are deferred while a blocking commit is in progress or the process is paused.
         self._deferred: list[Callable[[], object]] = []
@@ -173,9 +176,6 @@ class Process:
 
     def _engine_for_node(self) -> Engine:
         return self.engine
-
-    def _new_arrivals(self) -> Arrivals:
-        return Arrivals(self.assembly.request_parser)
 
     def kill(self) -> None:
         """Crash the process as SIGKILL does. All its writes survive, even those that were not synced."""
@@ -235,6 +235,10 @@ class Process:
             for callback in self._disk_waits:
                 self._schedule_sync_end(callback)
 
+    def slow_worker_down(self, factor: float) -> None:
+        """Multiply the duration of flushes and compactions by ``factor``, until the next call or restart."""
+        self._worker.slowdown = factor
+
     def pause(self) -> None:
         """Pause the process as SIGSTOP does."""
         self.is_paused = self._run_token is not None
@@ -289,7 +293,6 @@ class Process:
     def receive_requests(self, routing_id: bytes, bodies: list[bytes]) -> None:
         """Deliver a batch of requests from one client."""
         if self._run_token is not None:
-            self.assembly.request_parser.now = self.clock.monotonic()
             self.arrivals.receive_requests(routing_id, bodies)
             self._process_input()
 
@@ -312,11 +315,27 @@ class Process:
                 self._on_wake(self._wake_at)
 
     def _process_input(self) -> None:
-        if self.arrivals and not self._is_busy and not self.is_paused:
-            tick = self._tick()
-            for refused in self.arrivals.drain_into(tick):
-                self._answer(refused)
-            self._step(tick)
+        while self.is_up and self.arrivals and not self._is_busy and not self.is_paused:
+            if tick := self._receive():
+                self._step(tick)
+
+    def _receive(self) -> Tick:
+        """Return a tick with the buffered input. Queued requests are polled again after a moment."""
+        tick, queue = self._tick(), self.assembly.request_queue
+        for refused in self.arrivals.drain_into(tick):
+            self._answer(refused)
+        refusals, queue.refusals = queue.refusals, []
+        for origin, body in refusals:
+            self._send_encoded(origin, body)
+        if queue.count and not self._is_poll_scheduled:
+            self._is_poll_scheduled = True
+            self._after(queue.wake_at - tick.now, self._poll_queue)
+        return tick
+
+    def _poll_queue(self) -> None:
+        self._is_poll_scheduled = False
+        self.arrivals.poll_queue()
+        self._process_input()
 
     def _tick(self) -> Tick:
         return Tick(*self.clock.read())
@@ -371,6 +390,7 @@ class Process:
             if not self._group_commit.has_result():
                 return
         self._step(self._tick())
+        self._process_input()
 
     def _perform(self, out: Effects) -> None:
         self._trace.step(self.index, self._timeline.now, out)
@@ -380,6 +400,9 @@ class Process:
             self._publish(topic, frame)
         for call in out.replies:
             self._answer(call)
+        if out.replies:
+            self.assembly.request_queue.finish(out.replies, self.clock.monotonic())
+            self.arrivals.poll_queue()
         for request in out.fault_requests:
             request.call.fail(Unsupported("a simulated node cannot inject faults; use the methods of World"))
             self._answer(request.call)
@@ -414,6 +437,7 @@ class Process:
             return
         self._wake_at = inf
         self._step(self._tick())
+        self._process_input()
 
     def _end_commit(self) -> None:
         if self.is_paused:
@@ -425,19 +449,18 @@ class Process:
         except OSError as error:
             self._fail(error)
             return
-        done = self._tick()
-        for refused in self.arrivals.drain_into(done):
-            self._answer(refused)
-        self._step(done)
+        self._step(self._receive())
         self._run_deferred()
 
     def _answer(self, call: Call) -> None:
         body = encode_reply(call, self.config.limits.reply_bytes)
-        self._trace.reply(body)
-        origin = call.origin
-        assert isinstance(origin, ClientOrigin)
-        self._send_reply(origin.routing_id, body)
+        assert isinstance(call.origin, ClientOrigin)
+        self._send_encoded(call.origin, body)
         self.metrics.record_reply(call, len(body), self.clock.monotonic())
+
+    def _send_encoded(self, origin: ClientOrigin, body: bytes) -> None:
+        self._trace.reply(body)
+        self._send_reply(origin.routing_id, body)
 
     def _queue_job(self, job: str) -> None:
         self.arrivals.jobs.append(job)
@@ -468,7 +491,8 @@ class Process:
             self._fail(error)
 
     def _drain(self, deadline: float) -> None:
-        if self.is_paused or self._is_busy or (self.node.pending() and self._timeline.now < deadline):
+        has_requests = self.node.pending() or self.assembly.request_queue.count
+        if self.is_paused or self._is_busy or (has_requests and self._timeline.now < deadline):
             self._after(_DRAIN_STEP_SECONDS, partial(self._drain, deadline))
             return
         try:

@@ -19,7 +19,7 @@ class InlineWorker:
     """A simulated implementation of :class:`~kvbus.ports.worker.Worker`.
 
     ``deliver`` runs a callback between two steps of the node. A job runs entirely at its completion time, so it leaves
-    nothing behind if the worker dies earlier.
+    nothing behind if the worker dies earlier. ``slowdown`` multiplies the duration of the jobs that are submitted next.
     """
 
     def __init__(
@@ -31,6 +31,7 @@ class InlineWorker:
         self._timeline = timeline
         self._rng = rng
         self._deliver = deliver
+        self.slowdown = 1.0
         self._free_at = 0.0
         self._run_token = object()
         self._jobs: deque[Callable[[], object]] = deque()
@@ -45,7 +46,7 @@ class InlineWorker:
         self, job: Callable[[Argument], Result], argument: Argument, done: Callable[[Result | Exception], object]
     ) -> None:
         """Queue ``job(argument)`` behind the earlier jobs, and pass its result or exception to ``done``."""
-        self._free_at = max(self._free_at, self._timeline.now) + self._rng.uniform(*_JOB_SECONDS)
+        self._free_at = max(self._free_at, self._timeline.now) + self._rng.uniform(*_JOB_SECONDS) * self.slowdown
         self._jobs.append(lambda: done(job(argument)))
         self._timeline.at(self._free_at, partial(self._run, self._run_token, job, argument, done))
 

@@ -1,16 +1,22 @@
 """The overload theme: a cluster with slow CPUs gets a spike of load, loses a node during the spike, and must recover.
 
+It then meets a pool of writers with a second spike, a flood of scans, long links and slow storage workers.
+
 Source: docs/internals/simulation.md, "Overload".
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
+from itertools import count
 from random import Random
 
 from kvbus.client.machine.state_machine import MARGIN_SECONDS, SWEEP_SECONDS
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.core.metrics import Limit
 from kvbus.sim.client import ClientShell
+from kvbus.sim.network import BadLine
 from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
 from kvbus.testing.history import SET_KINDS, History
@@ -27,6 +33,7 @@ from kvbus.torture.fault_injector import FaultInjector
 from kvbus.torture.nemesis import rounded
 from kvbus.torture.plan import OVERLOAD, Fault, Plan
 from kvbus.torture.workloads.registers import RegisterClient
+from kvbus.torture.workloads.script import Runner
 from kvbus.torture.workloads.sessions import Measurements, SessionClient
 from kvbus.torture.workloads.sets import elements_of
 
@@ -42,6 +49,11 @@ _MEASURED_SECONDS = 4.0
 _RECOVERY_SECONDS = 8
 _REPAIR_SECONDS = 10.0
 _SATURATING_OPERATIONS = 16
+_POOL_SECONDS = 0.8
+"""The latency for which the pool of writers is sized. It is longer than the wait that an overloaded flow allows."""
+_SCANS = 16
+_LINK_DELAY_SECONDS, _BURST_BATCHES, _BURST_BATCH_KEYS = 0.125, 16, 8
+_WORKER_SLOWDOWN, _BULK_BATCH_KEYS, _BULK_OPERATIONS = 10.0, 8, 48
 _MAX_OPERATION_SECONDS = DEADLINE_MS / 1000 + MARGIN_SECONDS + 2 * SWEEP_SECONDS
 _EXPECTED_ERRORS = ("timeout", "no_quorum", "unreachable", "read_only", "shutting_down", "overloaded", "conflict")
 
@@ -68,6 +80,7 @@ class OverloadScenario:
         self._plan, self._world = plan, world
         self._injector = FaultInjector(world)
         self._recorder = Recorder({"seed": plan.seed, "mode": plan.mode, "theme": plan.theme})
+        self._client_numbers = count(len(world.names))
         self._heavy, self._light = Measurements(), Measurements()
         shells = [*map(world.open_shell, world.names), *(world.open_shell(routing="topology") for _ in world.names)]
         self._heavy_clients = [self._session_client(shell, plan.keys, self._heavy) for shell in shells]
@@ -118,6 +131,10 @@ class OverloadScenario:
             overload.fairness(self._light.samples, spike),
             overload.latency(self._heavy.samples, before, after),
             overload.backlog(garbage_before, garbage_during, [*garbage_later, self._count_garbage()]),
+            *self._run_pool(capacity),
+            self._run_scans(),
+            self._run_burst_over_long_links(),
+            *self._run_slow_storage(),
         )
 
         world.timeline.run(_REPAIR_SECONDS)
@@ -153,6 +170,74 @@ class OverloadScenario:
         assert capacity, "a cluster without faults completes operations"
         return capacity
 
+    def _run_pool(self, capacity: float) -> list[Verdict]:
+        """Check that a fixed pool of writers is refused during a spike on its connections, but not after the spike."""
+        world, pool, keys = self._world, Measurements(), self._plan.keys
+        spike_seconds = _WARM_UP_SECONDS + 1
+        for name in world.names:
+            shell = world.open_shell(name)
+            client, spiking = (self._session_client(shell, keys, each) for each in (pool, Measurements()))
+            operations = round(capacity * _POOL_SECONDS / len(world.names))
+            client.saturate(spike_seconds + 2 * _MEASURED_SECONDS, operations, partial(client.puts, keys))
+            spiking.offer(spike_seconds, _SPIKE_LOAD * capacity / len(world.names), partial(spiking.puts, keys))
+        before = self._refusals()
+        world.timeline.run(spike_seconds + _MEASURED_SECONDS)
+        during = self._refusals()
+        after = self._run_light_clients(_MEASURED_SECONDS)
+        refusals = self._refusals() - during
+        world.timeline.run(_MAX_OPERATION_SECONDS)
+        return [
+            overload.counted("pool", during - before, "refusals during the second spike", is_expected=True),
+            overload.counted("pool", refusals, "refusals long after the second spike", is_expected=False),
+            overload.served("pool", pool.samples, after),
+        ]
+
+    def _run_scans(self) -> Verdict:
+        """Check that the light clients are served next to a client that keeps many scans in flight on each node."""
+        for name in self._world.names:
+            client = self._session_client(self._world.open_shell(name), 1, Measurements())
+            client.saturate(_MEASURED_SECONDS, _SCANS, client.scan)
+        period = self._run_light_clients(_MEASURED_SECONDS)
+        self._world.timeline.run(_MAX_OPERATION_SECONDS)
+        return overload.fairness(self._light.samples, period, "scans")
+
+    def _run_burst_over_long_links(self) -> Verdict:
+        """Check that an idle cluster with long round trips completes a burst of several windows."""
+        world, burst = self._world, Measurements()
+        world.rule([(a, b) for a in world.names for b in world.names if a != b], BadLine(delay=_LINK_DELAY_SECONDS))
+        world.timeline.run(_WARM_UP_SECONDS)
+        client, start = self._session_client(world.open_shell(world.names[0]), 1, burst), world.timeline.now
+        for _ in range(_BURST_BATCHES):
+            Runner(world.timeline, client.shell, client.puts(_BURST_BATCH_KEYS))
+            world.timeline.run(0.001)
+        world.timeline.run(_MAX_OPERATION_SECONDS)
+        world.heal()
+        return overload.served("burst", burst.samples, Period(start, world.timeline.now))
+
+    def _run_slow_storage(self) -> list[Verdict]:
+        """Check that slow storage workers delay a bulk writer, but neither its reads nor the light clients."""
+        world, writes, reads = self._world, Measurements(), Measurements()
+        for process in world.processes.values():
+            process.slow_worker_down(_WORKER_SLOWDOWN)
+        shell, seconds = world.open_shell(world.names[0]), _WARM_UP_SECONDS + _MEASURED_SECONDS
+        writer, reader = self._session_client(shell, _BULK_BATCH_KEYS, writes), self._session_client(shell, 1, reads)
+        writer.saturate(seconds, _BULK_OPERATIONS, writer.large_puts)
+        reader.offer(seconds, self._plan.rate, reader.get)
+        self._run_light_clients(_WARM_UP_SECONDS)
+        period = self._run_light_clients(_MEASURED_SECONDS)
+        delayed = world.processes[world.names[0]].metrics.limited_requests[Limit.STORAGE]
+        for process in world.processes.values():
+            process.slow_worker_down(1.0)
+        return [
+            overload.counted("storage", delayed, "requests that waited for the storage budget", is_expected=True),
+            overload.served("storage", writes.samples, period),
+            overload.served("reads", reads.samples, period, deadline_share=1 / 8),
+            overload.fairness(self._light.samples, period, "storage"),
+        ]
+
+    def _refusals(self) -> int:
+        return sum(process.metrics.shed_total for process in self._world.processes.values())
+
     def _offer(self, rate: float, seconds: float) -> Period:
         for client in self._heavy_clients:
             client.offer(seconds, rate / len(self._heavy_clients))
@@ -179,7 +264,8 @@ class OverloadScenario:
             self._recorder.end(number, now, "ok", found=elements_of(stored.get(key, [])))
 
     def _session_client(self, shell: ClientShell, batch_keys: int, measurements: Measurements) -> SessionClient:
+        number = next(self._client_numbers)
         return SessionClient(
-            number=shell.end, batch_keys=batch_keys, shell=shell, rng=Random(f"client {self._plan.seed} {shell.end}"),
+            number=number, batch_keys=batch_keys, shell=shell, rng=Random(f"client {self._plan.seed} {number}"),
             timeline=self._world.timeline, recorder=self._recorder, measurements=measurements,
         )  # fmt: skip

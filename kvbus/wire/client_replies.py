@@ -8,12 +8,13 @@ from typing import Any
 from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.core.operations import KEY_KINDS, WATCH, WRITES
 from kvbus.core.request import Call
-from kvbus.errors import ClientError, Corrupt, TooLarge
+from kvbus.errors import ClientError, Corrupt, Overloaded, TooLarge
 from kvbus.wire.cbor import dumps, with_lists_of_one
 from kvbus.wire.typed_replies import convert_reply
 
 _ITEM_OVERHEAD_BYTES = 16
 _ERROR_BYTES = 160
+RETRY_AFTER_MS = 100
 _ID_OF_THREE = b"\xa3" + dumps("id")
 
 
@@ -23,14 +24,15 @@ def error_map(error: ClientError) -> dict[str, object]:
 
 
 class Refusal:
-    """A pre-encoded error reply for requests that are rejected for the same reason. Only the id differs."""
+    """A pre-encoded ``overloaded`` reply for requests that are rejected for the same reason. Only the id differs."""
 
-    def __init__(self, error: ClientError) -> None:
+    def __init__(self, message: str, **details: object) -> None:
+        self.error = error = Overloaded(message, details={"retry_after_ms": RETRY_AFTER_MS, **details})
         self._after_id = dumps({"ok": False, "error": error_map(error)})[1:]
 
-    def reply_to(self, request_id: int | bytes) -> bytes:
+    def reply_to(self, encoded_id: bytes) -> bytes:
         """Encode the reply for one request."""
-        return b"".join((_ID_OF_THREE, dumps(request_id), self._after_id))
+        return b"".join((_ID_OF_THREE, encoded_id, self._after_id))
 
 
 def encode_reply(call: Call, reply_bytes: int) -> bytes:

@@ -16,7 +16,6 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.operations import DIRECT_GET, KIND_OF, OPERATIONS, READS, TYPED_HINT, WATCH, in_scope
 from kvbus.core.per_key_wait_queue import PerKeyWaitQueue
 from kvbus.core.request import (
-    DEADLINE_SHARE,
     DEFAULT_OPTIONS,
     MAX_DEADLINE_MS,
     Call,
@@ -41,14 +40,12 @@ from kvbus.wire.request_options import ServedKeyspace, check_names, options_of
 from kvbus.wire.request_summary import KEYSPACE_KINDS, summarize
 from kvbus.wire.transaction_requests import read_transaction
 
-__all__ = ["RETRY_AFTER_MS", "RequestParser", "ServedKeyspace", "queue_refusal"]
+__all__ = ["RequestParser", "ServedKeyspace"]
 
-RETRY_AFTER_MS = 100
 # Queueing time is rounded down to this step, so that requests keep equal deadlines and can share columns.
 _WAIT_STEP_MS = 50
 # When load is shed, a body longer than this is not decoded to find its id.
 _DECODED_SHED_BYTES = 1 << 18
-_SCANNED_KEYS_PER_OPERATION = 4
 _KEY_ONLY_READS = frozenset(
     op for op, kind in KIND_OF.items() if kind in READS and OPERATIONS[op].arguments == ("key",)
 )
@@ -57,9 +54,8 @@ _KEY_ONLY_READS = frozenset(
 class RequestParser:
     """Collects the client requests of one tick.
 
-    ``refused`` holds the calls that were rejected before they reached the node. ``operations`` counts the accepted
-    reads and writes. ``wait_queue`` queues an operation while the same client has an earlier operation in flight on the
-    same key. If ``wait_queue`` is None, no operation waits.
+    ``refused`` holds the calls that were rejected before they reached the node. ``wait_queue`` queues an operation
+    while the same client has an earlier operation in flight on the same key. If it is None, no operation waits.
 
     The caller sets ``now`` to the monotonic time before it adds requests, because their latency is measured from then.
     """
@@ -67,7 +63,7 @@ class RequestParser:
     def __init__(
         self, keyspaces: dict[str, ServedKeyspace], limits: Limits, wait_queue: PerKeyWaitQueue | None = None
     ) -> None:
-        self._keyspaces = keyspaces
+        self.keyspaces = keyspaces
         self._limits = limits
         self._wait_queue = wait_queue
         self._columns: dict[tuple[str, str, Options], RequestColumns] = {}
@@ -81,7 +77,6 @@ class RequestParser:
         self._partly_held: RequestColumns | None = None
         self.now = 0.0
         self.refused: list[Call] = []
-        self.operations = 0
         self._parsers: Mapping[str, Callable[[ClientOrigin | PeerOrigin, int | bytes, dict[str, object]], Call]] = {
             **dict.fromkeys(in_scope("key"), self._single),
             TXN: self._transaction,
@@ -93,31 +88,23 @@ class RequestParser:
 
     def open(self, name: str, keyspace: ServedKeyspace) -> None:
         """Start accepting requests for another keyspace."""
-        self._keyspaces[name] = keyspace
+        self.keyspaces[name] = keyspace
 
     def drop(self, name: str) -> None:
         """Stop accepting requests for a keyspace."""
-        del self._keyspaces[name]
+        del self.keyspaces[name]
 
-    def add(
-        self,
-        origin: ClientOrigin | PeerOrigin,
-        body: bytes,
-        waited_ms: int = 0,
-        fields: dict[str, object] | None = None,
-    ) -> None:
-        """Parse one request body into this tick's columns, or reject it with an error code.
+    def add(self, origin: ClientOrigin | PeerOrigin, body: bytes, waited_ms: int = 0) -> Call | None:
+        """Parse one request body into this tick's columns and return its call, or reject it and return None.
 
-        A request that has used up its deadline in the queue is rejected without being started. ``fields`` is the
-        decoded body from :meth:`preview`, if the caller has kept it.
+        ``waited_ms`` is the part of the deadline that the request has spent in the queue.
         """
         request_id: int | bytes | None = None
         op = "?"
         try:
             if len(body) > self._limits.request_bytes:
                 raise TooLarge(f"a request body may have {self._limits.request_bytes} bytes, this one has {len(body)}")
-            if fields is None:
-                fields = decode_map(body)
+            fields = decode_map(body)
             request_id = request_fields.request_id(fields)
             named = fields.get("op")
             op = named if type(named) is str else request_fields.text(fields, "op")
@@ -138,45 +125,17 @@ class RequestParser:
             self._refuse(origin, None, op, BadRequest(f"not a strict CBOR map: {error}"), body)
         except ClientError as error:
             self._refuse(origin, request_id, op, error, body)
+        else:
+            return call
+        return None
 
-    def preview(self, body: bytes) -> tuple[dict[str, object] | None, str, int, int]:
-        """Return a request's fields, keyspace, cost in operations and deadline, without validating the request.
-
-        The keyspace is empty if the request is about the node or names no existing keyspace.
-        """
-        try:
-            fields = decode_map(body)
-        except CborError:
-            return None, "", 1, MAX_DEADLINE_MS
-        op, name, deadline_ms = fields.get("op"), fields.get("ks", DEFAULT_KEYSPACE), fields.get("deadline_ms")
-        if type(deadline_ms) is not int or not 0 < deadline_ms <= MAX_DEADLINE_MS:
-            deadline_ms = DEFAULT_OPTIONS.deadline_ms
-        if type(op) is not str or type(name) is not str:
-            try:
-                op, name = request_fields.text(fields, "op"), request_fields.text(fields, "ks", DEFAULT_KEYSPACE)
-            except ClientError:
-                return fields, "", 1, deadline_ms
-        if name not in self._keyspaces or not (op in KIND_OF or op in (WATCH, DIRECT_GET)):
-            return fields, "", 1, deadline_ms
-        operations = 1
-        if type(keys := fields.get("keys")) is list:
-            operations = len(cast("list[object]", keys))
-        elif op == "scan":
-            limit, max_keys = fields.get("limit"), self._limits.scan_keys
-            operations = (min(limit, max_keys) if type(limit) is int else max_keys) // _SCANNED_KEYS_PER_OPERATION
-        return fields, name, max(1, operations), deadline_ms
-
-    def keys_in_flight(self, client: bytes, keyspace: str) -> int:
-        """Return the number of keys on which a connection has operations in flight."""
-        return 0 if self._wait_queue is None else self._wait_queue.keys_in_flight(client, keyspace)
-
-    def shed(self, origin: ClientOrigin, body: bytes, is_sustained: bool = False) -> None:
-        """Reject a request because too many are queued. Only its id is parsed."""
+    def shed(self, origin: ClientOrigin, body: bytes, error: Overloaded) -> None:
+        """Reject a request with ``error``. Only its id is parsed."""
         request_id = request_fields.leading_id(body)
         if request_id is None and len(body) <= _DECODED_SHED_BYTES:
             with suppress(CborError, ClientError):
                 request_id = request_fields.request_id(decode_map(body))
-        self._refuse(origin, request_id, "?", queue_refusal(is_sustained), body)
+        self._refuse(origin, request_id, "?", error, body)
 
     def refuse_frames(self, origin: ClientOrigin, count: int) -> None:
         """Reject a message that is neither a single frame nor an empty delimiter followed by a single frame."""
@@ -185,7 +144,6 @@ class RequestParser:
     def drain_into(self, tick: Tick) -> list[Call]:
         """Move the collected requests into ``tick``, and return the rejected calls."""
         refused = self.refused
-        self.operations = 0
         if self._columns or self._unbatched:
             tick.requests = [*self._columns.values(), *self._unbatched]
             self._columns, self._unbatched, self._last = {}, [], None
@@ -269,7 +227,6 @@ class RequestParser:
         call.keyspace, call.all_keys, call.is_counted = name, (key,), request_fields.flag(fields, "counted")
         call.previous_us = request_fields.uint(fields, "previous_us", 0, MAX_DEADLINE_MS * 1000)
         self._direct_gets.append(DirectGet(call, name, key, epoch, first, quorum))
-        self.operations += 1
         return call
 
     def _transaction(
@@ -284,7 +241,6 @@ class RequestParser:
         return call
 
     def _add_one(self, columns: RequestColumns, call: Call, key: bytes) -> None:
-        self.operations += 1
         columns.calls.append(call)
         columns.slots.append(0)
         columns.keys.append(key)
@@ -319,7 +275,6 @@ class RequestParser:
             call.written_values = values
             columns.values += values
             columns.contexts += contexts
-        self.operations += count
         columns.calls += [call] * count
         columns.slots += range(count)
         columns.keys += keys
@@ -348,7 +303,6 @@ class RequestParser:
         start, end = (request_fields.bound(fields, bound, self._limits) for bound in ("start", "end"))
         reverse = request_fields.flag(fields, "reverse")
         call.all_keys = (prefix,)
-        self.operations += limit // _SCANNED_KEYS_PER_OPERATION
         self._scans.append(
             ScanRequest(
                 call, name, options, prefix, limit, cursor, with_values, with_ttl, start=start, end=end, reverse=reverse
@@ -405,11 +359,9 @@ class RequestParser:
         name = fields.get("ks", DEFAULT_KEYSPACE)
         if type(name) is not str:
             name = request_fields.text(fields, "ks")
-        keyspace = self._keyspaces.get(name)
+        keyspace = self.keyspaces.get(name)
         if keyspace is None:
-            raise UnknownKeyspace(
-                f"no keyspace {request_fields.clipped(name)}; there are: {', '.join(self._keyspaces)}"
-            )
+            raise UnknownKeyspace(f"no keyspace {request_fields.clipped(name)}; there are: {', '.join(self.keyspaces)}")
         if KIND_OF[op] not in keyspace.operations:
             hint = OPERATIONS[op].unsupported_hint + " --typed" * (op == TXN and keyspace.typed)
             instead = f": {hint}" if hint else ""
@@ -417,15 +369,6 @@ class RequestParser:
         if not keyspace.typed and op in ("members", "fields"):
             raise Unsupported(f"{op} needs a typed keyspace; {TYPED_HINT}")
         return keyspace
-
-
-def queue_refusal(is_sustained: bool) -> Overloaded:
-    """Return the error of a request that the queue refuses, during a sustained overload or in a burst."""
-    if is_sustained:
-        message = "requests arrive faster than this node completes them; reduce the rate, or add capacity"
-        return Overloaded(message, details={"retry_after_ms": RETRY_AFTER_MS, "sustained": True})
-    message = "too many requests are queued at this node; send fewer at a time, or set a longer deadline_ms"
-    return Overloaded(message, details={"retry_after_ms": RETRY_AFTER_MS})
 
 
 def _unknown(op: str) -> ClientError:
@@ -441,15 +384,6 @@ def _view(origin: ClientOrigin | PeerOrigin, keyspace: ServedKeyspace, fields: d
 
 
 def _reduce_deadline(fields: dict[str, object], waited_ms: int) -> None:
-    """Subtract the queueing time from the request's deadline.
-
-    Raises:
-        Overloaded: Too little time remains to start the request.
-    """
+    """Subtract the queueing time from the request's deadline."""
     requested_ms = request_fields.uint(fields, "deadline_ms", 1, MAX_DEADLINE_MS) or DEFAULT_OPTIONS.deadline_ms
-    if waited_ms >= requested_ms * DEADLINE_SHARE:
-        raise Overloaded(
-            f"the request was queued for {waited_ms} ms and its deadline is {requested_ms} ms; send fewer at a time",
-            details={"retry_after_ms": RETRY_AFTER_MS},
-        )
-    fields["deadline_ms"] = requested_ms - waited_ms // _WAIT_STEP_MS * _WAIT_STEP_MS
+    fields["deadline_ms"] = max(1, requested_ms - waited_ms // _WAIT_STEP_MS * _WAIT_STEP_MS)

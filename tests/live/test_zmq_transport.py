@@ -200,8 +200,8 @@ def test_link_is_used_only_if_the_peer_is_in_the_same_cluster(cluster: str, is_u
 
 
 def test_shed_and_invalid_requests_are_counted_separately(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvbus.node.request_queue.MAX_REQUESTS", 10)
-    monkeypatch.setattr("kvbus.runtime.transport.client_port.MESSAGES_PER_TICK", 1)
+    monkeypatch.setattr("kvbus.node.flow_control.request_queue.MAX_REQUESTS", 10)
+    monkeypatch.setattr("tests.live.transports.TICK_COST", 1)
     topology, metrics = loopback_topology(("n1",)), Metrics()
     transport = open_transport(topology, 0, metrics)
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()

@@ -6,9 +6,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from kvbus.core.metrics import Metrics
+from kvbus.core.storage_budget import StorageBudget
 from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex
-from kvbus.node.request_queue import RequestQueue
+from kvbus.node.flow_control.request_queue import TICK_COST, RequestQueue
 from kvbus.ports.mode import Limits
 from kvbus.runtime.transport.zmq_transport import Addresses, ClientSide, NetworkSettings, PeerSide, ZmqTransport
 from kvbus.system.dns import Resolve, resolve
@@ -59,7 +60,7 @@ def open_transport(
     return ZmqTransport(
         NetworkSettings(listen=listen, keys=keys, faults_enabled=faults_enabled, resolve=resolve),
         ClientSide(
-            request_queue=RequestQueue(RequestParser({}, Limits()), lambda: 0),
+            request_queue=RequestQueue(RequestParser({}, Limits()), StorageBudget(), metrics, TICK_COST),
             request_bytes=1 << 20,
             reply_bytes=1 << 20,
         ),

@@ -11,7 +11,7 @@ from kvbus.client.api.options import default_params
 from kvbus.client.machine.direct_gets import DirectGets
 from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
-from kvbus.errors import ClientError, Overloaded, RequestTimeout, WrongType
+from kvbus.errors import ClientError, RequestTimeout, WrongType
 from kvbus.node.admin import AdminRequests
 from kvbus.sim import network
 from kvbus.sim.client import SimClient
@@ -23,7 +23,7 @@ from kvbus.torture.run import run_plan
 from kvbus.torture.swarm.items import Items
 from kvbus.torture.swarm.session import Session
 from kvbus.torture.workloads.script import Runner
-from kvbus.wire.cbor import decode_map
+from kvbus.wire.cbor import decode_map, dumps
 from kvbus.wire.client_replies import Refusal
 from tests.sim.disk_faults import stall
 from tests.sim.flushed import KEYS, damage, flushed, value_of
@@ -51,7 +51,7 @@ class Cluster(World):
             self.ops.append(fields["op"])
             self.receivers.append(self.name_of(node))
         if fields["op"] == "direct_get" and self.name_of(node) in self.refusing:
-            reply = Refusal(Overloaded("full")).reply_to(fields["id"])
+            reply = Refusal("full").reply_to(dumps(fields["id"]))
             self._send_reply(node, b"%d:%d" % (client, session_number), reply)
         else:
             super().deliver(node, client, session_number, body)

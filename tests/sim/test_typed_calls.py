@@ -7,6 +7,7 @@ import pytest
 from kvbus import BadRequest, TooLarge, TxnConflict, TypedValue, Unsupported, WrongType
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.typed.values import encode_value
+from kvbus.errors import Overloaded
 from kvbus.testing.harness.simulated import SimulatedCluster
 from kvbus.wire.client_requests import RequestParser
 
@@ -179,12 +180,12 @@ def test_untyped_keyspace_receives_each_increment(cluster, key):
 def test_summed_increments_keep_their_order_when_a_node_is_overloaded(client, key, monkeypatch):
     add, shed = RequestParser.add, []
 
-    def shed_the_second_round(request_parser, origin, body):
+    def shed_the_second_round(request_parser, origin, body, waited_ms=0):
         if b"incr" in body and len(shed) < 4:
             shed.append(body)
             if len(shed) > 1:
-                return request_parser.shed(origin, body)
-        return add(request_parser, origin, body)
+                return request_parser.shed(origin, body, Overloaded("busy"))
+        return add(request_parser, origin, body, waited_ms)
 
     monkeypatch.setattr(RequestParser, "add", shed_the_second_round)
     steps = [1, 1, 1, 1, 100, 1, 1, 1]

@@ -91,7 +91,7 @@ class World:
         built.handshake.features.update(
             {each.name: self._features for each in config.members if each.name != config.name}
         )
-        self.nodes[i], self._request_parsers[i] = built.node, built.request_parser
+        self.nodes[i], self._request_parsers[i] = built.node, built.request_queue.parser
         del self.down[i]
         for j in self.nodes:
             if j != i and j not in self.down:

@@ -6,9 +6,7 @@ from collections.abc import Callable, Sequence
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.machine.node_selection import NodeLinks
-from kvbus.client.machine.watches import WatchRequest
 from kvbus.client.replies import Outcome, retry_after_ms
-from kvbus.client.retry_budget import RetryBudget
 from kvbus.core.authorization import WITHDRAWN
 from kvbus.core.operations import WRITES
 from kvbus.errors import BadRequest, ClientError, NoQuorum, Overloaded, ReadOnly, ShuttingDown, StaleEpoch, TooLarge
@@ -32,7 +30,6 @@ class RetryPolicy:
         self._links = links
         self._refresh_topology = refresh_topology
         self._is_direct = is_direct
-        self._budget = RetryBudget()
         # The time until which each read-only node is avoided.
         self._read_only: dict[str, float] = {}
 
@@ -54,6 +51,10 @@ class RetryPolicy:
         if isinstance(error, Overloaded):
             operation.due += retry_after_ms(error) * 0.001
             self._links.avoid(address, operation.due)
+            # A scan or a watch has few requests in flight, and its failure would waste all its earlier work.
+            is_late = (operation.deadline - operation.due) * 1000 < operation.params.deadline_ms * _MIN_SHARE
+            if is_late and is_sustained(error) and operation.key is not None:
+                return False
         elif isinstance(error, ShuttingDown):
             self._links.avoid(address, now + AVOID_SECONDS)
             # The node may have left permanently, and it may be the only node that the client knows.
@@ -74,15 +75,7 @@ class RetryPolicy:
         else:
             return False
         operation.tries += 1
-        can_retry = operation.tries < MAX_TRIES and operation.due < operation.deadline
-        # A scan or a watch has few requests in flight, and its failure would waste all its earlier work.
-        if isinstance(error, Overloaded) and operation.key is not None and type(operation) is not WatchRequest:
-            is_late = (operation.deadline - operation.due) * 1000 < operation.params.deadline_ms * _MIN_SHARE
-            if can_retry and not (is_late and error.details.get("sustained") is True):
-                return self._budget.allows_retry(now)
-            self._budget.record_failure(now)
-            return False
-        return can_retry
+        return operation.tries < MAX_TRIES and operation.due < operation.deadline
 
     def _leave_read_only_node(self, write: Operation, address: str, now: float) -> bool:
         """Avoid a read-only node, and return whether another node may accept the write.
@@ -100,6 +93,11 @@ class RetryPolicy:
         self._read_only[address] = now + AVOID_SECONDS
         self._links.avoid(address, now + AVOID_SECONDS)
         return True
+
+
+def is_sustained(error: ClientError) -> bool:
+    """Return whether ``error`` reports that the client's requests arrive faster than a node completes them."""
+    return isinstance(error, Overloaded) and error.details.get("sustained") is True
 
 
 def superseded_puts(puts: Sequence[Operation], outcomes: Sequence[Outcome]) -> set[Operation]:

@@ -41,8 +41,9 @@ from kvbus.client.machine.leader_hints import SILENCE_SECONDS, LeaderHints
 from kvbus.client.machine.locality import Locality
 from kvbus.client.machine.node_selection import LinkState, NodeLinks
 from kvbus.client.machine.per_key_order import KeyOrders
-from kvbus.client.machine.retries import AVOID_SECONDS, RetryPolicy, superseded_puts
+from kvbus.client.machine.retries import AVOID_SECONDS, RetryPolicy, is_sustained, superseded_puts
 from kvbus.client.machine.routing import ANY_NODE, RoutingTable
+from kvbus.client.machine.throttle import AdaptiveThrottle
 from kvbus.client.machine.timeouts import (
     closed_in_flight,
     no_answer,
@@ -170,6 +171,7 @@ class ClientMachine:
             self._refresh_topology,
             self._end_direct_get,
         )
+        self._throttle = AdaptiveThrottle()
         self._submitted: list[Operation] = []
         self._waiting: list[Operation] = []
         self._requeued = 0
@@ -362,6 +364,8 @@ class ClientMachine:
                 operations = sent.frame.operations
                 if len(operations) == 1 and operations[0].kind == ("put" if values is None else "get"):
                     self._close(number)
+                    if self._throttle.keyspaces:
+                        self._throttle.record_accepted(operations[0].params.keyspace, 1)
                     operations[0].settle(plain_outcome(values, token))
                     self._waiting += self._key_orders.ended(operations)
                     return
@@ -405,13 +409,19 @@ class ClientMachine:
         if request.raft_group is not None:
             self._update_leader_hints(request.raft_group, address, reply, results[0])
         is_frame_rejected = reply.get("ok") is not True
+        if is_frame_rejected and isinstance(refusal := results[0], ClientError) and is_sustained(refusal):
+            self._throttle.record_overload(operations[0], self._open_operations + count, now)
+        elif self._throttle.keyspaces and not isinstance(results[0], Overloaded):
+            self._throttle.record_accepted(operations[0].params.keyspace, count)
         final = superseded_puts(operations, results) if kind == "put" and reply.get("errors") else ()
         retries: list[Operation] = []
         for operation, outcome in zip(operations, results, strict=True):
             if isinstance(outcome, ClientError) and (not is_pinned or _is_about_connection(outcome)):
                 is_batched = count > 1 and (is_frame_rejected or operation.kind == "get")
-                if operation not in final and self._retry_policy.should_retry(
-                    operation, outcome, address, is_batched, now
+                if (
+                    operation not in final
+                    and self._retry_policy.should_retry(operation, outcome, address, is_batched, now)
+                    and (not isinstance(outcome, Overloaded) or self._throttle.allows(operation, now))
                 ):
                     retries.append(operation)
                     continue
@@ -499,6 +509,8 @@ class ClientMachine:
         """Set the deadlines of new operations, and release the retries whose delay has passed."""
         if self._submitted and not self.watches.holds(now):
             operations, self._submitted = self._submitted, []
+            if self._throttle.keyspaces:
+                operations = self._throttle.admit(operations, now)
             if len(operations) > self._room:
                 self._reject_surplus(operations)
             self._room -= len(operations)

@@ -54,6 +54,7 @@ SHORT_RECEIPTS = "short_receipts"
 CLUSTER_TIME = "cluster_time"
 SWITCH_MODE = "switch_mode"
 FILE_KEYSPACES = "file_keyspaces"
+STORAGE_BACKLOG = "storage_backlog"
 
 FRAGMENTS = "fragments"
 WATCH_RELAY = "watch_relay"
@@ -80,6 +81,7 @@ FEATURES: dict[str, Feature] = {
     CLUSTER_TIME: Feature(),
     SWITCH_MODE: Feature(),
     FILE_KEYSPACES: Feature(),
+    STORAGE_BACKLOG: Feature(),
 }
 """The features of this version. Their names are sent to peers and stored, so they must never change."""
 MODE_PREFIX = "mode:"

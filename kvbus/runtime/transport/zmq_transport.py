@@ -19,7 +19,7 @@ from kvbus.core.tick import Tick
 from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import ClientError, ConfigError, Overloaded, Unauthorized, Unsupported
-from kvbus.node.request_queue import RequestQueue
+from kvbus.node.flow_control.request_queue import RequestQueue
 from kvbus.runtime.transport.authentication import Authenticator
 from kvbus.runtime.transport.client_connections import ClientConnections
 from kvbus.runtime.transport.client_port import ClientPort
@@ -157,6 +157,7 @@ class ZmqTransport:
         self._client_inputs, self._inputs = [self._clients, self._monitor], [self._clients, self._monitor, self._peers]
         # True if the client port may have work although neither of its sockets is readable.
         self._has_client_backlog = False
+        self._wake_at: Callable[[float], None] = lambda at: None
         self._me, self._topology = me, topology
         self._unauthorized_total = 0
         # The peer and gossip addresses of the members to which this node connects.
@@ -248,6 +249,8 @@ class ZmqTransport:
             else:
                 self._metrics.bad_requests_total += 1
             self._client_port.reply(call)
+        if self._request_queue.count and not self._has_client_backlog:
+            self._wake_at(self._request_queue.wake_at)
         self._connections.report_disconnects(tick)
         if self._authenticator is not None and tick.node_requests:
             self._log_admin_requests(tick.node_requests)
@@ -264,6 +267,7 @@ class ZmqTransport:
         reply = self._client_port.reply
         for call in calls:
             reply(call)
+        self._request_queue.finish(calls, monotonic())
         if self._request_queue.count:
             # The replies may have made room for queued requests.
             self.has_pending_input = True
@@ -303,10 +307,11 @@ class ZmqTransport:
         self.send_replies([call])
 
     def set_wake_callback(self, wake_at: Callable[[float], None]) -> None:
-        """Register the callback that requests a :meth:`receive` when frames delayed by fault injection are due.
+        """Register the callback that requests a :meth:`receive` when queued requests or delayed frames are due.
 
         The callback's argument is the monotonic time at which to receive.
         """
+        self._wake_at = wake_at
         if self._faults is not None:
             self._faults.wake_at = wake_at
 

@@ -21,7 +21,11 @@ def started(world: World, injector: FaultInjector) -> Verdict:
 
 def settled(world: World) -> Verdict:
     """Check that no node still has operations in flight after the clients have finished."""
-    in_flight = {name: process.node.pending() for name, process in world.processes.items() if process.is_up}
+    in_flight = {
+        name: process.node.pending() or process.assembly.request_queue.in_flight
+        for name, process in world.processes.items()
+        if process.is_up
+    }
     violations = [f"{name} still has {count} operations in flight" for name, count in in_flight.items() if count]
     reason = "; ".join(violations) or "no node has operations left in flight"
     return Verdict(checker="settled", ok=not violations, reason=reason, judged=len(in_flight))

@@ -76,13 +76,13 @@ def goodput(samples: Sequence[Sample], spike: Period, capacity: float) -> Verdic
     )  # fmt: skip
 
 
-def fairness(samples: Sequence[Sample], spike: Period) -> Verdict:
+def fairness(samples: Sequence[Sample], spike: Period, checker: str = "fairness") -> Verdict:
     """Check that the light clients, whose operations are ``samples``, are served promptly during the spike."""
     completed = spike.completed(samples)
-    served = sum(_latency(each) <= _DEADLINE_SECONDS / 2 for each in completed)
+    count = sum(_latency(each) <= _DEADLINE_SECONDS / 2 for each in completed)
     return Verdict(
-        checker="fairness", ok=served >= _MIN_LIGHT_SHARE * max(1, len(completed)), judged=len(completed),
-        reason=f"{served} of {len(completed)} operations of light clients succeeded within half of their deadline",
+        checker=checker, ok=count >= _MIN_LIGHT_SHARE * max(1, len(completed)), judged=len(completed),
+        reason=f"{count} of {len(completed)} operations of light clients succeeded within half of their deadline",
     )  # fmt: skip
 
 
@@ -98,6 +98,21 @@ def latency(samples: Sequence[Sample], before: Period, after: Period) -> Verdict
         reason=f"the p90 was {normal * 1000:.0f} ms with {earlier.count(inf)} failures before the spike, "
         f"and {final * 1000:.0f} ms with {later.count(inf)} failures after it",
     )  # fmt: skip
+
+
+def served(checker: str, samples: Sequence[Sample], period: Period, deadline_share: float = 1.0) -> Verdict:
+    """Check that every operation that ended in ``period`` succeeded within a share of its deadline."""
+    completed, max_seconds = period.completed(samples), _DEADLINE_SECONDS * deadline_share
+    count = sum(_latency(each) <= max_seconds for each in completed)
+    return Verdict(
+        checker=checker, ok=0 < count == len(completed), judged=len(completed),
+        reason=f"{count} of {len(completed)} operations succeeded within {max_seconds:g} s",
+    )  # fmt: skip
+
+
+def counted(checker: str, count: int, what: str, *, is_expected: bool) -> Verdict:
+    """Check that the nodes have counted an event if it ``is_expected``, and otherwise that they have not."""
+    return Verdict(checker=checker, ok=bool(count) == is_expected, judged=1, reason=f"the nodes counted {count} {what}")
 
 
 def backlog(before: Garbage, during: Garbage, later: Sequence[Garbage]) -> Verdict:

@@ -6,6 +6,7 @@ because the set checker would report them as lost.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
 from typing import cast
@@ -25,6 +26,8 @@ from kvbus.torture.workloads.script import Runner, Script, ScriptOperation
 from kvbus.torture.workloads.sets import elements_of
 
 _TTL_MS = 500
+_LARGE_VALUE = bytes(10_000)
+_RETRY_SECONDS = 0.1
 _PARAMS = RequestParams(DEFAULT_KEYSPACE, DEADLINE_MS, NO_OPTIONS)
 
 
@@ -51,27 +54,60 @@ class SessionClient:
     _live_keys: list[bytes] = field(default_factory=list[bytes])
     _contexts: dict[bytes, bytes | None] = field(default_factory=dict[bytes, bytes | None])
 
-    def offer(self, seconds: float, rate: float) -> None:
-        """Start an open loop, which sends about ``rate`` operations per second without waiting for replies."""
-        Runner(self.timeline, self.shell, self._open_loop(self.timeline.now + seconds, rate))
+    def offer(self, seconds: float, rate: float, batch: Callable[[], Script] | None = None) -> None:
+        """Start an open loop, which sends about ``rate`` operations per second without waiting for replies.
 
-    def saturate(self, seconds: float, operations: int) -> None:
-        """Start a closed loop, which keeps about ``operations`` in flight."""
+        ``batch`` returns the script of one batch. By default, the batches are of random kinds.
+        """
+        end = self.timeline.now + seconds
+        Runner(self.timeline, self.shell, self._open_loop(end, rate, batch or self._random_batch))
+
+    def saturate(self, seconds: float, operations: int, batch: Callable[[], Script] | None = None) -> None:
+        """Start a closed loop, which keeps about ``operations`` in flight. See :meth:`offer` for ``batch``."""
+        end = self.timeline.now + seconds
         for _ in range(max(1, operations // self.batch_keys)):
-            Runner(self.timeline, self.shell, self._closed_loop(self.timeline.now + seconds))
+            Runner(self.timeline, self.shell, self._closed_loop(end, batch or self._random_batch))
 
-    def _open_loop(self, end: float, rate: float) -> Script:
+    def puts(self, count: int, value: bytes = b"v") -> Script:
+        """Put ``count`` new keys, which the history omits."""
+        keys = self._new_keys(count)
+        return self._measure([requests.put(ScriptOperation, _PARAMS, key, value, None, {}) for key in keys])
+
+    def large_puts(self) -> Script:
+        """Put one batch of large values."""
+        return self.puts(self.batch_keys, _LARGE_VALUE)
+
+    def get(self) -> Script:
+        """Get a key that nobody writes."""
+        return self._measure([requests.get(ScriptOperation, _PARAMS, b"absent", {})])
+
+    def scan(self) -> Script:
+        """Read the first page of the keyspace."""
+        return self._measure([ScriptOperation("scan", _PARAMS, None)])
+
+    def _open_loop(self, end: float, rate: float, batch: Callable[[], Script]) -> Script:
         while True:
             yield self.rng.uniform(0.0, 2 * self.batch_keys / rate)
             if self.timeline.now >= end:
                 return
-            yield self._random_batch()
+            yield batch()
 
-    def _closed_loop(self, end: float) -> Script:
+    def _closed_loop(self, end: float, batch: Callable[[], Script]) -> Script:
         while self.timeline.now < end:
             # Without a pause, the client would merge the batches whose replies arrive together.
             yield self.rng.uniform(0.0, 0.001)
-            yield from self._random_batch()
+            yield from batch()
+            if self.measurements.samples[-1].outcome != "ok":
+                yield _RETRY_SECONDS
+
+    def _measure(self, operations: list[Operation]) -> Script:
+        start = self.timeline.now
+        replies = cast("list[object]", (yield operations))
+        self.measurements.samples += [Sample(start, self.timeline.now, _outcome_of(reply)) for reply in replies]
+
+    def _new_keys(self, count: int) -> list[bytes]:
+        self._key_count += count
+        return [b"session/%d/%d" % (self.number, index) for index in range(self._key_count - count, self._key_count)]
 
     def _random_batch(self) -> Script:
         draw, count, live = self.rng.random(), self.batch_keys, self._live_keys
@@ -84,8 +120,7 @@ class SessionClient:
         if draw < 0.3 and len(live) >= count:
             keys = live[-count:]
             return self._run("read", keys, [requests.get(ScriptOperation, _PARAMS, key, {}) for key in keys])
-        keys = [b"session/%d/%d" % (self.number, self._key_count + offset) for offset in range(count)]
-        self._key_count += count
+        keys = self._new_keys(count)
         options = {"ttl_ms": _TTL_MS} if draw >= 0.5 else {}
         puts: list[Operation] = [requests.put(ScriptOperation, _PARAMS, key, key, None, options) for key in keys]
         return self._run(None if options else "add", keys, puts)
@@ -101,9 +136,8 @@ class SessionClient:
         replies = cast("list[GetReply | PutReply | ClientError]", (yield operations))
         end = self.timeline.now
         for index, (key, reply) in enumerate(zip(keys, replies, strict=True)):
-            outcome: Outcome = "ok"
+            outcome = _outcome_of(reply)
             if isinstance(reply, ClientError):
-                outcome = "failed" if reply.definite else "unknown"
                 if op is not None:
                     recorder.end(numbers[index], end, outcome, error=reply.code)
             elif op is None:
@@ -117,3 +151,9 @@ class SessionClient:
                     self._live_keys.append(key)
                     self._contexts[key] = reply.ctx
             self.measurements.samples.append(Sample(start, end, outcome))
+
+
+def _outcome_of(reply: object) -> Outcome:
+    if not isinstance(reply, ClientError):
+        return "ok"
+    return "failed" if reply.definite else "unknown"

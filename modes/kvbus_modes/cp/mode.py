@@ -327,7 +327,7 @@ class CpMode(Mode):
         operation_count = len(columns.calls)
         self._pacer.record_operations(operation_count)
         if self._calls.pending + operation_count > self._context.limits.pending_ops:
-            self._context.metrics.shed_total += operation_count
+            self._context.metrics.record_pending_limit(operation_count)
             self._calls.fail(columns, _overloaded(), out)
             return
         self._calls.pending += operation_count
@@ -351,7 +351,7 @@ class CpMode(Mode):
         self._pacer.record_operations(scan.limit)
         self._calls.pending += 1
         if self._calls.pending > self._context.limits.pending_ops:
-            self._context.metrics.shed_total += 1
+            self._context.metrics.record_pending_limit(1)
             self._calls.complete_scan(scan, _overloaded(), out)
             return
         if scan.range is not None:

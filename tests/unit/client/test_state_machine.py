@@ -181,19 +181,6 @@ def test_no_quorum_is_retried_once_on_another_node() -> None:
     assert isinstance(operation.outcome, NoQuorum)
 
 
-def test_lasting_overload_limits_the_retries_until_it_ends() -> None:
-    machine, now, attempts = direct(A), 0.0, []
-    for pause in [0] * 19 + [1]:
-        now += pause
-        machine.submit(put(b"k"))
-        attempts.append(0)
-        while sends := machine.flush(now):
-            refuse(machine, sends[0], Overloaded("busy", details={"retry_after_ms": 100}), now)
-            attempts[-1] += 1
-            now += 0.11
-    assert attempts == [MAX_TRIES, *[1] * 9, 2, *[1] * 8, MAX_TRIES]
-
-
 @pytest.mark.parametrize(
     ("details", "now", "is_retried"),
     [({}, 4.5, True), ({"sustained": True}, 1.0, True), ({"sustained": True}, 3.0, False)],

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from kvbus.core.metrics import Metrics
 from kvbus.core.per_key_wait_queue import PerKeyWaitQueue
 from kvbus.core.request import Call, ClientOrigin, RequestColumns
 from kvbus.core.tick import Effects, Tick
@@ -19,7 +20,8 @@ class Desk:
     """A request parser whose requests the test answers manually. A request's id is its number."""
 
     def __init__(self, most: int = 100) -> None:
-        self.held = PerKeyWaitQueue(most)
+        self.metrics = Metrics()
+        self.held = PerKeyWaitQueue(most, self.metrics)
         self.request_parser = RequestParser(SERVED, Limits(), self.held)
         self.now = 0.0
         self.calls: dict[object, Call] = {}

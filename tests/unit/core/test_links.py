@@ -154,14 +154,3 @@ def test_a_peer_stays_silent_after_its_silence_was_reported(links: Links) -> Non
     links.settled(A)
     links.record_write_ack(B, 1)
     assert links.responsive(9.0) == 0b111
-
-
-def test_peer_lags_for_a_bounded_time_until_it_acknowledges_the_timed_write():
-    links = Links(0, 3)
-    for peer in (1, 2):
-        links.set(peer, True)
-        links.sent(peer, 10.0, 100, 7)
-        links.sent(peer, 10.1, 100, 8)
-    links.record_write_ack(1, 6)
-    links.record_write_ack(2, 7)
-    assert [links.lagging(now) for now in (10.1, 10.2, 11.0)] == [[], [1], []]

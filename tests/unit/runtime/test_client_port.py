@@ -12,8 +12,9 @@ import zmq
 
 from kvbus.core.metrics import Metrics
 from kvbus.core.request import Call, ClientOrigin
+from kvbus.core.storage_budget import StorageBudget
 from kvbus.core.tick import Tick
-from kvbus.node.request_queue import RequestQueue
+from kvbus.node.flow_control.request_queue import TICK_COST, RequestQueue
 from kvbus.ports.mode import Limits
 from kvbus.runtime.transport.client_port import ClientPort
 from kvbus.runtime.transport.sockets import has_message
@@ -90,6 +91,10 @@ class Connections:
         return False
 
 
+def queue_of(parser, metrics):
+    return RequestQueue(parser, StorageBudget(), metrics, TICK_COST)
+
+
 class Room:
     """A client port with a fake socket that records the replies."""
 
@@ -99,7 +104,7 @@ class Room:
         self.connections = Connections()
         self.metrics = Metrics()
         self.port = ClientPort(
-            self.router, RequestQueue(self.request_parser, lambda: 0), 4 * MIB, self.metrics, self.connections
+            self.router, queue_of(self.request_parser, self.metrics), 4 * MIB, self.metrics, self.connections
         )
 
     def reply(self, size: int, kind: str = "get", client: bytes = b"one") -> str:
@@ -235,7 +240,7 @@ def outcomes_of_a_burst(count: int, body: dict[str, object], *, delimited: bool 
         router.bind("inproc://port")
         dealer.connect("inproc://port")
         request_parser = RequestParser({}, Limits())
-        port = ClientPort(router, RequestQueue(request_parser, lambda: 0), 4 * MIB, Metrics(), Connections())
+        port = ClientPort(router, queue_of(request_parser, Metrics()), 4 * MIB, Metrics(), Connections())
         for number in range(count):
             dealer.send_multipart([*([b""] if delimited else []), dumps({"id": number, **body})])
         outcomes: list[object] = ["taken"] * count
@@ -270,7 +275,7 @@ def test_flood_after_an_idle_period_does_not_starve_the_node(monkeypatch: pytest
             return True
 
     monkeypatch.setattr("kvbus.runtime.transport.client_port.monotonic", lambda: next(now))
-    port = ClientPort(Flood(), RequestQueue(RequestParser({}, Limits()), lambda: 0), 4 * MIB, Metrics(), Connections())
+    port = ClientPort(Flood(), queue_of(RequestParser({}, Limits()), Metrics()), 4 * MIB, Metrics(), Connections())
     assert port.receive(True)
 
 
@@ -278,15 +283,15 @@ def test_flood_after_an_idle_period_does_not_starve_the_node(monkeypatch: pytest
 def test_requests_beyond_the_queue_limit_are_rejected_and_none_is_lost(
     monkeypatch: pytest.MonkeyPatch, delimited: bool
 ) -> None:
-    monkeypatch.setattr("kvbus.runtime.transport.client_port._MIN_QUEUEING_SECONDS", 60.0)
+    monkeypatch.setattr("kvbus.runtime.transport.client_port._MAX_QUEUEING_SECONDS", 60.0)
     assert outcomes_of_a_burst(5000, {"op": "ping"}, delimited=delimited) == ["taken"] * 5000
-    monkeypatch.setattr("kvbus.node.request_queue.MAX_REQUESTS", 100)
+    monkeypatch.setattr("kvbus.node.flow_control.request_queue.MAX_REQUESTS", 100)
     outcomes = outcomes_of_a_burst(1000, {"op": "ping"}, delimited=delimited)
-    assert outcomes == ["taken"] * 612 + ["overloaded"] * 388
+    assert outcomes == ["taken"] * 356 + ["overloaded"] * 644
 
 
 def test_few_large_requests_also_fill_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvbus.runtime.transport.client_port._MIN_QUEUEING_SECONDS", 60.0)
-    monkeypatch.setattr("kvbus.node.request_queue.MAX_BYTES", 3 * MIB)
+    monkeypatch.setattr("kvbus.runtime.transport.client_port._MAX_QUEUEING_SECONDS", 60.0)
+    monkeypatch.setattr("kvbus.node.flow_control.request_queue.MAX_BYTES", 3 * MIB)
     outcomes = outcomes_of_a_burst(20, {"op": "ping", "client": bytes(MIB - 100)})
-    assert outcomes == ["bad_request"] * 12 + ["overloaded"] * 8
+    assert outcomes == ["bad_request"] * 5 + ["overloaded"] * 15

@@ -10,7 +10,6 @@ from time import sleep
 from types import SimpleNamespace
 from typing import cast
 
-from kvbus.core.pacing import Pacer
 from kvbus.core.tick import Tick
 from kvbus.node.machine import Node
 from kvbus.ports.engine import Engine
@@ -94,24 +93,3 @@ def test_loop_iteration_stays_short_under_any_load() -> None:
         counts = asyncio.run(_rounds_between_turns(EndlessTransport(descriptor)))
     assert max(counts) <= MOST_ROUNDS_A_TURN
     assert sum(counts) > 30, "and the driver goes on without a new event"
-
-
-def test_timers_do_not_let_input_past_the_write_throttle() -> None:
-    def step(tick, out):
-        out.commit = tick.persisted is None
-        out.wake(tick.now)
-
-    async def run(transport):
-        node, engine = SimpleNamespace(modes={}, step=step, pacer=Pacer()), IdleEngine()
-        engine.rest_seconds = 60.0
-        driver = Driver(node, transport, engine, trace=lambda event, fields: None, fatal=errors.append)
-        driver.run_job("write")
-        await asyncio.sleep(0.05)
-        driver.stop()
-
-    errors = []
-    with readable() as descriptor:
-        transport = EndlessTransport(descriptor)
-        transport.gossip = list
-        asyncio.run(run(transport))
-    assert (errors, transport.rounds) == ([], 1)

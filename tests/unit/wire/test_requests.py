@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from kvbus.core.request import DEFAULT_OPTIONS, Call, ClientOrigin, PeerOrigin
 from kvbus.core.tick import Tick
+from kvbus.errors import Overloaded
 from kvbus.plugins import mode_plugin
 from kvbus.ports.mode import Limits
 from kvbus.wire.cbor import dumps
@@ -181,7 +182,7 @@ def test_id_is_not_guessed_if_it_is_not_the_first_field(body: bytes) -> None:
 def test_shed_request_is_answered_with_its_id_at_any_position() -> None:
     collector = request_parser()
     for body in (dumps({"id": 7, "op": "ping"}), dumps({"op": "ping", "id": 8}), b"\xff"):
-        collector.shed(ORIGIN, body)
+        collector.shed(ORIGIN, body, Overloaded("busy"))
     results = [(call.id, call.error and call.error.code) for call in collector.drain_into(Tick(0.0, 0))]
     assert results == [(7, "overloaded"), (8, "overloaded"), (None, "overloaded")]
 
@@ -193,22 +194,6 @@ def test_queue_time_reduces_the_deadline_in_steps_so_columns_stay_shared() -> No
     assert collector.drain_into(tick) == []
     found = [([call.id for call in columns.calls], columns.options.deadline_ms) for columns in tick.requests]
     assert found == [([0, 1], 5000), ([2, 3], 4950), ([4], 3800)]
-
-
-@pytest.mark.parametrize(
-    ("fields", "waited_ms", "expected"),
-    [({}, 4499, None), ({}, 4500, "overloaded"), ({"deadline_ms": 100}, 89, None),
-     ({"deadline_ms": 100}, 90, "overloaded"), ({"deadline_ms": "soon"}, 9000, "bad_request"),
-     ({"deadline_ms": None}, 4500, "overloaded"), ({"deadline_ms": 0}, 60, "bad_request")],
-)  # fmt: skip
-def test_request_that_waited_past_its_deadline_is_not_started(
-    fields: dict[str, object], waited_ms: int, expected: str | None
-) -> None:
-    collector, tick = request_parser(), Tick(0.0, 0)
-    collector.add(ORIGIN, dumps({"id": 1, "op": "ping", **fields}), waited_ms)
-    refused = collector.drain_into(tick)
-    assert [call.error and call.error.code for call in refused] == ([] if expected is None else [expected])
-    assert len(tick.node_requests) == (expected is None)
 
 
 @pytest.mark.parametrize("body", [b"", b"\xff", b"\x80", b"\xa1\x01\x02", dumps({"id": 1, "op": "ping"}) + b"\0"])

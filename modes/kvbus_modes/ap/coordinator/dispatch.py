@@ -235,7 +235,7 @@ class Coordinator:
         capacity = max(0, self._limits.pending_ops - self.replies.pending)
         self.replies.pending += count
         if count > capacity:
-            self._metrics.shed_total += count - capacity
+            self._metrics.record_pending_limit(count - capacity)
             self.replies.fail(columns.select(range(capacity, count)), overloaded(), out)
             if not capacity:
                 return None

@@ -6,7 +6,7 @@ from functools import partial
 
 from kvbus.core.columns import pack_column
 from kvbus.core.metrics import Metrics
-from kvbus.core.pacing import TransferThrottle
+from kvbus.core.storage_budget import StorageBudget
 from kvbus.core.tick import Effects
 from kvbus.core.types import Lsn, NodeIndex
 from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly
@@ -34,7 +34,7 @@ class PeerRequestHandler:
         relays: Relays,
         metrics: Metrics,
         ownership: Ownership,
-        throttle: TransferThrottle,
+        throttle: StorageBudget,
     ) -> None:
         self._relays = relays
         self._replica = replica

@@ -1,4 +1,4 @@
-"""Transfers slow down while the storage engine of their receiver is behind, and they still finish."""
+"""Transfers and clients slow down while a storage engine is behind, and they still finish."""
 
 from random import Random
 
@@ -46,3 +46,29 @@ def transfer_seconds(monkeypatch, mode, event, rest_seconds):
 def test_transfer_waits_for_a_throttled_receiver_without_timing_out(monkeypatch, mode, event):
     unthrottled_seconds = transfer_seconds(monkeypatch, mode, event, 0.0)
     assert unthrottled_seconds + 3 < transfer_seconds(monkeypatch, mode, event, 0.5) < 40
+
+
+def write_seconds(monkeypatch, mode, behind, rest_seconds):
+    """Return the time for 2 MB of writes through n1 while the engines of the nodes ``behind`` have a backlog."""
+    world = World(3, seed=1, keyspaces={"default": Keyspace(name="default", mode=mode)})
+    world.settle()
+    slow = [world.processes[name].engine for name in behind]
+    monkeypatch.setattr(LsmEngine, "rest_seconds", property(lambda engine: rest_seconds * (engine in slow)))
+    client = world.client("n1")
+    client.put("first", "v")
+    world.timeline.run(0.1)
+    started_at = world.timeline.now
+    for batch in range(20):
+        client.put_many({f"{batch}/{at}": bytes(10_000) for at in range(10)}, raise_on_error=True)
+    seconds = world.timeline.now - started_at
+    slow.clear()
+    world.timeline.run(0.5)
+    assert not any(process.node.pacer.incoming.bytes_per_second for process in world.processes.values())
+    return seconds
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_writes_follow_the_backlog_of_other_replicas_but_one_hung_worker_does_not_stop_them(monkeypatch, mode):
+    assert write_seconds(monkeypatch, mode, [], 0.1) < 0.2
+    assert 0.3 < write_seconds(monkeypatch, mode, ["n3"], 0.1) < 0.7
+    assert 2.5 < write_seconds(monkeypatch, mode, ["n2", "n3"], 0.1) < 3.5

@@ -1,0 +1,1 @@
+"""Flow control: which client request starts or is refused, and how fast writes may enter the storage engines."""

@@ -1,0 +1,135 @@
+"""A *flow*, which is the queued requests of one connection to one keyspace, and the rule for refusing them.
+
+A burst may wait for most of its deadline, and so may the requests of a fixed pool of workers. A flow is *overloaded*
+only if its queue keeps growing, which means that work arrives faster than it completes. For one deadline, the node then
+keeps the queue short and refuses the excess. After that, the queue must grow again before the node refuses more, and
+the retries of refused requests do not count as growth. An overload therefore ends when its cause ends.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from itertools import islice
+from math import inf
+from typing import NamedTuple
+
+from kvbus.core.metrics import Limit
+from kvbus.core.request import ClientOrigin
+from kvbus.node.flow_control.window import Window
+
+_CHECK_SHARE = 1 / 8
+"""The interval between two checks of a queue's length, as a share of the deadline."""
+_GROWTH_FACTOR = 1.05
+_OVERLOAD_GROWTHS = 6
+"""An overload can begin when the checks that found growth outnumber the others by this much."""
+_LONG_CHECKS, _SHORT_CHECKS = 2, 1 / 2
+"""An overload begins only if the queue takes two intervals to drain. It then shortens the queue to half an interval."""
+_SMALL_SHARE = 1 / 8
+"""A request below this share of its flow's mean cost is not refused early, such as a lock renewal among batches."""
+_MAX_INDEXED_KEYS = 65_536
+"""A read can overtake the writes of at most this many keys. The limit bounds the memory for their keys."""
+
+
+class QueuedRequest(NamedTuple):
+    """A request that has not been started. It is kept encoded, because decoded fields take more memory."""
+
+    origin: ClientOrigin
+    body: bytes
+    is_write: bool
+    cost: int
+    deadline_seconds: float
+    received_at: float
+
+
+class Flow:
+    """The queued requests of one connection to one keyspace, in the order of their arrival.
+
+    Attributes:
+        window: The window of the keyspace.
+        in_flight: The cost of the requests that have left the queue and have no reply yet.
+        limit: The limit for which the flow has last waited.
+        check_at: The time at which :meth:`check_growth` is due.
+        has_overflowed: Whether a request has found no room, or has run out of time, since the last check.
+        max_cost: The cost that may be queued. It is infinite unless the flow is overloaded.
+        started_cost: The cost of the requests that have started since the last check.
+    """
+
+    def __init__(self, client: bytes, keyspace: str, window: Window) -> None:
+        self.client, self.keyspace, self.window = client, keyspace, window
+        self.requests: deque[QueuedRequest] = deque()
+        self.in_flight = self.started_cost = self._cost = self._growths = 0
+        self.limit = Limit.CPU
+        self.check_at = self._overloaded_until = -inf
+        self.has_overflowed = False
+        self.max_cost = inf
+        # The highest queued cost that a check has found, or None if the next check must only measure it.
+        self._peak_cost: int | None = 0
+        # The keys that each of the first requests writes, and the number of those requests that write each key.
+        self._indexed: deque[Sequence[bytes]] = deque()
+        self._written_keys: dict[bytes, int] = {}
+
+    def push(self, request: QueuedRequest) -> None:
+        """Add the newest request."""
+        if not self.requests and request.received_at >= self.check_at:
+            # The queue was empty when its check was due.
+            self.check_at = request.received_at + request.deadline_seconds * _CHECK_SHARE
+            self._peak_cost = self._growths = self.started_cost = 0
+            self.limit, self.has_overflowed, self.max_cost = Limit.CPU, False, inf
+        self.requests.append(request)
+        self._cost += request.cost
+
+    def pop(self) -> QueuedRequest:
+        """Remove the oldest request."""
+        request = self.requests.popleft()
+        self._cost -= request.cost
+        if self._indexed:
+            for key in self._indexed.popleft():
+                if (count := self._written_keys.pop(key)) > 1:
+                    self._written_keys[key] = count - 1
+        return request
+
+    def check_growth(self, now: float) -> None:
+        """Compare the queue's length with its peak, and begin or end an overload.
+
+        A queue that has overflowed also counts as growing.
+        """
+        deadline_seconds = self.requests[0].deadline_seconds
+        short_cost = self.started_cost * _SHORT_CHECKS
+        if self.max_cost < inf:
+            self.max_cost = max(self.max_cost, short_cost) if now < self._overloaded_until else inf
+        elif self._peak_cost is None:
+            # The queue has just taken in the retries of the refused requests.
+            self._peak_cost = self._cost
+        elif self._cost > self._peak_cost * _GROWTH_FACTOR or self.has_overflowed:
+            self._growths, self._peak_cost = min(self._growths + 1, _OVERLOAD_GROWTHS), max(self._peak_cost, self._cost)
+            if self._growths == _OVERLOAD_GROWTHS and self._cost > _LONG_CHECKS * self.started_cost:
+                self.max_cost, self._overloaded_until, self._peak_cost = short_cost, now + deadline_seconds, None
+        else:
+            self._growths = max(self._growths - 1, 0)
+        self.check_at, self.started_cost, self.has_overflowed = now + deadline_seconds * _CHECK_SHARE, 0, False
+
+    def refuses(self, cost: int, factor: int = 1) -> bool:
+        """Return whether the queue exceeds ``factor`` times ``max_cost``, and a request of ``cost`` is not small."""
+        return self._cost > factor * self.max_cost and cost * len(self.requests) >= self._cost * _SMALL_SHARE
+
+    def advance_read(self, keys_of: Callable[[bytes], Sequence[bytes]]) -> bool:
+        """Move the oldest read whose keys have no earlier queued write to the front. Return False if there is none.
+
+        Each request is examined only once. ``keys_of`` returns the keys in a request's body.
+        """
+        indexed, written = self._indexed, self._written_keys
+        for request in islice(self.requests, len(indexed), None) if len(indexed) < len(self.requests) else ():
+            if len(written) >= _MAX_INDEXED_KEYS:
+                break
+            keys = keys_of(request.body)
+            if request.is_write:
+                for key in keys:
+                    written[key] = written.get(key, 0) + 1
+            elif written.keys().isdisjoint(keys):
+                del self.requests[len(indexed)]
+                self.requests.appendleft(request)
+                indexed.appendleft(())
+                return True
+            indexed.append(keys if request.is_write else ())
+        return False

@@ -1,0 +1,241 @@
+"""A bounded fair queue, which decides when a node starts or refuses each client request. It reads no clock.
+
+A node without a backlog starts each request at once. Otherwise the requests wait in flows
+(:mod:`.flow`), which take turns. A flow's next request starts if the tick has room, if the keyspace's window has room
+(:mod:`.window`), and, for a write, if the storage budget allows it (:mod:`kvbus.core.storage_budget`).
+
+Work is measured as *cost*. A request costs one unit for each key or for each 4 KiB, whichever is more.
+
+All clients share one capacity limit. When the limit is reached, a client with few queued requests may still add more,
+so that one flooding client cannot lock out the others. At twice the limit, all requests are rejected. Without that hard
+limit, a client could queue any number of requests by opening new connections.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from math import inf
+
+from kvbus.core.metrics import LIMITED_SECONDS, Limit, Metrics
+from kvbus.core.request import Call, ClientOrigin
+from kvbus.core.storage_budget import POLL_SECONDS, StorageBudget
+from kvbus.node.flow_control.flow import Flow, QueuedRequest
+from kvbus.node.flow_control.window import Window
+from kvbus.wire.cbor import dumps
+from kvbus.wire.client_replies import Refusal
+from kvbus.wire.client_requests import RequestParser
+from kvbus.wire.request_fields import leading_id
+from kvbus.wire.request_preview import keys_in, preview
+from kvbus.wire.request_summary import summarize
+
+MAX_REQUESTS = 16_384
+MAX_BYTES = 64 << 20
+RESERVED_REQUESTS = 8
+RESERVED_BYTES = 1 << 20
+TICK_COST = 256
+"""The cost of the requests that start in one tick.
+
+Small ticks let this node, its peers and the client work in parallel. Much smaller ticks would cause too many fsyncs.
+"""
+_UNIT_BYTES = 4096
+_WINDOW_TICKS = 4
+"""The smallest size of a window. A node with less work in flight has no backlog."""
+_LIGHT_TICKS = 1 / 8
+"""A flow may have this much in flight without using the window, so a light client does not wait for a heavy one."""
+_SCAN_TICKS = 2
+"""The cost of a scan. Its limit says little, because it may read every partition to find a few keys."""
+_HANDLING_COST = 1 / 4
+"""The cost of queueing or refusing a new request. It counts towards a tick, so that ticks stay short during a flood."""
+_IDLE_SECONDS = 2.0
+"""The time after which the node forgets idle flows and windows."""
+_QUEUE_FULL = Refusal("too many requests are queued at this node; send fewer at a time, or set a longer deadline_ms")
+_SUSTAINED = Refusal(
+    "requests arrive faster than this node completes them; reduce the rate, or add capacity", sustained=True
+)
+
+
+class RequestQueue:
+    """The entrance of a node for client requests.
+
+    For each tick, the caller calls :meth:`begin_tick`, passes each new request to :meth:`add`, and calls
+    :meth:`dispatch` if ``count`` is positive. It passes all replies to :meth:`finish`, after which queued requests may
+    be able to start. It must also send and remove the ``refusals``.
+
+    Args:
+        parser: The parser that collects the requests of the next tick.
+        budget: The node's storage budget.
+        metrics: The node's metrics.
+        tick_cost: The size of a tick, which also determines the size of the windows.
+
+    Attributes:
+        count: The number of queued requests.
+        refusals: The encoded replies to refused requests.
+        in_flight: The cost of the started requests that have no reply yet.
+        wake_at: The time at which :meth:`dispatch` must be called again if ``count`` is positive.
+    """
+
+    def __init__(self, parser: RequestParser, budget: StorageBudget, metrics: Metrics, tick_cost: int) -> None:
+        self.parser, self._budget, self._metrics = parser, budget, metrics
+        self._limited = metrics.limited_requests
+        self.refusals: list[tuple[ClientOrigin, bytes]] = []
+        self._tick_cost, self._min_window = tick_cost, tick_cost * _WINDOW_TICKS
+        self._light_cost, self._scan_cost = tick_cost * _LIGHT_TICKS, tick_cost * _SCAN_TICKS
+        self._flows: dict[tuple[bytes, str], Flow] = {}
+        self._windows: dict[str, Window] = {}
+        # Each flow that has queued requests appears exactly once.
+        self._turns: deque[Flow] = deque()
+        # The number and the bytes of the queued requests of each client that has any.
+        self._usage: dict[bytes, tuple[int, int]] = {}
+        # The calls in flight that came from a flow, and whether each of them has used the window.
+        self._dispatched: dict[Call, tuple[Flow, bool]] = {}
+        self.count = self._bytes = self.in_flight = 0
+        # The cost that may still start in this tick, and whether new requests may start without being queued.
+        self._room, self._is_open = 0.0, False
+        self.wake_at = self._sweep_at = -inf
+
+    def begin_tick(self, now: float) -> None:
+        """Prepare for the requests of the next tick."""
+        self.parser.now, self._room = now, self._tick_cost
+        self._is_open = not (self.count or self.in_flight >= self._min_window or self._budget.bytes_per_second)
+
+    def add(self, origin: ClientOrigin, body: bytes, now: float) -> bool:
+        """Start, queue or refuse a new request. Return False if it was refused."""
+        if not self._is_open:
+            return self._push(origin, body, now)
+        call, cost = self.parser.add(origin, body), len(body) // _UNIT_BYTES or 1
+        if call is not None and call.all_keys:
+            cost = call.cost = self._scan_cost if call.kind == "scan" else max(cost, len(call.tokens))
+            self.in_flight += cost
+        self._room -= cost
+        self._is_open = self._room > 0
+        return True
+
+    def finish(self, calls: Sequence[Call], now: float) -> None:
+        """Record that ``calls`` have been answered."""
+        for call in calls:
+            self.in_flight -= call.cost
+        if self._dispatched:
+            for call in calls:
+                if (entry := self._dispatched.pop(call, None)) is not None:
+                    flow, is_in_window = entry
+                    flow.in_flight -= call.cost
+                    if is_in_window:
+                        flow.window.finish(call.cost, now)
+
+    def _push(self, origin: ClientOrigin, body: bytes, now: float) -> bool:
+        client, size = origin.routing_id, len(body)
+        self._room -= _HANDLING_COST
+        if now >= self._sweep_at:
+            self._forget_idle_flows(now)
+        keyspace, is_write, keys, deadline_ms, encoded_id = preview(body, self.parser.keyspaces)
+        if (flow := self._flows.get((client, keyspace))) is None:
+            window = self._windows.get(keyspace) or self._windows.setdefault(keyspace, Window(self._min_window))
+            flow = self._flows[client, keyspace] = Flow(client, keyspace, window)
+        cost = self._scan_cost if keys is None else keys if size < _UNIT_BYTES else max(keys, size // _UNIT_BYTES)
+        if not (is_overloaded := flow.refuses(cost)):
+            count, used_bytes = self._usage.get(client, (0, 0))
+            if (self.count < MAX_REQUESTS and self._bytes + size <= MAX_BYTES) or (
+                count < RESERVED_REQUESTS
+                and used_bytes + size <= RESERVED_BYTES
+                and self.count < 2 * MAX_REQUESTS
+                and self._bytes + size <= 2 * MAX_BYTES
+            ):
+                if not flow.requests:
+                    self._turns.append(flow)
+                flow.push(QueuedRequest(origin, body, is_write, cost, deadline_ms / 1000, now))
+                self._usage[client] = count + 1, used_bytes + size
+                self.count += 1
+                self._bytes += size
+                return True
+            flow.has_overflowed = True
+        self._limited[flow.limit] += 1
+        refusal = _SUSTAINED if is_overloaded else _QUEUE_FULL
+        if encoded_id is None:
+            self.refuse(origin, body, refusal)
+        else:
+            self._metrics.record_refusal(keyspace, 1, size)
+            self.refusals.append((origin, refusal.reply_to(encoded_id)))
+        return False
+
+    def refuse(self, origin: ClientOrigin, body: bytes, refusal: Refusal) -> None:
+        """Refuse a request that has not started, and decode as little of it as possible."""
+        if (request_id := leading_id(body)) is None:
+            self.parser.shed(origin, body, refusal.error)
+        else:
+            keyspace, _, operations = summarize(body)
+            self._metrics.record_refusal(keyspace, operations, len(body))
+            self.refusals.append((origin, refusal.reply_to(dumps(request_id))))
+
+    def dispatch(self, now: float) -> bool:
+        """Fill the tick with queued requests, and refuse those that have waited too long.
+
+        Return whether another call may find more work at once.
+        """
+        self.parser.now, self.wake_at = now, now + POLL_SECONDS
+        self._room = max(self._room, self._light_cost)
+        turns, quantum = self._turns, self._room / len(self._turns)
+        blocked: list[Flow] = []
+        while turns and self._room > 0:
+            flow, room = turns.popleft(), self._room
+            self._serve(flow, max(0.0, room - quantum), now)
+            if flow.requests:
+                (blocked if self._room == room else turns).append(flow)
+        has_more = bool(turns)
+        # A flow that could not use its turn keeps its place.
+        turns.extendleft(reversed(blocked))
+        return has_more
+
+    def _serve(self, flow: Flow, end_room: float, now: float) -> None:
+        """Start or refuse a flow's requests until one must wait, or the tick's room has fallen to ``end_room``."""
+        requests, window, budget = flow.requests, flow.window, self._budget
+        if now >= flow.check_at:
+            flow.check_growth(now)
+        while requests and self._room > end_room:
+            origin, body, is_write, cost, deadline_seconds, received_at = requests[0]
+            waited_seconds = now - received_at
+            # An overloaded flow refuses new requests. It also refuses the oldest ones if its queue is far too long.
+            is_shed = flow.refuses(cost, 2)
+            if is_shed or waited_seconds >= window.max_wait_seconds(deadline_seconds):
+                flow.has_overflowed |= not is_shed
+                self._pop(flow)
+                self._limited[flow.limit] += 1
+                self.refuse(origin, body, _SUSTAINED if is_shed else _QUEUE_FULL)
+                continue
+            uses_window = flow.in_flight + cost > self._light_cost
+            if uses_window and not window.has_room(flow.in_flight, deadline_seconds, now):
+                flow.limit = Limit.WINDOW
+                return
+            if is_write and budget.bytes_per_second and not budget.try_write(flow, len(body), now):
+                flow.limit = Limit.STORAGE
+                if flow.advance_read(keys_in):
+                    continue
+                return
+            self._pop(flow)
+            self._limited[flow.limit] += waited_seconds >= LIMITED_SECONDS
+            self._room -= cost
+            flow.started_cost += cost
+            call = self.parser.add(origin, body, round(waited_seconds * 1000))
+            if call is not None and call.all_keys:
+                call.cost, self._dispatched[call] = cost, (flow, uses_window)
+                self.in_flight += cost
+                flow.in_flight += cost
+                if uses_window:
+                    window.in_flight += cost
+
+    def _pop(self, flow: Flow) -> None:
+        size = len(flow.pop().body)
+        count, used_bytes = self._usage.pop(flow.client)
+        if count > 1:
+            self._usage[flow.client] = count - 1, used_bytes - size
+        self.count -= 1
+        self._bytes -= size
+
+    def _forget_idle_flows(self, now: float) -> None:
+        self._sweep_at, idle_since = now + _IDLE_SECONDS, now - _IDLE_SECONDS
+        self._flows = {
+            name: flow
+            for name, flow in self._flows.items()
+            if flow.requests or flow.in_flight or flow.check_at > idle_since
+        }
+        self._windows = {flow.keyspace: flow.window for flow in self._flows.values()}

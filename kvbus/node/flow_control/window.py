@@ -1,0 +1,75 @@
+"""A delay-based congestion window, which limits the work that a node has in flight for one keyspace.
+
+Started work can only succeed or time out, and it delays other clients at the replicas. The excess therefore waits in
+the request queue, where clients take turns and a refusal is definite.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from kvbus.core.request import DEADLINE_SHARE
+
+_TARGET_SECONDS = 0.05
+"""The time that started work should take. Longer queues at the replicas add latency and little throughput."""
+_SLOW_PATH_FACTOR = 1.5
+"""On a slow disk or link, the target is this multiple of the fastest round."""
+_STALL_SHARE = 1 / 16
+"""A full window that completes nothing for this share of a deadline doubles."""
+_MAX_DOUBLINGS = 3
+"""The limit for one round. During a long stall, the other requests stay in the queue, where they can be refused."""
+
+
+class Window:
+    """The limit on the cost of the requests in flight.
+
+    One flow may fill the window, and many flows together may fill half as much again. A flow whose requests are slow,
+    for example on a hot key, therefore leaves room for the others. Source: Choudhury and Hahne, "Dynamic queue length
+    thresholds for shared-memory packet switches".
+
+    A *round* begins when a flow finds no room, and ends when as much work has completed as was in flight at that time.
+    Its duration is therefore the mean latency of started work.
+
+    Attributes:
+        in_flight: The cost of the requests that have started in this window. The caller adds to it.
+    """
+
+    def __init__(self, min_size: int) -> None:
+        self._min_size = self._size = float(min_size)
+        self.in_flight = self._unfinished = self._doublings = 0
+        self._round_seconds = self._round_at = self._progress_at = 0.0
+        self._fastest_seconds = inf
+
+    def has_room(self, flow_in_flight: int, deadline_seconds: float, now: float) -> bool:
+        """Return whether a flow that has ``flow_in_flight`` may start a request with this deadline."""
+        if 2 * self.in_flight + flow_in_flight < 3 * self._size:
+            return True
+        if self._unfinished <= 0:
+            self._unfinished, self._doublings = self.in_flight, 0
+            self._round_at = self._progress_at = now
+        elif now >= self._progress_at + deadline_seconds * _STALL_SHARE and self._doublings < _MAX_DOUBLINGS:
+            # Busy replicas complete work steadily. This work waits for a link, a disk or an election instead, and the
+            # queued requests can share that wait.
+            self._size, self._progress_at = 2 * self._size, now
+            self._doublings += 1
+        return 2 * self.in_flight + flow_in_flight < 3 * self._size
+
+    def finish(self, cost: int, now: float) -> None:
+        """Record a completed request, and resize the window if that ends a round."""
+        self.in_flight -= cost
+        if self._unfinished <= 0:
+            return
+        self._unfinished -= cost
+        self._progress_at = now
+        if self._unfinished <= 0 and now > self._round_at:
+            seconds = self._round_seconds = now - self._round_at
+            self._fastest_seconds = min(self._fastest_seconds, seconds)
+            target = max(_TARGET_SECONDS, self._fastest_seconds * _SLOW_PATH_FACTOR)
+            self._size = max(self._min_size, self._size * min(target / seconds, 2.0))
+
+    def max_wait_seconds(self, deadline_seconds: float) -> float:
+        """Return the wait after which a request would probably time out if it were started."""
+        return min(
+            deadline_seconds * DEADLINE_SHARE,
+            max(deadline_seconds - _SLOW_PATH_FACTOR * self._round_seconds, deadline_seconds / 2),
+        )
