@@ -16,7 +16,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
-from kvbus.core.storage_budget import StorageBudget
+from kvbus.core.flow_control.storage_budget import StorageBudget
 from kvbus.core.tick import Tick
 
 SLICE_SECONDS = 0.001

@@ -17,11 +17,11 @@ from kvbus.cluster.membership import Membership
 from kvbus.cluster.paxos import Paxos, PaxosState
 from kvbus.cluster.readiness import Readiness
 from kvbus.config.loader import NodeConfig
+from kvbus.core.flow_control.per_key_wait_queue import PerKeyWaitQueue
 from kvbus.core.keyspace import AFTER_ALL, Keyspace
 from kvbus.core.links import Links
 from kvbus.core.metrics import Metrics
 from kvbus.core.pacing import Pacer
-from kvbus.core.per_key_wait_queue import PerKeyWaitQueue
 from kvbus.core.topology import Topology
 from kvbus.core.topology.features import FEATURES, FILE_KEYSPACES, FRAGMENTS, STORAGE_BACKLOG, mode_features
 from kvbus.core.topology.file_keyspaces import layouts_of

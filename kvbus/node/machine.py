@@ -32,8 +32,8 @@ from kvbus.cluster.membership import TOPOLOGY_FRAME_KINDS, Membership
 from kvbus.cluster.readiness import Readiness
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.capabilities import BUILT_IN, Capabilities
+from kvbus.core.flow_control.per_key_wait_queue import PerKeyWaitQueue
 from kvbus.core.keyspace import DroppedKeyspace, Keyspace
-from kvbus.core.per_key_wait_queue import PerKeyWaitQueue
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology.changes import pending_moves
 from kvbus.core.types import Lsn, NodeIndex

@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import cast
 
+from kvbus.core.flow_control.per_key_wait_queue import PerKeyWaitQueue
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.operations import DIRECT_GET, KIND_OF, OPERATIONS, READS, TYPED_HINT, WATCH, in_scope
-from kvbus.core.per_key_wait_queue import PerKeyWaitQueue
 from kvbus.core.request import (
     DEFAULT_OPTIONS,
     MAX_DEADLINE_MS,

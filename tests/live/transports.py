@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from kvbus.core.flow_control.storage_budget import StorageBudget
 from kvbus.core.metrics import Metrics
-from kvbus.core.storage_budget import StorageBudget
 from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex
 from kvbus.node.flow_control.request_queue import TICK_COST, RequestQueue

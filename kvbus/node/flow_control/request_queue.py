@@ -2,7 +2,7 @@
 
 A node without a backlog starts each request at once. Otherwise the requests wait in flows
 (:mod:`.flow`), which take turns. A flow's next request starts if the tick has room, if the keyspace's window has room
-(:mod:`.window`), and, for a write, if the storage budget allows it (:mod:`kvbus.core.storage_budget`).
+(:mod:`.window`), and, for a write, if the storage budget allows it.
 
 Work is measured as *cost*. A request costs one unit for each key or for each 4 KiB, whichever is more.
 
@@ -17,9 +17,9 @@ from collections import deque
 from collections.abc import Sequence
 from math import inf
 
+from kvbus.core.flow_control.storage_budget import POLL_SECONDS, StorageBudget
 from kvbus.core.metrics import LIMITED_SECONDS, Limit, Metrics
 from kvbus.core.request import Call, ClientOrigin
-from kvbus.core.storage_budget import POLL_SECONDS, StorageBudget
 from kvbus.node.flow_control.flow import Flow, QueuedRequest
 from kvbus.node.flow_control.window import Window
 from kvbus.wire.cbor import dumps

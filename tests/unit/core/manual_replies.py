@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from kvbus.core.flow_control.per_key_wait_queue import PerKeyWaitQueue
 from kvbus.core.metrics import Metrics
-from kvbus.core.per_key_wait_queue import PerKeyWaitQueue
 from kvbus.core.request import Call, ClientOrigin, RequestColumns
 from kvbus.core.tick import Effects, Tick
 from kvbus.plugins import mode_plugin

@@ -26,9 +26,12 @@ def counters(load):
     return operations, load.refused, load.received_bytes, load.sent_bytes
 
 
-def parsed(fields, waited_ms=0):
+def parsed(fields, *, is_shed=False):
     parser = RequestParser({"carts": ServedKeyspace("ap", "ctx", mode_plugin("ap").operations)}, Limits())
-    parser.add(ClientOrigin(b"c", False), dumps(fields), waited_ms)
+    if is_shed:
+        parser.shed(ClientOrigin(b"c", False), dumps(fields), Overloaded("busy"))
+    else:
+        parser.add(ClientOrigin(b"c", False), dumps(fields))
     refused = parser.drain_into(tick := Tick(0, 0))
     others = [*tick.node_requests, *tick.direct_gets]
     (call,) = refused + [each.calls[0] for each in tick.requests] + [each.call for each in others]
@@ -43,8 +46,8 @@ def test_each_key_of_a_batch_is_either_served_or_refused(metrics):
     assert counters(metrics.keyspaces["carts"]) == ({"get": 2}, 1, len(dumps(BATCH)), 70)
 
 
-def test_batch_that_expired_in_the_queue_counts_all_its_keys(metrics):
-    metrics.record_reply(parsed(BATCH, waited_ms=60_000), 0, 0.0)
+def test_batch_that_the_queue_refused_counts_all_its_keys(metrics):
+    metrics.record_reply(parsed(BATCH, is_shed=True), 0, 0.0)
     assert (metrics.keyspaces["carts"].refused, metrics.keyspaces["carts"].operations["get"]) == (3, 0)
 
 

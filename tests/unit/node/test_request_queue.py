@@ -8,9 +8,9 @@ from itertools import count
 
 import pytest
 
+from kvbus.core.flow_control.storage_budget import StorageBudget
 from kvbus.core.metrics import Limit
 from kvbus.core.request import ClientOrigin
-from kvbus.core.storage_budget import StorageBudget
 from kvbus.core.tick import Tick
 from kvbus.node.flow_control.request_queue import RESERVED_REQUESTS, TICK_COST, RequestQueue
 from kvbus.wire.cbor import decode_map, dumps

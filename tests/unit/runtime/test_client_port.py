@@ -10,9 +10,9 @@ from typing import cast
 import pytest
 import zmq
 
+from kvbus.core.flow_control.storage_budget import StorageBudget
 from kvbus.core.metrics import Metrics
 from kvbus.core.request import Call, ClientOrigin
-from kvbus.core.storage_budget import StorageBudget
 from kvbus.core.tick import Tick
 from kvbus.node.flow_control.request_queue import TICK_COST, RequestQueue
 from kvbus.ports.mode import Limits

@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 
 from kvbus.core.columns import pack_column
+from kvbus.core.flow_control.storage_budget import StorageBudget
 from kvbus.core.metrics import Metrics
-from kvbus.core.storage_budget import StorageBudget
 from kvbus.core.tick import Effects
 from kvbus.core.types import Lsn, NodeIndex
 from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly

@@ -1,0 +1,1 @@
+"""The limits that the request queue shares with the parser and the modes."""
