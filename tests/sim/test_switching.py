@@ -323,7 +323,8 @@ def test_member_that_misses_the_freeze_stops_the_switch():
 
 def test_member_that_misses_the_commit_serves_no_old_value():
     world = cluster("ap")
-    switch(world, {"commit": lambda command: world.partition("n3")})
+    # The replicas of the new Raft groups must become voters first, or two of them could not elect a leader.
+    switch(world, {"track": lambda command: command.stall(2), "commit": lambda command: world.partition("n3")})
     world.timeline.run(5)  # n3 may have been the leader, so the majority needs time for an election.
     assert ask(world, "n1", "put", key=b"key-1", value=b"new", deadline_ms=9000)["ok"]
     assert refusal(ask(world, "n3", "get", key=b"key-1"))[0] == "overloaded"
