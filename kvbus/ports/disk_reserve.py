@@ -46,7 +46,7 @@ class WriteKind(Enum):
     NEW_DATA = 1, 1 / 4
     REPLICATED_DATA = 1 / 2, 1 / 4
     DELETE = 1 / 4, 1 / 8
-    URGENT = 1 / 8, 0
+    URGENT = 1 / 8, 1 / 16
 
 
 def reserve_bytes_for(free_bytes: int, stored_bytes: int) -> int:

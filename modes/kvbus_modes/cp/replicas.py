@@ -402,8 +402,15 @@ class Replicas:
         group_id, first = group.group_id, group.log.applied_index + 1
         if first > group.applicable_index or (first == 1 and self.snapshots.is_removing(group_id)):
             return None
+        last = group.applicable_index
+        if self.full_disks.reserve.is_low:
+            last = first - 1 + self.full_disks.applicable_count(group.log.entries(first, last))
+            if last < first:
+                # The entry waits until the old versions of the records that were touched before it are reclaimed.
+                self._apply_blocked[group_id] = None
+                return None
         try:
-            applied = self._apply_entries(group_id, group.log, group.applicable_index)
+            applied = self._apply_entries(group_id, group.log, last)
         except (ReadOnly, CorruptionError) as error:
             if isinstance(error, CorruptionError):
                 self.corrupt_replicas.suspect(group_id)

@@ -38,19 +38,15 @@ def fitting_count(
 ) -> int:
     """Return how many of another member's entries, from the first one on, this node has room for.
 
-    ``kind`` applies to the entries with new data. Deletes and their receipts always fit.
+    ``kind`` applies to the entries with new data. Touches, deletes and the receipts of deletes always fit.
     """
     reserve = reserve_of(engine)
     for at, entry in enumerate(entries if reserve.size_bytes else ()):
-        change = decode(entry)
-        if change.is_touch:
-            if not reserve.admit(touched_bytes(engine, change.keys), WriteKind.URGENT):
+        if not reserve.admit(len(entry), kind):
+            change = decode(entry)
+            writes = zip(change.keys, change.values, strict=True)
+            if any(value is not None and not receipt_keys.is_receipt(key) for key, value in writes):
                 return at
-        elif not reserve.admit(len(entry), kind) and any(
-            value is not None and not receipt_keys.is_receipt(key)
-            for key, value in zip(change.keys, change.values, strict=True)
-        ):
-            return at
     return len(entries)
 
 
@@ -104,6 +100,15 @@ class FullDisks:
         if count < len(message.entries) and not is_awaited:
             self._refused_index[group_id] = max(refused_index, message.previous_index + len(message.entries))
         return message._replace(terms=message.terms[:count], entries=message.entries[:count])
+
+    def applicable_count(self, entries: Sequence[bytes]) -> int:
+        """Return how many committed entries can be applied now. A touch is small in the log, but large when applied."""
+        for at, change in enumerate(map(decode, entries)):
+            if change.is_touch and not self.reserve.admit(
+                touched_bytes(self._context.engine, change.keys), WriteKind.URGENT
+            ):
+                return at
+        return len(entries)
 
     def majority_error(self, group_id: int) -> ReadOnly | None:
         """Return the error for new data if full disks leave a group without a majority that can store it."""
