@@ -5,8 +5,8 @@ The engine measures the disk. The modes decide what to refuse, because only they
 ==================  =========================================================================================
 free space below    consequence
 ==================  =========================================================================================
-twice the reserve   The node deletes optional files.
-the reserve         The node refuses new data from clients, and the engine reclaims the space of old records.
+twice the reserve   The node deletes optional files, and the engine reclaims the space of old records.
+the reserve         The node refuses new data from clients.
 half of it          The node also refuses new data from other members.
 a quarter of it     The node also refuses deletes from clients.
 an eighth of it     The node also refuses urgent writes. Votes, expiry and drops use the rest.
@@ -41,12 +41,14 @@ class WriteKind(Enum):
         REPLICATED_DATA: Such a write from another member.
         DELETE: A client's delete or touch.
         URGENT: Another member's write that lets this node free space, or for which a Raft group waits.
+        APPLY: The records of a committed touch. Later entries cannot be applied before it, so they need no space yet.
     """
 
     NEW_DATA = 1, 1 / 4
     REPLICATED_DATA = 1 / 2, 1 / 4
     DELETE = 1 / 4, 1 / 8
     URGENT = 1 / 8, 1 / 16
+    APPLY = 0, 1 / 16
 
 
 def reserve_bytes_for(free_bytes: int, stored_bytes: int) -> int:
@@ -100,7 +102,8 @@ class DiskReserve:
     Attributes:
         size_bytes: The size of the reserve, or 0 if the free space is unknown.
         free_bytes: The free space at the last measurement, including the reserve.
-        pending_bytes: The space that accepted writes still need before any of it is freed. It is set while ``is_low``.
+        flush_bytes: The space that the largest flush needs before it frees any. It is set while ``is_low``.
+        unapplied_bytes: The space that the unapplied Raft entries still need. It is set while ``is_low``.
         shortfall_bytes: The space that is missing for a replica that the node has declined to receive.
         is_low: Whether optional files must be deleted. The next flag implies this one.
         is_reached: Whether new data from clients is refused.
@@ -108,7 +111,8 @@ class DiskReserve:
     """
 
     def __init__(self) -> None:
-        self.size_bytes = self.free_bytes = self.pending_bytes = self.shortfall_bytes = self._admitted_bytes = 0
+        self.size_bytes = self.free_bytes = self.shortfall_bytes = 0
+        self.flush_bytes = self.unapplied_bytes = self._admitted_bytes = 0
         self.is_low = self.is_reached = self.is_exhausted = False
 
     def update(self, free_bytes: int, stored_bytes: int) -> None:
@@ -131,7 +135,8 @@ class DiskReserve:
 
     def admit(self, size_bytes: int, kind: WriteKind) -> bool:
         """Return whether a write fits, and count it if it does. Coordinators, leaders and replicas all call this."""
-        needed_bytes = self.pending_bytes + (self._admitted_bytes + size_bytes) * _WRITE_FACTOR
+        pending_bytes = self.flush_bytes + (0 if kind is WriteKind.APPLY else self.unapplied_bytes)
+        needed_bytes = pending_bytes + (self._admitted_bytes + size_bytes) * _WRITE_FACTOR
         is_too_large = size_bytes and self.free_bytes - needed_bytes < self.size_bytes * kind.value[1]
         if self.size_bytes and (is_too_large or self.refuses(kind)):
             return False

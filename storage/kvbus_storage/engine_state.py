@@ -116,7 +116,7 @@ class EngineState:
     ) -> None:
         self.options = self._configured_options = options
         self.reserve = DiskReserve()
-        self.count_pending_bytes: Callable[[], int] = lambda: 0
+        self.count_pending_bytes: Callable[[], tuple[int, int]] = lambda: (0, 0)
         self._measured_disk = disk if isinstance(disk, MeasuredDisk) else None
         # The size of the engine's files at the last measurement, the bytes written since then, and the size of
         # the reserve to which the options were fitted.
@@ -221,7 +221,7 @@ class EngineState:
             return
         reserve, was_reached = self.reserve, self.reserve.is_reached
         reserve.update(free_bytes, stored_bytes)
-        reserve.pending_bytes = self.count_pending_bytes() if reserve.is_low else 0
+        reserve.flush_bytes, reserve.unapplied_bytes = self.count_pending_bytes() if reserve.is_low else (0, 0)
         self._measure_at_bytes = min(_MEASURE_BYTES, reserve.size_bytes // _MEASUREMENTS_PER_RESERVE)
         if abs(reserve.size_bytes - self._fitted_bytes) > self._fitted_bytes // 8:
             self.options, self._fitted_bytes = self._configured_options.fitted(reserve.size_bytes), reserve.size_bytes

@@ -134,7 +134,12 @@ class Maintenance:
     def rest_seconds(self) -> float:
         """The time that writers should pause after a commit."""
         reserve = self._log.reserve
-        if reserve.is_low and self._reclaimer.is_freeing and (room_bytes := reserve.room_bytes):
+        # While level 0 is deep, its compactions take the place of rewrites.
+        if (
+            reserve.is_low
+            and (self._reclaimer.is_freeing or self.throttle.is_far_behind)
+            and (room_bytes := reserve.room_bytes)
+        ):
             return max(self.throttle.rest_seconds, space_pause_seconds(room_bytes))
         return self.throttle.rest_seconds
 
@@ -142,10 +147,10 @@ class Maintenance:
         """Update the disk reserve."""
         self._log.measure_space(self._catalog.table_bytes + self._log.tail.log_bytes + self._raft_log.archive_bytes)
 
-    def _pending_bytes(self) -> int:
+    def _pending_bytes(self) -> tuple[int, int]:
         """Return the space for the largest flush, and for the copy, the record and the table of unapplied entries."""
         flush_bytes = max(memtable.data_bytes for memtable in self._memtables.newest_first())
-        return flush_bytes + 3 * self._raft_log.unapplied_bytes()
+        return flush_bytes, 3 * self._raft_log.unapplied_bytes()
 
     def update_throttle(self) -> None:
         """Update the write throttle from the backlog, and stall writes if frozen memtables exhaust their budget."""

@@ -345,6 +345,10 @@ def test_writers_pause_near_the_reserve_only_while_space_is_being_freed(overwrit
         engine.compact_due()
         assert not engine.reserve.is_reached
     assert any(pauses) == overwrites
+    if not overwrites:
+        # This depth makes compactions urgent, but would not pause the writers on a disk with room.
+        engine._maintenance.throttle.update(frozen=0, depth=3 * OPTIONS.level0_runs)
+        assert engine.rest_seconds > 0 == engine._maintenance.throttle.rest_seconds
 
 
 def test_failed_writes_of_whole_files_leave_no_partial_file():

@@ -105,7 +105,7 @@ class FullDisks:
         """Return how many committed entries can be applied now. A touch is small in the log, but large when applied."""
         for at, change in enumerate(map(decode, entries)):
             if change.is_touch and not self.reserve.admit(
-                touched_bytes(self._context.engine, change.keys), WriteKind.URGENT
+                touched_bytes(self._context.engine, change.keys), WriteKind.APPLY
             ):
                 return at
         return len(entries)
