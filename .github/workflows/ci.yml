@@ -80,6 +80,9 @@ jobs:
         with:
           # The rolling upgrade extracts the last release from the history.
           fetch-depth: 0
+      # The runner's user owns the workspace, so git would refuse to read it as the container's root.
+      - &trust-workspace
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       # .ci/nightly installs a Kubernetes API server with micromamba.
       - &micromamba
         uses: mamba-org/setup-micromamba@v2
@@ -97,6 +100,7 @@ jobs:
       - uses: actions/checkout@v7
         with:
           fetch-depth: 0
+      - *trust-workspace
       - *micromamba
       - run: git clone --depth 1 --branch 8.0.1 https://github.com/valkey-io/valkey "$RUNNER_TEMP/valkey"
       - run: VALKEY_SOURCE="$RUNNER_TEMP/valkey" .ci/weekly
