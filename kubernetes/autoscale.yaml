@@ -68,7 +68,7 @@ spec:
             - --connect=kvbus-0.kvbus:7400,kvbus-1.kvbus:7400,kvbus-2.kvbus:7400
             - --min=3
             - --max=6
-            - --http=0.0.0.0:7404
+            - --http=*:7404
           env:
             - name: NAMESPACE
               valueFrom:

@@ -94,10 +94,11 @@ spec:
             - { name: KVBUS_NODE__CLIENT_DOMAIN, value: $(NAMESPACE).svc }
             - { name: KVBUS_CLUSTER__NAME, value: kvbus }
             - { name: KVBUS_CLUSTER__RAFT_GROUPS, value: "8" }
-            - { name: KVBUS_LISTEN__CLIENT, value: "tcp://0.0.0.0:7400" }
-            - { name: KVBUS_LISTEN__PEER, value: "tcp://0.0.0.0:7401" }
-            - { name: KVBUS_LISTEN__GOSSIP, value: "tcp://0.0.0.0:7402" }
-            - { name: KVBUS_LISTEN__HTTP, value: "0.0.0.0:7403" }
+            # The host * covers IPv4 and IPv6.
+            - { name: KVBUS_LISTEN__CLIENT, value: "tcp://*:7400" }
+            - { name: KVBUS_LISTEN__PEER, value: "tcp://*:7401" }
+            - { name: KVBUS_LISTEN__GOSSIP, value: "tcp://*:7402" }
+            - { name: KVBUS_LISTEN__HTTP, value: "*:7403" }
             - { name: KVBUS_SECURITY__INSECURE, value: "true" }
             - name: FIRST_MEMBERS
               value: |

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from socket import has_dualstack_ipv6
+
 from prometheus_client import CollectorRegistry, Counter, Gauge, start_http_server
 
 from kvbus.autoscale.policy import Decision, Rules, Sample
@@ -43,12 +45,14 @@ class AutoscaleMetrics:
                 self._load.labels(cluster).set(sample.load)
 
     def serve(self, address: str) -> None:
-        """Serve the metrics over HTTP at ``HOST:PORT``.
+        """Serve the metrics over HTTP at ``HOST:PORT``. As for a node, the host ``*`` means all addresses.
 
         Raises:
             ConfigError: The address cannot be bound.
         """
         host, _, port = address.rpartition(":")
+        if host == "*":
+            host = "::" if has_dualstack_ipv6() else "0.0.0.0"
         try:
             start_http_server(int(port), host.strip("[]"), self.registry)
         except (OSError, OverflowError) as error:

@@ -99,6 +99,15 @@ def test_controller_is_started_with_valid_options() -> None:
     assert result.returncode == 0, result.stderr
 
 
+def test_every_port_listens_on_ipv4_and_ipv6() -> None:
+    node, autoscaler = (
+        of_kind(kind)["spec"]["template"]["spec"]["containers"][0] for kind in ("StatefulSet", "Deployment")
+    )
+    addresses = [value for name, value in environment(node).items() if name.startswith("KVBUS_LISTEN__")]
+    assert addresses == ["tcp://*:7400", "tcp://*:7401", "tcp://*:7402", "*:7403"]
+    assert "--http=*:7404" in autoscaler["args"]
+
+
 def test_clients_are_given_names_that_resolve_in_every_namespace() -> None:
     container = of_kind("StatefulSet")["spec"]["template"]["spec"]["containers"][0]
     config = load_config(Path("/dev/null"), environment(container) | {"KVBUS_NODE__NAME": "kvbus-0"})
