@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple, cast
 
+from kvbus.cli.cluster_options import ClusterOptions
 from kvbus.cli.connection import Target, connected, is_refused, key_for, listens
 from kvbus.client.api.member_id import MemberId
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
@@ -41,31 +41,31 @@ class NodeResult(NamedTuple):
         return self.error is not None and self.error.code in _NO_RESPONSE_CODES
 
 
-def members(folder: Path | None, connect: str | None) -> dict[str, Target]:
+def members(cluster: ClusterOptions) -> dict[str, Target]:
     """Return all members by name, including stopped ones, as reported by the first node that responds.
 
     Raises:
         Unreachable: No node responds.
     """
-    with connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+    with connected(cluster, DEFAULT_KEYSPACE) as connection:
         return {node.name: connection.target(node) for node in connection.members}
 
 
-def current_and_former_members(folder: Path | None, connect: str | None) -> dict[str, Target]:
-    """Return the members and any former members in ``folder`` that are still running.
+def current_and_former_members(cluster: ClusterOptions) -> dict[str, Target]:
+    """Return the members and any former members in the directory of ``--dir`` that are still running.
 
     A former member may still have fault rules.
 
     Raises:
         Unreachable: No node responds.
     """
-    targets = members(folder, connect)
-    if folder is None or connect is not None:
+    targets = members(cluster)
+    if cluster.folder is None or cluster.connect is not None:
         return targets
-    cluster = next(iter(targets.values())).member.cluster
-    key = key_for(folder, connect)
-    former = [node for node in ClusterFolder(folder).nodes() if node.name not in targets and node.is_running()]
-    return targets | {node.name: Target(node.client, MemberId(cluster, node.name, ""), key) for node in former}
+    name = next(iter(targets.values())).member.cluster
+    key = key_for(cluster)
+    former = [node for node in ClusterFolder(cluster.folder).nodes() if node.name not in targets and node.is_running()]
+    return targets | {node.name: Target(node.client, MemberId(name, node.name, ""), key) for node in former}
 
 
 def broadcast(nodes: Mapping[str, Target], operation: str, fields: Mapping[str, object]) -> list[NodeResult]:

@@ -15,6 +15,7 @@ from urllib.parse import quote
 
 import typer
 
+from kvbus.cli.cluster_options import ClusterOptions
 from kvbus.client.api.member_id import ANY_MEMBER, Expected, MemberId
 from kvbus.core.capabilities import Capabilities, default_capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
@@ -65,21 +66,21 @@ def choose_key(key: Path | None) -> None:
     _chosen_key[:] = [] if key is None else [key]
 
 
-def key_for(folder: Path | None, connect: str | None) -> str | Path | None:
+def key_for(cluster: ClusterOptions) -> str | Path | None:
     """Return the credentials file to use. ``--key`` takes precedence over the file of a secured local cluster.
 
     None means that the client uses ``KVBUS_KEY``.
     """
     if _chosen_key:
         return _chosen_key[0]
-    folder, connect = cluster_location(folder, connect)
-    return ClusterFolder(folder).client_key(os.environ) if folder is not None and connect is None else None
+    folder = cluster.local_folder()
+    return None if folder is None else ClusterFolder(folder).client_key(os.environ)
 
 
-def expected_members(folder: Path | None, connect: str | None) -> Expected:
+def expected_members(cluster: ClusterOptions) -> Expected:
     """Return the identity of the node that must respond at each address. It is known only for a local cluster."""
-    folder, connect = cluster_location(folder, connect)
-    return ClusterFolder(folder).member_ids() if folder is not None and connect is None else ANY_MEMBER
+    folder = cluster.local_folder()
+    return ANY_MEMBER if folder is None else ClusterFolder(folder).member_ids()
 
 
 class Target(NamedTuple):
@@ -118,14 +119,14 @@ def node_views(topology: Mapping[str, object], reached: str) -> list[NodeView]:
     ]
 
 
-def addresses(folder: Path | None, connect: str | None) -> list[str]:
+def addresses(cluster: ClusterOptions) -> list[str]:
     """Return the client addresses to try in order, from ``--connect``, ``--dir`` or the environment.
 
     Raises:
         typer.BadParameter: No cluster is specified, or an address is malformed.
         ConfigError: The directory does not contain a cluster.
     """
-    folder, connect = cluster_location(folder, connect)
+    folder, connect = cluster.or_environment()
     if connect is not None:
         return [_parse_address(part.strip()) for part in connect.split(",")]
     if folder is not None:
@@ -134,15 +135,6 @@ def addresses(folder: Path | None, connect: str | None) -> list[str]:
         "no cluster specified: use --dir DIR for a local cluster, or --connect tcp://host:port[,…] "
         "(or set KVBUS_DIR or KVBUS_CONNECT)"
     )
-
-
-def cluster_location(folder: Path | None, connect: str | None) -> tuple[Path | None, str | None]:
-    """Return ``--dir`` and ``--connect``, or their environment variables if neither option is given."""
-    if connect is None and folder is None:
-        connect = os.environ.get("KVBUS_CONNECT") or None
-        named = os.environ.get("KVBUS_DIR")
-        folder = Path(named) if named else None
-    return folder, connect
 
 
 def _parse_address(given: str) -> str:
@@ -327,9 +319,7 @@ def _name(nodes: Sequence[NodeView], server: int) -> str:
 
 
 @contextmanager
-def connected(
-    folder: Path | None, connect: str | None, keyspace: str, routing: Routing = "direct"
-) -> Generator[ClusterConnection]:
+def connected(cluster: ClusterOptions, keyspace: str, routing: Routing = "direct") -> Generator[ClusterConnection]:
     """Connect to the first address that responds. With ``direct`` routing, that node coordinates all requests.
 
     Raises:
@@ -337,15 +327,15 @@ def connected(
     """
     from kvbus.client import Unreachable
 
-    candidates = addresses(folder, connect)
-    folder, connect = cluster_location(folder, connect)
-    expected = expected_members(folder, connect)
+    candidates = addresses(cluster)
+    expected = expected_members(cluster)
     for number, address in enumerate(candidates):
         if listens(address):
-            with _opened(candidates[number:], expected, keyspace, routing, key_for(folder, connect)) as connection:
+            with _opened(candidates[number:], expected, keyspace, routing, key_for(cluster)) as connection:
                 yield connection
             return
-    start = f"start them: kvbus cluster up --dir {shell_word(folder)}" if connect is None else "start one"
+    folder = cluster.local_folder()
+    start = "start one" if folder is None else f"start them: kvbus cluster up --dir {shell_word(folder)}"
     raise Unreachable(f"no node listens at {', '.join(candidates)}; {start}, or give other addresses")
 
 

@@ -9,6 +9,7 @@ import typer
 from typer.core import TyperCommand
 from typer.main import get_group
 
+from kvbus.cli.cluster_options import add_cluster_options
 from kvbus.cli.help_format import use_plain_help
 from kvbus.cli.plain_values import convert_plain_values
 from kvbus.cli.suggestions import SuggestingGroup
@@ -54,5 +55,6 @@ class LazyGroup(SuggestingGroup):
             parent.add_typer(command, name=name)
         else:
             parent.command(name)(command)
+        add_cluster_options(parent)
         use_plain_help(parent)
         return get_group(parent).commands[name]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -10,7 +9,6 @@ import typer
 from kvbus.cli.output import Output, note_deadline_option
 from kvbus.core.quorum import LEVELS
 
-_WHERE = "Connection"
 _QUORUM = "Quorum"
 
 
@@ -33,19 +31,6 @@ ValueOutputOption = Annotated[
         "--output",
         "-o",
         help="Output format. By default, a terminal gets a table and a pipe or file gets only the value.",
-    ),
-]
-FolderOption = Annotated[
-    Path | None,
-    typer.Option("--dir", help="Directory of a local cluster (or set KVBUS_DIR).", rich_help_panel=_WHERE),
-]
-ConnectOption = Annotated[
-    str | None,
-    typer.Option(
-        "--connect",
-        metavar="tcp://HOST:PORT[,…]",
-        help="Node addresses to try, in order (or set KVBUS_CONNECT).",
-        rich_help_panel=_WHERE,
     ),
 ]
 KeyspaceOption = Annotated[str, typer.Option("--ks", help="Keyspace to use.", metavar="KEYSPACE")]

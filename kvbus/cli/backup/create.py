@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvbus.cli.backup.listing import LocationArgument, describe, report_degraded
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import ClusterConnection, connected
-from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
+from kvbus.cli.options import OutputOption
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say, size_text, waiting
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError, ConfigError
@@ -50,8 +51,7 @@ def backup(
             help="Save what the reachable nodes hold, even without a quorum. The backup may lack acknowledged writes.",
         ),
     ] = None,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Back up all keyspaces while the cluster serves requests.
@@ -73,7 +73,7 @@ def backup(
         # List the backups now, so that an unreachable store fails before the cluster does any work.
         earlier, started_at = repository.names(), monotonic()
         with (
-            connected(folder, connect, DEFAULT_KEYSPACE, "topology") as connection,
+            connected(cluster, DEFAULT_KEYSPACE, "topology") as connection,
             waiting("backup", "partitions") as progress,
         ):
             manifest, existing = asyncio.run(_back_up(connection, repository, options, progress))

@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple, cast
 import typer
 
 from kvbus.cli.backup.listing import LocationArgument, report_degraded
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import ClusterConnection, connected
-from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
+from kvbus.cli.options import OutputOption
 from kvbus.cli.output import EXIT_NOT_FOUND, Output, print_json, print_stderr, report_errors, say, waiting
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
@@ -67,8 +68,7 @@ def restore(
     overwrite: Annotated[
         bool, typer.Option("--overwrite", help="Replace existing keys. Keys that are not in the backup are kept.")
     ] = False,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Restore a backup into a cluster of any size.
@@ -90,7 +90,7 @@ def restore(
     with report_errors(output):
         repository = Repository(location)
         name = choose_backup(repository.names(), at, location)
-        with connected(folder, connect, DEFAULT_KEYSPACE, "topology") as connection:
+        with connected(cluster, DEFAULT_KEYSPACE, "topology") as connection:
             manifest, counts = asyncio.run(_restore(connection, repository, name, selection, at=at))
     name = manifest.name
     if output is Output.JSON:

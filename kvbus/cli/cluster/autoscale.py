@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvbus.cli.connection import addresses, cluster_location, key_for
-from kvbus.cli.options import ConnectOption, FolderOption
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
+from kvbus.cli.connection import addresses, key_for
 from kvbus.cli.output import Output, report_errors, say
 from kvbus.config.schema import read_toml
 from kvbus.errors import ConfigError
@@ -39,8 +39,7 @@ def autoscale(
     provider: Annotated[
         str | None, _provider_option("--provider", "How nodes are started: local, command or kubernetes.")
     ] = None,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     min_nodes: Annotated[int | None, _policy_option("--min", "Minimum number of nodes. \\[default: 3]")] = None,
     max_nodes: Annotated[int | None, _policy_option("--max", "Maximum number of nodes.")] = None,
     target: Annotated[
@@ -93,6 +92,7 @@ def autoscale(
     from kvbus.autoscale.metrics import AutoscaleMetrics
     from kvbus.autoscale.settings import autoscale_settings
 
+    folder, connect = cluster
     options = {
         "provider": provider, "dir": folder and str(folder), "connect": connect, "min": min_nodes, "max": max_nodes,
         "target": target, "disk_target": disk_target, "out_after": out_after, "in_after": in_after, "pause": pause,
@@ -101,12 +101,12 @@ def autoscale(
     }  # fmt: skip
     with report_errors(Output.TABLE):
         settings = autoscale_settings(read_toml(config) if config else {}, options)
-        local_folder, connect = _cluster_location(settings)
-        addresses(local_folder, connect)
-        node_provider = _provider(settings, local_folder)
+        scaled = _scaled_cluster(settings)
+        addresses(scaled)
+        node_provider = _provider(settings, scaled.folder)
         controller = Controller(
             settings.rules,
-            cluster_monitor(local_folder, connect),
+            cluster_monitor(scaled),
             node_provider,
             clock=monotonic,
             report=write_line,
@@ -119,25 +119,26 @@ def autoscale(
             _run(controller, metrics, settings.every, is_dry=settings.dry_run)
 
 
-def _cluster_location(settings: AutoscaleSettings) -> tuple[Path | None, str | None]:
-    """Return (directory, None) for a local cluster, and (None, addresses) otherwise."""
-    folder, connect = cluster_location(Path(settings.dir) if settings.dir else None, settings.connect)
-    return (folder, None) if settings.provider == "local" or connect is None else (None, connect)
+def _scaled_cluster(settings: AutoscaleSettings) -> ClusterOptions:
+    """Return only the directory for a local cluster, and only the addresses otherwise."""
+    folder, connect = ClusterOptions(Path(settings.dir) if settings.dir else None, settings.connect).or_environment()
+    is_local = settings.provider == "local" or connect is None
+    return ClusterOptions(folder) if is_local else ClusterOptions(connect=connect)
 
 
-def cluster_monitor(folder: Path | None, connect: str | None) -> ClusterMonitor:
+def cluster_monitor(cluster: ClusterOptions) -> ClusterMonitor:
     """Return a poller for a local cluster or for the nodes at the given addresses.
 
     For a local cluster, the poller verifies each node's identity, because another process may have taken its port.
     """
     from kvbus.autoscale.view import ClusterMonitor
 
-    seeds = partial(addresses, folder, connect)
-    key = key_for(folder, connect)
+    seeds = partial(addresses, cluster)
+    key = key_for(cluster)
     return (
         ClusterMonitor(seeds, key=key)
-        if folder is None
-        else ClusterMonitor(seeds, ClusterFolder(folder).member_ids, key=key)
+        if cluster.folder is None
+        else ClusterMonitor(seeds, ClusterFolder(cluster.folder).member_ids, key=key)
     )
 
 

@@ -11,8 +11,9 @@ from typing import Annotated
 
 import typer
 
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import ClusterConnection, connected
-from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
+from kvbus.cli.options import OutputOption
 from kvbus.cli.output import Output, print_json, print_stderr, report_errors, say
 from kvbus.core.capabilities import BUILT_IN, match_mode
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, MAX_VALUE_BYTES
@@ -76,8 +77,7 @@ def add(
     w: WriteOption = None,
     availability: AvailabilityOption = None,
     conflicts: ConflictsOption = None,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Add a keyspace.
@@ -98,7 +98,7 @@ def add(
         settings["placement"] = placement
     if typed:
         settings["typed"] = True
-    _request_change(name, settings, folder, connect, output, is_new=True)
+    _request_change(name, settings, cluster, output, is_new=True)
 
 
 @app.command("set")
@@ -123,8 +123,7 @@ def change(
     w: WriteOption = None,
     availability: AvailabilityOption = None,
     conflicts: ConflictsOption = None,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Change a keyspace's mode, value limit or consistency settings.
@@ -135,7 +134,7 @@ def change(
     if mode is None:
         if siblings is not None or preview:
             raise typer.BadParameter("--siblings and --preview apply only to a switch; add --mode, or omit them")
-        _request_change(name, {**settings, "value_bytes": value_bytes}, folder, connect, output, is_new=False)
+        _request_change(name, {**settings, "value_bytes": value_bytes}, cluster, output, is_new=False)
         return
     if value_bytes is not None:
         raise typer.BadParameter("a switch keeps the value limit; set --value-bytes with a command of its own")
@@ -143,7 +142,7 @@ def change(
 
     mode, given = match_mode(mode, BUILT_IN), {key: value for key, value in settings.items() if value is not None}
     switched = None
-    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE, "topology") as connection:
+    with report_errors(output), connected(cluster, DEFAULT_KEYSPACE, "topology") as connection:
         _require_accepted(connection)
         if has_mode := connection.keyspaces.get(name, {}).get("mode") == mode:
             if given and not preview:
@@ -178,8 +177,7 @@ def apply_file(
     siblings: Annotated[
         Siblings, typer.Option(help="In a switch to cp: stop at keys with siblings, or keep the newest value of each.")
     ] = Siblings.STOP,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Make the keyspaces match a configuration file.
@@ -196,7 +194,7 @@ def apply_file(
             raise ConfigError(f"{file} does not exist; name a configuration file")
         if not (wanted := read_keyspaces(file)):
             raise ConfigError(f"{file} defines no keyspace; add a section such as [keyspaces.default]")
-        with connected(folder, connect, DEFAULT_KEYSPACE, "topology") as connection:
+        with connected(cluster, DEFAULT_KEYSPACE, "topology") as connection:
             _require_accepted(connection)
             steps = apply.plan(connection, wanted)
             apply.show_plan(connection, steps, show, keeps_newest=keeps_newest)
@@ -217,15 +215,14 @@ def apply_file(
 def drop(
     name: NameArgument,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Drop a keyspace and permanently delete its data on all nodes.
 
     Afterwards, you can add a new keyspace of the same name, in either mode.
     """
-    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+    with report_errors(output), connected(cluster, DEFAULT_KEYSPACE) as connection:
         _require_accepted(connection)
         if name not in connection.keyspaces:
             raise BadRequest(f"there is no keyspace {name}; there are: {', '.join(connection.keyspaces)}")
@@ -252,9 +249,9 @@ def _quorum(text: str | None) -> int | str | None:
 
 
 def _request_change(
-    name: str, settings: Mapping[str, object], folder: Path | None, connect: str | None, output: Output, *, is_new: bool
+    name: str, settings: Mapping[str, object], cluster: ClusterOptions, output: Output, *, is_new: bool
 ) -> None:
-    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+    with report_errors(output), connected(cluster, DEFAULT_KEYSPACE) as connection:
         _require_accepted(connection)
         keyspaces = connection.hello["keyspaces"]
         exists = isinstance(keyspaces, dict) and name in keyspaces

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvbus.cli.cluster_options import ClusterOptions
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import Output, print_json, print_stderr, report_errors, say, table, waiting
 from kvbus.config.data_centres import Sites
@@ -148,7 +149,7 @@ def _apply_keyspaces(
     from kvbus.local.config_files import write_switched
 
     try:
-        with connected(cluster_folder.folder, None, DEFAULT_KEYSPACE, "topology") as connection:
+        with connected(ClusterOptions(cluster_folder.folder), DEFAULT_KEYSPACE, "topology") as connection:
             steps = apply.plan(connection, wanted, keeps_omitted=True)
             if steps and not may_apply:
                 names = ", ".join(dict.fromkeys(step.keyspace for step in steps))
@@ -421,7 +422,7 @@ def _faults_at(folder: Path, nodes: Sequence[LocalNode]) -> list[str]:
     from kvbus.cli.admin_requests import broadcast, describe_faults
     from kvbus.cli.connection import Target, key_for
 
-    key = key_for(folder, None)
+    key = key_for(ClusterOptions(folder))
     results = broadcast({node.name: Target(node.client, node.member_id(), key) for node in nodes}, "faults", {})
     return describe_faults([rule for response in results for rule in response.rules])
 

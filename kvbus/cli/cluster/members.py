@@ -9,17 +9,16 @@ from collections import Counter
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from math import inf
-from pathlib import Path
 from time import monotonic, sleep
 from typing import Annotated, cast
 
 import typer
 
 from kvbus.cli.cluster.disk_room import shortages
-from kvbus.cli.cluster.local import FolderOption as LocalFolderOption
-from kvbus.cli.cluster.local import print_node_result
-from kvbus.cli.connection import ClusterConnection, cluster_location, connected, keyspace_capabilities, moving_replicas
-from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
+from kvbus.cli.cluster.local import FolderOption, print_node_result
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
+from kvbus.cli.connection import ClusterConnection, connected, keyspace_capabilities, moving_replicas
+from kvbus.cli.options import OutputOption
 from kvbus.cli.output import EXIT_ERROR, EXIT_INTERRUPTED, Output, print_json, print_stderr, report_errors, say, waiting
 from kvbus.cli.status.ring import move_lines, moves
 from kvbus.cli.status.survey import survey_cluster
@@ -44,7 +43,7 @@ NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="A node's name
 
 
 def add(
-    folder: LocalFolderOption,
+    folder: FolderOption,
     name: Annotated[
         str | None,
         typer.Argument(metavar="[NAME]", help="Name of the new node. Defaults to the next name in sequence."),
@@ -62,7 +61,7 @@ def add(
         cluster_folder = ClusterFolder(folder)
         node = add_node_and_wait(cluster_folder, name)
         with _report_on_interrupt(f"{node.name} has joined, and rebalancing continues"):
-            moved = _wait_for_rebalancing(folder, None, timeout)
+            moved = _wait_for_rebalancing(ClusterOptions(folder), timeout)
         message = f"{node.name} has joined and holds its share of the data; it serves clients at {node.client}"
         if not moved:
             message = f"{node.name} has joined and serves clients at {node.client}; rebalancing continues; {_SEE}"
@@ -86,8 +85,7 @@ def leave(
     ] = False,
     preview: PreviewOption = False,
     timeout: TimeoutOption = 600.0,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Decommission a node: move its data to the other nodes and remove it from the cluster.
@@ -100,27 +98,27 @@ def leave(
         if cancel:
             if lost or force or "," in name:
                 raise ConfigError("--cancel takes one name and cannot undo a force-removal; omit --lost and --force")
-            _cancel_leave(name, preview, timeout, folder, connect, output)
+            _cancel_leave(name, preview, timeout, cluster, output)
             return
         if not lost and (force or "," in name):
             raise ConfigError("--force and several names apply only to permanently lost nodes; add --lost")
         # The node may have left already, if the user interrupted this command earlier and is now repeating it.
         epoch = None
-        if _has_left(folder, connect, name):
+        if _has_left(cluster, name):
             if preview:
                 raise ConfigError(f"{name} has already left")
-        elif not (epoch := _request_change(folder, connect, "leave", fields, preview, output)):
+        elif not (epoch := _request_change(cluster, "leave", fields, preview, output)):
             return
         elif unavailable := ",".join(
-            each for each in _unavailable_members(folder, connect) if not lost or each not in name.split(",")
+            each for each in _unavailable_members(cluster) if not lost or each not in name.split(",")
         ):
             print_stderr(
                 f"rebalancing may wait for nodes that are down; if they are lost, run: kvbus leave {unavailable} --lost"
             )
         with _report_on_interrupt(f"decommissioning of {name} continues"):
-            moved = _wait_for_rebalancing(folder, connect, timeout, name, inf if lost or not epoch else epoch)
-        is_gone = moved or _has_left(folder, connect, name)
-        local = [_remove_local_node(folder, connect, each) for each in name.split(",")] if is_gone else []
+            moved = _wait_for_rebalancing(cluster, timeout, name, inf if lost or not epoch else epoch)
+        is_gone = moved or _has_left(cluster, name)
+        local = [_remove_local_node(cluster, each) for each in name.split(",")] if is_gone else []
         if output is Output.JSON:
             print_json({"name": name, "gone": is_gone, "moved": moved})
         elif is_gone:
@@ -135,13 +133,11 @@ def leave(
             raise typer.Exit(EXIT_ERROR)
 
 
-def _cancel_leave(
-    name: str, preview: bool, timeout: float, folder: Path | None, connect: str | None, output: Output
-) -> None:
-    if not _request_change(folder, connect, "leave", {"name": name, "cancel": True}, preview, output):
+def _cancel_leave(name: str, preview: bool, timeout: float, cluster: ClusterOptions, output: Output) -> None:
+    if not _request_change(cluster, "leave", {"name": name, "cancel": True}, preview, output):
         return
     with _report_on_interrupt(f"{name} stays a member, and rebalancing continues"):
-        moved = _wait_for_rebalancing(folder, connect, timeout)
+        moved = _wait_for_rebalancing(cluster, timeout)
     if output is Output.JSON:
         print_json({"name": name, "gone": False, "moved": moved})
     else:
@@ -155,16 +151,15 @@ def weight(
     ],
     preview: PreviewOption = False,
     timeout: TimeoutOption = 600.0,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Set a node's weight, which determines its share of the data."""
     with report_errors(output):
-        if not _request_change(folder, connect, "weigh", {"name": name, "weight": share}, preview, output):
+        if not _request_change(cluster, "weigh", {"name": name, "weight": share}, preview, output):
             return
         with _report_on_interrupt(f"{name} has weight {share:g}, and rebalancing continues"):
-            moved = _wait_for_rebalancing(folder, connect, timeout)
+            moved = _wait_for_rebalancing(cluster, timeout)
         if output is Output.JSON:
             print_json({"name": name, "weight": share, "done": moved})
         else:
@@ -178,8 +173,7 @@ def replicas(
     ],
     preview: PreviewOption = False,
     timeout: TimeoutOption = 600.0,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Raise the replication factor or add a data centre while the cluster serves requests.
@@ -188,14 +182,14 @@ def replicas(
     """
     with report_errors(output):
         replication = _parse_replicas(count)
-        is_requested = _request_change(folder, connect, "replicas", {"replicas": replication}, preview, output)
-        with connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+        is_requested = _request_change(cluster, "replicas", {"replicas": replication}, preview, output)
+        with connected(cluster, DEFAULT_KEYSPACE) as connection:
             for warning in _replicas_warnings(connection, replication):
                 print_stderr(warning)
         if not is_requested:
             return
         with _report_on_interrupt(f"the replication factor is {count}, and rebalancing continues"):
-            moved = _wait_for_rebalancing(folder, connect, timeout)
+            moved = _wait_for_rebalancing(cluster, timeout)
         if output is Output.JSON:
             print_json({"replicas": replication, "done": moved})
         else:
@@ -236,15 +230,15 @@ def _replicas_warnings(connection: ClusterConnection, replication: int | Mapping
     return warnings
 
 
-def _has_left(folder: Path | None, connect: str | None, name: str) -> bool:
-    with connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+def _has_left(cluster: ClusterOptions, name: str) -> bool:
+    with connected(cluster, DEFAULT_KEYSPACE) as connection:
         return set(name.split(",")) <= {node.name for node in connection.nodes} - {
             node.name for node in connection.members
         }
 
 
-def _unavailable_members(folder: Path | None, connect: str | None) -> list[str]:
-    with connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+def _unavailable_members(cluster: ClusterOptions) -> list[str]:
+    with connected(cluster, DEFAULT_KEYSPACE) as connection:
         return [node.name for node in connection.members if node.status != "up" and not node.is_witness]
 
 
@@ -259,8 +253,7 @@ def _report_on_interrupt(what: str) -> Generator[None]:
 
 
 def _request_change(
-    folder: Path | None,
-    connect: str | None,
+    cluster: ClusterOptions,
     operation: str,
     fields: Mapping[str, object],
     preview: bool,
@@ -270,7 +263,7 @@ def _request_change(
 
     With ``preview``, only print the change's effects and return None.
     """
-    with connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+    with connected(cluster, DEFAULT_KEYSPACE) as connection:
         # A force-removal and a cancellation are remedies, so a lack of space must not block them.
         if not (fields.get("lost") or fields.get("cancel")):
             plan = connection.client.admin(operation, {**fields, "preview": True}, deadline_ms=_DEADLINE_MS)
@@ -313,7 +306,7 @@ def _print_preview(connection: ClusterConnection, reply: Mapping[str, object], o
 
 
 def _wait_for_rebalancing(
-    folder: Path | None, connect: str | None, timeout: float, leaving: str | None = None, leaving_at: float = inf
+    cluster: ClusterOptions, timeout: float, leaving: str | None = None, leaving_at: float = inf
 ) -> bool:
     """Wait until rebalancing has finished and the node ``leaving`` is no longer a member. Return False on timeout.
 
@@ -325,7 +318,7 @@ def _wait_for_rebalancing(
     with waiting("moving", "replicas") as progress:
         while True:
             try:
-                with connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+                with connected(cluster, DEFAULT_KEYSPACE) as connection:
                     remaining = len(moving_replicas(connection.topology))
                     members: dict[str | None, bool] = {node.name: node.is_leaving for node in connection.members}
                     epoch = cast("int", connection.topology["epoch"])
@@ -351,12 +344,12 @@ def _wait_for_rebalancing(
             sleep(_POLL_SECONDS)
 
 
-def _remove_local_node(folder: Path | None, connect: str | None, name: str) -> LocalNode | None:
+def _remove_local_node(cluster: ClusterOptions, name: str) -> LocalNode | None:
     """Stop a decommissioned local node and remove it from the node list. Return None if it is not local."""
     from kvbus.local.add_node import remove_node
 
-    folder, connect = cluster_location(folder, connect)
-    if folder is None or connect is not None:
+    folder = cluster.local_folder()
+    if folder is None:
         return None
     cluster_folder = ClusterFolder(folder)
     if name not in [node.name for node in cluster_folder.nodes()]:

@@ -5,21 +5,19 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import ClusterConnection, connected
 from kvbus.cli.data.typed_output import collection_json, collection_lines, collection_of, collection_text
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
-    ConnectOption,
     ContextOption,
     DeadlineOption,
     DebugOption,
     DeleteContextOption,
-    FolderOption,
     KeyArgument,
     KeyspaceOption,
     LevelOption,
@@ -63,8 +61,7 @@ ValueArgument = Annotated[str, typer.Argument(metavar="VALUE", help="The value, 
 def put(
     key: KeyArgument,
     value: ValueArgument,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
     w: WriteQuorumOption = None,
     pw: WritePrimariesOption = None,
@@ -82,7 +79,7 @@ def put(
     """
     context = _context(ctx)
     data = sys.stdin.buffer.read() if value == "-" else value.encode(errors="surrogateescape")
-    with report_errors(output), connected(folder, connect, ks) as connection:
+    with report_errors(output), connected(cluster, ks) as connection:
         reply = connection.client.put(
             _bytes(key), data, ctx=context, w=w, pw=pw, cl=cl, ttl_ms=ttl_ms, receipt=receipt, deadline_ms=deadline_ms
         )
@@ -91,8 +88,7 @@ def put(
 
 def delete(
     key: KeyArgument,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
     w: WriteQuorumOption = None,
     pw: WritePrimariesOption = None,
@@ -118,11 +114,11 @@ def delete(
         if ctx is not None or receipt or debug:
             raise typer.BadParameter("cannot be combined with --ctx, --receipt or --debug", param_hint="--prefix")
         if dry_run:
-            _list_deletions(key, folder, connect, ks, output)
+            _list_deletions(key, cluster, ks, output)
         else:
-            _delete_all(key, folder, connect, ks, {"w": w, "pw": pw, "cl": cl, "deadline_ms": deadline_ms}, output)
+            _delete_all(key, cluster, ks, {"w": w, "pw": pw, "cl": cl, "deadline_ms": deadline_ms}, output)
         return
-    with report_errors(output), connected(folder, connect, ks) as connection:
+    with report_errors(output), connected(cluster, ks) as connection:
         reply = connection.client.delete(
             _bytes(key), ctx=context, w=w, pw=pw, cl=cl, receipt=receipt, deadline_ms=deadline_ms
         )
@@ -131,8 +127,8 @@ def delete(
         _print_write(connection, done, key, reply, debug, output)
 
 
-def _list_deletions(prefix: str, folder: Path | None, connect: str | None, ks: str, output: Output) -> None:
-    with report_errors(output), connected(folder, connect, ks, "topology") as connection:
+def _list_deletions(prefix: str, cluster: ClusterOptions, ks: str, output: Output) -> None:
+    with report_errors(output), connected(cluster, ks, "topology") as connection:
         entries = connection.client.scan(_bytes(prefix))
         keys = sorted(entry.key for entry in entries)
     if output is Output.JSON:
@@ -145,11 +141,9 @@ def _list_deletions(prefix: str, folder: Path | None, connect: str | None, ks: s
         print_stderr("degraded: too few replicas answered, so the list may be incomplete")
 
 
-def _delete_all(
-    prefix: str, folder: Path | None, connect: str | None, ks: str, options: WriteOptions, output: Output
-) -> None:
+def _delete_all(prefix: str, cluster: ClusterOptions, ks: str, options: WriteOptions, output: Output) -> None:
     count = 0
-    with report_errors(output), connected(folder, connect, ks, "topology") as connection:
+    with report_errors(output), connected(cluster, ks, "topology") as connection:
         entries = connection.client.scan(_bytes(prefix))
         keys = [entry.key for entry in entries]
         for start in range(0, len(keys), _DELETE_BATCH_KEYS):
@@ -168,8 +162,7 @@ def _delete_all(
 
 def get(
     key: KeyArgument,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
     r: ReadQuorumOption = None,
     pr: ReadPrimariesOption = None,
@@ -193,7 +186,7 @@ def get(
     if raw and (shows_more or output is Output.JSON):
         raise typer.BadParameter("cannot be combined with --receipt, --explain, --debug or -o json", param_hint="--raw")
     is_plain = output is None and not shows_more and not sys.stdout.isatty()
-    with report_errors(output or Output.TABLE), connected(folder, connect, ks) as connection:
+    with report_errors(output or Output.TABLE), connected(cluster, ks) as connection:
         read = partial(
             connection.client.get,
             _bytes(key),
@@ -212,7 +205,7 @@ def get(
             if raw:
                 raise
             reply = read(any_type=True)
-        resolving_put = _resolving_put(key, reply, folder, connect, ks)
+        resolving_put = _resolving_put(key, reply, cluster, ks)
         if raw or (is_plain and len(reply.values) < 2):
             _write_value(connection, key, reply, resolving_put)
         elif output is Output.JSON:
@@ -228,8 +221,7 @@ def cas(
     value: ValueArgument,
     rev: Annotated[int, typer.Option("--rev", min=0, help="Expected revision. 0 means that the key must not exist.")],
     ttl_ms: TtlOption = None,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     receipt: ReceiptOption = False,
@@ -240,7 +232,7 @@ def cas(
     This command requires a CP keyspace. The put and get commands show a key's revision.
     """
     data = sys.stdin.buffer.read() if value == "-" else value.encode(errors="surrogateescape")
-    with report_errors(output), connected(folder, connect, ks) as connection:
+    with report_errors(output), connected(cluster, ks) as connection:
         if connection.mode() == "ap":
             raise Unsupported(
                 f"cas requires a keyspace of mode cp, but {ks} has mode ap; "
@@ -259,8 +251,7 @@ def incr(
         str | None, typer.Option("--id", help="Idempotency key: a retry with the same id is applied only once.")
     ] = None,
     ttl_ms: TtlOption = None,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     output: OutputOption = Output.TABLE,
@@ -272,7 +263,7 @@ def incr(
 
     This command requires a CP keyspace or a typed keyspace. In mode ap, the result may lack concurrent increments.
     """
-    with report_errors(output), connected(folder, connect, ks) as connection:
+    with report_errors(output), connected(cluster, ks) as connection:
         number = connection.client.incr(
             _bytes(key), by, id=once, ttl_ms=ttl_ms, w=w, pw=pw, cl=cl, deadline_ms=deadline_ms
         )
@@ -288,8 +279,7 @@ def incr(
 def touch(
     key: KeyArgument,
     ttl_ms: Annotated[int, typer.Argument(metavar="MS", min=1, help="The new TTL in milliseconds.")],
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     output: OutputOption = Output.TABLE,
@@ -304,7 +294,7 @@ def touch(
 
     The get command shows the remaining TTL.
     """
-    with report_errors(output), connected(folder, connect, ks) as connection:
+    with report_errors(output), connected(cluster, ks) as connection:
         exists = connection.client.touch(_bytes(key), ttl_ms, rev=rev, w=w, pw=pw, cl=cl, deadline_ms=deadline_ms)
         is_degraded = connection.client.degraded_writes > 0
         if output is Output.JSON:
@@ -384,9 +374,10 @@ def _print_write(
     _print_reply_details(connection, reply, debug, "stored it")
 
 
-def _resolving_put(key: str, reply: GetReply, folder: Path | None, connect: str | None, ks: str) -> str:
+def _resolving_put(key: str, reply: GetReply, cluster: ClusterOptions, ks: str) -> str:
     """Return the shell command that replaces all siblings in ``reply``."""
     words = ["kvbus", "put"]
+    folder, connect = cluster
     for option, given in (("--dir", folder), ("--connect", connect), ("--ks", ks if ks != DEFAULT_KEYSPACE else None)):
         words += [option, str(given)] if given is not None else []
     words += ["--ctx", reply.ctx.hex() if reply.ctx is not None else ""]

@@ -6,13 +6,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import connected
 from kvbus.cli.data.typed_output import collection_json, collection_of, collection_text
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
-    ConnectOption,
     DeadlineOption,
-    FolderOption,
     KeyspaceOption,
     LevelOption,
     OutputOption,
@@ -30,8 +29,7 @@ if TYPE_CHECKING:
 
 def scan(
     prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="List only keys with this prefix.")] = "",
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
     values: Annotated[bool, typer.Option("--values", help="Also show the values.")] = False,
     start: Annotated[str | None, typer.Option(metavar="KEY", help="List only this key and higher keys.")] = None,
@@ -51,7 +49,7 @@ def scan(
     --reverse work only within one partition. Use a keyspace created with "--placement one", or use "--placement tags"
     and put a {tag} in PREFIX.
     """
-    with report_errors(output), connected(folder, connect, ks) as connection:
+    with report_errors(output), connected(cluster, ks) as connection:
         prefix_bytes = prefix.encode(errors="surrogateescape")
         low, high = (None if bound is None else bound.encode(errors="surrogateescape") for bound in (start, end))
         entries = connection.client.scan(

@@ -7,13 +7,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import connected
 from kvbus.cli.data.typed_output import collection_json, collection_lines
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
-    ConnectOption,
     DeadlineOption,
-    FolderOption,
     KeyArgument,
     KeyspaceOption,
     LevelOption,
@@ -39,8 +38,7 @@ MembersArgument = Annotated[list[str], typer.Argument(metavar="MEMBER...", help=
 def add(
     key: KeyArgument,
     given: MembersArgument,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
     w: WriteQuorumOption = None,
     pw: WritePrimariesOption = None,
@@ -53,7 +51,7 @@ def add(
 
     This command requires a typed keyspace. Without --ttl-ms, the key keeps its TTL.
     """
-    with report_errors(output), connected(folder, connect, ks) as connection:
+    with report_errors(output), connected(cluster, ks) as connection:
         reply = connection.client.add(
             fsencode(key), *map(fsencode, given), w=w, pw=pw, cl=cl, ttl_ms=ttl_ms, deadline_ms=deadline_ms
         )
@@ -63,8 +61,7 @@ def add(
 def remove(
     key: KeyArgument,
     given: MembersArgument,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
     w: WriteQuorumOption = None,
     pw: WritePrimariesOption = None,
@@ -77,7 +74,7 @@ def remove(
 
     This command requires a typed keyspace. To remove a whole key, use kvbus delete.
     """
-    with report_errors(output), connected(folder, connect, ks) as connection:
+    with report_errors(output), connected(cluster, ks) as connection:
         reply = connection.client.remove(
             fsencode(key), *map(fsencode, given), w=w, pw=pw, cl=cl, ttl_ms=ttl_ms, deadline_ms=deadline_ms
         )
@@ -92,8 +89,7 @@ def set_fields(
     removed: Annotated[
         list[str] | None, typer.Option("--remove", metavar="NAME", help="Remove a field. You can repeat this option.")
     ] = None,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
     w: WriteQuorumOption = None,
     pw: WritePrimariesOption = None,
@@ -113,7 +109,7 @@ def set_fields(
     changes |= dict.fromkeys(map(fsencode, removed or ()))
     if len(changes) < len(parts) + len(removed or ()):
         raise typer.BadParameter("name each field only once")
-    with report_errors(output), connected(folder, connect, ks) as connection:
+    with report_errors(output), connected(cluster, ks) as connection:
         reply = connection.client.set_fields(
             fsencode(key), changes, w=w, pw=pw, cl=cl, ttl_ms=ttl_ms, deadline_ms=deadline_ms
         )
@@ -123,8 +119,7 @@ def set_fields(
 
 def members(
     key: KeyArgument,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
     r: ReadQuorumOption = None,
     pr: ReadPrimariesOption = None,
@@ -137,15 +132,14 @@ def members(
 
     This command requires a typed keyspace. The get command also shows the TTL, and reports a degraded read.
     """
-    with report_errors(output), connected(folder, connect, ks) as connection:
+    with report_errors(output), connected(cluster, ks) as connection:
         items = connection.client.members(fsencode(key), r=r, pr=pr, cl=cl, stale=stale, deadline_ms=deadline_ms)
     _print_part(key, ks, "members", TypedValue(members=frozenset(items)), output)
 
 
 def fields(
     key: KeyArgument,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
     r: ReadQuorumOption = None,
     pr: ReadPrimariesOption = None,
@@ -158,7 +152,7 @@ def fields(
 
     This command requires a typed keyspace. The get command also shows the TTL, and reports a degraded read.
     """
-    with report_errors(output), connected(folder, connect, ks) as connection:
+    with report_errors(output), connected(cluster, ks) as connection:
         items = connection.client.fields(fsencode(key), r=r, pr=pr, cl=cl, stale=stale, deadline_ms=deadline_ms)
     _print_part(key, ks, "fields", TypedValue(fields=items), output)
 

@@ -8,13 +8,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import connected
 from kvbus.cli.data.typed_output import collection_json, collection_of, collection_text
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
-    ConnectOption,
     DeadlineOption,
-    FolderOption,
     KeyspaceOption,
     OutputOption,
     TtlOption,
@@ -46,8 +45,7 @@ def txn(
     once: Annotated[
         str | None, typer.Option("--id", help="Idempotency key: a retry with the same id is applied only once.")
     ] = None,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     output: OutputOption = Output.TABLE,
@@ -67,7 +65,7 @@ def txn(
         raise typer.BadParameter(f"add a --put for {readable(unwritten[0])}", param_hint="--key-ttl-ms")
     puts = {key: (value, ttls.get(key, ttl_ms)) for key, value in values.items()}
     reads, deletes = [fsencode(key) for key in get or ()], [fsencode(key) for key in delete or ()]
-    with report_errors(output), connected(folder, connect, ks) as connection:
+    with report_errors(output), connected(cluster, ks) as connection:
         try:
             reply = connection.client.txn(
                 expect=revisions,

@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import connected
 from kvbus.cli.data.typed_output import collection_json, collection_of, collection_text
-from kvbus.cli.options import ConnectOption, FolderOption, KeyspaceOption, OutputOption
+from kvbus.cli.options import KeyspaceOption, OutputOption
 from kvbus.cli.output import Output, print_json, report_errors, say
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.system.byte_text import bytes_for_json, readable
@@ -25,13 +26,12 @@ InitialOption = Annotated[bool, typer.Option("--initial/--no-initial", help="Pri
 def watch(
     prefix: PrefixArgument = "",
     initial: InitialOption = True,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Print the current values of keys, then print each change until you press Ctrl-C."""
-    with report_errors(output), connected(folder, connect, ks, "topology") as connection:
+    with report_errors(output), connected(cluster, ks, "topology") as connection:
         for change in connection.client.watch(prefix.encode(errors="surrogateescape"), initial=initial):
             if change.key is not None:
                 _show(change, output)

@@ -7,6 +7,7 @@ from functools import partial
 from rich.console import Console
 
 from kvbus.cli.cluster.switch import switch_keyspace
+from kvbus.cli.cluster_options import ClusterOptions
 from kvbus.cli.connection import connected
 from kvbus.cli.demo.availability import describe_outcome
 from kvbus.cli.demo.network_partition import SIDES, wait_for_links
@@ -27,7 +28,7 @@ def run(cluster: TemporaryCluster, console: Console) -> list[Measurement]:
         before = _put_on_minority_side(cluster, client, b"12A")
         check(before == "ok, degraded", "the minority side accepts a write in an AP keyspace")
         console.print(f"   before, during {SIDES}:  a put on n1 is [yellow]{before}[/]")
-        with connected(None, cluster.nodes["n1"].client, DEFAULT_KEYSPACE) as connection:
+        with connected(ClusterOptions(connect=cluster.nodes["n1"].client), DEFAULT_KEYSPACE) as connection:
             switched = switch_keyspace(connection, KEYSPACE, "cp", is_confirmed=True, show=lambda line: None)
         assert switched is not None
         reply = client.get(b"12A")

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Annotated, cast
 
 import typer
 
 from kvbus.cli.admin_requests import broadcast, failures, fault_text, members, require_accepted
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import Target
-from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
+from kvbus.cli.options import OutputOption
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say, table
 from kvbus.core.faults.link_rules import MAX_MS, Rule
 from kvbus.core.faults.partition_spec import parse_partition
@@ -38,12 +38,11 @@ ChanceOption = Annotated[
 def drop(
     ways: WaysArgument,
     chance: ChanceOption = 1.0,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Drop messages at random. --chance 1 drops every message, so the link goes down."""
-    _inject(_rule("drop", ways, chance=chance), folder, connect, output)
+    _inject(_rule("drop", ways, chance=chance), cluster, output)
 
 
 @app.command()
@@ -53,47 +52,42 @@ def delay(
     jitter_ms: Annotated[
         int, typer.Option("--jitter-ms", min=0, max=MAX_MS, help="The maximum random extra delay in milliseconds.")
     ] = 0,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Delay messages without reordering them."""
-    _inject(_rule("delay", ways, ms=ms, jitter_ms=jitter_ms), folder, connect, output)
+    _inject(_rule("delay", ways, ms=ms, jitter_ms=jitter_ms), cluster, output)
 
 
 @app.command()
 def duplicate(
     ways: WaysArgument,
     chance: ChanceOption = 1.0,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Duplicate messages at random."""
-    _inject(_rule("duplicate", ways, chance=chance), folder, connect, output)
+    _inject(_rule("duplicate", ways, chance=chance), cluster, output)
 
 
 @app.command()
 def clog(
     ways: WaysArgument,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Hold all messages until you run "kvbus heal". The link stays up.
 
     Once 16 MiB of messages are held, further messages are dropped.
     """
-    _inject(_rule("clog", ways), folder, connect, output)
+    _inject(_rule("clog", ways), cluster, output)
 
 
 @app.command("list")
-def list_faults(
-    folder: FolderOption = None, connect: ConnectOption = None, output: OutputOption = Output.TABLE
-) -> None:
+def list_faults(cluster: ClusterOptions = FROM_ENVIRONMENT, output: OutputOption = Output.TABLE) -> None:
     """List the injected faults, with the messages that each has dropped and the bytes that it is holding back."""
     with report_errors(output):
-        results = broadcast(members(folder, connect), "faults", {})
+        results = broadcast(members(cluster), "faults", {})
         require_accepted(results)
     failed = failures([result for result in results if not result.is_stopped])
     rules = [{"node": result.node, **rule} for result in results for rule in result.rules]
@@ -136,14 +130,14 @@ def _rule(kind: str, ways: str, *, chance: float = 1.0, ms: int = 0, jitter_ms: 
         raise typer.BadParameter(str(error)) from error
 
 
-def _inject(rule: Rule, folder: Path | None, connect: str | None, output: Output) -> None:
+def _inject(rule: Rule, cluster: ClusterOptions, output: Output) -> None:
     """Install the fault rule on each sending node.
 
     If a sender does not respond, install it on the receivers instead.
     """
     fields = {"kind": rule.kind, "chance": rule.chance, "ms": rule.ms, "jitter_ms": rule.jitter_ms}
     with report_errors(output):
-        nodes = members(folder, connect)
+        nodes = members(cluster)
         ways = parse_partition(rule.sides, [*nodes])
         results = broadcast(
             _select_nodes(nodes, [sender for sender, _ in ways]), "fault", {**fields, "sides": rule.sides}

@@ -8,8 +8,9 @@ from typing import Annotated
 import typer
 
 from kvbus.cli.admin_requests import broadcast, current_and_former_members, failures, members, require_accepted
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import Target
-from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
+from kvbus.cli.options import OutputOption
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say
 from kvbus.core.faults.partition_spec import LinkDirection, parse_partition
 
@@ -25,8 +26,7 @@ SidesArgument = Annotated[
 
 def partition(
     sides: SidesArgument,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Create a network partition between nodes. Network partitions add up until you run "kvbus heal".
@@ -34,7 +34,7 @@ def partition(
     Both nodes of a link block its traffic. The link stays cut if one of them restarts, but not if both do.
     """
     with report_errors(output):
-        ways, accepted, failed = partition_nodes(members(folder, connect), sides)
+        ways, accepted, failed = partition_nodes(members(cluster), sides)
     if output is Output.JSON:
         print_json({"sides": sides, "ways": ways, "kept_by": accepted, "failed": failed})
     else:
@@ -47,10 +47,10 @@ def partition(
         raise typer.Exit(EXIT_ERROR)
 
 
-def heal(folder: FolderOption = None, connect: ConnectOption = None, output: OutputOption = Output.TABLE) -> None:
+def heal(cluster: ClusterOptions = FROM_ENVIRONMENT, output: OutputOption = Output.TABLE) -> None:
     """Remove all network partitions and injected faults from all nodes. Links recover within a few seconds."""
     with report_errors(output):
-        healed, stopped, failed = heal_nodes(current_and_former_members(folder, connect))
+        healed, stopped, failed = heal_nodes(current_and_former_members(cluster))
     if output is Output.JSON:
         print_json({"healed": healed, "not_running": stopped, "failed": failed})
     else:

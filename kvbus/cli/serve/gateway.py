@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import addresses, expected_members, key_for
-from kvbus.cli.options import ConnectOption, FolderOption
 from kvbus.cli.output import Output, report_errors, say
 
 if TYPE_CHECKING:
@@ -80,8 +80,7 @@ def gateway(
         RoutingChoice,
         typer.Option(help="Send each request to a replica (topology), or to the first reachable node given (direct)."),
     ] = RoutingChoice.TOPOLOGY,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
 ) -> None:
     """Serve a cluster to Redis clients and over HTTP.
 
@@ -112,7 +111,7 @@ def gateway(
 
     with report_errors(Output.TABLE):
         settings = Settings(
-            nodes=addresses(folder, connect),
+            nodes=addresses(cluster),
             redis=None if redis is None else Address.parse(redis, "--redis"),
             http=None if http is None else Address.parse(http, "--http"),
             databases=parse_databases(db or ()),
@@ -121,13 +120,13 @@ def gateway(
             create=create,
             allow_flush=allow_flush,
             scripts=not no_scripts,
-            key=key_for(folder, connect),
+            key=key_for(cluster),
             users=users,
             tls_cert=tls_cert,
             tls_key=tls_key,
             insecure=insecure,
             hosts=[name.strip().lower().removesuffix(".") for name in allow_host or ()],
-            expected=expected_members(folder, connect),
+            expected=expected_members(cluster),
             routing="direct" if routing is RoutingChoice.DIRECT else "topology",
         )
         raise_open_files_limit()

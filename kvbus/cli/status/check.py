@@ -7,12 +7,11 @@ from typing import cast
 
 import typer
 
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import connected
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
-    ConnectOption,
     DeadlineOption,
-    FolderOption,
     OutputOption,
 )
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say
@@ -24,8 +23,7 @@ from kvbus.core.placement.shared_hosts import host_of, shared_host_warnings
 
 
 def check(
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     output: OutputOption = Output.TABLE,
 ) -> None:
@@ -36,7 +34,7 @@ def check(
     replicas. It also warns on standard error if a disk is filling up or replicas of a partition share a host. A warning
     is not a failure.
     """
-    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+    with report_errors(output), connected(cluster, DEFAULT_KEYSPACE) as connection:
         survey = survey_cluster(connection, deadline_ms)
         problems = findings(survey)
     if output is Output.JSON:

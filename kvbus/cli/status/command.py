@@ -6,12 +6,11 @@ from collections.abc import Iterator, Mapping, Sequence, Set
 from typing import TYPE_CHECKING, cast
 
 from kvbus.cli.admin_requests import describe_faults
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import NodeView, Progress, connected, keyspace_capabilities
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
-    ConnectOption,
     DeadlineOption,
-    FolderOption,
     OutputOption,
 )
 from kvbus.cli.output import Output, print_json, print_styled, report_errors, size_text, table
@@ -31,8 +30,7 @@ _COLOURS = {"up": "green", "suspect": "yellow", "down": "bold red", "no answer":
 
 
 def status(
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     output: OutputOption = Output.TABLE,
 ) -> None:
@@ -41,7 +39,7 @@ def status(
     The record count is not the number of keys. It includes tombstones until they are garbage-collected. It also
     includes overwritten or moved records until a compaction removes them. Use "kvbus scan" to list keys.
     """
-    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+    with report_errors(output), connected(cluster, DEFAULT_KEYSPACE) as connection:
         survey = survey_cluster(connection, deadline_ms)
     if output is Output.JSON:
         print_json(status_report(survey))

@@ -12,7 +12,8 @@ from typing import Annotated, Any, NamedTuple, cast
 import typer
 
 from kvbus.cli.admin_requests import NodeResult, broadcast, failures, members, require_accepted
-from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
+from kvbus.cli.options import OutputOption
 from kvbus.cli.output import EXIT_ERROR, Output, console, print_json, print_stderr, report_errors, say, size_text, table
 from kvbus.core.diagnostics.hot_keys import MAX_SAMPLE_SECONDS, REPORTED_RANKS
 from kvbus.core.diagnostics.slow_log import SLOW_SECONDS
@@ -46,8 +47,7 @@ def slowlog(
         int | None,
         typer.Option(min=1, help=f"Number of requests to list. Defaults to {_TABLE_ROWS}, or to all in JSON."),
     ] = None,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """List the recent requests that took at least 100 ms or timed out, and the replicas that they waited for.
@@ -55,7 +55,7 @@ def slowlog(
     Each node keeps a bounded list in memory. In a secured cluster, this command needs the admin role.
     """
     with report_errors(output):
-        results = _with_upgrade_advice(broadcast(members(folder, connect), "slowlog", {}))
+        results = _with_upgrade_advice(broadcast(members(cluster), "slowlog", {}))
         nodes = require_accepted(results)
     requests = [_slow_request(each.node, entry) for each in results for entry in _rows(each, "entries")]
     requests.sort(key=lambda each: -each.at_ms)
@@ -119,8 +119,7 @@ def _print_counts(requests: Sequence[_SlowRequest], nodes: Sequence[str]) -> Non
 def hotkeys(
     seconds: Annotated[float, typer.Option(min=0.1, max=MAX_SAMPLE_SECONDS, help="Duration of the sample.")] = 5.0,
     limit: Annotated[int, typer.Option(min=1, max=REPORTED_RANKS, help="Length of each ranking.")] = 10,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Sample the cluster's traffic, and rank the keys by operations and by bytes, and the clients by operations.
@@ -129,7 +128,7 @@ def hotkeys(
     """
     sample = {"sample": randbits(48)}
     with report_errors(output):
-        nodes = members(folder, connect)
+        nodes = members(cluster)
         begun = _with_upgrade_advice(broadcast(nodes, "hotkeys", sample | {"ms": round(seconds * 1000)}))
         sampling = {name: nodes[name] for name in require_accepted(begun)}
         sleep(seconds)

@@ -6,8 +6,9 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import cast
 
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import ClusterConnection, NodeView, connected, moving_replicas
-from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
+from kvbus.cli.options import OutputOption
 from kvbus.cli.output import Output, console, print_json, report_errors, say, table
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
@@ -19,9 +20,9 @@ _HIDDEN_IF_UNIFORM = ("dc", "rack", "weight")
 _EXPLAINED = ("fair share", "at most", "first owner of")
 
 
-def ring(folder: FolderOption = None, connect: ConnectOption = None, output: OutputOption = Output.TABLE) -> None:
+def ring(cluster: ClusterOptions = FROM_ENVIRONMENT, output: OutputOption = Output.TABLE) -> None:
     """Show each partition's replicas in order of preference, and the number of replicas on each node."""
-    with report_errors(output), connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+    with report_errors(output), connected(cluster, DEFAULT_KEYSPACE) as connection:
         nodes, owners = connection.nodes, cast("Sequence[Sequence[int]]", connection.topology["owners"])
         loads = _loads(connection, nodes, owners)
         epoch = connection.topology["epoch"]

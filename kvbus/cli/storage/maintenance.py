@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from time import monotonic, sleep
 from types import MappingProxyType
 from typing import Annotated, Literal, cast
@@ -13,8 +12,9 @@ from typing import Annotated, Literal, cast
 import typer
 
 from kvbus.cli.admin_requests import NodeResult, broadcast, failures, members, require_accepted
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import Target, connected_to
-from kvbus.cli.options import ConnectOption, FolderOption, OutputOption
+from kvbus.cli.options import OutputOption
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, table
 from kvbus.errors import ClientError, ConfigError
 
@@ -67,20 +67,18 @@ def flush(
     name: NodeArgument = None,
     wait: WaitOption = False,
     timeout: TimeoutOption = 600.0,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Flush memtables to tables on disk, so that a restart has no write-ahead log to replay."""
-    _run_job("flush", is_flushed, name, timeout if wait else None, folder, connect, output)
+    _run_job("flush", is_flushed, name, timeout if wait else None, cluster, output)
 
 
 def compact(
     name: NodeArgument = None,
     wait: WaitOption = False,
     timeout: TimeoutOption = 600.0,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Compact each node's tables into one level.
@@ -88,15 +86,14 @@ def compact(
     The compaction runs in small steps. It does not include data that is still in memory; run kvbus flush first to
     include it.
     """
-    _run_job("compact", is_compacted, name, timeout if wait else None, folder, connect, output)
+    _run_job("compact", is_compacted, name, timeout if wait else None, cluster, output)
 
 
 def repair(
     name: NodeArgument = None,
     partition: PartitionOption = None,
     timeout: TimeoutOption = 600.0,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Run anti-entropy now: nodes compare their replicas and exchange missing records.
@@ -104,7 +101,7 @@ def repair(
     Nodes also do this automatically.
     """
     fields = {} if partition is None else {"partition": partition}
-    _run_job("repair", is_repaired, name, timeout, folder, connect, output, fields)
+    _run_job("repair", is_repaired, name, timeout, cluster, output, fields)
 
 
 def is_repaired(before: Stats, now: Stats) -> bool:
@@ -138,13 +135,12 @@ def _run_job(
     is_done: Callable[[Stats, Stats], bool],
     name: str | None,
     timeout: float | None,
-    folder: Path | None,
-    connect: str | None,
+    cluster: ClusterOptions,
     output: Output,
     fields: Mapping[str, object] = MappingProxyType({}),
 ) -> None:
     with report_errors(output):
-        nodes = _named(members(folder, connect), name)
+        nodes = _named(members(cluster), name)
         results = broadcast(nodes, operation, fields)
         require_accepted(results)
     jobs = [

@@ -11,11 +11,10 @@ from typing import Annotated, cast
 
 import typer
 
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import ClusterConnection, connected, keyspace_capabilities
 from kvbus.cli.options import (
-    ConnectOption,
     DeadlineOption,
-    FolderOption,
     LevelOption,
 )
 from kvbus.cli.output import EXIT_ERROR, EXIT_NOT_FOUND, Output, no_match_message, print_stderr, report_errors
@@ -28,8 +27,7 @@ _DEADLINE_MS = 30_000
 
 def dump(
     prefix: Annotated[str, typer.Argument(metavar="[PREFIX]", help="Export only keys with this prefix.")] = "",
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: Annotated[
         str | None, typer.Option("--ks", metavar="KEYSPACE", help="Keyspace to export.", show_default=DEFAULT_KEYSPACE)
     ] = None,
@@ -62,7 +60,7 @@ def dump(
 
     if all_keyspaces and ks is not None:
         raise typer.BadParameter("--ks and --all-keyspaces cannot be combined; omit one of them")
-    with report_errors(Output.TABLE), connected(folder, connect, ks or DEFAULT_KEYSPACE, "topology") as connection:
+    with report_errors(Output.TABLE), connected(cluster, ks or DEFAULT_KEYSPACE, "topology") as connection:
         started_at, count = monotonic(), 0
         if not all_keyspaces:
             connection.mode()

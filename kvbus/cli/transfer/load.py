@@ -15,12 +15,11 @@ from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import ClusterConnection, connected, keyspace_capabilities
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
-    ConnectOption,
     DeadlineOption,
-    FolderOption,
     LevelOption,
     OutputOption,
     TtlOption,
@@ -70,8 +69,7 @@ def load(
     file: Annotated[
         str, typer.Argument(metavar="FILE", help="A file of records, - for standard input, or redis://HOST:PORT/DB.")
     ],
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: Annotated[
         str | None, typer.Option("--ks", metavar="KEYSPACE", help="Keyspace for records that do not name one.")
     ] = None,
@@ -155,7 +153,7 @@ def load(
     with (
         report_errors(output),
         nullcontext() if is_redis else _opened(file) as source,
-        connected(folder, connect, keyspace, "topology") as connection,
+        connected(cluster, keyspace, "topology") as connection,
     ):
         if ks is not None and not is_redis:
             connection.mode()

@@ -10,6 +10,7 @@ import pytest
 from kvbus.autoscale import view
 from kvbus.autoscale.view import ClusterMonitor
 from kvbus.cli.cluster.autoscale import cluster_monitor
+from kvbus.cli.cluster_options import ClusterOptions
 from kvbus.client import Unreachable
 from kvbus.local.folder import ClusterFolder, planned_node
 from tests.fake_node import FakeNode, FakeStore
@@ -29,7 +30,7 @@ def test_foreign_cluster_on_a_folders_ports_is_rejected(tmp_path: Path) -> None:
         (Path(node.data_dir) / "node.json").write_text(json.dumps(identity), encoding="utf-8")
         ClusterFolder(tmp_path).write([node])
         with pytest.raises(Unreachable, match="answers there, not n1"):
-            cluster_monitor(tmp_path, None).observe()
+            cluster_monitor(ClusterOptions(tmp_path)).observe()
 
 
 def test_foreign_cluster_that_takes_over_an_address_is_rejected() -> None:

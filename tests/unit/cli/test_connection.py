@@ -10,6 +10,7 @@ from threading import Event
 import pytest
 
 from kvbus.cli import connection
+from kvbus.cli.cluster_options import ClusterOptions
 from kvbus.client import Unreachable
 from kvbus.local.folder import ClusterFolder, planned_node
 from tests.fake_node import FakeNode, FakeStore
@@ -48,7 +49,7 @@ def test_command_does_not_write_to_a_foreign_cluster_on_its_port(tmp_path: Path)
         (Path(node.data_dir) / "node.json").write_text(json.dumps(identity), encoding="utf-8")
         ClusterFolder(tmp_path).write([node])
         with (
-            connection.connected(tmp_path, None, "default") as link,
+            connection.connected(ClusterOptions(tmp_path), "default") as link,
             pytest.raises(Unreachable, match=r"'mine'.*'ours'"),
         ):
             link.client.put("k", "v", deadline_ms=300)

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import typer
 
+from kvbus.cli.cluster_options import ClusterOptions
 from kvbus.cli.connection import NodeView, addresses
 from kvbus.cli.data.explain import explain_lines
 from kvbus.cli.data.keys import clock_text
@@ -171,8 +172,8 @@ def test_explain_follows_the_textbooks_headings() -> None:
 
 def test_addresses_come_from_the_option_then_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KVBUS_CONNECT", "tcp://a:1")
-    assert addresses(None, "tcp://b:2, tcp://c:3") == ["tcp://b:2", "tcp://c:3"]
-    assert addresses(None, None) == ["tcp://a:1"]
+    assert addresses(ClusterOptions(connect="tcp://b:2, tcp://c:3")) == ["tcp://b:2", "tcp://c:3"]
+    assert addresses(ClusterOptions()) == ["tcp://a:1"]
 
 
 @pytest.mark.parametrize("word", [b"plain", b"two words", b"it's\t\\x", b"e\x1b[31mRED\nnl", b"\xff\xfe"])
@@ -186,13 +187,13 @@ def test_missing_cluster_location_error_names_both_options(monkeypatch: pytest.M
     monkeypatch.delenv("KVBUS_CONNECT", raising=False)
     monkeypatch.delenv("KVBUS_DIR", raising=False)
     with pytest.raises(typer.BadParameter, match=r"--dir .* --connect"):
-        addresses(None, None)
+        addresses(ClusterOptions())
 
 
 @pytest.mark.parametrize("address", ["tcp://a", "tcp://:1", "tcp://a:x"])
 def test_a_malformed_address_is_named(address: str) -> None:
     with pytest.raises(typer.BadParameter, match=f"'{address}' is not a valid node address; use tcp://host:port"):
-        addresses(None, address)
+        addresses(ClusterOptions(connect=address))
 
 
 def test_unencodable_characters_are_written_as_escapes() -> None:

@@ -16,7 +16,7 @@ def test_a_tagged_keyspace_is_added_and_scanned_in_reverse(monkeypatch):
     world = World(1, partitions=4)
     world.settle()
 
-    def connected(folder, connect, name):
+    def connected(options, name):
         client = world.client(keyspace=name)
         return nullcontext(SimpleNamespace(client=client, hello=client.hello()))
 

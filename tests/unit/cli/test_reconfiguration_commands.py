@@ -20,7 +20,7 @@ def world(monkeypatch):
     world.settle()
 
     @contextmanager
-    def connected(folder, connect, name):
+    def connected(options, name):
         with world.client("n1") as client:
             yield ClusterConnection(client, name, "sim://n1", None)
 
@@ -37,7 +37,7 @@ def world(monkeypatch):
 
 
 def test_a_waiting_leave_fails_when_it_is_cancelled_even_before_its_first_poll(world, monkeypatch):
-    def cancel(folder, connect):
+    def cancel(cluster):
         world.client("n1").admin("leave", {"name": "n4", "cancel": True})
         return []
 

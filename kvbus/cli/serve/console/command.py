@@ -8,8 +8,8 @@ from typing import Annotated
 
 import typer
 
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import connected
-from kvbus.cli.options import ConnectOption, FolderOption
 from kvbus.cli.output import Output, print_stderr, report_errors, say
 from kvbus.cli.status.monitor import Monitor
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
@@ -27,8 +27,7 @@ def ui(
     insecure: Annotated[
         bool, typer.Option("--insecure", help="Allow a non-loopback address, although traffic is not encrypted.")
     ] = False,
-    folder: FolderOption = None,
-    connect: ConnectOption = None,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
 ) -> None:
     """Serve a web console that shows the cluster, edits data and injects network partitions.
 
@@ -53,7 +52,7 @@ def ui(
                 f"--listen {address} would send the token and your data unencrypted to other machines; "
                 "use an SSH tunnel to a loopback address, or accept the risk with --insecure"
             )
-        with connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+        with connected(cluster, DEFAULT_KEYSPACE) as connection:
             monitor = Monitor(connection, _POLL_DEADLINE_MS)
         with listeners.listen(address, "--listen") as listener:
             run_until_signal(serve)

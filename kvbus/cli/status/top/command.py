@@ -9,8 +9,8 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import Progress, connected
-from kvbus.cli.options import ConnectOption, FolderOption
 from kvbus.cli.output import Output, console, report_errors
 from kvbus.cli.status.monitor import POLL_SECONDS, Monitor
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
@@ -22,10 +22,10 @@ _DEADLINE_MS = 1000
 _MARGIN_SECONDS = 0.3
 
 
-def top(folder: FolderOption = None, connect: ConnectOption = None) -> None:
+def top(cluster: ClusterOptions = FROM_ENVIRONMENT) -> None:
     """Show live throughput, latency, node status, repairs and load by keyspace. Press q to quit."""
     with report_errors(Output.TABLE):
-        with connected(folder, connect, DEFAULT_KEYSPACE) as connection:
+        with connected(cluster, DEFAULT_KEYSPACE) as connection:
             monitor = Monitor(connection, _DEADLINE_MS)
         with suppress(KeyboardInterrupt):
             asyncio.run(_show(monitor))
