@@ -59,8 +59,10 @@ test-nightly: $(TOOLS)
 test-all: test-data test-nightly
 
 # These live tests use only kvbus's own clients, so they can also run against secured clusters.
-SECURED := $(addprefix tests/live/test_,$(addsuffix .py,back_pressure cli client_failover dump_and_load first_session \
-  faults_live http members overload rolling_restart stop storage_commands streams top strict_quorums))
+SECURED := $(addprefix tests/live/,$(addsuffix .py,backup/test_dump_and_load cli/test_cli cli/test_storage_commands \
+  cli/test_streams client/test_client_failover cluster/test_members cluster/test_rolling_restart cluster/test_stop \
+  monitoring/test_http monitoring/test_top network/test_back_pressure network/test_overload \
+  operations/test_first_session operations/test_strict_quorums tools/test_faults_live))
 test-long: $(TOOLS)
 	@$(PYTEST) -s -m long
 	@work=$$(mktemp -d); trap 'rm -rf "$$work"' EXIT; $(BIN)/kvbus keygen --keys "$$work/keys" > /dev/null; \

@@ -19,35 +19,43 @@ _HEAVY = (
 )
 # Short simulations of the main mechanisms, and smoke tests of both modes on real processes.
 _SAMPLES = (
-    "sim/test_anti_entropy.py",
-    "sim/test_cp.py",
-    "sim/test_feature_gate.py",
-    "sim/test_growth.py",
-    "sim/test_quorums.py",
-    "sim/test_raft_faults.py",
-    "sim/test_scans.py",
-    "sim/test_sloppy_quorum.py",
-    "sim/test_ttl.py",
-    "sim/test_versions.py",
-    "live/test_clients.py",
-    "live/test_first_session.py",
-    "live/test_pages.py",
+    "sim/ap/test_anti_entropy.py",
+    "sim/cp/test_cp.py",
+    "sim/cluster/test_feature_gate.py",
+    "sim/cluster/test_growth.py",
+    "sim/ap/test_quorums.py",
+    "sim/cp/test_raft_faults.py",
+    "sim/ap/test_scans.py",
+    "sim/ap/test_sloppy_quorum.py",
+    "sim/operations/test_ttl.py",
+    "sim/ap/test_versions.py",
+    "live/client/test_clients.py",
+    "live/operations/test_first_session.py",
+    "live/deployment/test_pages.py",
 )
 # Long simulations that check the torture runs themselves, run all cases of full disks, or fuzz the peer protocol.
 _NIGHTLY = (
-    "sim/test_campaign.py",
-    "sim/test_cp_campaign.py",
-    "sim/test_full_disk_matrix.py",
-    "sim/test_malformed_frames.py",
+    "sim/torture/test_campaign.py",
+    "sim/torture/test_cp_campaign.py",
+    "sim/disks/test_full_disk_matrix.py",
+    "sim/node/test_malformed_frames.py",
 )
 # The tests on real processes that guard against lost, corrupt or wrongly ordered data.
-_DATA_GUARDS = tuple(
-    f"live/test_{name}.py"
-    for name in (
-        "backup", "bank", "cp_kills", "disaster_recovery", "dump_guarantees", "engine_sigkill", "faults_live", "lock",
-        "members", "stop", "strict_quorums", "transactions", "typed_workload",
-    )
-)  # fmt: skip
+_DATA_GUARDS = (
+    "live/backup/test_backup.py",
+    "live/backup/test_disaster_recovery.py",
+    "live/backup/test_dump_guarantees.py",
+    "live/cluster/test_cp_kills.py",
+    "live/cluster/test_members.py",
+    "live/cluster/test_stop.py",
+    "live/disks/test_engine_sigkill.py",
+    "live/operations/test_bank.py",
+    "live/operations/test_lock.py",
+    "live/operations/test_strict_quorums.py",
+    "live/operations/test_transactions.py",
+    "live/operations/test_typed_workload.py",
+    "live/tools/test_faults_live.py",
+)
 
 
 def tier_of(path: str) -> str:

@@ -3,7 +3,7 @@
 It mutates valid requests. Every complete or malformed request must get a response, and that response must not be an
 internal error. To run it for longer than the tests do::
 
-    KVBUS_FUZZ_SECONDS=600 pytest -s --timeout 0 tests/live/test_http_gateway.py -k fuzz
+    KVBUS_FUZZ_SECONDS=600 pytest -s --timeout 0 tests/live/gateway/test_http_gateway.py -k fuzz
 
 ``KVBUS_FUZZ_SEED`` repeats the requests of an earlier run.
 """

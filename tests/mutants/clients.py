@@ -11,12 +11,12 @@ MUTANTS = [
         "stop-notice-ignored",
         "a client keeps writing to a node that has announced its stop",
         partial(replace_method, NodeLinks, "mark_stopping", lambda self, address: None),
-        test="tests/sim/test_graceful_stop.py::test_clients_that_write_once_during_a_stop_see_no_error",
+        test="tests/sim/node/test_graceful_stop.py::test_clients_that_write_once_during_a_stop_see_no_error",
     ),
     Mutant(
         "snapshot-without-values",
         "the gateway takes the values that a conflict omits for missing keys",
         partial(replace_function, store._has_values, lambda replies: True),
-        test="tests/sim/test_redis_snapshots.py::test_read_only_transaction_sees_one_point_in_time",
+        test="tests/sim/gateway/test_redis_snapshots.py::test_read_only_transaction_sees_one_point_in_time",
     ),
 ]

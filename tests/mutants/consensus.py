@@ -20,7 +20,7 @@ _AT_ONCE = Lsn(0)
 _PROMISES = ("linearizable", "revisions grow", "leaders", "convergence", "availability")
 _REPLACED = (*_PROMISES, "machine")
 """If a committed entry is replaced, the state machine detects this itself and stops."""
-_FAULTS = "tests/sim/test_raft_faults.py"
+_FAULTS = "tests/sim/cp/test_raft_faults.py"
 
 
 def _send_at_once(kind: type[Message]) -> Callable[[], None]:
@@ -151,12 +151,12 @@ def snapshot_taken_again() -> None:
 MUTANTS = [
     Mutant(
         "cp-reads-unconfirmed", "a deposed leader serves reads", reads_unconfirmed,
-        test="tests/sim/test_cp_campaign.py::test_deposed_leader_with_a_slow_clock_serves_no_stale_read",
+        test="tests/sim/torture/test_cp_campaign.py::test_deposed_leader_with_a_slow_clock_serves_no_stale_read",
     ),
     Mutant("cp-follower-reads-behind", "a follower serves stale reads", follower_reads_behind, _PROMISES, "cp"),
     Mutant(
         "cp-any-term-confirms", "a replica in a later term confirms a get", any_term_confirms,
-        test="tests/sim/test_cp_fast_paths.py::test_replica_that_may_be_in_a_later_term_confirms_no_read",
+        test="tests/sim/cp/test_cp_fast_paths.py::test_replica_that_may_be_in_a_later_term_confirms_no_read",
     ),
     Mutant("cp-one-copy-is-enough", "the leader commits without a majority", one_copy_is_enough, _REPLACED, "cp"),
     Mutant("cp-cas-unchecked", "a cas ignores the revision", cas_unchecked, _PROMISES, "cp"),
@@ -168,7 +168,7 @@ MUTANTS = [
     ),
     Mutant(
         "raft-learners-count", "two emptied replicas elect a leader", learners_count,
-        test="tests/sim/test_cp_rebuild.py::test_two_replaced_disks_form_no_majority_while_the_third_node_is_down",
+        test="tests/sim/cp/test_cp_rebuild.py::test_two_replaced_disks_form_no_majority_while_the_third_node_is_down",
     ),
     Mutant(
         "raft-vote-not-durable", "a vote is sent before it is durable", _send_at_once(VoteResponse),
@@ -176,7 +176,7 @@ MUTANTS = [
     ),
     Mutant(
         "raft-entries-not-durable", "entries are acknowledged before they are durable", _send_at_once(AppendResponse),
-        test="tests/sim/test_raft.py::test_all_replicas_apply_one_history_under_random_faults",
+        test="tests/sim/cp/test_raft.py::test_all_replicas_apply_one_history_under_random_faults",
     ),
     Mutant(
         "raft-any-answer-confirms", "late heartbeat responses confirm reads", any_answer_confirms,

@@ -86,7 +86,7 @@ def pruned_without_absent_members() -> None:
     override_method(ClockPruner, "_others", reachable)
 
 
-_SLOPPY_QUORUM, _COLLECTION = "tests/sim/test_sloppy_quorum.py::", "tests/sim/test_tombstone_gc.py::"
+_SLOPPY_QUORUM, _COLLECTION = "tests/sim/ap/test_sloppy_quorum.py::", "tests/sim/ap/test_tombstone_gc.py::"
 MUTANTS = [
     Mutant(
         "written-partition-empty",
@@ -98,7 +98,7 @@ MUTANTS = [
         "pruned-without-absent",
         "clock pruning loses a write that only an absent member holds",
         pruned_without_absent_members,
-        test="tests/sim/test_clock_pruning.py::test_write_that_only_an_absent_member_holds_survives",
+        test="tests/sim/ap/test_clock_pruning.py::test_write_that_only_an_absent_member_holds_survives",
     ),
     Mutant(
         "fallback-says-absent",

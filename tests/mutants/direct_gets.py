@@ -6,7 +6,7 @@ from kvbus.client.machine import direct_gets
 from kvbus_modes.ap.replica.direct_reader import ApDirectReader
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
-_TESTS = "tests/sim/test_direct_gets.py"
+_TESTS = "tests/sim/client/test_direct_gets.py"
 _add_response, _record = direct_gets._add_response, ApDirectReader._record
 
 

@@ -9,8 +9,8 @@ from kvbus_modes.cp.raft.full_disks import FullDisks
 from kvbus_storage.lsm.reclamation import Reclaimer
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
-_RESTART = "tests/sim/test_disk_reserve.py::test_full_cluster_serves_reads_and_deletes_after_a_restart"
-_MATRIX = "tests/sim/test_full_disk_matrix.py::test_cluster_recovers_with_exactly_the_acknowledged_data"
+_RESTART = "tests/sim/disks/test_disk_reserve.py::test_full_cluster_serves_reads_and_deletes_after_a_restart"
+_MATRIX = "tests/sim/disks/test_full_disk_matrix.py::test_cluster_recovers_with_exactly_the_acknowledged_data"
 
 
 def _without(owner, name):

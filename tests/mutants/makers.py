@@ -177,7 +177,7 @@ MUTANTS = [
         "collected-by-timer",
         "tombstones are purged without asking other nodes",
         collected_by_timer,
-        test="tests/sim/test_tombstone_gc.py::test_nothing_is_collected_while_a_member_is_down_and_stats_name_it",
+        test="tests/sim/ap/test_tombstone_gc.py::test_nothing_is_collected_while_a_member_is_down_and_stats_name_it",
     ),
     Mutant("sibling-dropped", "a merge keeps only two siblings", sibling_dropped),
 ]

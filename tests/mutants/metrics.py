@@ -6,7 +6,7 @@ from kvbus.core.metrics import Metrics
 from kvbus.core.request import DirectGetCall
 from tests.mutants.planting import Mutant, replace_method
 
-_TESTS = "tests/sim/test_measured_requests.py"
+_TESTS = "tests/sim/node/test_measured_requests.py"
 _record_reply = Metrics.record_reply
 
 

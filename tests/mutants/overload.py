@@ -37,7 +37,7 @@ def reserves_no_time() -> None:
     replace_function(pacing._reserved_share, lambda *arguments: 0.001)
 
 
-_SPIKE = "tests/sim/test_overload_theme.py::test_cluster_serves_a_spike_and_recovers"
+_SPIKE = "tests/sim/torture/test_overload_theme.py::test_cluster_serves_a_spike_and_recovers"
 MUTANTS = [
     Mutant("late-refusal", "requests time out in a long queue", refuses_late, by=("goodput",), theme=OVERLOAD),
     Mutant("endless-overload", "refusals prolong an overload", prolongs_overload, by=("pool",), theme=OVERLOAD),

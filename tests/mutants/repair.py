@@ -6,7 +6,7 @@ from kvbus.node import shutdown_state
 from kvbus_modes.ap.repair.reconciliation import Reconciler
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
-_TESTS = "tests/sim/test_repair_cost.py::test_"
+_TESTS = "tests/sim/ap/test_repair_cost.py::test_"
 
 
 def stale_tree_is_restored():

@@ -14,7 +14,7 @@ from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.replica.unsynced_keys import UnsyncedKeys
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
-_TESTS = "tests/sim/test_slow_disks.py::test_"
+_TESTS = "tests/sim/disks/test_slow_disks.py::test_"
 
 
 def unsynced_keys_are_read() -> None:

@@ -317,14 +317,14 @@ MUTANTS = [
         "lease-outlives-failed-append",
         "a failed append does not end the epoch lease",
         lease_outlives_failed_append,
-        test="tests/sim/test_repairs.py"
+        test="tests/sim/disks/test_repairs.py"
         "::test_dot_of_a_write_rejected_by_a_full_disk_is_not_reused_after_a_clean_restart",
     ),
     Mutant(
         "epoch-continued-after-crash",
         "epochs from before a restart are reused",
         epoch_continued_after_crash,
-        test="tests/sim/test_epoch_after_crash.py::test_write_after_a_crash_does_not_reuse_the_dot_of_a_lost_write",
+        test="tests/sim/ap/test_epoch_after_crash.py::test_write_after_a_crash_does_not_reuse_the_dot_of_a_lost_write",
     ),
     Mutant("tombstone-is-absent", "a merge ignores tombstones", tombstone_is_absent),
     Mutant("newer-timestamp-wins", "a merge keeps only the newest sibling", newer_timestamp_wins),

@@ -150,7 +150,7 @@ MUTANTS = [
     ),
     Mutant(
         "backup-trusts-one-owner", "a backup lacks an acknowledged AP write", backup_trusts_one_owner,
-        test="tests/sim/test_backup.py::test_owner_that_missed_writes_exports_them",
+        test="tests/sim/backup/test_backup.py::test_owner_that_missed_writes_exports_them",
     ),
     Mutant(
         "incr-id-expires", "an increment's id expires with its counter", increment_id_expires,

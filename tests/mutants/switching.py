@@ -66,7 +66,7 @@ def fallbacks_are_not_read() -> None:
     replace_method(procedure.ModeSwitch, "_routes", routes)
 
 
-_TESTS = "tests/sim/test_switching.py::"
+_TESTS = "tests/sim/keyspaces/test_switching.py::"
 MUTANTS = [
     Mutant(
         "switch-is-unconditional", "a late commit loses the writes after a freeze", commit_is_unconditional,

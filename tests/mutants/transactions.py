@@ -46,7 +46,7 @@ MUTANTS = [
     ),
     Mutant(
         "txn-replies-early", "a transaction is answered before its entry commits", replies_before_the_commit,
-        test="tests/sim/test_bank.py::test_isolated_leaders_lose_no_transfer",
+        test="tests/sim/operations/test_bank.py::test_isolated_leaders_lose_no_transfer",
     ),
     Mutant("txn-id-ignored", "a retried transaction is applied again", ignores_the_id, by=("bank",), theme=SWARM),
 ]  # fmt: skip

@@ -41,14 +41,14 @@ def makes_no_second_write() -> None:
     replace_method(typed_rules.TypedRules, "repeat", lambda *arguments: None)
 
 
-_LAG = "tests/sim/test_typed_workload.py::test_removals_hold_while_replicas_lag"
+_LAG = "tests/sim/operations/test_typed_workload.py::test_removals_hold_while_replicas_lag"
 MUTANTS = [
     Mutant("set-is-a-union", "a removed member reappears", unites_the_siblings, by=("typed",), theme=SWARM),
     Mutant(
         "counter-tombstone",
         "deleted increments return",
         deletes_a_counter_with_a_tombstone,
-        test="tests/sim/test_typed_workload.py::test_concurrent_increment_does_not_restore_deleted_increments",
+        test="tests/sim/operations/test_typed_workload.py::test_concurrent_increment_does_not_restore_deleted_increments",
     ),
     Mutant(
         "removal-not-repeated", "a removal misses an acknowledged add", makes_no_second_write, test=f"{_LAG}[bridge]"

@@ -68,9 +68,9 @@ def test_no_module_imports_from_a_test_module() -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        "from tests.sim.test_members import ask",
+        "from tests.sim.cluster.test_members import ask",
         "from tests.sim import test_members as members",
-        "import tests.sim.test_members",
+        "import tests.sim.cluster.test_members",
         "def late():\n    from .test_members import ask",
         "from tests.interop.conftest import LANGUAGES",
     ],

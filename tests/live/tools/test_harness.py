@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-CHECKOUT = Path(__file__).resolve().parents[2]
+from tests.tidy.tree import CHECKOUT
+
 pytest_plugins = ["pytester"]
 
 NOT_CONVERGED = """
@@ -187,7 +188,7 @@ def test_documented_examples_pass_in_real_and_simulated_mode(pytester: pytest.Py
         )
         if "def test_" in example
     ]
-    # The first example must fail, and tests/live/test_examples.py runs it.
+    # The first example must fail, and tests/live/deployment/test_examples.py runs it.
     assert (CHECKOUT / "examples/test_wishlist.py").read_text(encoding="utf-8").endswith(examples.pop(0))
     assert examples
     for number, example in enumerate(examples):

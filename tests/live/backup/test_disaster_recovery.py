@@ -10,7 +10,6 @@ import re
 import shlex
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -19,8 +18,9 @@ from tests.live.command_server import environment
 from tests.live.local_cluster import run_kvbus
 from tests.live.polling import wait_for
 from tests.live.ports import free_base_port
+from tests.tidy.tree import CHECKOUT
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/operations/disaster-recovery.md"
+PAGE = CHECKOUT / "docs/operations/disaster-recovery.md"
 KEYS = {b"key%d" % number: b"v" for number in range(10_000)}
 
 

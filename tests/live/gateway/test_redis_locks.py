@@ -8,13 +8,13 @@ import subprocess
 import sys
 from contextlib import ExitStack, closing
 from itertools import pairwise
-from pathlib import Path
 from time import sleep
 
 import pytest
 
 from kvbus.testing.harness.real import RealCluster
 from tests.live.redis_gateway import SESSIONS, redis_gateway, running
+from tests.tidy.tree import CHECKOUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -24,7 +24,7 @@ DEADLINE_MS = os.environ.get("KVBUS_TEST_REDIS_DEADLINE_MS", "4500")
 
 
 def test_the_lock_is_exclusive_and_every_hit_counts_once():
-    program = [sys.executable, str(Path(__file__).with_name("redis_lock_client.py"))]
+    program = [sys.executable, str(CHECKOUT / "tests/live/redis_lock_client.py")]
     with ExitStack() as stack:
         nodes = stack.enter_context(closing(RealCluster(3, {"default": SESSIONS})))
         gateways = [

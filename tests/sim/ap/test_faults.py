@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from pathlib import Path
 from random import Random
 from typing import Any
 
@@ -15,8 +14,8 @@ from kvbus.ports.mode import Limits
 from kvbus_modes.ap import MODE
 from kvbus_modes.ap.mode import EPOCH_BITS
 from tests.sim.world import Reply, World
+from tests.tidy.tree import CHECKOUT
 
-CHECKOUT = Path(__file__).resolve().parents[2]
 DEADLINE_MS = 1000
 
 
@@ -134,7 +133,7 @@ def test_the_same_seed_gives_the_same_run_byte_for_byte() -> None:
 
 
 def test_a_run_does_not_depend_on_the_hash_seed() -> None:
-    code = "from tests.sim.test_faults import World, script; print(script(World(5, seed=1)))"
+    code = "from tests.sim.ap.test_faults import World, script; print(script(World(5, seed=1)))"
     path = os.pathsep.join(entry for entry in (str(CHECKOUT), *sys.path) if entry)
     digests: list[str] = []
     for hash_seed in ("1", "2"):

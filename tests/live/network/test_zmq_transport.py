@@ -26,6 +26,7 @@ from kvbus.system.dns import Resolver
 from kvbus.wire.cbor import decode_map, dumps
 from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION, Hello, encode_welcome
 from tests.live.transports import loopback_topology, open_transport
+from tests.tidy.tree import CHECKOUT
 
 # Some names are prefixes of others.
 NAMES = ("n", "n1", "n10", "n2")
@@ -251,7 +252,7 @@ def test_node_opens_sockets_for_200_members_or_reports_the_file_limit() -> None:
             capture_output=True,
             text=True,
             check=False,
-            cwd=Path(__file__).parents[2],
+            cwd=CHECKOUT,
         )
         for files in ("4096", "512")
     ]

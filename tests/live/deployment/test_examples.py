@@ -6,13 +6,13 @@ import signal
 import subprocess
 import sys
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
 from kvbus.local.temporary import TemporaryCluster
+from tests.tidy.tree import CHECKOUT
 
-EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
+EXAMPLES = CHECKOUT / "examples"
 README = (EXAMPLES / "README.md").read_text(encoding="utf-8")
 
 

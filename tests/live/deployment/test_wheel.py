@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import kvbus
+from tests.tidy.tree import CHECKOUT
 
 FROM_WHEEL = os.environ.get("KVBUS_WHEEL") == "1"
 PACKAGES = ("kvbus", "kvbus_modes", "kvbus_storage")
@@ -27,11 +28,10 @@ def _home(package: str) -> Path:
 @pytest.mark.parametrize("package", PACKAGES)
 def test_each_package_is_imported_from_the_expected_location(package: str) -> None:
     installed = Path(sysconfig.get_path("purelib")).resolve()
-    checkout = Path(__file__).resolve().parents[2]
     if FROM_WHEEL:
         assert _home(package).parent == installed
     else:
-        assert _home(package).is_relative_to(checkout)
+        assert _home(package).is_relative_to(CHECKOUT)
         assert not _home(package).is_relative_to(installed)
 
 

@@ -48,7 +48,7 @@ def test_losing_a_machine_loses_no_data_and_leaves_both_modes_available(tmp_path
         check_machine()
     except ConfigError as error:
         pytest.skip(str(error))
-    script = f'{DEPLOY}cd "{CHECKOUT}"\n"$PYTHON" -m tests.live.test_machine_loss\n'
+    script = f'{DEPLOY}cd "{CHECKOUT}"\n"$PYTHON" -m tests.live.cluster.test_machine_loss\n'
     (tmp_path / "script.sh").write_text(script, encoding="utf-8")
     (tmp_path / "stage").mkdir()
     enter = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]

@@ -7,15 +7,14 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import IO
 
 import pytest
 
 from kvbus.client import Client
 from kvbus.local.temporary import TemporaryCluster
+from tests.tidy.tree import CHECKOUT
 
-CHECKOUT = Path(__file__).resolve().parents[2]
 RECIPES = "docs/guides/recipes.md"
 KEYSPACES = {
     "default": {"mode": "ap"},

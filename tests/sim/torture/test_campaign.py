@@ -7,7 +7,6 @@ import os
 import subprocess
 import sys
 from dataclasses import replace
-from pathlib import Path
 from typing import cast
 
 import pytest
@@ -17,8 +16,7 @@ from kvbus.testing.verdict import Verdict
 from kvbus.torture.nemesis import THEMES, draw_plan
 from kvbus.torture.plan import Fault, Plan
 from kvbus.torture.run import Result, run_plan
-
-CHECKOUT = Path(__file__).resolve().parents[2]
+from tests.tidy.tree import CHECKOUT
 
 
 def run(seed: int, seconds: float = 5.0) -> Result:
@@ -37,7 +35,7 @@ def hashes() -> list[str]:
 
 
 def test_trace_hash_does_not_depend_on_the_python_hash_seed() -> None:
-    code = "import json; from tests.sim.test_campaign import hashes; print(json.dumps(hashes()))"
+    code = "import json; from tests.sim.torture.test_campaign import hashes; print(json.dumps(hashes()))"
     path = os.pathsep.join(entry for entry in (str(CHECKOUT), *sys.path) if entry)
     found: list[list[str]] = []
     for hash_seed in ("1", "2"):

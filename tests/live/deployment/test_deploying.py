@@ -19,7 +19,7 @@ from tests.live.command_server import environment
 from tests.monitoring import need_promtool
 from tests.tidy.tree import CHECKOUT
 
-MACHINES = Path(__file__).parent / "machines"
+MACHINES = CHECKOUT / "tests/live/machines"
 _CANNOT_START = """
 ssh a 'mv /etc/kvbus/cluster.key /etc/away'
 if restart a; then exit 1; fi

@@ -1,13 +1,12 @@
 """Every plan in ``plans/`` exposed a bug once, and is named after the situation that it creates."""
 
-from pathlib import Path
-
 import pytest
 
 from kvbus.torture.plan import read_plan
 from kvbus.torture.run import run_plan
+from tests.tidy.tree import CHECKOUT
 
-PLANS = sorted((Path(__file__).parent / "plans").glob("*.json"))
+PLANS = sorted((CHECKOUT / "tests/sim/plans").glob("*.json"))
 
 
 @pytest.mark.parametrize("path", PLANS, ids=lambda path: path.stem)

@@ -3,15 +3,13 @@
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.world import World
 from kvbus.torture.nemesis import draw_plan
 from kvbus.torture.run import run_plan
 from kvbus.torture.workloads.watcher import Watcher
-
-CHECKOUT = Path(__file__).resolve().parents[2]
+from tests.tidy.tree import CHECKOUT
 
 
 class TracedWatcher(Watcher):
@@ -54,7 +52,7 @@ def print_trace_hashes():
 
 def trace_hashes(hash_seed):
     path = os.pathsep.join(entry for entry in (str(CHECKOUT), *sys.path) if entry)
-    code = "from tests.sim.test_hash_seeds import print_trace_hashes; print_trace_hashes()"
+    code = "from tests.sim.torture.test_hash_seeds import print_trace_hashes; print_trace_hashes()"
     environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": path}
     done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
