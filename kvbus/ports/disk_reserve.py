@@ -164,7 +164,7 @@ class SizedEngine(Protocol):
 
 @runtime_checkable
 class SampledEngine(Protocol):
-    """An optional extension of :class:`Engine`, with which a follower can tell that a snapshot will not fit."""
+    """An optional extension of :class:`Engine`, with which a follower checks whether a snapshot will fit."""
 
     def live_bytes(self, ranges: Sequence[tuple[bytes, bytes]]) -> int:
         """Estimate the disk space that the current records in these half-open key ranges need, without garbage."""

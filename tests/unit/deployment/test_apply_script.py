@@ -1,4 +1,4 @@
-"""``kubernetes/apply.sh`` stops at a pod that has become read-only. A shell script stands in for kubectl."""
+"""``kubernetes/apply.sh`` stops at a pod that has become read-only. A shell script replaces kubectl."""
 
 import os
 import subprocess
