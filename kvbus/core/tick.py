@@ -94,7 +94,13 @@ class Tick:
 
     def has_events(self) -> bool:
         """Return whether any event has occurred."""
-        return any(_read_events(self))
+        # Every step asks this, and a chain is several times as fast as a loop over the fields.
+        return bool(
+            self.links or self.peer_epochs or self.inbound_peers or self.fencing_reasons or self.offered_document
+            or self.scans or self.node_requests or self.jobs or self.gossip or self.repairs or self.disconnected
+            or self.append_failed or self.fell_silent or self.is_rebuilding or self.is_stopping
+            or self.topology_changed or self.has_left
+        )  # fmt: skip
 
     @property
     def events(self) -> dict[str, object]:
@@ -120,7 +126,6 @@ class Tick:
 
 _FIELDS = tuple(each.name for each in fields(Tick))
 _EVENTS = _FIELDS[_FIELDS.index("links") :]
-_read_events = attrgetter(*_EVENTS)
 
 
 class Effects:

@@ -73,6 +73,9 @@ class Driver:
         self._turns = 0
         # The duration and the CPU time of the last step, which the next tick reports.
         self._step_seconds = self._step_cpu_seconds = 0.0
+        # Reading the CPU time is a system call, so the driver reads it only while background work is in progress. For
+        # the first step of such work, the duration stands in for the CPU time.
+        self._reads_cpu_until = 0.0
         # An idle node polls less often. ``_had_work`` is True if clients, the disk or peer links caused work since the
         # last periodic poll. ``_idle_at`` is the time from which the node will count as idle.
         self._had_work, self._idle_at, self._is_idle = True, 0.0, False
@@ -161,7 +164,7 @@ class Driver:
             if reason := group_commit.report(tick):
                 self._trace("read_only", {"reason": reason})
             tick.previous_step_seconds, tick.previous_step_cpu_seconds = self._step_seconds, self._step_cpu_seconds
-            out, cpu_before = Effects(), thread_time()
+            out, cpu_before = Effects(), thread_time() if tick.now < self._reads_cpu_until else None
             self._node.step(tick, out)
             self._perform(out)
             if out.commit and group_commit.must_block:
@@ -169,8 +172,9 @@ class Driver:
             elif out.commit or tick.persisted is not None:
                 group_commit.begin(is_requested=out.commit)
             self._step_seconds = monotonic() - tick.now
-            # Reading the CPU time is a system call, and only background work needs the result.
-            self._step_cpu_seconds = thread_time() - cpu_before if self._node.pacer.step_slices else 0.0
+            if self._node.pacer.step_slices:
+                self._step_cpu_seconds = self._step_seconds if cpu_before is None else thread_time() - cpu_before
+                self._reads_cpu_until = tick.now + _POLL_SECONDS
             if not out.commit and tick.persisted is None:
                 return
             if not (group_commit.has_result() or self._syncer.wait_briefly()):

@@ -17,7 +17,7 @@ from typing import cast
 
 from cbor2 import CBORDecodeError, CBORDecoder, CBORTag, dumps
 
-__all__ = ["ARRAY", "BYTES", "MAX_DEPTH", "CborError", "decode_map", "dumps", "head", "with_lists_of_one"]
+__all__ = ["ARRAY", "BYTES", "MAX_DEPTH", "NUMBER", "CborError", "decode_map", "dumps", "head", "with_lists_of_one"]
 
 MAX_DEPTH = 16
 
@@ -25,7 +25,7 @@ MAX_DEPTH = 16
 _BUILT_IN_TAGS = (0, 1, 2, 3, 4, 5, 25, 28, 29, 30, 35, 36, 37, 52, 54, 100, 256, 258, 260, 261, 1004, 43000, 55799)
 # A 64-bit number, and the leading zero with which Java marks it as positive.
 _MAX_BIGNUM_BYTES = 9
-BYTES, ARRAY = 0x40, 0x80
+NUMBER, BYTES, ARRAY = 0x00, 0x40, 0x80
 """CBOR major types, as the upper three bits of an item's first byte."""
 
 

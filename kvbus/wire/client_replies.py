@@ -9,7 +9,7 @@ from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.core.operations import KEY_KINDS, WATCH, WRITES
 from kvbus.core.request import Call
 from kvbus.errors import ClientError, Corrupt, Overloaded, TooLarge
-from kvbus.wire.cbor import dumps, with_lists_of_one
+from kvbus.wire.cbor import BYTES, NUMBER, dumps, head, with_lists_of_one
 from kvbus.wire.typed_replies import convert_reply
 
 _ITEM_OVERHEAD_BYTES = 16
@@ -44,10 +44,33 @@ def encode_reply(call: Call, reply_bytes: int) -> bytes:
         return dumps(_failure(call, call.error))
     if call.view is not None:
         return dumps(_typed_reply(call, reply_bytes))
+    is_plain = not (call.packed or call.errors or call.fields or call.degraded or call.receipt) and call.explain is None
+    if is_plain and (plain := _plain_reply(call)):
+        return plain
     reply = _reply_map(call, reply_bytes)
     if call.packed and call.kind == "get":
         return with_lists_of_one(reply, "values", call.values)
     return dumps(reply)
+
+
+def _plain_reply(call: Call) -> bytes | None:
+    """Encode the reply to a put or a single-value get without the CBOR encoder. Return None for any other reply."""
+    number, token = call.id, call.tokens[0] if call.tokens else None
+    if type(number) is not int:
+        return None
+    if type(token) is bytes and call.token_name == "ctx":
+        version = b"\x63ctx" + head(BYTES, len(token)) + token
+    elif type(token) is int and token >= 0 and call.token_name == "rev":
+        version = b"\x63rev" + head(NUMBER, token)
+    else:
+        return None
+    if call.kind == "put":
+        return b"".join((b"\xa3\x62id", head(NUMBER, number), b"\x62ok\xf5", version))
+    if call.kind != "get" or len(call.values[0]) != 1:
+        return None
+    (value,) = call.values[0]
+    size = head(BYTES, len(value))
+    return b"".join((b"\xa4\x62id", head(NUMBER, number), b"\x62ok\xf5\x66values\x81", size, value, version))
 
 
 def _reply_map(call: Call, reply_bytes: int) -> dict[str, object]:

@@ -36,6 +36,7 @@ from kvbus.errors import BadRequest, ClientError, Overloaded, TooLarge, UnknownK
 from kvbus.ports.mode import Limits
 from kvbus.wire import request_fields
 from kvbus.wire.cbor import CborError, decode_map
+from kvbus.wire.plain_requests import plain_request
 from kvbus.wire.request_options import ServedKeyspace, check_names, options_of
 from kvbus.wire.request_summary import KEYSPACE_KINDS, summarize
 from kvbus.wire.transaction_requests import read_transaction
@@ -102,6 +103,13 @@ class RequestParser:
         request_id: int | bytes | None = None
         op = "?"
         try:
+            if waited_ms < _WAIT_STEP_MS and (plain := plain_request(body)) is not None:
+                request_id, name, key, value = plain
+                op = "get" if value is None else "put"
+                if (call := self._plain(origin, request_id, op, name, key, value)) is not None:
+                    call.keyspace, call.request_bytes, call.started_at = name, len(body), self.now
+                    call.queue_seconds = waited_ms / 1000
+                    return call
             if len(body) > self._limits.request_bytes:
                 raise TooLarge(f"a request body may have {self._limits.request_bytes} bytes, this one has {len(body)}")
             fields = decode_map(body)
@@ -170,6 +178,25 @@ class RequestParser:
         call.keyspace, call.request_bytes = keyspace, len(body)
         call.fail(error)
         self.refused.append(call)
+
+    def _plain(
+        self, origin: ClientOrigin | PeerOrigin, request_id: int, op: str, name: str, key: bytes, value: bytes | None
+    ) -> Call | None:
+        """Accept a get or put without options. Return None if it needs the full parser, which also reports errors."""
+        keyspace = self.keyspaces.get(name)
+        if keyspace is None or keyspace.typed or op not in keyspace.operations or len(key) > self._limits.key_bytes:
+            return None
+        if value is not None and len(value) > (keyspace.limits or self._limits).value_bytes:
+            return None
+        if type(origin) is ClientOrigin and origin.grant is not None:
+            origin.grant.check(op, {"ks": name})
+        call = Call(origin, request_id, op, op, 1, False, keyspace.token_name)
+        columns = self._column_for(call, name, DEFAULT_OPTIONS, [key])
+        if value is not None:
+            columns.values.append(value)
+            columns.contexts.append(None)
+        self._add_one(columns, call, key)
+        return call
 
     def _single(self, origin: ClientOrigin | PeerOrigin, request_id: int | bytes, fields: dict[str, object]) -> Call:
         op = cast("str", fields["op"])

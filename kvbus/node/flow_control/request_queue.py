@@ -105,7 +105,11 @@ class RequestQueue:
             return self._push(origin, body, now)
         call, cost = self.parser.add(origin, body), len(body) // _UNIT_BYTES or 1
         if call is not None and call.all_keys:
-            cost = call.cost = self._scan_cost if call.kind == "scan" else max(cost, len(call.tokens))
+            if call.packed:
+                cost = max(cost, len(call.tokens))
+            elif call.kind == "scan":
+                cost = self._scan_cost
+            call.cost = cost
             self.in_flight += cost
         self._room -= cost
         self._is_open = self._room > 0
