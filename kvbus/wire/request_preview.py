@@ -57,6 +57,9 @@ def preview(body: bytes, keyspaces: Container[str]) -> Preview:
 def _preview_of(fields: dict[str, object], keyspaces: Container[str]) -> Preview:
     op, name = request_fields.text(fields, "op"), request_fields.text(fields, "ks", DEFAULT_KEYSPACE)
     deadline_ms = request_fields.uint(fields, "deadline_ms", 1, MAX_DEADLINE_MS) or DEFAULT_DEADLINE_MS
+    if op == WATCH:
+        # The deadline of a watch includes its wait for a change, and would set the pace of the queue's checks.
+        deadline_ms = min(deadline_ms, DEFAULT_DEADLINE_MS)
     is_write = op in _WRITING_OPS and (op != TXN or any(map(fields.get, OPERATIONS[TXN].write_fields)))
     if name not in keyspaces or not (op in KIND_OF or op in (WATCH, DIRECT_GET)):
         return "", is_write, 1, deadline_ms, None

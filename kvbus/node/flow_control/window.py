@@ -15,7 +15,7 @@ _TARGET_SECONDS = 0.05
 _SLOW_PATH_FACTOR = 1.5
 """On a slow disk or link, the target is this multiple of the fastest round."""
 _STALL_SHARE = 1 / 16
-"""A full window that completes nothing for this share of a deadline doubles."""
+"""A full window that completes nothing for this share of a deadline, and for as long as its last round, doubles."""
 _MAX_DOUBLINGS = 3
 """The limit for one round. During a long stall, the other requests stay in the queue, where they can be refused."""
 
@@ -44,10 +44,11 @@ class Window:
         """Return whether a flow that has ``flow_in_flight`` may start a request with this deadline."""
         if 2 * self.in_flight + flow_in_flight < 3 * self._size:
             return True
+        stall_seconds = max(deadline_seconds * _STALL_SHARE, self._round_seconds)
         if self._unfinished <= 0:
             self._unfinished, self._doublings = self.in_flight, 0
             self._round_at = self._progress_at = now
-        elif now >= self._progress_at + deadline_seconds * _STALL_SHARE and self._doublings < _MAX_DOUBLINGS:
+        elif now >= self._progress_at + stall_seconds and self._doublings < _MAX_DOUBLINGS:
             # Busy replicas complete work steadily. This work waits for a link, a disk or an election instead, and the
             # queued requests can share that wait.
             self._size, self._progress_at = 2 * self._size, now
@@ -63,9 +64,13 @@ class Window:
         self._progress_at = now
         if self._unfinished <= 0 and now > self._round_at:
             seconds = self._round_seconds = now - self._round_at
-            self._fastest_seconds = min(self._fastest_seconds, seconds)
-            target = max(_TARGET_SECONDS, self._fastest_seconds * _SLOW_PATH_FACTOR)
-            self._size = max(self._min_size, self._size * min(target / seconds, 2.0))
+            # If even the smallest window is far slower than its target, the path itself has become slower.
+            has_slowed = self._size == self._min_size and seconds > 2 * self._target_seconds()
+            self._fastest_seconds = seconds if has_slowed else min(self._fastest_seconds, seconds)
+            self._size = max(self._min_size, self._size * min(self._target_seconds() / seconds, 2.0))
+
+    def _target_seconds(self) -> float:
+        return max(_TARGET_SECONDS, self._fastest_seconds * _SLOW_PATH_FACTOR)
 
     def max_wait_seconds(self, deadline_seconds: float) -> float:
         """Return the wait after which a request would probably time out if it were started."""

@@ -259,6 +259,46 @@ def test_burst_over_a_long_link_completes_within_a_short_deadline():
     assert server.outcomes(burst) == {"ok": 16}
 
 
+def test_window_grows_when_a_fast_path_becomes_slow():
+    server = Server(rate=50_000)
+    server.run(0.5, 12)
+    server.delay = 0.25
+    numbers = server.run(8, 2)
+    server.run(2)
+    assert server.outcomes(numbers[-400:]) == {"ok": 400}
+
+
+def test_overloaded_flow_of_slow_requests_keeps_its_goodput_and_its_window_stays_small():
+    server, numbers = Server(rate=4000), []
+    for _ in range(160):
+        numbers.append(server.send(1000))
+        server.run(0.1)
+    server.run(3)
+    assert server.outcomes(numbers)["ok"] >= 64
+    assert server.slowest(numbers[80:]) < 2
+
+
+def test_light_client_does_not_wait_for_a_full_window():
+    server = Server()
+    server.stalled = {b"%d" % number for number in range(100)}
+    for client in sorted(server.stalled):
+        server.send(500, client, deadline_ms=60_000)
+    server.run(0.1)
+    light = server.send(1, b"light")
+    server.run(0.05)
+    assert server.outcomes([light]) == {"ok": 1}
+
+
+def test_ticks_start_less_work_while_a_flood_arrives():
+    server = Server()
+    server.push(b"flood")
+    server.queue.begin_tick(0.0)
+    for _ in range(2000):
+        server.push(b"flood")
+    server.queue.dispatch(0.0)
+    assert server.queue.count == 2001 - TICK_COST // 8
+
+
 def test_long_stall_leaves_most_requests_in_the_queue_where_their_refusal_is_definite():
     server = Server()
     server.stalled = {b"heavy"}

@@ -39,3 +39,7 @@ def test_transaction_writes_only_with_puts_or_deletes_and_names_all_its_keys():
     writing = dumps({**reading, "put": [[b"c", b"value"]], "delete": [b"d"]})
     assert [preview(body, KEYSPACES)[1] for body in (dumps(reading), writing)] == [False, True]
     assert sorted(keys_in(writing)) == [b"a", b"b", b"c", b"d"]
+
+
+def test_long_deadline_of_a_watch_does_not_slow_down_the_checks_of_its_flow():
+    assert preview(dumps({"id": 1, "op": "watch", "deadline_ms": 600_000}), KEYSPACES)[3] == 5000
