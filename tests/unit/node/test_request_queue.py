@@ -284,7 +284,7 @@ def test_light_client_does_not_wait_for_a_full_window():
     for client in sorted(server.stalled):
         server.send(500, client, deadline_ms=60_000)
     server.run(0.1)
-    light = server.send(1, b"light")
+    light = server.send(1, b"light", deadline_ms=60_000)
     server.run(0.05)
     assert server.outcomes([light]) == {"ok": 1}
 
