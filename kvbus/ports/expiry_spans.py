@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
-from itertools import islice
 from math import inf
 
 from kvbus.core.keyspace import AFTER_KEYS
 from kvbus.ports.engine import Pairs, RecordTimes, Search, SearchStep
+from kvbus.ports.engine_ranges import take_slice
 
 _CHUNK_RECORDS, _CHUNK_BYTES = 32, 256 << 10
 _SPAN_DIVISOR = 256
@@ -21,14 +21,7 @@ _SPAN_DIVISOR = 256
 
 def read_chunk(remaining: Iterator[tuple[bytes, bytes]]) -> Pairs:
     """Consume and return the pairs for one step of a search."""
-    pairs: Pairs = []
-    size_bytes = 0
-    for pair in islice(remaining, _CHUNK_RECORDS):
-        pairs.append(pair)
-        size_bytes += len(pair[1])
-        if size_bytes >= _CHUNK_BYTES:
-            break
-    return pairs
+    return take_slice(remaining, _CHUNK_RECORDS, _CHUNK_BYTES)[0]
 
 
 class ExpirySpans:

@@ -189,7 +189,7 @@ class CpMode(Mode):
     def open(self, keyspace: Keyspace) -> None:
         """Start serving another keyspace. Its data is stored in the existing Raft groups."""
         if keyspace.name not in self._keyspaces:
-            self._replicas.snapshots.open(keyspace)
+            self._replicas.store.open(keyspace)
         self._keyspaces[keyspace.name] = keyspace
         self._locators[keyspace.name] = Locator(self._context.topology, keyspace)
         self._limits[keyspace.space] = self._context.limits.in_keyspace(keyspace.value_bytes)
@@ -197,7 +197,7 @@ class CpMode(Mode):
     def drop(self, keyspace: Keyspace) -> None:
         """Stop serving a keyspace. The Raft logs stay, so their indexes keep growing."""
         del self._keyspaces[keyspace.name], self._locators[keyspace.name], self._limits[keyspace.space]
-        self._replicas.snapshots.exclude(keyspace)
+        self._replicas.store.exclude(keyspace)
 
     @property
     def steps_during_commits(self) -> bool:
@@ -252,7 +252,7 @@ class CpMode(Mode):
     @property
     def time_index(self) -> TimeIndex:
         """The index of the local records by time, which the simulator compares with full scans."""
-        return self._replicas.snapshots.time_index
+        return self._replicas.store.time_index
 
     def check_invariants(self) -> None:
         """Assert the invariants of Raft and of rebalancing. Only the simulator calls this."""

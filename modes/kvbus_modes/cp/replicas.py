@@ -36,6 +36,7 @@ from kvbus_modes.cp.raft.corrupt_replicas import CorruptReplicas
 from kvbus_modes.cp.raft.entries import Applied, Outcome, apply, deletion, removal
 from kvbus_modes.cp.raft.expiry import ExpiryCollector
 from kvbus_modes.cp.raft.full_disks import FullDisks
+from kvbus_modes.cp.raft.group_store import GroupStore
 from kvbus_modes.cp.raft.leader_transfer import LeaderTransfer
 from kvbus_modes.cp.raft.log_budget import keep_within_budget
 from kvbus_modes.cp.raft.outbox import Outbox
@@ -89,14 +90,14 @@ class Replicas:
             context.peer_supports,
             lambda: context.topology.origin_spaces,
         )
+        self.store = GroupStore(context.engine, keyspaces, context.topology, self.receipt_keys)
         self.snapshots = Snapshots(
             context.engine,
             self.groups,
-            keyspaces,
+            self.store,
             context.topology,
             context.changes,
             context.pacer,
-            receipt_keys=self.receipt_keys,
             delays=context.links.delays,
         )
         self._incarnation = context.incarnation << _LEARNER_COUNTER_BITS
@@ -114,11 +115,11 @@ class Replicas:
         # The earliest times for the next step of the scans for corrupt records and for expired records.
         self._scans_at = self._expiry_at = 0.0
         self.wall_ms = 0
-        self.corrupt_replicas = CorruptReplicas(context, self.groups, self.snapshots.key_prefixes)
+        self.corrupt_replicas = CorruptReplicas(context, self.groups, self.store.key_prefixes)
         self._expiry_collector = ExpiryCollector(
-            self.snapshots.time_index, self.groups, self.snapshots.user_prefixes, self.corrupt_replicas.suspect
+            self.store.time_index, self.groups, self.store.user_prefixes, self.corrupt_replicas.suspect
         )
-        self._receipt_collector = ReceiptCollector(context.engine, self.snapshots.receipt_heads, self.receipt_keys)
+        self._receipt_collector = ReceiptCollector(context.engine, self.store.receipt_heads, self.receipt_keys)
         # The groups whose committed entries this node cannot apply.
         self._apply_blocked: dict[int, None] = {}
         # Whether the logs are within their memory budget. If they are not, a replica that cannot apply its entries
@@ -202,7 +203,7 @@ class Replicas:
         for group in self.groups.values():
             group.append_failed(tick.now, self.output)
         self._unsynced.clear()
-        self.snapshots.time_index.reset()
+        self.store.time_index.reset()
         self.rebalancer.target.append_failed()
         self.rebalancer.source.append_failed()
 
@@ -219,7 +220,7 @@ class Replicas:
         logs = (group.log for group in self.groups.values())
         self._is_within_budget = keep_within_budget(logs, self._context.raft_log_bytes)
         if self._archive is not None:
-            self._archive.enforce_limits(self.snapshots.key_ranges)
+            self._archive.enforce_limits(self.store.key_ranges)
         self.leader_transfer.return_to_preferred(now, self.output)
         self.full_disks.trim_for_stuck_followers(self.groups, now)
         self.snapshots.send((), now, out)
@@ -526,13 +527,13 @@ class Replicas:
             self._log.apply(group_id, last, [], [])
             return Applied({}, [])
         applied = apply(log.entries(first, last), first, self.engine.multi_get)
-        keys, records = self.snapshots.without_dropped(list(applied.records), list(applied.records.values()))
+        keys, records = self.store.without_dropped(list(applied.records), list(applied.records.values()))
         self._log.apply(group_id, last, keys, records)
         if self._context.changes.is_on:
             self._context.changes.add(list(filterfalse(self.receipt_keys.is_receipt, keys)))
         if removed := applied.removed:
             keys, records = list(compress(keys, records)), list(filter(None, records))
-        self.snapshots.time_index.record_writes(keys, records)
+        self.store.time_index.record_writes(keys, records)
         if removed:
             self.engine.purge(removed)
         return applied

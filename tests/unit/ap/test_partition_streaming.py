@@ -3,9 +3,9 @@
 import pytest
 
 from kvbus.core.metrics import Metrics
+from kvbus.ports.engine_ranges import SLICE_BYTES
 from kvbus_modes.ap.frames import ack_payload
 from kvbus_modes.ap.repair.partition_streaming import send_partition
-from kvbus_modes.ap.replica.store import SLICE_BYTES
 from tests.sim.copies import version
 from tests.unit.ap.memory_replica import HEADS, new_replica, write
 

@@ -22,6 +22,7 @@ from kvbus.ports import range_removal
 from kvbus.ports.engine import EngineSettings
 from kvbus.sim.disk import MemoryDisk
 from kvbus_modes.cp import frames
+from kvbus_modes.cp.raft.group_store import GroupStore
 from kvbus_modes.cp.raft.snapshots import Snapshots
 from tests.workers import NO_WORKER
 
@@ -56,7 +57,7 @@ class Follower:
         )
         nodes = [Member(name=f"n{number}", client="", peer="", gossip="") for number in range(3)]
         topology = Topology.first(members=nodes, partitions=1, replicas=3)
-        self.snapshots = Snapshots(self.engine, {0: self.group}, [SPACE], topology)
+        self.snapshots = Snapshots(self.engine, {0: self.group}, GroupStore(self.engine, [SPACE], topology), topology)
         self.snapshots.recover(0)
         self.hear(AppendEntries(5, 0, 0, (), (), 0))
 

@@ -12,6 +12,7 @@ from kvbus.core.tick import Effects
 from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex
 from kvbus.sim.disk import MemoryDisk
+from kvbus_modes.cp.raft.group_store import GroupStore
 from kvbus_modes.cp.raft.snapshots import Snapshots
 from kvbus_modes.cp.rebalancing.source import TransferSource
 from kvbus_storage import EngineOptions, open_engine
@@ -36,7 +37,7 @@ def test_leftover_data_are_removed_incrementally_without_rescanning(monkeypatch:
         return scan(start, end)
 
     monkeypatch.setattr(type(engine), "iterate", counted)
-    snapshots = Snapshots(engine, {}, [keyspace], topology)
+    snapshots = Snapshots(engine, {}, GroupStore(engine, [keyspace], topology), topology)
     source = TransferSource(
         NodeIndex(0), topology, engine, {}, snapshots, lambda number, place: GroupLog(engine.raft_log, number, 1, place)
     )
@@ -48,5 +49,5 @@ def test_leftover_data_are_removed_incrementally_without_rescanning(monkeypatch:
         turns += 1
     assert turns > 3
     assert starts == sorted(set(starts))
-    assert not snapshots.has_records(GROUP)
+    assert not snapshots.store.has_records(GROUP)
     assert GROUP in source.known_empty

@@ -17,6 +17,8 @@ from kvbus.core.quorum import mask_of
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import CorruptionError, ReadOnly
+from kvbus.ports.engine import Pairs
+from kvbus.ports.engine_ranges import take_slice, unzip
 from kvbus.ports.mode import ModeContext
 from kvbus_modes.ap.frames import fitting_prefix
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
@@ -30,11 +32,11 @@ from kvbus_modes.ap.repair.background import (
     redirect_to,
 )
 from kvbus_modes.ap.repair.reconciliation import Direction
-from kvbus_modes.ap.repair.salvage import send_readable, write_to
-from kvbus_modes.ap.replica.store import Replica, take_slice
+from kvbus_modes.ap.repair.salvage import send_readable
+from kvbus_modes.ap.repair.sending import BATCH_KEYS, fitting_pairs, present_pairs, write_to
+from kvbus_modes.ap.replica.store import Replica
 
 _TASK = "fallback copies"
-_BATCH_KEYS = 128
 _RANGE_DELETION_KEYS = 4096
 """A moved replica with this many keys is removed by a range deletion, which costs an fsync and clears the row cache."""
 _RANGE_DELETION_ATTEMPTS = 64
@@ -150,6 +152,9 @@ class HintedHandoff:
                 self._targets.pop(prefix, None)
                 self._mark_empty(prefix)
 
+    def _read_batch(self, prefix: bytes, start: bytes) -> Pairs:
+        return take_slice(self._replica.iterate(start, prefix + AFTER_ALL), BATCH_KEYS)[0]
+
     def _mark_empty(self, prefix: bytes) -> None:
         self._delivered_to.pop(prefix, None)
         self._replica.empty_partitions.add(prefix)
@@ -178,11 +183,11 @@ class HintedHandoff:
                     raise PeerCannotServe
                 if not written_keys and self._replica.drop(prefix):
                     break
-                chosen = sorted(written_keys)[:_BATCH_KEYS]
-                by_key = dict(zip(chosen, fitting_prefix(self._replica.current_slice(chosen)), strict=False))
-                written_keys.difference_update(by_key)
-                if keys := [key for key in by_key if by_key[key]]:
-                    yield from write_to(receivers, keys, list(filter(None, by_key.values())))
+                chosen = sorted(written_keys)[:BATCH_KEYS]
+                records = fitting_prefix(self._replica.current_slice(chosen))
+                written_keys.difference_update(chosen[: len(records)])
+                if pairs := present_pairs(chosen, records):
+                    yield from write_to(receivers, pairs)
                 else:
                     yield None
         finally:
@@ -205,9 +210,7 @@ class HintedHandoff:
             # Building a Merkle tree of the remaining records is cheaper than updating it for each removal.
             self._replica.changes.discard_tree(prefix)
             start = prefix
-            while not is_dropped and (
-                pairs := take_slice(self._replica.iterate(start, prefix + AFTER_ALL), _BATCH_KEYS)[0]
-            ):
+            while not is_dropped and (pairs := self._read_batch(prefix, start)):
                 if prefix not in self._owners:
                     # The partition has moved back to this node.
                     return
@@ -250,18 +253,18 @@ class HintedHandoff:
         Then remove the records and their keys in ``written_keys``.
         """
         while written_keys and (owners := self._owners.get(prefix)) and not mask_of(owners) & ~self._links.reachable():
-            chosen = sorted(written_keys)[:_BATCH_KEYS]
+            chosen = sorted(written_keys)[:BATCH_KEYS]
             # The second lookup raises an error for a corrupt record, which the first one treats as absent.
             chosen = chosen[: len(self._replica.current_slice(chosen))]
-            by_key = dict(zip(chosen, fitting_prefix(self._replica.multi_get(chosen)), strict=False))
-            written_keys.difference_update(by_key)
-            keys, records = [key for key in by_key if by_key[key]], list(filter(None, by_key.values()))
-            if keys:
-                yield from write_to(owners, keys, records)
+            records = fitting_prefix(self._replica.multi_get(chosen))
+            del chosen[len(records) :]
+            written_keys.difference_update(chosen)
+            if pairs := present_pairs(chosen, records):
+                yield from write_to(owners, pairs)
             if self._owners.get(prefix) != owners:
-                written_keys.update(by_key)
+                written_keys.update(chosen)
                 return
-            self._replica.purge_unchanged(keys, records)
+            self._replica.purge_unchanged(*unzip(pairs))
             self._background_tasks.has_written = True
 
     def _hand_off_partition(self, prefix: bytes) -> Generator[PeerRequest | None, bytes, None]:
@@ -292,19 +295,17 @@ class HintedHandoff:
         holders = delivered | 1 << self._me | sum(1 << owner for owner in receivers)
         is_everywhere = all(holders >> owner & 1 for owner in owners)
         start, is_empty = prefix, True
-        while pairs := take_slice(self._replica.iterate(start, prefix + AFTER_ALL), _BATCH_KEYS)[0]:
+        while pairs := fitting_pairs(self._read_batch(prefix, start)):
             is_empty = False
-            records = [record for record in fitting_prefix([record for _, record in pairs]) if record is not None]
-            keys = [key for key, _ in pairs[: len(records)]]
-            yield from write_to(receivers, keys, records)
-            self._metrics.hint_replays_total += len(keys) * len(receivers)
+            yield from write_to(receivers, pairs)
+            self._metrics.hint_replays_total += len(pairs) * len(receivers)
             if self._owners.get(prefix) != owners:
                 # The partition has moved in the meantime, possibly to this node.
                 return
             if is_everywhere:
-                self._replica.purge_unchanged(keys, records)
+                self._replica.purge_unchanged(*unzip(pairs))
                 self._background_tasks.has_written = True
-            start = keys[-1] + b"\0"
+            start = pairs[-1][0] + b"\0"
             yield None
             if self._owners.get(prefix) != owners:
                 return

@@ -11,15 +11,14 @@ from collections.abc import Generator
 from kvbus.core.keyspace import AFTER_ALL, Keyspace
 from kvbus.core.metrics import Metrics
 from kvbus.errors import CorruptionError
-from kvbus_modes.ap.frames import NO_DIGEST, WRITE, fitting_prefix, write_payload
+from kvbus.ports.engine_ranges import SLICE_BYTES, take_slice
 from kvbus_modes.ap.merkle import Tree
 from kvbus_modes.ap.repair import anti_entropy_frames as frames
 from kvbus_modes.ap.repair.background import PeerCannotServe, PeerRequest
 from kvbus_modes.ap.repair.salvage import send_readable
-from kvbus_modes.ap.replica.store import SLICE_BYTES, Replica, take_slice
+from kvbus_modes.ap.repair.sending import BATCH_KEYS, fitting_pairs, send_batch
+from kvbus_modes.ap.replica.store import Replica
 
-_BATCH_KEYS = 128
-"""The number of records in one WRITE, which is about a millisecond of work for the receiver."""
 _FEW_KEYS = 512
 _BATCHES_IN_FLIGHT = 16
 """The sender waits for an acknowledgement after this many frames, or after ``SLICE_BYTES`` of records.
@@ -67,23 +66,19 @@ def send_partition(
 def _send_intact(
     replica: Replica, prefix: bytes, metrics: Metrics, frame_bytes: int
 ) -> Generator[PeerRequest, bytes, None]:
-    start, count = prefix, _BATCH_KEYS
+    start, count = prefix, BATCH_KEYS
     frames_in_flight = bytes_in_flight = 0
     while True:
         pairs, has_more = replica.slice(start, count)
         if not pairs:
             return
-        records = [
-            record for record in fitting_prefix([record for _, record in pairs], frame_bytes) if record is not None
-        ]
-        keys = [key for key, _ in pairs[: len(records)]]
-        metrics.merkle_keys_repaired_total += len(keys)
-        frames_in_flight, bytes_in_flight = frames_in_flight + 1, bytes_in_flight + sum(map(len, records))
+        pairs = fitting_pairs(pairs, frame_bytes)
+        metrics.merkle_keys_repaired_total += len(pairs)
+        frames_in_flight += 1
+        bytes_in_flight += sum(len(record) for _, record in pairs)
         waits = frames_in_flight >= _BATCHES_IN_FLIGHT or bytes_in_flight >= SLICE_BYTES or not has_more
         if waits:
             frames_in_flight = bytes_in_flight = 0
-        count = min(_BATCH_KEYS, 2 * len(keys))
-        ack = yield PeerRequest(WRITE, 0, NO_DIGEST + write_payload(keys, records), waits=waits)
-        if waits and int.from_bytes(ack[:4], "little") == len(keys):
+        if (yield from send_batch(pairs, waits=waits)) == len(pairs):
             raise PeerCannotServe
-        start = keys[-1] + b"\0"
+        start, count = pairs[-1][0] + b"\0", min(BATCH_KEYS, 2 * len(pairs))

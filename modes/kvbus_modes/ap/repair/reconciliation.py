@@ -36,7 +36,7 @@ from kvbus.core.topology.features import RANGE_REPAIR
 from kvbus.core.types import NodeIndex
 from kvbus.errors import PeerProtocolError
 from kvbus.ports.mode import ModeContext
-from kvbus_modes.ap.frames import NO_DIGEST, WRITE, fitting_prefix, write_payload
+from kvbus_modes.ap.frames import fitting_prefix
 from kvbus_modes.ap.merkle import BUCKETS, Tree, bucket_of, fingerprint, replace_records
 from kvbus_modes.ap.repair import anti_entropy_frames as frames
 from kvbus_modes.ap.repair.anti_entropy_frames import KeyRange, KeysRequest, SumsRequest
@@ -44,6 +44,7 @@ from kvbus_modes.ap.repair.background import PeerCannotServe, PeerRequest, Work
 from kvbus_modes.ap.repair.durability import until_durable
 from kvbus_modes.ap.repair.merkle_trees import MerkleTrees
 from kvbus_modes.ap.repair.partition_streaming import is_nearly_empty, receive
+from kvbus_modes.ap.repair.sending import present_pairs, send_batch
 from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.versions.expiry import dead_since, is_deleted
 
@@ -339,17 +340,15 @@ class Reconciler:
             chosen = list(keys[at : at + count])
             records = fitting_prefix(self._replica.current_slice(chosen), self.frame_bytes)
             at, count = at + len(records), min(_WRITE_KEYS, 2 * len(records))
-            present = [(key, record) for key, record in zip(chosen, records, strict=False) if record is not None]
+            present = present_pairs(chosen, records)
             if only_dead and not (present := [pair for pair in present if self._is_dead(pair[1])]):
                 yield None
             if present:
-                payload = write_payload([key for key, _ in present], [record for _, record in present])
                 self._context.metrics.merkle_keys_repaired_total += len(present)
-                ack = yield PeerRequest(WRITE, 0, NO_DIGEST + payload)
-                if int.from_bytes(ack[:4], "little") == len(present):
+                if (refused := (yield from send_batch(present))) == len(present):
                     # The peer's disk is full, or all of these records are corrupt there and are being repaired.
                     only_dead = True
-                is_complete = is_complete and not any(ack[:4])
+                is_complete = is_complete and not refused
         if not is_complete:
             raise PeerCannotServe
 

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from itertools import count
 
 from kvbus.core.keyspace import AFTER_ALL
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError
-from kvbus_modes.ap.frames import NO_DIGEST, WRITE, fitting_prefix, write_payload
-from kvbus_modes.ap.repair.background import PeerCannotServe, PeerRequest
-from kvbus_modes.ap.replica.store import SLICE_BYTES, Replica
+from kvbus.ports.engine import Pairs
+from kvbus.ports.engine_ranges import take_slice
+from kvbus_modes.ap.repair.background import PeerRequest
+from kvbus_modes.ap.repair.sending import BATCH_KEYS, fitting_pairs, write_to
+from kvbus_modes.ap.replica.store import Replica
 
-_BATCH_KEYS = 128
 _PROBES_PER_TURN = 16
 _EXTRA_KEY_BYTES = 32
 """The precision of the search for the end of a corrupt range.
@@ -31,44 +32,27 @@ def send_readable(
     """
     start: bytes | None = prefix
     while start is not None:
-        pairs, is_corrupt = _read(replica, prefix, start, _BATCH_KEYS)
-        if pairs:
-            records = [record for record in fitting_prefix([record for _, record in pairs], frame_bytes) if record]
-            keys = [key for key, _ in pairs[: len(records)]]
-            yield from write_to(receivers, keys, records)
+        pairs, is_corrupt = _read(replica, prefix, start, BATCH_KEYS)
+        if pairs := fitting_pairs(pairs, frame_bytes):
+            yield from write_to(receivers, pairs)
             yield None
-            start = keys[-1] + b"\0"
+            start = pairs[-1][0] + b"\0"
         else:
             start = (yield from _skip_corruption(replica, prefix, start)) if is_corrupt else None
 
 
-def write_to(
-    receivers: Sequence[NodeIndex | None], keys: list[bytes], records: list[bytes]
-) -> Generator[PeerRequest, bytes, None]:
-    """Write records to each receiver and wait for its acknowledgement.
-
-    Raises:
-        PeerCannotServe: A receiver did not store a record.
-    """
-    for receiver in receivers:
-        ack = yield PeerRequest(WRITE, 0, NO_DIGEST + write_payload(keys, records), receiver)
-        if any(ack[:4]):
-            raise PeerCannotServe
-
-
-def _read(replica: Replica, prefix: bytes, start: bytes, limit: int) -> tuple[list[tuple[bytes, bytes]], bool]:
+def _read(replica: Replica, prefix: bytes, start: bytes, limit: int) -> tuple[Pairs, bool]:
     """Return up to ``limit`` records starting at ``start``, and whether corruption stopped the scan."""
-    pairs: list[tuple[bytes, bytes]] = []
-    size = 0
-    try:
-        for pair in replica.scan(start, prefix + AFTER_ALL):
-            pairs.append(pair)
-            size += len(pair[1])
-            if len(pairs) == limit or size >= SLICE_BYTES:
-                break
-    except CorruptionError:
-        return pairs, True
-    return pairs, False
+    is_corrupt = False
+
+    def readable() -> Iterator[tuple[bytes, bytes]]:
+        nonlocal is_corrupt
+        try:
+            yield from replica.scan(start, prefix + AFTER_ALL)
+        except CorruptionError:
+            is_corrupt = True
+
+    return take_slice(readable(), limit)[0], is_corrupt
 
 
 def _skip_corruption(replica: Replica, prefix: bytes, start: bytes) -> Generator[None, bytes, bytes | None]:

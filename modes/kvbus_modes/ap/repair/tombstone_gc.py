@@ -26,13 +26,14 @@ from kvbus.core.tick import Effects, Tick
 from kvbus.core.types import BatchId
 from kvbus.errors import CorruptionError
 from kvbus.ports.engine import Pairs
+from kvbus.ports.engine_ranges import SLICE_BYTES
 from kvbus.ports.mode import ModeContext
 from kvbus_modes.ap.merkle import fingerprint
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
 from kvbus_modes.ap.repair.background import BackgroundTasks, Work
 from kvbus_modes.ap.repair.two_rounds import GARBAGE_COLLECTION_JOB, Fingerprints, Proposal, TwoRounds
 from kvbus_modes.ap.replica.ownership import Ownership
-from kvbus_modes.ap.replica.store import SLICE_BYTES, Replica
+from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.versions.expiry import dead_since, death_times, write_times
 
 _PART_KEYS = 192

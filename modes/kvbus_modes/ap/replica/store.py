@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TypeAlias
 
@@ -15,7 +15,7 @@ from kvbus.core.types import Lsn, NodeMask
 from kvbus.errors import CorruptionError
 from kvbus.ports.disk_reserve import WriteKind, reserve_of
 from kvbus.ports.engine import Engine
-from kvbus.ports.engine_ranges import iterate
+from kvbus.ports.engine_ranges import SLICE_BYTES, iterate, take_slice
 from kvbus.ports.range_removal import has_slow_range_deletions, prepare_range_drop
 from kvbus.ports.time_index import TimeIndex
 from kvbus_modes.ap.batch import REBUILDING
@@ -33,8 +33,6 @@ _MAX_TIMESTAMP_LEAD = 10_000 << LOGICAL_BITS
 """Timestamps keep increasing if the time steps back by less than ten seconds."""
 _MANY_SORTED = 64
 """With at least this many keys, one scan of their range is cheaper than a lookup of each key."""
-SLICE_BYTES = 1 << 20
-"""The size at which background work ends a batch of records, even if the batch has room for more keys."""
 _LOOKUP_KEYS = 16
 """The most keys that background work looks up at once, because it learns the size of a record only by reading it."""
 
@@ -387,18 +385,3 @@ class Replica:
 
 def _extra_siblings(keys: list[bytes], merged: list[bytes], received: list[bytes]) -> ExtraSiblings:
     return {key: new for key, new, record in zip(keys, merged, received, strict=True) if new != record}
-
-
-def take_slice(records: Iterator[tuple[bytes, bytes]], count: int) -> tuple[list[tuple[bytes, bytes]], bool]:
-    """Return the first keys and records of ``records``, and whether they have reached ``count`` or ``SLICE_BYTES``.
-
-    If they have not, ``records`` is exhausted.
-    """
-    pairs: list[tuple[bytes, bytes]] = []
-    size = 0
-    for pair in records:
-        pairs.append(pair)
-        size += len(pair[1])
-        if len(pairs) == count or size >= SLICE_BYTES:
-            return pairs, True
-    return pairs, False

@@ -14,7 +14,7 @@ entry therefore keeps its state and only acknowledges the snapshot.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from math import inf
 from struct import Struct
@@ -26,20 +26,19 @@ from kvbus.consensus.messages import AppendResponse, Outgoing, Output
 from kvbus.core.change_log import ChangeLog
 from kvbus.core.columns import ColumnError, pack_full_column, unpack_full_column
 from kvbus.core.commit_waiters import CommitWaiters
-from kvbus.core.keyspace import AFTER_ALL, AFTER_KEYS, ENGINE_HEAD_BYTES, Keyspace, after_partition, space_of_key
+from kvbus.core.keyspace import AFTER_ALL
 from kvbus.core.pacing import Pacer, WorkKind
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly
-from kvbus.ports.disk_reserve import SampledEngine, WriteKind, reserve_of
+from kvbus.ports.disk_reserve import WriteKind, reserve_of
 from kvbus.ports.engine import Engine, Snapshot
-from kvbus.ports.engine_ranges import iterate
-from kvbus.ports.range_removal import RangeRemoval, prepare_range_drop
-from kvbus.ports.time_index import TimeIndex
+from kvbus.ports.engine_ranges import take_slice, unzip
+from kvbus.ports.range_removal import RangeRemoval
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.cp import frames
-from kvbus_modes.cp.raft.entries import RECORD_TIMES
+from kvbus_modes.cp.raft.group_store import GroupStore
 from kvbus_modes.cp.raft.receipts import ReceiptKeys
 
 _PART_BYTES = 128 << 10
@@ -109,16 +108,11 @@ class OutgoingSnapshot:
         Raises:
             CorruptionError: The data for this part is corrupt.
         """
-        keys: list[bytes] = []
-        records: list[bytes] = []
         scale = _BACKLOG_PART_SCALE if self.group.log.size_bytes >= _BACKLOG_BYTES else 1
-        size, max_bytes = 0, scale * _PART_BYTES
-        max_keys = scale * _SMALL_PART_KEYS if is_small else max_bytes
-        while size < max_bytes and len(keys) < max_keys and (record := next(self._records, None)):
-            keys.append(record[0])
-            records.append(record[1])
-            size += len(record[0]) + len(record[1])
-        self.is_last = size < max_bytes and len(keys) < max_keys
+        max_bytes = scale * _PART_BYTES
+        pairs, has_more = take_slice(self._records, scale * _SMALL_PART_KEYS if is_small else max_bytes, max_bytes)
+        keys, records = unzip(pairs)
+        self.is_last = not has_more
         header = _PART_HEADER.pack(self._last_term, self.is_last)
         return _POSITION.pack(*self.position) + header + pack_full_column(keys) + pack_full_column(records)
 
@@ -144,23 +138,18 @@ class Snapshots:
         self,
         engine: Engine,
         groups: Mapping[int, Group],
-        keyspaces: Sequence[Keyspace],
+        store: GroupStore,
         topology: Topology,
         changes: ChangeLog | None = None,
         pacer: Pacer | None = None,
         *,
-        receipt_keys: ReceiptKeys | None = None,
         delays: Mapping[NodeIndex, float] | None = None,
     ) -> None:
         # The seconds by which the timeouts of a transfer are extended, for each peer whose link is congested.
         self.delays: Mapping[NodeIndex, float] = {} if delays is None else delays
         self._engine, self._groups, self._topology = engine, groups, topology
-        self.time_index = TimeIndex(engine, RECORD_TIMES)
+        self.store = store
         self._changes = changes or ChangeLog()
-        self.receipt_keys = receipt_keys or ReceiptKeys(topology.partitions)
-        self._prefixes: dict[int, list[bytes]] = {group_id: [] for group_id in topology.raft_group_of}
-        for keyspace in keyspaces:
-            self.open(keyspace)
         self._outgoing: OutgoingSnapshot | None = None
         self.pacer = pacer or Pacer()
         # The time at which the next part is sent. It is infinite unless the previous part has been acknowledged.
@@ -185,41 +174,6 @@ class Snapshots:
         # it handles the corruption.
         self.corrupt_groups: dict[int, None] = {}
 
-    def open(self, keyspace: Keyspace) -> None:
-        """Include another keyspace's records in snapshots and in the time index."""
-        self.time_index.open(keyspace.space)
-        for partition, group_id in enumerate(self._topology.raft_group_of):
-            head = keyspace.engine_head(partition)
-            self._prefixes[group_id] += [head, *self.receipt_keys.extra_heads(head)]
-
-    def exclude(self, keyspace: Keyspace) -> None:
-        """Leave a dropped keyspace's records out of later snapshots."""
-        self.time_index.drop(keyspace.space)
-        # The lists are replaced, because a snapshot in flight is iterating over one of them.
-        self._prefixes = {
-            group_id: [head for head in prefixes if space_of_key(head) != keyspace.space]
-            for group_id, prefixes in self._prefixes.items()
-        }
-
-    def store(self, keys: list[bytes], records: list[bytes], kind: WriteKind) -> None:
-        """Store the records of a snapshot part, or raise ``ReadOnly`` if the disk is full."""
-        if self._reserve.is_low and not self._reserve.admit(sum(map(len, keys)) + sum(map(len, records)), kind):
-            raise self._reserve.error()
-        self._engine.apply(keys, records)
-        self.time_index.record_writes(keys, records)
-
-    def without_dropped(self, keys: list[bytes], records: list[bytes]) -> tuple[list[bytes], list[bytes]]:
-        """Return the keys and records that do not belong to a dropped keyspace."""
-        dropped = self._topology.dropped_spaces
-        if not dropped or dropped.isdisjoint(map(space_of_key, keys)):
-            return keys, records
-        positions = [
-            at
-            for at, key in enumerate(keys)
-            if space_of_key(key) not in dropped or self.receipt_keys.outlives_generation(key)
-        ]
-        return [keys[at] for at in positions], [records[at] for at in positions]
-
     # ── the leader ──
 
     def send(self, followers: Iterable[tuple[int, NodeIndex]], now: float, out: Effects) -> None:
@@ -237,14 +191,12 @@ class Snapshots:
                 continue
             group = self._groups[group_id]
             if group.role is Role.LEADER and not witnesses >> group.me & 1:
-                prefixes = () if witnesses >> peer & 1 else self.key_prefixes(group_id)
-                self._outgoing = OutgoingSnapshot(group, peer, self._engine.snapshot(), prefixes, self.receipt_keys)
-                self._send_part(self._outgoing, now, out, self._live_bytes(group_id) if prefixes else 0)
+                prefixes = () if witnesses >> peer & 1 else self.store.key_prefixes(group_id)
+                self._outgoing = OutgoingSnapshot(
+                    group, peer, self._engine.snapshot(), prefixes, self.store.receipt_keys
+                )
+                self._send_part(self._outgoing, now, out, self.store.live_bytes(group_id) if prefixes else 0)
                 return
-
-    def _live_bytes(self, group_id: int) -> int:
-        """Estimate the disk space that a group's records need. Return 0 if the engine cannot tell."""
-        return self._engine.live_bytes(self.key_ranges(group_id)) if isinstance(self._engine, SampledEngine) else 0
 
     def has_timed_out(self, outgoing: OutgoingSnapshot, now: float) -> bool:
         """Return whether the receiver of a snapshot has stopped responding."""
@@ -326,7 +278,7 @@ class Snapshots:
         room_bytes = reserve.free_bytes - reserve.size_bytes // 2
         if not (size_bytes and reserve.size_bytes) or size_bytes <= room_bytes:
             return True
-        own_bytes = self._live_bytes(group_id)
+        own_bytes = self.store.live_bytes(group_id)
         if size_bytes <= max(own_bytes + room_bytes, own_bytes * _SMALLER_SHARE):
             return True
         self._shortfalls[group_id] = group.log.last_index, size_bytes - own_bytes - room_bytes
@@ -346,8 +298,8 @@ class Snapshots:
         """
         group = self._groups.get(group_id)
         position, last_term, is_last, keys, records = read_part(payload)
-        keys, records = self.without_dropped(keys, records)
-        prefixes = tuple(self.key_prefixes(group_id))
+        keys, records = self.store.without_dropped(keys, records)
+        prefixes = tuple(self.store.key_prefixes(group_id))
         if not all(key.startswith(prefixes) for key in keys):
             raise PeerProtocolError(f"a snapshot of group {group_id} contains keys of another group")
         if group is None or position.term != group.log.term or group.leader != peer:
@@ -373,7 +325,7 @@ class Snapshots:
                     out.commit = True
                     return
             assert not self.is_removing(group_id), "the old records are gone before a part is stored"
-            self.store(keys, records, WriteKind.URGENT)
+            self.store.store(keys, records, WriteKind.URGENT)
             if is_last:
                 group.log.end_snapshot()
                 self._changes.invalidate()
@@ -405,7 +357,7 @@ class Snapshots:
             return False
 
     def _new_removal(self, group_id: int) -> RangeRemoval:
-        return RangeRemoval(self._engine, self.key_ranges(group_id), _MAX_PURGED_KEYS, many_keys=1)
+        return RangeRemoval(self._engine, self.store.key_ranges(group_id), _MAX_PURGED_KEYS, many_keys=1)
 
     def _acknowledge_part(
         self, peer: NodeIndex, frame: bytes, size_bytes: int, durable: bool, now: float, out: Effects
@@ -481,7 +433,7 @@ class Snapshots:
         try:
             return bool(group.log.applied_index) or self.drop(group.group_id)
         except CorruptionError:
-            return self.drop_without_reading(group.group_id)
+            return self.store.drop_without_reading(group.group_id)
 
     def recover(self, group_id: int) -> None:
         """Drop the data of an incomplete snapshot when a replica starts.
@@ -516,58 +468,6 @@ class Snapshots:
     def is_removing(self, group_id: int) -> bool:
         """Return whether a group's old records are being removed."""
         return group_id in self._removals
-
-    def drop_without_reading(self, group_id: int) -> bool:
-        """Remove a group's records without reading them. Do nothing and return False if writes are still queued.
-
-        Raises:
-            ReadOnly: The disk is full.
-        """
-        if not prepare_range_drop(self._engine):
-            return False
-        for start, end in self.key_ranges(group_id):
-            self._engine.drop_range(start, end)
-        return True
-
-    def has_records(self, group_id: int) -> bool:
-        """Return whether this node has any record of the group. Also return True if corruption prevents the check."""
-        ranges = (iterate(self._engine, head, head + AFTER_ALL) for head in self.key_prefixes(group_id))
-        try:
-            return any(next(records, None) is not None for records in ranges)
-        except CorruptionError:
-            return True
-
-    def key_ranges(self, group_id: int) -> list[tuple[bytes, bytes]]:
-        """Return the ranges of engine keys that hold the group's records. Adjacent partitions share a range."""
-        ranges: list[tuple[bytes, bytes]] = []
-        for head in sorted(prefix[:ENGINE_HEAD_BYTES] for prefix in self.key_prefixes(group_id)):
-            start = ranges.pop()[0] if ranges and ranges[-1][1] == head else head
-            ranges.append((start, after_partition(head)))
-        return ranges
-
-    def key_prefixes(self, group_id: int) -> Sequence[bytes]:
-        """Return the prefixes under which the engine stores the group's records."""
-        prefixes = self._prefixes.get(group_id, ())
-        if not self._topology.origin_spaces:
-            return prefixes
-        heads = self._origin_heads(group_id)
-        short = [each for head in heads for each in self.receipt_keys.extra_heads(head)]
-        # ``key_ranges`` widens a prefix to its whole partition, so an origin that still serves clients is left out.
-        dropped = {each.space for each in self._topology.state.dropped if each.mode == "cp"}
-        long = [head + AFTER_KEYS for head in heads if space_of_key(head) in dropped]
-        return list(dict.fromkeys([*prefixes, *short, *long]))
-
-    def receipt_heads(self, group_id: int) -> Sequence[bytes]:
-        """Return the heads of the partitions whose receipts the group stores."""
-        return list(dict.fromkeys([*self.user_prefixes(group_id), *self._origin_heads(group_id)]))
-
-    def _origin_heads(self, group_id: int) -> list[bytes]:
-        group_of = self._topology.raft_group_of
-        return self.receipt_keys.origin_heads([at for at, group in enumerate(group_of) if group == group_id])
-
-    def user_prefixes(self, group_id: int) -> Sequence[bytes]:
-        """Return the prefixes of the group's user keys, which are one head for each keyspace and partition."""
-        return [head for head in self.key_prefixes(group_id) if not self.receipt_keys.is_receipt(head)]
 
 
 def _covers_snapshot(group: Group, position: SnapshotPosition, last_term: int) -> bool:

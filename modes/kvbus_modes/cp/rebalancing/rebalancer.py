@@ -226,7 +226,7 @@ class CpRebalancer:
         if (
             group_id in self.source.pending_removals
             or group_id in self._stored_groups()
-            or self._snapshots.has_records(group_id)
+            or self._snapshots.store.has_records(group_id)
         ):
             return True
         self.source.known_empty[group_id] = None

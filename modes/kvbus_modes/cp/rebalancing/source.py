@@ -264,12 +264,12 @@ class TransferSource:
             ReadOnly: the disk is full.
         """
         if self._removal is None or self._removal[0] != group_id:
-            ranges = self._snapshots.key_ranges(group_id)
+            ranges = self._snapshots.store.key_ranges(group_id)
             self._removal = group_id, RangeRemoval(self._engine, ranges, _REMOVAL_BATCH_KEYS, _MAX_TOMBSTONES)
         try:
             return self._removal[1].step()
         except CorruptionError:
-            return self._snapshots.drop_without_reading(group_id)
+            return self._snapshots.store.drop_without_reading(group_id)
 
     def _continues_snapshot(self, peer: NodeIndex, group_id: int, request: TransferRequest, now: float) -> bool:
         """Return whether the request continues the current snapshot. If so, ``_payload`` holds the part to send."""
@@ -298,7 +298,7 @@ class TransferSource:
                 # Only one snapshot is sent at a time. The target will retry.
                 return
             self._close_snapshot()
-        prefixes, receipt_keys = self._snapshots.key_prefixes(group_id), self._snapshots.receipt_keys
+        prefixes, receipt_keys = self._snapshots.store.key_prefixes(group_id), self._snapshots.store.receipt_keys
         outgoing = OutgoingSnapshot(group, peer, self._engine.snapshot(), prefixes, receipt_keys)
         outgoing.sent_at = now
         self._outgoing = group_id, peer, outgoing

@@ -172,7 +172,7 @@ class TransferTarget:
         with suppress(ReadOnly):
             if incoming.log.last_index or incoming.log.applied_index:
                 incoming.log.clear()
-            elif self._snapshots.drop_without_reading(group_id):
+            elif self._snapshots.store.drop_without_reading(group_id):
                 self.transfers[group_id] = incoming.restarted()
 
     def append_failed(self) -> None:
@@ -234,7 +234,7 @@ class TransferTarget:
             if not self._snapshots.drop(group_id):
                 # The snapshot is requested again when the old records are gone.
                 return
-        self._snapshots.store(*self._snapshots.without_dropped(keys, records), WriteKind.REPLICATED_DATA)
+        self._snapshots.store.store(*self._snapshots.store.without_dropped(keys, records), WriteKind.REPLICATED_DATA)
         incoming.snapshot_index, incoming.parts = position.last_index, position.part + 1
         if is_last:
             incoming.log.end_snapshot()
@@ -242,7 +242,7 @@ class TransferTarget:
 
     def _store_entries(self, group_id: int, incoming: IncomingReplica, payload: bytes, now: float) -> None:
         response, log = read_entries(payload), incoming.log
-        count = fitting_count(self._engine, self._snapshots.receipt_keys, response.entries)
+        count = fitting_count(self._engine, self._snapshots.store.receipt_keys, response.entries)
         if count < len(response.entries):
             if not count:
                 return
