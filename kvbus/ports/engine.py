@@ -26,6 +26,7 @@ class EngineSettings:
         compression: The compression algorithm for tables.
         flush_age_s: The age in seconds at which data in memory is flushed to tables.
         compaction_bytes_s: The limit on compaction reads, in bytes per second.
+        max_load_bytes: A limit on the batches of sorted loads, which the simulator sets. The value 0 disables them.
     """
 
     sync: Literal["batch", "interval", "none"] = "batch"
@@ -34,6 +35,7 @@ class EngineSettings:
     compression: Literal["lz4", "zstd", "none"] = "lz4"
     flush_age_s: float = 3600.0
     compaction_bytes_s: int = 64 << 20
+    max_load_bytes: int | None = None
 
 
 class ReadPath(TypedDict):

@@ -88,6 +88,10 @@ class TimeIndex:
             if (spans := self._spans.get(head)) is not None and spans.add(key, death_ms):
                 self._earliest_ms.pop(head, None)
 
+    def record_load(self) -> None:
+        """Note that a sorted load has added tables, which index their own records."""
+        self._earliest_ms.clear()
+
     def reset(self) -> None:
         """Discard the results of all reads, because a failed log append has restored records that were gone."""
         self._spans.clear()

@@ -147,6 +147,9 @@ class EngineOptions:
     max_memtable_bytes: int | None = None
     """A limit on a memtable's size in addition to its share of ``memory_bytes``. By default, there is none."""
 
+    max_load_bytes: int | None = None
+    """A limit on the batches of sorted loads in addition to ``table_bytes``. By default, there is none."""
+
     @classmethod
     def of(cls, settings: EngineSettings) -> EngineOptions:
         """Return the options that correspond to a node's settings.
@@ -161,6 +164,7 @@ class EngineOptions:
             compression=settings.compression,
             segment_age_s=settings.flush_age_s,
             compaction_bytes_s=settings.compaction_bytes_s,
+            max_load_bytes=settings.max_load_bytes,
         )
 
     def __post_init__(self) -> None:
@@ -201,6 +205,11 @@ class EngineOptions:
     def level0_table_bytes(self) -> int:
         """The size at which a flush starts another table. A full disk must have room to rewrite each of them."""
         return min(4 * self.memtable_bytes, self.max_memtable_bytes or self.memory_bytes)
+
+    @property
+    def load_bytes(self) -> int:
+        """The size of a full batch of a sorted load."""
+        return self.table_bytes if self.max_load_bytes is None else min(self.table_bytes, self.max_load_bytes)
 
     @property
     def row_cache_bytes(self) -> int:

@@ -14,15 +14,17 @@ from weakref import finalize
 
 from kvbus.errors import CorruptionError
 from kvbus.ports.disk import Disk
+from kvbus.ports.engine import Pairs
 from kvbus_storage.disk_space import is_out_of_space
 from kvbus_storage.format_error import FormatError
-from kvbus_storage.lsm.levels import Levels
+from kvbus_storage.lsm.levels import FilterStats, Levels, Run
 from kvbus_storage.lsm.manifest import Manifest, combine_edits, make_current, read_manifest, write_manifest
 from kvbus_storage.lsm.manifest_format import AddedTable, VersionEdit, manifest_name
 from kvbus_storage.sync_queue import SyncQueue
 from kvbus_storage.table.cache import BlockCache
 from kvbus_storage.table.format import table_name, table_number
 from kvbus_storage.table.table import CorruptTable, open_table, open_table_or_placeholder
+from kvbus_storage.table.writer import TableMeta
 
 logger = logging.getLogger(__name__)
 
@@ -117,6 +119,21 @@ class Catalog:
             # Delete the file only after its last reader has finished, because a reader may have to reopen it.
             self._pinned_tables[number] = None
             finalize(tables[number].file, self._on_table_released, number).atexit = False
+
+    def find_in_new_table(self, meta: TableMeta, keys: list[bytes]) -> Pairs:
+        """Return the records that a table has at the sorted ``keys``, before the table is installed.
+
+        Raises:
+            CorruptionError: The table cannot be read.
+        """
+        if not keys:
+            return []
+        # The table gets its own cache, because it may never be installed.
+        table = open_table(self._disk, meta, BlockCache(meta.size_bytes))
+        try:
+            return list(Levels((Run(0, 0, [table]),)).find_many(keys, FilterStats()).items())
+        finally:
+            table.close()
 
     def delete_ranges(self, deleted_ranges: Iterable[tuple[int, bytes, bytes]]) -> None:
         """Apply the range deletions ``(table number, start, end)`` in memory only.

@@ -18,6 +18,7 @@ from kvbus.core.types import Lsn
 from kvbus.ports.background_sync import Rollback, Syncer
 from kvbus.ports.disk import Disk
 from kvbus.ports.engine import ReadPath, RecordTimes, Search
+from kvbus.ports.sorted_load import Batch
 from kvbus.ports.worker import Worker
 from kvbus_storage.log.commit_log import CommitLog
 from kvbus_storage.log.format import Kind
@@ -363,6 +364,15 @@ class LsmEngine(LoggedEngine[CommitLog]):
         if self._maintenance.must_flush_first:
             self.flush()
 
+    @property
+    def load_bytes(self) -> int:
+        """The size of a full batch of a sorted load, or 0 while the disk is too full for loads."""
+        return self._maintenance.load_bytes
+
+    def load_sorted(self, batch: Batch) -> None:
+        """Store a batch as tables behind the local entries. See :mod:`kvbus.ports.sorted_load`."""
+        self._maintenance.load(batch)
+
     def when_full(self, act: Callable[[], object]) -> None:
         """Register a callback for when a memtable or its segment is full.
 
@@ -446,6 +456,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
             **{f"level{level}_bytes": size for level, size in levels.sizes().items()},
             "flushes": maintenance.flushes,
             "flushed_bytes": maintenance.flushed_bytes,
+            "loaded_bytes": maintenance.loaded_bytes,
             "compactions": maintenance.compactions,
             "compacted_bytes": maintenance.compacted_bytes,
             "flush_us": round(maintenance.flush_seconds * 1e6),

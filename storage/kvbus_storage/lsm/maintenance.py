@@ -9,6 +9,9 @@ If a flush finds the disk full or leaves level 0 very deep, a file deletion and 
 Otherwise, flushes could keep these jobs from ever freeing space. If level 0 still grows, compactions continue until the
 frozen memtables are as large as one flush may be.
 
+The batches of sorted loads take turns with flushes, and precede compactions. They count towards the backlog that slows
+writers down.
+
 A compaction starts only if its output fits on the disk. If none fits, or the disk is nearing its reserve, single tables
 are rewritten without their garbage (:mod:`.reclamation`).
 
@@ -22,6 +25,7 @@ Each batch of writes has a log sequence number (LSN), which increases by 1 with 
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -29,7 +33,8 @@ from math import inf
 
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.disk import Disk
-from kvbus.ports.engine import RecordTimes
+from kvbus.ports.engine import Pairs, RecordTimes
+from kvbus.ports.sorted_load import Batch, Loaded
 from kvbus.ports.worker import Argument, Result, Worker, keep_on
 from kvbus_storage.disk_space import is_out_of_space
 from kvbus_storage.log.commit_log import CommitLog
@@ -45,6 +50,7 @@ from kvbus_storage.lsm.memtables import FrozenMemtable, Memtables
 from kvbus_storage.lsm.obsolete_files import Sweeper, SweepTask, sweep
 from kvbus_storage.lsm.range_deletions import RangeTombstone, ranges_deleted_by
 from kvbus_storage.lsm.reclamation import Reclaimer
+from kvbus_storage.lsm.sorted_load import FIRST_LEVEL, LoadTask, load, place
 from kvbus_storage.lsm.throttling import Throttle, space_pause_seconds
 from kvbus_storage.options import MANY_TOMBSTONES, EngineOptions
 from kvbus_storage.raft_log import SegmentRaftLog
@@ -97,6 +103,7 @@ class Maintenance:
         # The numbers of unreadable tables, which compaction skips.
         self._corrupt_tables = dict.fromkeys(catalog.corrupt_tables)
         self._ingestions = IngestionQueue()
+        self._loads: deque[Batch] = deque()
         self._sweeper = Sweeper(disk, log, catalog)
         self.manual_compaction: ManualCompaction | None = None
         self.throttle = Throttle(options, clock)
@@ -109,13 +116,13 @@ class Maintenance:
         # These flags mark work that was postponed because an fsync was in flight: updating the guards (the keys at
         # which tables are split), removing tables whose keys are all deleted, and starting the next job.
         self._are_guards_due = self._is_removal_due = self._is_job_due = False
-        # These flags let a file deletion and a compaction precede the next flush.
-        self._sweeps_first = self._compacts_first = False
+        # These flags let a file deletion, a compaction and a load precede the next flush.
+        self._sweeps_first = self._compacts_first = self._loads_first = False
         self._flushes_out_of_space = 0
         # The functions for the time index of new tables, by keyspace number.
         self.record_times: dict[int, RecordTimes] = {}
         self.flushes = self.compactions = 0
-        self.flushed_bytes = self.compacted_bytes = 0
+        self.flushed_bytes = self.compacted_bytes = self.loaded_bytes = 0
         self.flush_seconds = self.compaction_seconds = 0.0
         log.count_pending_bytes = self._pending_bytes
         self.measure_space()
@@ -155,7 +162,10 @@ class Maintenance:
     def update_throttle(self) -> None:
         """Update the write throttle from the backlog, and stall writes if frozen memtables exhaust their budget."""
         memory_fraction = self._memtables.frozen_bytes / self._log.options.max_frozen_bytes
-        self.throttle.update(len(self._memtables.frozen), self._depth_to_compact, memory_fraction)
+        waiting = len(self._memtables.frozen)
+        if self._loads:
+            waiting += sum(map(_size_bytes, self._loads)) // self._log.options.table_bytes
+        self.throttle.update(waiting, self._depth_to_compact, memory_fraction)
         # Reject writes at the limit. Throttling alone cannot bound memory, because the worker may hang indefinitely.
         self._log.stall(memory_fraction >= 1)
 
@@ -194,6 +204,10 @@ class Maintenance:
             # Picking a compaction may edit the manifest without starting a job.
             if self._compact_next() or not self._can_submit():
                 return False
+        if self._loads_first:
+            self._loads_first = False
+            if self._load_next():
+                return False
         oldest = self._memtables.oldest_frozen(self._joint_flush_bytes())
         frozen = oldest[-1]
         if frozen.segments[-1][0] == self._log.segment and not self._log.ensure_segment():
@@ -210,6 +224,7 @@ class Maintenance:
             deleted_ranges=[(each.start, each.end) for each in self.range_tombstones if each.lsn > frozen.lsn],
         )
         self._submit(flush, task, partial(self._prepare_flush_install, frozen))
+        self._loads_first = True
         return True
 
     def _joint_flush_bytes(self) -> int:
@@ -223,8 +238,10 @@ class Maintenance:
         return min(_JOINT_FLUSH_BYTES, reserve.size_bytes // 2 or _JOINT_FLUSH_BYTES)
 
     def start_next_non_flush(self) -> bool:
-        """Start a file deletion, ingestion or compaction if the worker is idle, and return whether one started."""
-        return self._sweep_next() or self._ingest_next() or (not self._memtables.frozen and self._compact_next())
+        """Start a job other than a flush if the worker is idle, and return whether one started."""
+        if self._sweep_next() or self._ingest_next() or self._load_next():
+            return True
+        return not self._memtables.frozen and self._compact_next()
 
     def _compact_next(self) -> bool:
         if not self._can_submit() or not self.throttle.may_compact(self._depth_to_compact):
@@ -337,6 +354,83 @@ class Maintenance:
         """Queue an ingestion, which starts as soon as the worker is available."""
         self._ingestions.add(ingestion)
         self._start_next_job()
+
+    @property
+    def load_bytes(self) -> int:
+        """The size of a full batch of a sorted load, or 0 while all batches are declined."""
+        return 0 if self._log.reserve.is_low or self._log.read_only else self._log.options.load_bytes
+
+    def load(self, batch: Batch) -> None:
+        """Queue a batch of a sorted load."""
+        self._loads.append(batch)
+        self._load_next()
+        self.update_throttle()
+
+    def _load_next(self) -> bool:
+        while self._loads and not self._may_load(self._loads[0]):
+            self._loads.popleft().done(None)
+            self.update_throttle()
+        if not self._loads or not self._can_submit():
+            return False
+        batch = self._loads.popleft()
+        if self._log.synced_lsn < batch.after_lsn:
+            # With the settings ``interval`` and ``none``, a batch counts as durable before its fsync.
+            self._log.sync()
+        # Only later range deletions may apply to the tables.
+        lsn = max([batch.after_lsn, self._catalog.flushed_lsn, *(each.lsn for each in self.range_tombstones)])
+        output = replace(self._output(lsn, level=FIRST_LEVEL), sync_bytes=LONG_SYNC_BYTES)
+        task = LoadTask(
+            disk=self._disk, pages=batch.pages, prefixes=batch.prefixes, summarize=batch.summarize, output=output
+        )
+        self._submit(load, task, partial(self._on_load_done, batch))
+        return True
+
+    def _may_load(self, batch: Batch) -> bool:
+        room_bytes = self._log.reserve.room_bytes
+        return self.load_bytes > 0 and (room_bytes is None or _size_bytes(batch) < room_bytes) and batch.is_wanted()
+
+    def _on_load_done(self, batch: Batch, outcome: tuple[list[TableMeta], object] | Exception) -> None:
+        self._installer.is_busy = False
+        if not self._log.running:
+            return
+        loaded = None
+        if isinstance(outcome, Exception):
+            self._installer.record_failure("load", outcome)
+        elif (hidden := self._install_load(batch, outcome[0])) is None:
+            self._installer.remove_leftovers()
+        else:
+            loaded = Loaded(outcome[1], hidden)
+        batch.done(loaded)
+        self.update_throttle()
+        self._start_next_job()
+
+    def _install_load(self, batch: Batch, metas: list[TableMeta]) -> Pairs | None:
+        """Install tables behind the local entries, and return the records that those hide. Return None to decline."""
+        # An edit without tables would be an empty manifest record, which recovery cannot read.
+        if not metas or self._log.read_only or not batch.is_wanted() or ranges_deleted_by(self.range_tombstones, metas):
+            return None
+        self._advance_table_number(metas)
+        memtables, added = self._memtables.newest_first(), list[AddedTable]()
+        hidden: Pairs = []
+        try:
+            for meta in metas:
+                if (placed := place(meta, memtables, self._catalog.levels, self._log.options)) is None:
+                    return None
+                added.append(AddedTable(placed[0], 0, meta))
+                hidden += self._catalog.find_in_new_table(meta, placed[1])
+        except CorruptionError:
+            # The ordinary writes report the corruption.
+            return None
+        if self._install_durably(VersionEdit(added=added)) is not None:
+            return None
+        self.loaded_bytes += sum(meta.size_bytes for meta in metas)
+        return hidden
+
+    def _install_durably(self, edit: VersionEdit) -> Exception | None:
+        """Install tables whose records are not in the log, so that nobody reads them before the edit is durable."""
+        if (failure := self._installer.attempt(partial(self._install, edit))) is None:
+            self._catalog.wait_for_sync()
+        return failure
 
     def flush_recovered(self) -> None:
         """Synchronously flush recovered memtables until at most one frozen memtable remains.
@@ -532,14 +626,8 @@ class Maintenance:
         self._advance_table_number(outcome)
         run = self._catalog.allocate_number()
         added = [AddedTable(0, run, meta) for meta in outcome]
-        failure = self._installer.attempt(
-            partial(
-                self._install,
-                VersionEdit(added=added, deleted_ranges=ranges_deleted_by(self.range_tombstones, outcome)),
-            )
-        )
-        if failure is None:
-            self._catalog.wait_for_sync()
+        edit = VersionEdit(added=added, deleted_ranges=ranges_deleted_by(self.range_tombstones, outcome))
+        if (failure := self._install_durably(edit)) is None:
             self._installer.attempt(lambda: remove_files(self._disk, ingestion.files))
         ingestion.done(failure)
         if failure is None:
@@ -622,6 +710,10 @@ class Maintenance:
     def _advance_table_number(self, metas: list[TableMeta]) -> None:
         if metas:
             self._catalog.next_number = metas[-1].number + 1
+
+
+def _size_bytes(batch: Batch) -> int:
+    return sum(map(len, batch.pages))
 
 
 def _inputs(runs: Sequence[Sequence[Table]]) -> list[list[InputTable]]:

@@ -61,6 +61,7 @@ class Throttle:
         """Recompute the writers' pause from the number of ``frozen`` memtables and the ``depth`` of level 0.
 
         The pause roughly doubles with each additional memtable, and with each additional ``level0_runs`` runs.
+        A waiting batch of a sorted load counts as a frozen memtable.
         ``memory_fraction`` is the used fraction of the memory budget for frozen memtables. The pause also grows as this
         fraction approaches 1, so that a few large writes cannot exhaust the budget.
         """
