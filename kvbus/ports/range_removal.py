@@ -5,9 +5,18 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 
+from kvbus.errors import CorruptionError
 from kvbus.ports.background_sync import BackgroundSync
 from kvbus.ports.engine import Engine
 from kvbus.ports.engine_ranges import read_slice
+
+SLICE_KEYS = 128
+"""The number of keys that one step of a replica's removal purges."""
+MANY_KEYS = 4096
+"""A replica that has moved away is removed by range deletions if it has this many keys.
+
+A smaller one avoids them, because a range deletion blocks on an fsync and empties the row cache.
+"""
 
 
 def prepare_range_drop(engine: Engine) -> bool:
@@ -33,60 +42,67 @@ class RangeRemoval:
     """Purges the keys of some ranges slice by slice, and switches to range deletions if there are many keys.
 
     A range deletion is possible only while no writes are queued, so the slices continue until that is the case. Nothing
-    may write to the ranges meanwhile. After a failed log append, the caller must start a new removal.
+    may write to the ranges meanwhile. After a failed log append, the caller must start a new removal. Corrupt ranges
+    are always removed with range deletions.
 
     Args:
         engine: The storage engine.
         ranges: The inclusive start and the exclusive end of each range.
         slice_keys: The most keys that one step purges.
         many_keys: The number of keys from which range deletions are used.
+
+    Attributes:
+        purged: The number of keys that have been purged.
     """
 
     def __init__(self, engine: Engine, ranges: Iterable[tuple[bytes, bytes]], slice_keys: int, many_keys: int) -> None:
         self._engine, self._slice_keys, self._many_keys = engine, slice_keys, many_keys
         # Each unfinished range, with the key at which it continues. Reading purged keys again would be slow.
         self._left = deque((start, end, start) for start, end in ranges)
-        self._purged = 0
-        self._may_wait = not has_slow_range_deletions(engine)
+        self.purged = 0
+        self._drops_ranges = False
 
     def step(self) -> bool:
         """Remove a slice or everything, and return whether nothing is left.
 
         Raises:
             ReadOnly: The disk is full.
-            CorruptionError: The data to remove is corrupt.
         """
-        if self._purged >= self._many_keys and self.drop_ranges():
+        if self.drop_ranges():
             return True
         keys: list[bytes] = []
         left = self._left.copy()
         while left and len(keys) < self._slice_keys:
             start, end, resume = left[0]
-            pairs, has_more = read_slice(self._engine, resume, end, self._slice_keys - len(keys))
+            try:
+                pairs, has_more = read_slice(self._engine, resume, end, self._slice_keys - len(keys))
+            except CorruptionError:
+                self._drops_ranges = True
+                return self.drop_ranges()
             keys += [key for key, _ in pairs]
             if has_more:
                 left[0] = start, end, keys[-1] + b"\0"
                 break
             left.popleft()
-        if left and self._purged + len(keys) >= self._many_keys:
-            if self.drop_ranges():
-                return True
-            if self._may_wait:
-                # The next commit is likely to allow the range deletion.
-                self._may_wait = False
-                return False
+        is_large = left and self.purged + len(keys) >= self._many_keys
+        if is_large and not self._drops_ranges and not has_slow_range_deletions(self._engine):
+            # If the range deletion is not possible now, the next commit is likely to allow it.
+            self._drops_ranges = True
+            return self.drop_ranges()
         if keys:
             self._engine.purge(keys)
-        self._left, self._purged = left, self._purged + len(keys)
+        self._left, self.purged = left, self.purged + len(keys)
         return not left
 
     def drop_ranges(self) -> bool:
-        """Remove the unfinished ranges without reading them. Return False if the engine cannot do that now.
+        """Remove the unfinished ranges without reading them, if they are large or corrupt and the engine can do it now.
+
+        Return whether they were removed.
 
         Raises:
             ReadOnly: The disk is full.
         """
-        if has_slow_range_deletions(self._engine) or not prepare_range_drop(self._engine):
+        if not self._drops_ranges or not prepare_range_drop(self._engine):
             return False
         while self._left:
             # Include the keys that were already purged, so that later scans need not skip their tombstones.

@@ -57,6 +57,7 @@ FILE_KEYSPACES = "file_keyspaces"
 STORAGE_BACKLOG = "storage_backlog"
 
 FRAGMENTS = "fragments"
+SORTED_LOADS = "sorted_loads"
 WATCH_RELAY = "watch_relay"
 FEATURES: dict[str, Feature] = {
     **{spec.feature: Feature(operations=_gated_kinds(spec.feature)) for spec in OPERATIONS.values() if spec.feature},
@@ -66,6 +67,7 @@ FEATURES: dict[str, Feature] = {
     "exact_expiry": Feature(options=("expires_at_ms", "keep_ttl")),
     "txn_keep_ttl": Feature(options=("txn with keep_ttl",), is_stored=True),
     FRAGMENTS: Feature(),
+    SORTED_LOADS: Feature(),
     WATCH_RELAY: Feature(),
     "placement": Feature(settings={"placement": PLACEMENTS}),
     "typed": Feature(operations=_gated_kinds("typed"), settings={"typed": (False, True)}),

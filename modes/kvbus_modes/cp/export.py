@@ -130,7 +130,7 @@ class CpExporter:
             for group_id, log in logs.items()
             if log.first_index - 1 <= log.applied_index
             and (log.last_index or log.applied_index or not log.learner_generation)
-            and not self._replicas.snapshots.is_removing(group_id)
+            and not self._replicas.store.is_removing(group_id)
         }
 
     def _confirmed(

@@ -307,8 +307,9 @@ class CpMode(Mode):
             return
         elif header.kind == frames.SNAPSHOT:
             self._replicas.snapshots.handle_part(
-                peer, group_id, frame[HEAD_BYTES:], self._replicas.output, out, size_bytes=header.batch
+                peer, group_id, frame[HEAD_BYTES:], now, self._replicas.output, out, size_bytes=header.batch
             )
+            self._replicas.schedule_transfers()
         elif header.kind == frames.SNAPSHOT_ANSWER:
             is_declined = bool(header.flags & frames.DISK_FULL)
             self._replicas.snapshots.handle_ack(peer, group_id, frame[HEAD_BYTES:], now, out, is_declined=is_declined)

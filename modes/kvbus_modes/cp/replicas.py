@@ -90,19 +90,19 @@ class Replicas:
             context.peer_supports,
             lambda: context.topology.origin_spaces,
         )
-        self.store = GroupStore(context.engine, keyspaces, context.topology, self.receipt_keys)
+        self.store = GroupStore(context.engine, keyspaces, context.topology, context.pacer, self.receipt_keys)
         self.snapshots = Snapshots(
             context.engine,
             self.groups,
             self.store,
             context.topology,
             context.changes,
-            context.pacer,
             delays=context.links.delays,
+            peer_supports=context.peer_supports,
         )
         self._incarnation = context.incarnation << _LEARNER_COUNTER_BITS
         self.rebalancer = CpRebalancer(
-            context, self.groups, self.snapshots, self._new_group, self._open_log, self._apply_entries
+            context, self.groups, self.store, self.snapshots, self._new_group, self._open_log, self._apply_entries
         )
         # The groups with writes that are not durable yet.
         self._unsynced: dict[int, None] = {}
@@ -155,7 +155,7 @@ class Replicas:
             # later votes and entries are lost.
             self._unrecorded_lost_votes[group_id] = None
             self._record_lost_votes()
-        with suppress(ReadOnly, CorruptionError):
+        with suppress(ReadOnly):
             self.snapshots.recover(group_id)
         return group
 
@@ -170,7 +170,8 @@ class Replicas:
         elif (durable_lsn := tick.persisted) is not None:
             if self._outbox.waiting:
                 self._outbox.release(durable_lsn, out)
-            self.snapshots.handle_commit(tick, self.output, out)
+            self.snapshots.handle_commit(tick, out)
+            self.store.handle_commit(tick)
             unsynced, self._unsynced = self._unsynced, {}
             for group_id in unsynced:
                 if (group := self.groups.get(group_id)) is not None:
@@ -196,7 +197,8 @@ class Replicas:
             self._outbox.release(tick.persisted, out)
         # The other frames report state that has been rolled back.
         self._outbox.waiting.clear()
-        self.snapshots.handle_commit(tick, self.output, out)
+        self.snapshots.handle_commit(tick, out)
+        self.store.handle_commit(tick)
         if self._lost_votes_lsn is not None:
             self._unrecorded_lost_votes = dict.fromkeys(self.rebalancer.replicas_with_votes())
             self._lost_votes_lsn = None
@@ -224,7 +226,6 @@ class Replicas:
         self.leader_transfer.return_to_preferred(now, self.output)
         self.full_disks.trim_for_stuck_followers(self.groups, now)
         self.snapshots.send((), now, out)
-        self.snapshots.retry_refused_parts(self.output, out)
         self.snapshots.report_shortfall()
         if self.background_at == inf:
             self._run_background_work(now, out)
@@ -246,8 +247,8 @@ class Replicas:
 
     def _run_background_work(self, now: float, out: Effects) -> None:
         """Run one short step of background work. This is scheduled separately from the polling of the groups."""
-        self.snapshots.send_due_part(now, out)
-        self.snapshots.continue_removals(now, self.output, out)
+        self.store.continue_removals(now, out)
+        self.snapshots.poll(now, self.output, out)
         self.rebalancer.poll(now, self.output, out)
         while now >= self._expiry_at:
             self._expiry_at = self._remove_expired(now)
@@ -260,9 +261,8 @@ class Replicas:
 
     def schedule_transfers(self) -> None:
         """Make sure that background work runs when the next part of a snapshot, a move or a removal is due."""
-        snapshots = self.snapshots
         self.background_at = min(
-            self.background_at, self.rebalancer.due_at(), snapshots.due_at, snapshots.removal_due_at()
+            self.background_at, self.rebalancer.due_at(), self.snapshots.due_at, self.store.removal_due_at()
         )
 
     def _is_removing(self) -> bool:
@@ -272,6 +272,7 @@ class Replicas:
         while self.snapshots.corrupt_groups:
             self.corrupt_replicas.suspect(self.snapshots.corrupt_groups.popitem()[0])
         for group_id in self.corrupt_replicas.poll(now, self.output, out):
+            self.snapshots.cancel(group_id)
             self._apply_blocked.pop(group_id, None)
             self.mark_unsynced(group_id)
         is_busy = self._is_removing() or self.rebalancer.is_busy or self.corrupt_replicas.is_scanning
@@ -401,7 +402,7 @@ class Replicas:
     def apply(self, group: Group, now: float) -> list[list[Outcome]] | None:
         """Apply a group's committed entries. Return the outcomes of each entry, or None if nothing was applied."""
         group_id, first = group.group_id, group.log.applied_index + 1
-        if first > group.applicable_index or (first == 1 and self.snapshots.is_removing(group_id)):
+        if first > group.applicable_index or (first == 1 and self.store.is_removing(group_id)):
             return None
         last = group.applicable_index
         if self.full_disks.reserve.is_low:

@@ -45,7 +45,7 @@ class CpSwitcher:
         """Reject a replica that has dropped its records, or that this node does not have."""
         replicas = self._replicas
         for group in self._groups(partitions):
-            if not (replicas.data_replica(group) and replicas.is_voter(group)) or replicas.snapshots.is_removing(group):
+            if not (replicas.data_replica(group) and replicas.is_voter(group)) or replicas.store.is_removing(group):
                 raise NoQuorum("one of the node's Raft replicas is being rebuilt; wait until the node is ready")
 
     def barrier(

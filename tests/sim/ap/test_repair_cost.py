@@ -126,7 +126,7 @@ def test_the_writes_of_an_outage_are_repaired_before_a_bulk_load_is_compared(rea
 
 
 def test_a_large_replica_that_has_moved_is_removed_without_purging_each_key(monkeypatch):
-    monkeypatch.setattr(hinted_handoff, "_RANGE_DELETION_KEYS", 100)
+    monkeypatch.setattr(hinted_handoff, "MANY_KEYS", 100)
     purged, remove = [], Replica.remove
     monkeypatch.setattr(Replica, "remove", lambda replica, records: (purged.extend(records), remove(replica, records)))
     world = World(3, partitions=4, storage=EngineSettings())

@@ -20,7 +20,7 @@ from kvbus_modes.cp.rebalancing.target import TransferTarget
 @pytest.fixture(autouse=True)
 def few_keys_take_long(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(merkle_trees, "_SLICE_KEYS", 16)
-    monkeypatch.setattr(snapshots, "_SMALL_PART_KEYS", 8)
+    monkeypatch.setattr(snapshots, "_PART_KEYS", 8)
     monkeypatch.setattr(log, "_MIN_TRIM_ENTRIES", 1)
 
 

@@ -11,8 +11,7 @@ from kvbus.ports.engine import EngineSettings
 from kvbus.sim import process
 from kvbus.sim.world import World
 from kvbus_modes.cp import replicas
-from kvbus_modes.cp.raft import expiry, snapshots
-from kvbus_modes.cp.rebalancing import source
+from kvbus_modes.cp.raft import expiry, group_store, snapshots
 from kvbus_modes.cp.requests import engine_reads
 from kvbus_storage import sorted_keys
 from kvbus_storage.lsm import time_search
@@ -74,12 +73,12 @@ def meter(monkeypatch):
     limit_logs(monkeypatch, 10_000)
     monkeypatch.setattr(replicas, "_APPLY_BATCH_BYTES", 4000)
     monkeypatch.setattr(snapshots, "_PART_BYTES", 4000)
-    monkeypatch.setattr(snapshots, "_MAX_PURGED_KEYS", 200)
+    monkeypatch.setattr(snapshots, "_FAST_PART_SCALE", 1)
     monkeypatch.setattr(dropped_data, "_PURGED_KEYS", 200)
     monkeypatch.setattr(expiry, "_MAX_READS", 1)
     monkeypatch.setattr("kvbus.ports.time_index._READ_RECORDS", 200)
     monkeypatch.setattr(engine_reads, "MAX_EXPIRED_KEYS", 200)
-    monkeypatch.setattr(source, "_MAX_TOMBSTONES", 1000)
+    monkeypatch.setattr(group_store, "MANY_KEYS", 1000)
     monkeypatch.setattr(sorted_keys, "_PAGE_KEYS", 64)
     return Meter(monkeypatch)
 
@@ -135,7 +134,10 @@ def test_a_snapshot_replaces_the_data_of_a_follower_that_restarts_halfway(monkey
     write(world, leader, b"w" * 100, KEYS[:300])
     world.timeline.run(3)
     world.start(follower)
-    wait_for(world, lambda: any(place.part > 15 for place in replicas_of(world, follower).snapshots._stored.values()))
+    wait_for(
+        world,
+        lambda: any(each.position.part > 15 for each in replicas_of(world, follower).snapshots._incoming.values()),
+    )
     world.kill(follower)
     world.start(follower)
     world.timeline.run(1)

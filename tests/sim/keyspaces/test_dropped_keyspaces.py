@@ -171,7 +171,7 @@ def test_drop_during_a_snapshot_keeps_the_other_keyspace_complete(monkeypatch):
     world.timeline.run(10)
     world.start("n3")
     world.processes["n3"].sync_seconds = (0.03, 0.03)
-    wait_for(world, lambda: bool(replicas_of(world, "n3").snapshots._stored))
+    wait_for(world, lambda: bool(replicas_of(world, "n3").snapshots._incoming))
     drop(world)
     wait_for(world, world.is_agreed)
     assert not replicas_of(world, "n3").groups[0].log.is_complete

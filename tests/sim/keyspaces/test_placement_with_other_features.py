@@ -9,7 +9,7 @@ from kvbus.backup.targets import Target, check_targets, prepare_targets
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.world import World
 from kvbus_modes.cp.export import PAUSE_SECONDS
-from kvbus_modes.cp.raft import snapshots
+from kvbus_modes.cp.raft import group_store
 from kvbus_storage.lsm.engine import LsmEngine
 from tests.sim import disk_faults
 from tests.sim.backups import NOW_MS, back_up, perform
@@ -123,10 +123,10 @@ def test_ordered_scans_and_transactions_show_no_unsynced_record(mode):
 def test_dropping_a_large_partition_asks_for_blocking_commits(monkeypatch):
     world, requests = cluster({"default": Keyspace(name="default", mode="cp", placement="one")}), []
     world.client().put_many({"a": "1", "b": "2"}, raise_on_error=True)
-    monkeypatch.setattr(snapshots, "_MAX_PURGED_KEYS", 1)
+    monkeypatch.setattr(group_store, "SLICE_KEYS", 1)
     monkeypatch.setattr(LsmEngine, "request_blocking_commits", lambda _: requests.append(True))
     disk_faults.stall(world, "n1")
     disk_faults.ask(world, "n1", op="put", key=b"c", value=b"3")
     process = world.processes["n1"]
-    assert not process.node.modes["cp"]._replicas.snapshots.drop(0)
+    assert not process.node.modes["cp"]._replicas.store.drop(0)
     assert requests

@@ -20,7 +20,7 @@ def small_slices(monkeypatch):
     """Make each copy of ``VALUES`` take 400 slices."""
     monkeypatch.setattr(merkle_trees, "_SLICE_KEYS", 4)
     monkeypatch.setattr(partition_streaming, "BATCH_KEYS", 4)
-    monkeypatch.setattr(snapshots, "_SMALL_PART_KEYS", 4)
+    monkeypatch.setattr(snapshots, "_PART_KEYS", 4)
     monkeypatch.setattr(snapshots, "_PART_BYTES", 4400)
     monkeypatch.setattr(log, "_MIN_TRIM_ENTRIES", 1)
 

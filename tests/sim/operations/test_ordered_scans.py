@@ -11,7 +11,7 @@ from kvbus.sim.world import World
 from kvbus.torture.workloads.watcher import Watcher
 from kvbus.transfer.dump_info import Dumps, with_dump_info
 from kvbus.transfer.records import Record
-from kvbus_modes.cp.raft import snapshots
+from kvbus_modes.cp.raft import group_store
 from kvbus_modes.cp.requests import engine_reads
 from kvbus_storage.lsm.engine import LsmEngine
 from tests.sim.node_requests import ask, refusal
@@ -164,7 +164,7 @@ def purges(monkeypatch):
 
 def test_a_snapshot_replaces_a_large_partition_without_listing_it(monkeypatch, purges):
     limit_logs(monkeypatch, 10_000)
-    monkeypatch.setattr(snapshots, "_MAX_PURGED_KEYS", 10)
+    monkeypatch.setattr(group_store, "SLICE_KEYS", 10)
     world = cluster("cp", "one")
     world.client().put_many(dict.fromkeys(ORDERS + OTHERS, b"v"))
     world.timeline.run(3)

@@ -22,8 +22,7 @@ from kvbus.ports import range_removal
 from kvbus.ports.engine import EngineSettings
 from kvbus.sim.disk import MemoryDisk
 from kvbus_modes.cp import frames
-from kvbus_modes.cp.raft.group_store import GroupStore
-from kvbus_modes.cp.raft.snapshots import Snapshots
+from tests.unit.cp.stores import group_store, new_snapshots
 from tests.workers import NO_WORKER
 
 LEADER, ME = NodeIndex(0), NodeIndex(2)
@@ -57,7 +56,8 @@ class Follower:
         )
         nodes = [Member(name=f"n{number}", client="", peer="", gossip="") for number in range(3)]
         topology = Topology.first(members=nodes, partitions=1, replicas=3)
-        self.snapshots = Snapshots(self.engine, {0: self.group}, GroupStore(self.engine, [SPACE], topology), topology)
+        self.store = group_store(self.engine, [SPACE], topology)
+        self.snapshots = new_snapshots(self.engine, {0: self.group}, self.store, topology)
         self.snapshots.recover(0)
         self.hear(AppendEntries(5, 0, 0, (), (), 0))
 
@@ -69,7 +69,7 @@ class Follower:
 
     def take(self, payload: bytes) -> Output:
         out = Output()
-        self.snapshots.handle_part(LEADER, 0, payload, out, Effects())
+        self.snapshots.handle_part(LEADER, 0, payload, 1.0, out, Effects())
         return out
 
     def commit(self) -> Effects:
@@ -77,7 +77,9 @@ class Follower:
         self.engine.commit()
         tick.persisted = self.engine.durable_lsn
         self.group.persisted(self.engine.durable_lsn, 1.0, Output())
-        self.snapshots.handle_commit(tick, Output(), effects)
+        self.snapshots.handle_commit(tick, effects)
+        self.store.handle_commit(tick)
+        self.snapshots.poll(1.0, Output(), effects)
         return effects
 
     @property
@@ -192,7 +194,7 @@ def test_snapshot_replaces_corrupt_records_and_the_follower_remains_a_voter(monk
     monkeypatch.setattr(range_removal, "read_slice", read_corrupt_slice)
     monkeypatch.setattr(range_removal, "has_slow_range_deletions", lambda engine: False)
     follower.take(part(0, b"k"))
-    follower.snapshots.continue_removals(1.0, Output(), Effects())
+    follower.store.continue_removals(1.0, Effects())
     follower.commit()
     assert follower.keys == [b"k"]
     assert (follower.group.log.is_complete, follower.group.log.learner_generation) == (True, 0)

@@ -12,10 +12,9 @@ from kvbus.core.tick import Effects
 from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex
 from kvbus.sim.disk import MemoryDisk
-from kvbus_modes.cp.raft.group_store import GroupStore
-from kvbus_modes.cp.raft.snapshots import Snapshots
 from kvbus_modes.cp.rebalancing.source import TransferSource
 from kvbus_storage import EngineOptions, open_engine
+from tests.unit.cp.stores import group_store, new_snapshots
 
 GROUP = 4
 
@@ -37,17 +36,25 @@ def test_leftover_data_are_removed_incrementally_without_rescanning(monkeypatch:
         return scan(start, end)
 
     monkeypatch.setattr(type(engine), "iterate", counted)
-    snapshots = Snapshots(engine, {}, GroupStore(engine, [keyspace], topology), topology)
+    store = group_store(engine, [keyspace], topology)
+    snapshots = new_snapshots(engine, {}, store, topology)
     source = TransferSource(
-        NodeIndex(0), topology, engine, {}, snapshots, lambda number, place: GroupLog(engine.raft_log, number, 1, place)
+        NodeIndex(0),
+        topology,
+        engine,
+        {},
+        store,
+        snapshots,
+        lambda number, place: GroupLog(engine.raft_log, number, 1, place),
     )
     source.pending_removals[GROUP] = None
     turns = 0
     while source.pending_removals:
-        source.remove_batch(source.due_at(), Effects())
+        source.remove_next(Effects())
+        store.continue_removals(float(turns), Effects())
         engine.commit()
         turns += 1
     assert turns > 3
     assert starts == sorted(set(starts))
-    assert not snapshots.store.has_records(GROUP)
+    assert not store.has_records(GROUP)
     assert GROUP in source.known_empty

@@ -9,11 +9,10 @@ from kvbus.core.tick import Effects
 from kvbus.core.topology import Member, Topology
 from kvbus.core.types import Epoch, NodeIndex
 from kvbus.sim.disk import MemoryDisk
-from kvbus_modes.cp.raft.group_store import GroupStore
-from kvbus_modes.cp.raft.snapshots import Snapshots
 from kvbus_modes.cp.rebalancing.frames import FINAL, LOST_VOTES, MORE, Entries
 from kvbus_modes.cp.rebalancing.target import IncomingReplica, TransferTarget
 from kvbus_storage import EngineOptions, open_engine
+from tests.unit.cp.stores import group_store
 
 SOURCE, TARGET = NodeIndex(0), NodeIndex(1)
 GROUP, PLACE = 4, 3
@@ -29,8 +28,8 @@ class Desk:
         links = Links(TARGET, 2)
         links.set(SOURCE, True)
         spaces = [Keyspace(name="default", mode="cp", n=1, r=1, w=1)]
-        snapshots = Snapshots(self.engine, {}, GroupStore(self.engine, spaces, topology), topology)
-        self.taking = TransferTarget(self.engine, links, snapshots, self.store, lambda: Epoch(PLACE))
+        store = group_store(self.engine, spaces, topology)
+        self.taking = TransferTarget(self.engine, links, store, self.store, lambda: Epoch(PLACE), lambda *_: True)
         self.taking.transfers[GROUP] = IncomingReplica(
             GroupLog(self.engine.raft_log, GROUP, 1, PLACE), PLACE, is_moving=True
         )

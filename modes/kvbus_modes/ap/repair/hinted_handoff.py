@@ -20,6 +20,7 @@ from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.engine import Pairs
 from kvbus.ports.engine_ranges import take_slice, unzip
 from kvbus.ports.mode import ModeContext
+from kvbus.ports.range_removal import MANY_KEYS
 from kvbus_modes.ap.frames import fitting_prefix
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
 from kvbus_modes.ap.repair.background import (
@@ -37,8 +38,6 @@ from kvbus_modes.ap.repair.sending import BATCH_KEYS, fitting_pairs, present_pai
 from kvbus_modes.ap.replica.store import Replica
 
 _TASK = "fallback copies"
-_RANGE_DELETION_KEYS = 4096
-"""A moved replica with this many keys is removed by a range deletion, which costs an fsync and clears the row cache."""
 _RANGE_DELETION_ATTEMPTS = 64
 _MAX_BACKOFF_SECONDS = 64.0
 # The first pause is a second.
@@ -235,7 +234,7 @@ class HintedHandoff:
     ) -> Generator[PeerRequest | None, bytes, bool]:
         """Try to remove an offloaded replica with a range deletion, once all owners have its ``written_keys``."""
         tracked = self._replica.changes.tracked_trees.get(prefix)
-        if tracked is None or tracked.tree.keys < _RANGE_DELETION_KEYS or self._replica.has_slow_range_deletions:
+        if tracked is None or tracked.tree.keys < MANY_KEYS or self._replica.has_slow_range_deletions:
             return False
         for _ in range(_RANGE_DELETION_ATTEMPTS):
             yield from self._send_rest(prefix, written_keys)

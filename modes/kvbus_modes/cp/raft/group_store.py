@@ -2,30 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from math import inf
 
+from kvbus.core.columns import ColumnError
 from kvbus.core.keyspace import AFTER_ALL, AFTER_KEYS, ENGINE_HEAD_BYTES, Keyspace, after_partition, space_of_key
+from kvbus.core.pacing import REMOVED_KEYS_PER_SLICE, Pacer, WorkKind
+from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
-from kvbus.errors import CorruptionError
+from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly
 from kvbus.ports.disk_reserve import SampledEngine, WriteKind, reserve_of
 from kvbus.ports.engine import Engine
 from kvbus.ports.engine_ranges import iterate
-from kvbus.ports.range_removal import prepare_range_drop
+from kvbus.ports.range_removal import MANY_KEYS, SLICE_KEYS, RangeRemoval, prepare_range_drop
+from kvbus.ports.sorted_load import Loader, SortedLoad, unpack_page
 from kvbus.ports.time_index import TimeIndex
 from kvbus_modes.cp.raft.entries import RECORD_TIMES
 from kvbus_modes.cp.raft.receipts import ReceiptKeys
+
+DISK_FULL_SECONDS = 0.1
+"""The pause after a full disk has rejected a step of a transfer or a removal."""
 
 
 class GroupStore:
     """Knows the key ranges of each group, and stores and removes whole replicas."""
 
     def __init__(
-        self, engine: Engine, keyspaces: Sequence[Keyspace], topology: Topology, receipt_keys: ReceiptKeys | None = None
+        self, engine: Engine, keyspaces: Sequence[Keyspace], topology: Topology, pacer: Pacer, receipt_keys: ReceiptKeys
     ) -> None:
-        self._engine, self._topology = engine, topology
+        self._engine, self._topology, self.pacer, self.receipt_keys = engine, topology, pacer, receipt_keys
+        self._loader = Loader(engine)
+        # The groups whose records are being removed, in the order of their turns, and the time of the next turn.
+        self._removals: dict[int, RangeRemoval] = {}
+        self._remove_at = 0.0
         self._reserve = reserve_of(engine)
         self.time_index = TimeIndex(engine, RECORD_TIMES)
-        self.receipt_keys = receipt_keys or ReceiptKeys(topology.partitions)
         self._prefixes: dict[int, list[bytes]] = {group_id: [] for group_id in topology.raft_group_of}
         for keyspace in keyspaces:
             self.open(keyspace)
@@ -46,12 +58,53 @@ class GroupStore:
             for group_id, prefixes in self._prefixes.items()
         }
 
-    def store(self, keys: list[bytes], records: list[bytes], kind: WriteKind) -> None:
-        """Store the records of a snapshot part, or raise ``ReadOnly`` if the disk is full."""
+    def begin_load(self, group_id: int, is_open: Callable[[], bool], *, may_wait: bool) -> SortedLoad:
+        """Start storing a snapshot. The group's log must be incomplete, and its old records must be gone.
+
+        A sender that may not be kept waiting for the engine's worker gets ordinary writes.
+        """
+        assert not self.is_removing(group_id), "the old records are gone before a snapshot is stored"
+        return SortedLoad(
+            self._loader,
+            is_open=is_open,
+            prefixes=lambda: self.key_prefixes(group_id) if may_wait else (),
+            on_loaded=lambda _: self.time_index.record_load(),
+            after_lsn=self._engine.applied_lsn,
+        )
+
+    def advance_load(self, group_id: int, load: SortedLoad, kind: WriteKind, out: Effects) -> None:
+        """Poll a load, and store one of the pages that the engine has not taken.
+
+        Raises:
+            ReadOnly: The disk is full. The page stays in the load.
+            PeerProtocolError: The page is invalid.
+        """
+        load.poll()
+        if not load.leftovers:
+            return
+        keys, records = self.read_page(group_id, load.leftovers[0])
         if self._reserve.is_low and not self._reserve.admit(sum(map(len, keys)) + sum(map(len, records)), kind):
             raise self._reserve.error()
         self._engine.apply(keys, records)
         self.time_index.record_writes(keys, records)
+        self.pacer.record_work(WorkKind.TRANSFER, 1)
+        load.leftovers.popleft()
+        out.commit = True
+
+    def read_page(self, group_id: int, page: bytes) -> tuple[list[bytes], list[bytes]]:
+        """Return the keys and records of a snapshot's page, except for those of dropped keyspaces.
+
+        Raises:
+            PeerProtocolError: The page is malformed or contains keys of another group.
+        """
+        try:
+            keys, records = self.without_dropped(*unpack_page(page))
+        except ColumnError as error:
+            raise PeerProtocolError(f"invalid snapshot part: {error}") from error
+        prefixes = tuple(self.key_prefixes(group_id))
+        if not all(key.startswith(prefixes) for key in keys):
+            raise PeerProtocolError(f"a snapshot of group {group_id} contains keys of another group")
+        return keys, records
 
     def without_dropped(self, keys: list[bytes], records: list[bytes]) -> tuple[list[bytes], list[bytes]]:
         """Return the keys and records that do not belong to a dropped keyspace."""
@@ -68,6 +121,61 @@ class GroupStore:
     def live_bytes(self, group_id: int) -> int:
         """Estimate the disk space that a group's records need. Return 0 if the engine cannot tell."""
         return self._engine.live_bytes(self.key_ranges(group_id)) if isinstance(self._engine, SampledEngine) else 0
+
+    def drop(self, group_id: int) -> bool:
+        """Start removing all records of a group that is about to receive new ones, and return whether none is left.
+
+        If the result is False, the removal continues in the background.
+
+        Raises:
+            ReadOnly: The disk is full.
+        """
+        if group_id not in self._removals:
+            removal = RangeRemoval(self._engine, self.key_ranges(group_id), SLICE_KEYS, many_keys=1)
+            if removal.step():
+                return True
+            self._removals[group_id] = removal
+        return False
+
+    def drop_later(self, group_id: int) -> None:
+        """Remove all records of a group in the background."""
+        if group_id not in self._removals:
+            self._removals[group_id] = RangeRemoval(self._engine, self.key_ranges(group_id), SLICE_KEYS, MANY_KEYS)
+
+    def is_removing(self, group_id: int) -> bool:
+        """Return whether a group's records are being removed. Nothing may be stored in the group meanwhile."""
+        return group_id in self._removals
+
+    def removal_due_at(self) -> float:
+        """Return the time at which :meth:`continue_removals` has work to do."""
+        return self._remove_at if self._removals else inf
+
+    def continue_removals(self, now: float, out: Effects) -> None:
+        """Remove more of one group's records, if the pause after the previous step is over."""
+        if not self._removals or now < self._remove_at:
+            return
+        group_id = next(iter(self._removals))
+        removal = self._removals[group_id] = self._removals.pop(group_id)
+        purged, out.commit = removal.purged, True
+        try:
+            if removal.step():
+                del self._removals[group_id]
+        except ReadOnly:
+            self._remove_at = now + DISK_FULL_SECONDS
+        else:
+            slices = max((removal.purged - purged) / REMOVED_KEYS_PER_SLICE, 1)
+            self._remove_at = self.pacer.charge(now, slices, WorkKind.TRANSFER)
+
+    def handle_commit(self, tick: Tick) -> None:
+        """Finish a large removal, because a range deletion is possible only while no write is queued."""
+        if tick.append_failed:
+            # The rollback may have restored a log that needs its data. If it has not, the removal is started again.
+            self._removals.clear()
+        elif self._removals:
+            group_id, removal = next(iter(self._removals.items()))
+            with suppress(ReadOnly):
+                if removal.drop_ranges():
+                    del self._removals[group_id]
 
     def drop_without_reading(self, group_id: int) -> bool:
         """Remove a group's records without reading them. Do nothing and return False if writes are still queued.

@@ -16,8 +16,9 @@ from kvbus.core.quorum import mask_of
 from kvbus.core.tick import Effects
 from kvbus.core.topology.changes import partitions_to_copy, source_of
 from kvbus.core.types import NodeIndex
-from kvbus.errors import CorruptionError, ReadOnly
+from kvbus.errors import ReadOnly
 from kvbus.ports.mode import ModeContext
+from kvbus_modes.cp.raft.group_store import GroupStore
 from kvbus_modes.cp.raft.snapshots import Snapshots
 from kvbus_modes.cp.rebalancing.source import TransferSource
 from kvbus_modes.cp.rebalancing.target import IncomingReplica, TransferTarget
@@ -32,6 +33,7 @@ class CpRebalancer:
         self,
         context: ModeContext,
         groups: dict[int, Group],
+        store: GroupStore,
         snapshots: Snapshots,
         new_group: NewGroup,
         open_log: Callable[[int, int], GroupLog],
@@ -40,15 +42,17 @@ class CpRebalancer:
         topology = self._topology = context.topology
         self._me, self._links = context.me, context.links
         self._groups = groups
-        self._snapshots = snapshots
+        self._store = store
         self._new_group, self._open_log = new_group, open_log
         # Maps each group to the topology epoch of the move that brought its replica here, or to 0 if there was no move.
         self._move_epochs: dict[int, int] = {}
         # The groups that this process has reported as copied, which allows the topology to make this node their owner.
         self._reported_copied: set[int] = set()
         self._stored_groups = context.engine.raft_log.groups
-        self.target = TransferTarget(context.engine, context.links, snapshots, apply_entries, lambda: topology.epoch)
-        self.source = TransferSource(context.me, topology, context.engine, groups, snapshots, open_log)
+        self.target = TransferTarget(
+            context.engine, context.links, store, apply_entries, lambda: topology.epoch, context.peer_supports
+        )
+        self.source = TransferSource(context.me, topology, context.engine, groups, store, snapshots, open_log)
 
     def apply_topology(self, now: float, output: Output, *, may_have_lost_votes: bool = False) -> list[int]:
         """Start, stop and reconfigure replicas to match the topology, and return the groups that were stopped.
@@ -169,7 +173,7 @@ class CpRebalancer:
         self._record_takeovers()
         self.source.close_idle_snapshot(now)
         self.source.serve_deferred(now, out)
-        self.source.remove_batch(now, out)
+        self.source.remove_next(out)
         if had_removals and not self.source.pending_removals:
             self.apply_topology(now, output)
 
@@ -226,7 +230,7 @@ class CpRebalancer:
         if (
             group_id in self.source.pending_removals
             or group_id in self._stored_groups()
-            or self._snapshots.store.has_records(group_id)
+            or self._store.has_records(group_id)
         ):
             return True
         self.source.known_empty[group_id] = None
@@ -244,8 +248,8 @@ class CpRebalancer:
             if log.learner_generation and not log.applied_index:
                 # Drop leftover records. The node may have stopped while it was removing an earlier replica of this
                 # group.
-                with suppress(ReadOnly, CorruptionError):
-                    self._snapshots.drop(group_id)
+                with suppress(ReadOnly):
+                    self._store.drop(group_id)
             self.target.transfers[group_id] = IncomingReplica(
                 log, move_epoch, is_moving=is_moving, predates_restart=group_id not in self._reported_copied
             )

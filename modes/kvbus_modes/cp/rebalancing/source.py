@@ -18,31 +18,19 @@ from math import inf
 
 from kvbus.consensus.group import Group, Role
 from kvbus.consensus.log import GroupLog
-from kvbus.core.pacing import REMOVED_KEYS_PER_SLICE, WorkKind
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.topology.changes import may_be_source
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.engine import Engine
-from kvbus.ports.range_removal import RangeRemoval
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.cp import frames
-from kvbus_modes.cp.raft.snapshots import OutgoingSnapshot, Snapshots
+from kvbus_modes.cp.raft.group_store import GroupStore
+from kvbus_modes.cp.raft.snapshots import KEEPALIVE_PART, OutgoingSnapshot, Snapshots
 from kvbus_modes.cp.rebalancing.frames import FINAL, IS_LEADER, LOST_VOTES, MORE, Entries, TransferRequest
 
 _MAX_ENTRIES, _MAX_BYTES = 1024, 1 << 20
-_REMOVAL_BATCH_KEYS = 128
-"""The number of keys removed in one step."""
-_MAX_TOMBSTONES = 200_000
-"""After this many keys, a range deletion removes the rest, because a later scan would have to skip every tombstone.
-
-Smaller groups avoid the range deletion, which blocks on an fsync and empties the row cache.
-"""
-_FULL_BATCH_SLICES, _LAST_BATCH_SLICES = _REMOVAL_BATCH_KEYS // REMOVED_KEYS_PER_SLICE, 2
-"""The cost of one removal step and its commit, in time slices of the pacer, which throttles background work."""
-_DISK_FULL_SECONDS = 0.1
-"""The pause after a full disk has rejected a removal."""
 _CORRUPT_SECONDS = 60.0
 """How long the source rejects snapshot requests for a corrupt group.
 
@@ -62,6 +50,7 @@ class TransferSource:
         topology: Topology,
         engine: Engine,
         groups: Mapping[int, Group],
+        store: GroupStore,
         snapshots: Snapshots,
         open_log: Callable[[int, int], GroupLog],
     ) -> None:
@@ -69,21 +58,20 @@ class TransferSource:
         self._topology = topology
         self._engine = engine
         self._groups = groups
-        self._snapshots = snapshots
+        self._store, self._snapshots = store, snapshots
         self._open_log = open_log
         self.stopped: dict[int, Group] = {}
         # Groups that this node has left and whose data it has not removed yet.
         self.pending_removals: dict[int, None] = {}
         # Groups known to have no data here. This is cached, because a scan is slow after many deletions.
         self.known_empty: dict[int, None] = {}
-        # The group whose data is being removed, and the progress of that removal.
-        self._removal: tuple[int, RangeRemoval] | None = None
+        # The group whose log has been removed, and whose records the store is removing.
+        self._removing: int | None = None
         self._outgoing: tuple[int, NodeIndex, OutgoingSnapshot] | None = None
         self._payload = b""
         # A request for the next snapshot part that arrived during the pause between parts. The tuple holds the time at
         # which to serve the request and the function that serves it.
         self._deferred: tuple[float, Callable[[float, Effects], None]] | None = None
-        self._remove_at = 0.0
         # Maps each group whose snapshot encountered corruption to the time at which the next snapshot may be tried.
         self._corrupt_until: dict[int, float] = {}
 
@@ -101,6 +89,9 @@ class TransferSource:
         If the replica that is moving away leads its group, the callback ``transfer_leadership`` transfers the
         leadership.
         """
+        if request.parts == KEEPALIVE_PART:
+            self._keep_alive(peer, group_id, request.snapshot_index, now)
+            return
         if self._outgoing is not None and self._outgoing[:2] == (group_id, peer):
             self._deferred = None
             if request.parts and now < (next_part_at := self._outgoing[2].next_part_at):
@@ -132,8 +123,8 @@ class TransferSource:
             transfer_leadership(group_id)
 
     def due_at(self) -> float:
-        """Return the time at which a deferred request or the next removal is due."""
-        return min(self._deferred[0] if self._deferred else inf, self._remove_at if self.pending_removals else inf)
+        """Return the time at which a deferred request is due."""
+        return self._deferred[0] if self._deferred else inf
 
     def serve_deferred(self, now: float, out: Effects) -> None:
         """Serve the deferred request for a snapshot part if the pause is over."""
@@ -212,12 +203,12 @@ class TransferSource:
                 self.pending_removals[group_id] = None
 
     def cancel_removal(self, group_id: int) -> bool:
-        """Stop removing a group's left-over data, and return whether such a removal was pending."""
+        """Withdraw the removal of a replica, and return whether it was pending. A removal of records still finishes."""
         if group_id not in self.pending_removals:
             return False
         del self.pending_removals[group_id]
-        if self._removal is not None and self._removal[0] == group_id:
-            self._removal = None
+        if self._removing == group_id:
+            self._removing = None
         return True
 
     def close_idle_snapshot(self, now: float) -> None:
@@ -225,7 +216,7 @@ class TransferSource:
 
         An open snapshot keeps obsolete tables on disk.
         """
-        if self._outgoing is not None and self._snapshots.has_timed_out(self._outgoing[2], now):
+        if self._outgoing is not None and self._outgoing[2].has_timed_out(now, self._snapshots.delays):
             self._close_snapshot()
 
     def _close_snapshot(self) -> None:
@@ -235,50 +226,33 @@ class TransferSource:
 
     def append_failed(self) -> None:
         """Reload the durable state after a failed log append, which may have undone the latest removals."""
-        self._removal = None
+        self._removing = None
         for group in self.stopped.values():
             group.commit_index = min(group.commit_index, group.log.durable_index)
             group.log.reload()
 
-    def remove_batch(self, now: float, out: Effects) -> None:
-        """Remove one batch of the data left over from replicas that have moved away, if the pause is over."""
-        if now < self._remove_at:
-            return
-        for group_id in list(self.pending_removals)[:1]:
-            self._remove_at = now + _DISK_FULL_SECONDS
+    def remove_next(self, out: Effects) -> None:
+        """Remove the replicas that have moved away, one at a time. On a full disk, a later call retries."""
+        if (group_id := self._removing) is not None:
+            if self._store.is_removing(group_id):
+                return
+            del self.pending_removals[group_id]
+            self._corrupt_until.pop(group_id, None)
+            self.known_empty[group_id], self._removing = None, None
+        if (group_id := next(iter(self.pending_removals), None)) is not None:
             with suppress(ReadOnly):
                 # Remove the log first, so that partly removed data is never mistaken for the applied state.
                 self._open_log(group_id, 0).remove()
-                out.commit = True
-                if is_last := self._purge_batch(group_id):
-                    del self.pending_removals[group_id]
-                    self._corrupt_until.pop(group_id, None)
-                    self.known_empty[group_id], self._removal = None, None
-                slices = _LAST_BATCH_SLICES if is_last else _FULL_BATCH_SLICES
-                self._remove_at = self._snapshots.pacer.charge(now, slices, WorkKind.TRANSFER)
-
-    def _purge_batch(self, group_id: int) -> bool:
-        """Remove some of a group's records, and return whether none is left.
-
-        Raises:
-            ReadOnly: the disk is full.
-        """
-        if self._removal is None or self._removal[0] != group_id:
-            ranges = self._snapshots.store.key_ranges(group_id)
-            self._removal = group_id, RangeRemoval(self._engine, ranges, _REMOVAL_BATCH_KEYS, _MAX_TOMBSTONES)
-        try:
-            return self._removal[1].step()
-        except CorruptionError:
-            return self._snapshots.store.drop_without_reading(group_id)
+                self._store.drop_later(group_id)
+                self._removing, out.commit = group_id, True
 
     def _continues_snapshot(self, peer: NodeIndex, group_id: int, request: TransferRequest, now: float) -> bool:
         """Return whether the request continues the current snapshot. If so, ``_payload`` holds the part to send."""
         if self._outgoing is None or self._outgoing[:2] != (group_id, peer):
             return False
         outgoing = self._outgoing[2]
-        outgoing.sent_at = now
-        outgoing.group.log.pin(peer, outgoing.position.last_index, now)
         if request.snapshot_index == outgoing.position.last_index and request.parts == outgoing.position.part:
+            outgoing.keep_alive(now)
             return True
         if (
             request.snapshot_index == outgoing.position.last_index
@@ -286,25 +260,33 @@ class TransferSource:
             and not outgoing.is_last
         ):
             outgoing.position = outgoing.position._replace(part=request.parts)
-            self._payload = b"\1" + outgoing.next_part(is_small=True)
-            outgoing.pace(self._snapshots.pacer, now)
+            self._read_part(outgoing, now)
             return True
         self._close_snapshot()
         return False
 
     def _begin_snapshot(self, peer: NodeIndex, group_id: int, group: Group, now: float, out: Effects) -> None:
         if self._outgoing is not None:
-            if not (self._snapshots.has_timed_out(self._outgoing[2], now) or self._outgoing[2].is_last):
+            if not (self._outgoing[2].has_timed_out(now, self._snapshots.delays) or self._outgoing[2].is_last):
                 # Only one snapshot is sent at a time. The target will retry.
                 return
             self._close_snapshot()
-        prefixes, receipt_keys = self._snapshots.store.key_prefixes(group_id), self._snapshots.store.receipt_keys
-        outgoing = OutgoingSnapshot(group, peer, self._engine.snapshot(), prefixes, receipt_keys)
-        outgoing.sent_at = now
+        prefixes = self._store.key_prefixes(group_id)
+        outgoing = OutgoingSnapshot(group, peer, self._engine.snapshot(), prefixes, self._store.receipt_keys)
         self._outgoing = group_id, peer, outgoing
-        group.log.pin(peer, outgoing.position.last_index, now)
-        self._payload = b"\1" + outgoing.next_part(is_small=True)
+        self._read_part(outgoing, now)
         self._send(peer, group_id, self._payload, out)
+
+    def _read_part(self, outgoing: OutgoingSnapshot, now: float) -> None:
+        self._payload = b"\1" + outgoing.next_part(self._store.pacer, now)
+        outgoing.keep_alive(now)
+
+    def _keep_alive(self, peer: NodeIndex, group_id: int, snapshot_index: int, now: float) -> None:
+        if self._outgoing is not None and self._outgoing[:2] == (group_id, peer):
+            self._outgoing[2].keep_alive(now)
+        elif (group := self._groups.get(group_id)) is not None:
+            # The target has all parts, and will need the entries that follow them.
+            group.log.pin(peer, snapshot_index, now)
 
     def _send(self, peer: NodeIndex, group_id: int, payload: bytes, out: Effects) -> None:
         out.send_peer(

@@ -23,16 +23,20 @@ from math import inf
 from kvbus.consensus.log import GroupLog
 from kvbus.core.links import Links
 from kvbus.core.pacing import WorkKind
+from kvbus.core.flow_control.storage_budget import POLL_SECONDS
 from kvbus.core.tick import Effects
+from kvbus.core.topology.features import SORTED_LOADS
 from kvbus.core.types import Epoch, Lsn, NodeIndex, NodeMask
-from kvbus.errors import CorruptionError, ReadOnly
+from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly
 from kvbus.ports.disk_reserve import WriteKind
 from kvbus.ports.engine import Engine
+from kvbus.ports.sorted_load import SortedLoad
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.raft.full_disks import fitting_count
+from kvbus_modes.cp.raft.group_store import DISK_FULL_SECONDS, GroupStore
 from kvbus_modes.cp.raft.log_budget import keep_within_budget
-from kvbus_modes.cp.raft.snapshots import PART_SLICES, Snapshots, read_part
+from kvbus_modes.cp.raft.snapshots import KEEPALIVE_PART, KEEPALIVE_SECONDS, PART_SLICES, read_part
 from kvbus_modes.cp.rebalancing.frames import FINAL, IS_LEADER, LOST_VOTES, MORE, TransferRequest, read_entries
 
 _RETRY_SECONDS = 1.0
@@ -57,12 +61,16 @@ class IncomingReplica:
         has_lost_votes: True if the replica must join its group as a learner.
         is_corrupt: The local data is unreadable and must be copied again.
         empty_sources: The nodes whose last response was that they cannot supply the data.
+        load: The load of the snapshot that is being received.
+        has_all_parts: Whether the last part of that snapshot has arrived.
+        keepalive_at: The time of the next keep-alive, if the next part has not been requested by then.
     """
 
     __slots__ = (
         "commit_index",
         "done_lsn",
         "empty_sources",
+        "has_all_parts",
         "has_committed_data",
         "has_lost_votes",
         "is_awaiting",
@@ -71,6 +79,8 @@ class IncomingReplica:
         "is_final",
         "is_moving",
         "is_source_empty",
+        "keepalive_at",
+        "load",
         "log",
         "move_epoch",
         "parts",
@@ -90,6 +100,8 @@ class IncomingReplica:
         self.request_at, self.is_awaiting = 0.0, False
         self.is_copied = self.is_final = self.has_lost_votes = self.is_source_empty = False
         self.snapshot_index = self.parts = 0
+        self.load: SortedLoad | None = None
+        self.has_all_parts, self.keepalive_at = False, 0.0
         self.empty_sources: NodeMask = 0
         # The LSN that must be durable before this replica joins its group.
         self.done_lsn: Lsn | None = None
@@ -103,8 +115,13 @@ class IncomingReplica:
     def switch_to(self, source: NodeIndex | None) -> None:
         """Fetch from ``source`` from now on. Parts of different nodes' snapshots cannot be combined."""
         if source != self.source:
-            self.source, self.snapshot_index, self.parts = source, 0, 0
+            self.source = source
+            self.close_snapshot()
         self.is_source_empty = False
+
+    def close_snapshot(self) -> None:
+        """Stop receiving the current snapshot. None of its further records is stored."""
+        self.load, self.has_all_parts, self.snapshot_index, self.parts = None, False, 0, 0
 
 
 class TransferTarget:
@@ -117,13 +134,15 @@ class TransferTarget:
         self,
         engine: Engine,
         links: Links,
-        snapshots: Snapshots,
+        store: GroupStore,
         apply_entries: Callable[[int, GroupLog, int], object],
         epoch: Callable[[], Epoch],
+        peer_supports: Callable[[NodeIndex, str], bool],
     ) -> None:
         self._engine = engine
         self._links = links
-        self._snapshots = snapshots
+        self._store = store
+        self._peer_supports = peer_supports
         self._apply_entries = apply_entries
         self._epoch = epoch
         self.transfers: dict[int, IncomingReplica] = {}
@@ -149,8 +168,10 @@ class TransferTarget:
                     assert incoming.is_final, "a replica joins only after its source has stopped"
                     assert incoming.move_epoch, "a replica joins only after the topology names this node as its owner"
                     completed.append(group_id)
-            if now >= self._request_due_at(incoming) and incoming.source is not None and incoming.done_lsn is None:
-                self._request_data(group_id, incoming, now, out)
+            try:
+                self._continue(group_id, incoming, now, out)
+            except PeerProtocolError as error:
+                out.trace("peer_protocol_error", peer=incoming.source, reason=str(error))
         for group_id in completed:
             del self.transfers[group_id]
         keep_within_budget(incoming.log for incoming in self.transfers.values())
@@ -172,7 +193,7 @@ class TransferTarget:
         with suppress(ReadOnly):
             if incoming.log.last_index or incoming.log.applied_index:
                 incoming.log.clear()
-            elif self._snapshots.store.drop_without_reading(group_id):
+            elif self._store.drop_without_reading(group_id):
                 self.transfers[group_id] = incoming.restarted()
 
     def append_failed(self) -> None:
@@ -193,7 +214,7 @@ class TransferTarget:
     def _request_due_at(self, incoming: IncomingReplica) -> float:
         """Return the time of the next request. A retry waits while its response may be queued on a congested link."""
         awaited = incoming.source if incoming.is_awaiting else None
-        return incoming.request_at + (0.0 if awaited is None else self._snapshots.delays.get(awaited, 0.0))
+        return incoming.request_at + (0.0 if awaited is None else self._links.delays.get(awaited, 0.0))
 
     def has_copied(self, group_id: int) -> bool:
         """Return whether a replica has been copied, except for its latest entries."""
@@ -211,38 +232,79 @@ class TransferTarget:
         incoming.is_awaiting = False
         with _catch_corruption(incoming, out):
             if payload[:1] == b"\1":
-                self._store_snapshot_part(group_id, incoming, payload[1:])
-                pacer = self._snapshots.pacer
-                incoming.request_at = max(
-                    pacer.charge(now, PART_SLICES, WorkKind.TRANSFER), pacer.incoming.charge(len(payload), now)
-                )
+                self._add_snapshot_part(group_id, incoming, payload[1:], now)
             else:
                 self._store_entries(group_id, incoming, payload, now)
             incoming.empty_sources = incoming.empty_sources & ~(1 << peer) | incoming.is_source_empty << peer
             out.commit = True
-        if incoming.request_at <= now:
-            self._request_data(group_id, incoming, now, out)
+        self._continue(group_id, incoming, now, out)
 
-    def _store_snapshot_part(self, group_id: int, incoming: IncomingReplica, payload: bytes) -> None:
-        position, last_term, is_last, keys, records = read_part(payload)
+    def _add_snapshot_part(self, group_id: int, incoming: IncomingReplica, payload: bytes, now: float) -> None:
+        position, last_term, is_last, page = read_part(payload)
         if position.part and (incoming.snapshot_index, incoming.parts) != (position.last_index, position.part):
             return
         incoming.is_copied = incoming.has_committed_data = False
         if position.part == 0:
+            incoming.close_snapshot()
             incoming.log.begin_snapshot(position.last_index, last_term)
-            incoming.snapshot_index = incoming.parts = 0
-            if not self._snapshots.drop(group_id):
+            if not self._store.drop(group_id):
                 # The snapshot is requested again when the old records are gone.
+                incoming.request_at = now
                 return
-        self._snapshots.store.store(*self._snapshots.store.without_dropped(keys, records), WriteKind.REPLICATED_DATA)
+            incoming.load = load = self._store.begin_load(
+                group_id,
+                lambda: self.transfers.get(group_id) is incoming and incoming.load is load,
+                may_wait=self._sends_keepalives(incoming),
+            )
+        assert incoming.load is not None, "a snapshot begins with its first part"
+        incoming.load.add([page], is_last=is_last)
         incoming.snapshot_index, incoming.parts = position.last_index, position.part + 1
-        if is_last:
-            incoming.log.end_snapshot()
-            incoming.commit_index, incoming.snapshot_index, incoming.parts = position.last_index, 0, 0
+        incoming.has_all_parts, incoming.keepalive_at = is_last, now + KEEPALIVE_SECONDS
+        pacer = self._store.pacer
+        incoming.request_at = max(
+            pacer.charge(now, PART_SLICES, WorkKind.TRANSFER), pacer.incoming.charge(len(payload), now)
+        )
+
+    def _sends_keepalives(self, incoming: IncomingReplica) -> bool:
+        return incoming.source is not None and self._peer_supports(incoming.source, SORTED_LOADS)
+
+    def _continue(self, group_id: int, incoming: IncomingReplica, now: float, out: Effects) -> None:
+        """Store more of a snapshot, and request more data if there is room for it and the pause is over.
+
+        Raises:
+            PeerProtocolError: A part is invalid. The snapshot is abandoned.
+        """
+        if incoming.source is None or incoming.done_lsn is not None:
+            return
+        if incoming.load is not None and (pause := self._store_parts(group_id, incoming, incoming.load, out)):
+            incoming.request_at = max(incoming.request_at, now + pause)
+        elif now >= self._request_due_at(incoming):
+            self._request_data(group_id, incoming, now, out)
+        is_pausing = incoming.load is not None and not incoming.is_awaiting
+        if is_pausing and now >= incoming.keepalive_at and self._sends_keepalives(incoming):
+            incoming.keepalive_at = now + KEEPALIVE_SECONDS
+            self._send(
+                group_id, incoming.source, TransferRequest(0, 0, 0, incoming.snapshot_index, KEEPALIVE_PART), out
+            )
+
+    def _store_parts(self, group_id: int, incoming: IncomingReplica, load: SortedLoad, out: Effects) -> float:
+        """Advance a snapshot's load and end the snapshot if it is complete. Return how long the source must wait."""
+        try:
+            self._store.advance_load(group_id, load, WriteKind.REPLICATED_DATA, out)
+            if load.is_done:
+                incoming.log.end_snapshot()
+                incoming.commit_index, out.commit = incoming.snapshot_index, True
+                incoming.close_snapshot()
+        except ReadOnly:
+            return DISK_FULL_SECONDS
+        except PeerProtocolError:
+            incoming.close_snapshot()
+            raise
+        return POLL_SECONDS if load.is_full or incoming.has_all_parts else 0.0
 
     def _store_entries(self, group_id: int, incoming: IncomingReplica, payload: bytes, now: float) -> None:
         response, log = read_entries(payload), incoming.log
-        count = fitting_count(self._engine, self._snapshots.store.receipt_keys, response.entries)
+        count = fitting_count(self._engine, self._store.receipt_keys, response.entries)
         if count < len(response.entries):
             if not count:
                 return
@@ -252,8 +314,9 @@ class TransferTarget:
         if not log.is_complete and not response.flags & LOST_VOTES:
             # The source sent entries instead of the rest of the snapshot, so discard the incomplete snapshot.
             log.clear()
-            incoming.commit_index = incoming.snapshot_index = incoming.parts = 0
-            self._snapshots.drop(group_id)
+            incoming.commit_index = 0
+            incoming.close_snapshot()
+            self._store.drop(group_id)
         incoming.request_at = now
         if response.previous_index > log.last_index or (
             response.entries and response.previous_index < log.applied_index
@@ -302,7 +365,7 @@ class TransferTarget:
         log = incoming.log
         if log.is_complete and (last := min(incoming.commit_index, log.durable_index)) > log.applied_index:
             # The entries from the start of the log must be applied to empty data, so drop any old records first.
-            if not log.applied_index and not self._snapshots.drop(group_id):
+            if not log.applied_index and not self._store.drop(group_id):
                 return
             self._apply_entries(group_id, log, last)
             out.commit = True
@@ -321,7 +384,7 @@ class TransferTarget:
     def _request_data(self, group_id: int, incoming: IncomingReplica, now: float, out: Effects) -> None:
         if incoming.source is None:
             return
-        if self._snapshots.is_removing(group_id):
+        if self._store.is_removing(group_id):
             incoming.request_at = now + _POLL_SECONDS
             return
         incoming.request_at, incoming.is_awaiting = now + _RETRY_SECONDS, True
@@ -329,8 +392,11 @@ class TransferTarget:
         request = TransferRequest(log.last_index, log.term_at(log.last_index), log.applied_index, 0, 0)
         if not log.is_complete:
             request = TransferRequest(0, 0, 0, incoming.snapshot_index, incoming.parts)
+        self._send(group_id, incoming.source, request, out)
+
+    def _send(self, group_id: int, source: NodeIndex, request: TransferRequest, out: Effects) -> None:
         head = pack_head(frames.REPLICA_TRANSFER, space=group_id, batch=0, epoch=self._epoch())
-        out.send_peer(incoming.source, head + request.encode())
+        out.send_peer(source, head + request.encode())
 
 
 @contextmanager
@@ -342,4 +408,5 @@ def _catch_corruption(incoming: IncomingReplica, out: Effects) -> Generator[None
         pass
     except CorruptionError as error:
         incoming.is_corrupt, incoming.is_copied, incoming.is_final, incoming.source = True, False, False, None
+        incoming.close_snapshot()
         out.trace("damaged", reason=str(error))
