@@ -42,7 +42,7 @@ _DIRECTORY_WAIT_MS = 8_000_000
 _FIRST_CLIENT = 1000
 """The first network endpoint for clients. A node's endpoint is its node index, which starts at 0."""
 
-_STORAGE = EngineSettings(memory_bytes=1 << 20, flush_age_s=2.0)
+STORAGE = EngineSettings(memory_bytes=1 << 20, flush_age_s=2.0)
 """A small memory budget and a short flush age, so that even a short run includes flushes and compactions."""
 
 
@@ -87,7 +87,7 @@ class World:
         copysets: bool = False,
         keyspaces: Mapping[str, Keyspace] | None = None,
         limits: Limits | None = None,
-        storage: EngineSettings = _STORAGE,
+        storage: EngineSettings = STORAGE,
         repair_seconds: float = 2.0,
         repair_far_bytes_s: int = 0,
         repair_cpu_share: float = 1.0,

@@ -11,7 +11,7 @@ from kvbus.client.machine.state_machine import MARGIN_SECONDS, SWEEP_SECONDS
 from kvbus.core.keyspace import Keyspace
 from kvbus.ports.mode import Limits
 from kvbus.sim.client import ClientShell
-from kvbus.sim.world import World
+from kvbus.sim.world import STORAGE, World
 from kvbus.testing.convergence import digests_converged
 from kvbus.testing.history import History
 from kvbus.testing.lost_writes import lost_writes
@@ -39,6 +39,8 @@ _PRUNABLE_ACTORS = 1
 """The threshold for pruning a vector clock. It is low so that a few crashes cause pruning during the faults."""
 _SMALL_LOG_BYTES = 2000
 """The memory budget for Raft logs in a plan with ``small_logs``. It holds about a dozen entries."""
+_TINY_LOAD_BYTES = 256
+"""The batch size of sorted loads in half of the swarm runs. The default size would bypass nearly all loads."""
 _WAN_REPAIR_BYTES_S = 256 << 10
 """The bandwidth limit for repairs between data centres. It is low so that repairs are sometimes throttled."""
 _SIBLINGS = 4
@@ -84,6 +86,7 @@ def run_plan(plan: Plan, *, watch: Callable[[World], object] = lambda world: Non
         plan.nodes, seed=plan.seed, replicas=plan.replicas, partitions=plan.partitions,
         raft_groups=min(plan.raft_groups, plan.partitions), grows=is_swarm, copysets=plan.copysets,
         keyspaces=swarm_keyspaces(plan) if is_swarm else {"default": _keyspace(plan)},
+        storage=replace(STORAGE, max_load_bytes=_max_load_bytes(plan)),
         limits=Limits() if is_swarm else _limits(plan), slow_cpus=is_overload,
         tombstone_grace_seconds=OVERLOAD_GRACE_SECONDS if is_overload else _GRACE_SECONDS,
         sites=plan.site_layout(), prunable_actors=_PRUNABLE_ACTORS,
@@ -114,6 +117,13 @@ def _scenario(plan: Plan, world: World) -> SwarmScenario | OverloadScenario | Cp
 def _keyspace(plan: Plan) -> Keyspace:
     quorum = plan.replicas // 2 + 1
     return Keyspace(name="default", mode=plan.mode, n=plan.replicas, r=quorum, w=quorum)
+
+
+def _max_load_bytes(plan: Plan) -> int | None:
+    if any(fault.kind == "lose_log_tail" for fault in plan.faults):
+        # A node refuses to start if its log has lost the start of a snapshot that its tables hold.
+        return 0
+    return _TINY_LOAD_BYTES if plan.theme == SWARM and plan.seed % 2 else None
 
 
 def _limits(plan: Plan) -> Limits:

@@ -65,6 +65,11 @@ class Tree:
         records = dict(pairs)
         replace_records(repeat(self), records, repeat(None), records.values())
 
+    def add_tree(self, other: Tree) -> None:
+        """Add the keys of another tree. A key must not be in both."""
+        self.sums[:] = array("Q", [(own + added) & _MASK for own, added in zip(self.sums, other.sums, strict=True)])
+        self.keys += other.keys
+
     def root(self) -> int:
         """Return a 64-bit hash of all buckets."""
         return self._compressed[0] if self.expanded is None else _hash128(self.expanded.tobytes()) & _MASK

@@ -19,7 +19,7 @@ VALUES = {b"%d" % number: bytes(1100) for number in range(1600)}
 def small_slices(monkeypatch):
     """Make each copy of ``VALUES`` take 400 slices."""
     monkeypatch.setattr(merkle_trees, "_SLICE_KEYS", 4)
-    monkeypatch.setattr(partition_streaming, "BATCH_KEYS", 4)
+    monkeypatch.setattr(partition_streaming, "_PAGE_KEYS", 2)
     monkeypatch.setattr(snapshots, "_PART_KEYS", 4)
     monkeypatch.setattr(snapshots, "_PART_BYTES", 4400)
     monkeypatch.setattr(log, "_MIN_TRIM_ENTRIES", 1)

@@ -25,7 +25,7 @@ from collections.abc import Generator, Mapping, Sequence
 from contextlib import suppress
 
 from kvbus.core.columns import pack_full_column
-from kvbus.core.keyspace import Keyspace, partition_of_key
+from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace, partition_of_key
 from kvbus.core.pacing import WorkKind
 from kvbus.core.tick import REPAIR_NOW, Effects, Tick
 from kvbus.core.topology.changes import pending_moves
@@ -222,7 +222,10 @@ class AntiEntropy:
         keyspace = next((each for each in self._keyspaces.values() if each.space == head.space), None)
         if keyspace is None:
             raise PeerProtocolError("an anti-entropy request names an unknown keyspace")
-        if head.kind != frames.WANTED and (head.epoch != self._topology.epoch or peer not in self._shared):
+        # A stream that has begun outlasts changes of the topology, which are frequent during a rebalance.
+        wants_pages = head.kind == frames.BUCKETS and head.flags & frames.PAGES
+        continues = head.kind == frames.WANTED or (wants_pages and len(frame) > HEAD_BYTES + ENGINE_HEAD_BYTES)
+        if not continues and (head.epoch != self._topology.epoch or peer not in self._shared):
             # The two nodes do not agree on who owns what, or the peer was removed while its request was in flight.
             out.send_peer(peer, self._background_tasks.refusal(head.batch))
             return
@@ -251,6 +254,8 @@ class AntiEntropy:
         kind = head.kind
         if kind == frames.WANTED:
             return self._serve_wanted(frames.decode_wanted(frame))
+        if kind == frames.BUCKETS and head.flags & frames.PAGES:
+            return self.reconciler.response_task(peer, keyspace, head.flags, frame[HEAD_BYTES:])
         if kind == frames.BUCKETS and head.flags & (frames.SUMS | frames.KEYS):
             return self._durably(self.reconciler.response_task(peer, keyspace, head.flags, frame[HEAD_BYTES:]))
         if kind == frames.BUCKETS:

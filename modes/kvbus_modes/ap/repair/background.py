@@ -14,6 +14,7 @@ from typing import NamedTuple, TypeAlias
 
 from kvbus.core.links import Links
 from kvbus.core.pacing import SLICE_SECONDS, Pacer, WorkKind
+from kvbus.core.flow_control.storage_budget import POLL_SECONDS
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.types import BatchId, NodeIndex, NodeMask
@@ -22,10 +23,12 @@ from kvbus.wire.peer_frames import Head, pack_head
 from kvbus_modes.ap.frames import WRITE
 from kvbus_modes.ap.repair.anti_entropy_frames import (
     ANSWER,
+    BUCKETS,
     CANNOT_READ,
     COLLECT,
     CORRUPT,
     IN_PROGRESS,
+    PAGES,
     REQUESTS,
     URGENT,
 )
@@ -48,6 +51,10 @@ class PeerRequest(NamedTuple):
 Work: TypeAlias = Generator[PeerRequest | None, bytes, bytes]
 NEXT_STEP = PeerRequest(-1, 0, b"", waits=False)
 """A task yields this instead of None while it polls for a condition that cannot change during the current step."""
+POLL = PeerRequest(-1, 1, b"", waits=False)
+"""A task yields this while it waits for the engine's worker. The wait does not count as work."""
+COMMIT = PeerRequest(-1, 2, b"", waits=False)
+"""A task yields this instead of None after it has changed local data."""
 
 
 class PeerCannotServe(Exception):
@@ -71,15 +78,17 @@ class _Task:
 
     ``awaited_peer`` is the peer that received the task's last request. ``last_activity_at`` is the time of that
     request, or of that peer's last keep-alive. ``keepalive_sent_at`` is the time at which this node last sent a keep-
-    alive.
+    alive. The task is not resumed before ``paused_until``. ``is_fetching`` is true if it has requested pages.
     """
 
     __slots__ = (
         "awaited_peer",
+        "is_fetching",
         "keepalive_sent_at",
         "kind",
         "last_activity_at",
         "name",
+        "paused_until",
         "peer",
         "request_id",
         "resume",
@@ -92,7 +101,8 @@ class _Task:
         self.work = work
         self.kind = kind
         self.request_id = request_id
-        self.last_activity_at = self.keepalive_sent_at = 0.0
+        self.last_activity_at = self.keepalive_sent_at = self.paused_until = 0.0
+        self.is_fetching = False
         self.resume: Callable[[], PeerRequest | None] = partial(next, work)
 
 
@@ -155,7 +165,7 @@ class BackgroundTasks:
         """Handle a keep-alive or a response. A response resumes its task immediately, unless the task is throttled.
 
         After the acknowledgement of a WRITE, the task also waits until the pause between time slices is over, because
-        the task may send more records.
+        the task may send more records. After pages, it waits for that pause and for the storage budget.
         """
         batch = BatchId(head.batch)
         task = self.in_flight.get(batch)
@@ -169,7 +179,10 @@ class BackgroundTasks:
             task.resume = partial(task.work.throw, PeerCorrupt() if head.flags & CORRUPT else PeerCannotServe())
         else:
             task.resume = partial(task.work.send, payload)
-        if self._is_throttled(task, now) or (head.kind != ANSWER and now < self._next_slice_at[task.kind]):
+        if task.is_fetching:
+            task.paused_until = self._pacer.incoming.charge(len(payload), now)
+        is_paced = head.kind != ANSWER or task.is_fetching
+        if now < self._throttled_until(task) or (is_paced and now < self._next_slice_at[task.kind]):
             self.ready.append(task)
         else:
             self._resume(task, now, out)
@@ -187,7 +200,7 @@ class BackgroundTasks:
                 polling.append(task)
         for task in self.ready:
             if reachable >> task.peer & 1:
-                due_at = self._next_remote_send_at if self._is_throttled(task, now) else self._next_slice_at[task.kind]
+                due_at = until if now < (until := self._throttled_until(task)) else self._next_slice_at[task.kind]
                 if task.request_id is not None:
                     self._send_keepalive(task, now, out)
                 out.wake(min(due_at if due_at > now else now + SLICE_SECONDS, now + _KEEPALIVE_SECONDS))
@@ -195,7 +208,7 @@ class BackgroundTasks:
     def _next_due(self, reachable: NodeMask, polling: Container[_Task], now: float) -> _Task | None:
         for task in self.ready:
             is_due = now >= self._next_slice_at[task.kind] and task not in polling
-            if is_due and reachable >> task.peer & 1 and not self._is_throttled(task, now):
+            if is_due and reachable >> task.peer & 1 and now >= self._throttled_until(task):
                 return task
         return None
 
@@ -223,8 +236,10 @@ class BackgroundTasks:
     def _deadline(self, task: _Task) -> float:
         return task.last_activity_at + _TIMEOUT_SECONDS + self._links.delays.get(task.awaited_peer, 0.0)
 
-    def _is_throttled(self, task: _Task, now: float) -> bool:
-        return now < self._next_remote_send_at and (self._is_remote(task.peer) or self._is_remote(task.awaited_peer))
+    def _throttled_until(self, task: _Task) -> float:
+        if self._next_remote_send_at and (self._is_remote(task.peer) or self._is_remote(task.awaited_peer)):
+            return max(task.paused_until, self._next_remote_send_at)
+        return task.paused_until
 
     def _is_remote(self, peer: NodeIndex) -> bool:
         return self._topology.members[peer].dc != self._links.dc
@@ -255,6 +270,12 @@ class BackgroundTasks:
             out.commit, self.has_written = out.commit or self.has_written, False
             out.traces += self.traces
             self.traces.clear()
+        if request is POLL:
+            task.paused_until = now + POLL_SECONDS
+            self.ready.append(task)
+            return False
+        if request is COMMIT:
+            out.commit, request = True, None
         slices = _BULK_SLICES.get(request.kind, 0) if request is not None and len(request.payload) >= _BULK_BYTES else 0
         if request is None or not request.waits:
             self.ready.append(task)
@@ -266,6 +287,7 @@ class BackgroundTasks:
         if request is None or request.kind == NEXT_STEP.kind:
             return request is not None
         task.awaited_peer = task.peer if request.peer is None else request.peer
+        task.is_fetching = request.kind == BUCKETS and bool(request.flags & PAGES)
         batch = self._new_batch_id()
         if request.waits:
             task.last_activity_at = now

@@ -1,25 +1,34 @@
 """Partition streaming: an owner sends all records of a partition to a node that lacks it, without a comparison.
 
+The receiver fetches pages and stores them with a sorted load (:mod:`kvbus.ports.sorted_load`). An owner that is corrupt
+or too old for that pushes the records as WRITEs instead.
+
 Concurrent writes to either replica are merged, as for any WRITE. The receiver must compare the replicas afterwards
 before it treats the partition as complete.
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 
-from kvbus.core.keyspace import AFTER_ALL, Keyspace
+from kvbus.core.columns import pack_full_column, unpack_full_column
+from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES, Keyspace
 from kvbus.core.metrics import Metrics
-from kvbus.errors import CorruptionError
+from kvbus.core.tick import Effects
+from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly
 from kvbus.ports.engine_ranges import SLICE_BYTES, take_slice
+from kvbus.ports.sorted_load import pack_page
+from kvbus_modes.ap.frames import NO_DIGEST, decode_keys_and_records
 from kvbus_modes.ap.merkle import Tree
 from kvbus_modes.ap.repair import anti_entropy_frames as frames
-from kvbus_modes.ap.repair.background import PeerCannotServe, PeerRequest
+from kvbus_modes.ap.repair.background import COMMIT, POLL, PeerCannotServe, PeerRequest, Work
 from kvbus_modes.ap.repair.salvage import send_readable
 from kvbus_modes.ap.repair.sending import BATCH_KEYS, fitting_pairs, send_batch
 from kvbus_modes.ap.replica.store import Replica
 
 _FEW_KEYS = 512
+_PAGE_KEYS = 512
+"""The number of records in one page, which is about a millisecond of work for the sender."""
 _BATCHES_IN_FLIGHT = 16
 """The sender waits for an acknowledgement after this many frames, or after ``SLICE_BYTES`` of records.
 
@@ -37,12 +46,82 @@ def is_nearly_empty(replica: Replica, prefix: bytes) -> bool:
 
 
 def receive(keyspace: Keyspace, partition: int) -> Generator[PeerRequest | None, bytes, None]:
-    """Ask the peer to stream all its records of a partition.
+    """Ask the peer to push all its readable records of a partition.
 
     Raises:
         PeerCannotServe: Part of the peer's replica is corrupt, or this node's disk is full.
     """
     yield PeerRequest(frames.BUCKETS, keyspace.space, frames.partition_payload(partition, 0, Tree().sums))
+
+
+def fetch(
+    replica: Replica, keyspace: Keyspace, partition: int, is_served: Callable[[], bool]
+) -> Generator[PeerRequest | None, bytes, None]:
+    """Fetch all of the peer's records of a partition, and store them with a sorted load.
+
+    Raises:
+        PeerCorrupt: Part of the peer's replica is corrupt.
+        PeerCannotServe: The peer has refused or has sent invalid data, this node's disk is full, or ``is_served``
+            has returned False because the keyspace was dropped.
+        CorruptionError: The local replica is corrupt.
+    """
+    start = prefix = keyspace.engine_head(partition)
+    is_open = True
+    load = replica.begin_load(prefix, lambda: is_open and is_served())
+    try:
+        while not load.is_done:
+            if not is_served():
+                raise PeerCannotServe
+            load.poll()
+            if load.leftovers:
+                _merge_page(replica, load.leftovers.popleft())
+                yield COMMIT
+            elif start and not load.is_full:
+                response = yield PeerRequest(frames.BUCKETS, keyspace.space, start, flags=frames.PAGES)
+                start, pages = _decode_pages(response, start)
+                load.add(pages, is_last=not start)
+            else:
+                yield POLL
+    finally:
+        is_open = False
+
+
+def _decode_pages(response: bytes, start: bytes) -> tuple[bytes, list[bytes]]:
+    try:
+        (resume, *pages), end = unpack_full_column(response)
+    except ValueError as error:
+        raise PeerCannotServe(f"a response to PAGES is malformed: {error}") from error
+    if end != len(response) or (resume and not start < resume < start[:ENGINE_HEAD_BYTES] + AFTER_ALL):
+        raise PeerCannotServe("a response to PAGES does not continue in the requested range")
+    return resume, pages
+
+
+def _merge_page(replica: Replica, page: bytes) -> None:
+    try:
+        # The scheduler requests the commit.
+        replica.merge_in(*decode_keys_and_records(page, 0), page, NO_DIGEST, Effects())
+    except (ReadOnly, ValueError, PeerProtocolError) as error:
+        raise PeerCannotServe(str(error)) from error
+
+
+def serve_pages(replica: Replica, start: bytes, metrics: Metrics, frame_bytes: int) -> Work:
+    """Respond with a column of the key at which the next request continues, or ``b""``, and of some pages.
+
+    Raises:
+        CorruptionError: Part of the replica is corrupt.
+    """
+    pages, room_bytes = list[bytes](), min(frame_bytes or SLICE_BYTES, SLICE_BYTES)
+    while start and room_bytes > 0:
+        pairs, has_more = replica.slice(start, _PAGE_KEYS, room_bytes)
+        start = pairs[-1][0] + b"\0" if has_more else b""
+        if pairs:
+            pages.append(pack_page(pairs))
+            room_bytes -= len(pages[-1])
+            metrics.merkle_keys_repaired_total += len(pairs)
+            # A page of large records takes two time slices.
+            for _ in range(1 + (len(pages[-1]) > SLICE_BYTES // 2)):
+                yield None
+    return pack_full_column([start, *pages])
 
 
 def send_partition(

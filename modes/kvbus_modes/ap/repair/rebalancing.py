@@ -154,7 +154,7 @@ class Rebalancer:
             try:
                 for keyspace in list(self._keyspaces.values()):
                     list_id = yield from self._fetch_changed(keyspace, partition)
-                    yield from self._reconciler.stream_if_empty(keyspace, partition)
+                    yield from self._reconciler.stream_if_empty(peer, keyspace, partition)
                     yield from self._reconciler.reconcile(peer, keyspace, partition, Direction.FETCH)
                     progress.change_list_ids[peer, keyspace.space] = list_id
             except PeerCorrupt:

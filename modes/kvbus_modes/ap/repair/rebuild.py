@@ -125,7 +125,7 @@ class Rebuild:
             with suppress(CorruptionError, PeerCannotServe):
                 if prefix not in self._source:
                     self._source[prefix] = peer
-                    if not (yield from self._reconciler.stream_if_empty(keyspace, partition)):
+                    if not (yield from self._reconciler.stream_if_empty(peer, keyspace, partition)):
                         # Clients write during a long rebuild, so the replica may still lack nearly everything.
                         yield from self._reconciler.reconcile(peer, keyspace, partition)
             if self._source.get(prefix) == peer:

@@ -24,15 +24,16 @@ from __future__ import annotations
 from array import array
 from collections import Counter
 from collections.abc import Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from functools import partial
 from itertools import repeat
 from typing import TypeAlias
 
 from kvbus.core.columns import pack_full_column
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES, Keyspace, partition_of_key, space_of_key
-from kvbus.core.topology.features import RANGE_REPAIR
+from kvbus.core.topology.features import RANGE_REPAIR, SORTED_LOADS
 from kvbus.core.types import NodeIndex
 from kvbus.errors import PeerProtocolError
 from kvbus.ports.mode import ModeContext
@@ -40,10 +41,10 @@ from kvbus_modes.ap.frames import fitting_prefix
 from kvbus_modes.ap.merkle import BUCKETS, Tree, bucket_of, fingerprint, replace_records
 from kvbus_modes.ap.repair import anti_entropy_frames as frames
 from kvbus_modes.ap.repair.anti_entropy_frames import KeyRange, KeysRequest, SumsRequest
-from kvbus_modes.ap.repair.background import PeerCannotServe, PeerRequest, Work
+from kvbus_modes.ap.repair.background import PeerCannotServe, PeerCorrupt, PeerRequest, Work
 from kvbus_modes.ap.repair.durability import until_durable
 from kvbus_modes.ap.repair.merkle_trees import MerkleTrees
-from kvbus_modes.ap.repair.partition_streaming import is_nearly_empty, receive
+from kvbus_modes.ap.repair.partition_streaming import fetch, is_nearly_empty, receive, serve_pages
 from kvbus_modes.ap.repair.sending import present_pairs, send_batch
 from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.versions.expiry import dead_since, is_deleted
@@ -120,15 +121,27 @@ class Reconciler:
 
     # ── initiator ──
 
-    def stream_if_empty(self, keyspace: Keyspace, partition: int) -> Generator[PeerRequest | None, bytes, bool]:
+    def stream_if_empty(
+        self, peer: NodeIndex, keyspace: Keyspace, partition: int
+    ) -> Generator[PeerRequest | None, bytes, bool]:
         """Have the peer stream a partition if the local replica is nearly empty, and return whether it was."""
         prefix = keyspace.engine_head(partition)
         if not is_nearly_empty(self._replica, prefix):
             return False
         # A tree that follows the incoming records saves reading them again.
         yield from self._trees.tree(prefix)
-        yield from receive(keyspace, partition)
+        yield from self._stream(peer, keyspace, partition)
         return True
+
+    def _stream(self, peer: NodeIndex, keyspace: Keyspace, partition: int) -> Step:
+        # A node with little space gets WRITEs, because an open load would block the collection of its garbage.
+        if self._context.peer_supports(peer, SORTED_LOADS) and not self._replica.reserve.is_low:
+            with suppress(PeerCorrupt):
+                return (yield from fetch(self._replica, keyspace, partition, partial(self._is_served, keyspace)))
+        yield from receive(keyspace, partition)
+
+    def _is_served(self, keyspace: Keyspace) -> bool:
+        return any(each.space == keyspace.space for each in self._keyspaces.values())
 
     def reconcile(
         self, peer: NodeIndex, keyspace: Keyspace, partition: int, direction: Direction = Direction.BOTH
@@ -166,7 +179,7 @@ class Reconciler:
             and direction is not Direction.SEND
             and not self._replica.reserve.is_low
         ):
-            yield from receive(keyspace, partition)
+            yield from self._stream(peer, keyspace, partition)
             yield from self._compare_sums(comparison)
         # A node that has crashed no longer knows the time, but its peer does.
         reconciled_ms = self.reconciled_ms.get(peer) or comparison.peer_since_ms or self._replica.wall_ms
@@ -273,11 +286,14 @@ class Reconciler:
     # ── responder ──
 
     def response_task(self, peer: NodeIndex, keyspace: Keyspace, flags: int, payload: bytes) -> Work:
-        """Return the task that responds to SUMS or KEYS.
+        """Return the task that responds to SUMS, KEYS or PAGES.
 
         Raises:
             PeerProtocolError: The request is invalid.
         """
+        if flags & frames.PAGES:
+            self._check_partition(keyspace, payload)
+            return serve_pages(self._replica, payload, self._context.metrics, self.frame_bytes)
         if flags & frames.SUMS:
             sums_request = SumsRequest.decode(payload)
             self._check_partition(keyspace, sums_request.prefix)
@@ -361,7 +377,7 @@ class Reconciler:
         prefix = keyspace.engine_head(partition)
         for _ in range(_MAX_ROUNDS):
             tree = yield from self._trees.tree(prefix)
-            if all(each.space != keyspace.space for each in self._keyspaces.values()):
+            if not self._is_served(keyspace):
                 # The keyspace was dropped. Its records are removed without updating the tree, so the tree is invalid.
                 raise PeerCannotServe
             payload = frames.partition_payload(partition, tree.keys, tree.sums)

@@ -293,7 +293,8 @@ class TwoRounds(ABC):
                     self._apply(fingerprints, out)
             return
         answer = self._answer(peer, head, frame, tick, out)
-        if answer is None or self._replica.is_rebuilding or self._ownership.pending_takeovers or not is_same_epoch:
+        is_receiving = self._replica.may_gain_old_records or self._ownership.pending_takeovers
+        if answer is None or is_receiving or not is_same_epoch:
             out.send_peer(peer, self._pack_head(frames.ANSWER, head.batch, frames.CANNOT_READ))
             return
         # Wait for the fsync before responding. Until a record or a purge is durable, a power failure could bring back
@@ -328,9 +329,9 @@ class TwoRounds(ABC):
         return self._context.topology.owners[partition_of_key(key)]
 
     def _unavailable(self) -> NodeMask:
-        """Return the mask of the members that cannot be asked, including this node if it is rebuilding."""
+        """Return the mask of the members that cannot be asked, including this node if it is being filled."""
         unavailable = sum(1 << peer for peer in self._others()) & ~self._context.links.reachable()
-        return unavailable | self._replica.is_rebuilding << self._context.me
+        return unavailable | self._replica.may_gain_old_records << self._context.me
 
     def _others(self) -> list[NodeIndex]:
         return [node for node in self._context.topology.state.current_members() if node != self._context.me]

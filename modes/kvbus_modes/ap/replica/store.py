@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import repeat
 from typing import TypeAlias
 
 from kvbus.core.change_log import ChangeLog
@@ -14,17 +15,20 @@ from kvbus.core.tick import Effects
 from kvbus.core.types import Lsn, NodeMask
 from kvbus.errors import CorruptionError
 from kvbus.ports.disk_reserve import WriteKind, reserve_of
-from kvbus.ports.engine import Engine
+from kvbus.ports.engine import Engine, Pairs
 from kvbus.ports.engine_ranges import SLICE_BYTES, iterate, take_slice
 from kvbus.ports.range_removal import has_slow_range_deletions, prepare_range_drop
+from kvbus.ports.sorted_load import Loaded, Loader, SortedLoad
 from kvbus.ports.time_index import TimeIndex
 from kvbus_modes.ap.batch import REBUILDING
 from kvbus_modes.ap.frames import NO_DIGEST, UNREADABLE, write_digest, write_payload
+from kvbus_modes.ap.merkle import Tree, replace_records
 from kvbus_modes.ap.replica.tree_changes import ChangeTracker
 from kvbus_modes.ap.replica.unsynced_keys import UnsyncedKeys
 from kvbus_modes.ap.versions.expiry import RECORD_TIMES, frees_space, is_deleted
 from kvbus_modes.ap.versions.incoming import accept, check_all
 from kvbus_modes.ap.versions.overwrites import MANY, can_replace
+from kvbus_modes.ap.versions.pruning import SHORT_CONTEXTS, context_length_field, keys_to_prune
 from kvbus_modes.ap.versions.removals import note_removed, note_stored
 from kvbus_modes.ap.versions.siblings import LOGICAL_BITS, EpochLease, merge
 
@@ -81,6 +85,7 @@ class Replica:
         self.when_durable = waiters.when_durable
         self.when_synced = waiters.when_synced
         self.unsynced_keys = UnsyncedKeys(engine)
+        self._loader = Loader(engine)
         # The number of times that a failed log append has rolled back changes.
         self.rollbacks = 0
         # The LSN of the last change since the last rollback.
@@ -141,7 +146,33 @@ class Replica:
             self._change_log.add(keys)
         return lsn
 
-    def slice(self, start: bytes, count: int) -> tuple[list[tuple[bytes, bytes]], bool]:
+    def begin_load(self, prefix: bytes, is_open: Callable[[], bool]) -> SortedLoad:
+        """Start a sorted load of a partition. Ordinary writes replace it while anybody needs the written keys."""
+        return SortedLoad(
+            self._loader,
+            is_open=is_open,
+            prefixes=lambda: () if self._change_log.is_on or self.changes.lists_keys(prefix) else (prefix,),
+            on_loaded=partial(self._on_loaded, prefix),
+            summarize=partial(_summarize, self.changes.prunable_actors),
+        )
+
+    @property
+    def may_gain_old_records(self) -> bool:
+        """Whether records that peers have sent long ago may still become visible. No metadata may be discarded then."""
+        return self.is_rebuilding or self._loader.open_count() > 0
+
+    def _on_loaded(self, prefix: bytes, loaded: Loaded) -> None:
+        """Do for a whole batch what :meth:`merge_in` does for each record."""
+        tree, prunable = loaded.summary
+        self.changes.record_load(prefix, tree, loaded.hidden)
+        self.changes.note_prunable(prunable)
+        self.empty_partitions.discard(prefix)
+        self.time_index.record_load()
+        if self._epoch_lease.purge_marker:
+            # The batch may hold a record that this node has purged. See :mod:`~kvbus_modes.ap.versions.removals`.
+            self._epoch_lease.end()
+
+    def slice(self, start: bytes, count: int, max_bytes: int = SLICE_BYTES) -> tuple[Pairs, bool]:
         """Read a partition from the engine key ``start``, and return the result of :func:`take_slice`.
 
         A slice that directly follows the previous one reuses its cursor, because starting a scan costs more than
@@ -153,7 +184,7 @@ class Replica:
         prefix = start[:ENGINE_HEAD_BYTES]
         cursor = self.changes.cursors.pop(prefix, None)
         records = cursor[1] if cursor is not None and cursor[0] == start else self.scan(start, prefix + AFTER_ALL)
-        pairs, is_full = take_slice(records, count)
+        pairs, is_full = take_slice(records, count, max_bytes)
         if is_full:
             self.changes.cursors[prefix] = pairs[-1][0] + b"\0", records
         return pairs, is_full
@@ -381,6 +412,17 @@ class Replica:
         # a new version epoch, so that the identifiers of those versions are not issued again.
         self._epoch_lease.end()
         return True
+
+
+def _summarize(prunable_actors: int, keys: list[bytes], records: list[bytes]) -> tuple[Tree, list[bytes]]:
+    """Validate a load's batch, and return its Merkle tree and its prunable keys. This runs in the engine's worker."""
+    if min(map(len, keys)) <= ENGINE_HEAD_BYTES:
+        raise ValueError("an engine key without a user key")
+    check_all(records)
+    tree = Tree()
+    replace_records(repeat(tree), keys, repeat(None), records)
+    are_short = SHORT_CONTEXTS.issuperset(map(context_length_field, records))
+    return tree, [] if are_short else keys_to_prune(zip(keys, records, strict=True), prunable_actors)
 
 
 def _extra_siblings(keys: list[bytes], merged: list[bytes], received: list[bytes]) -> ExtraSiblings:

@@ -15,6 +15,8 @@ from itertools import compress, repeat
 from operator import itemgetter
 
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES
+from kvbus.ports.engine import Pairs
+from kvbus.ports.engine_ranges import unzip
 from kvbus.ports.mode import PRUNABLE_ACTORS
 from kvbus_modes.ap.merkle import Tree, replace_records
 from kvbus_modes.ap.versions.pruning import SHORT_CONTEXTS, context_length_field, keys_to_prune
@@ -93,6 +95,21 @@ class ChangeTracker:
                 self.discard_tree(_prefix_of(tracked.end))
         if new and not SHORT_CONTEXTS.issuperset(map(context_length_field, new)):
             self.note_prunable(keys_to_prune(compress(zip(keys, new, strict=True), trees), self.prunable_actors))
+
+    def record_load(self, prefix: bytes, loaded: Tree, hidden: Pairs) -> None:
+        """Note that a partition has gained the records of the tree ``loaded``, except for the ``hidden`` ones."""
+        assert not self.lists_keys(prefix), "the keys of a load are not listed"
+        self.written.add(prefix)
+        self.cursors.pop(prefix, None)
+        if (tracked := self.tracked_trees.get(prefix)) is not None and tracked.is_complete:
+            tracked.tree.add_tree(loaded)
+            replace_records(repeat(tracked.tree), *unzip(hidden), repeat(None))
+        else:
+            self.discard_tree(prefix)
+
+    def lists_keys(self, prefix: bytes) -> bool:
+        """Return whether a handoff or a move needs each key that is written in a partition."""
+        return prefix in self.watched or prefix in self.change_lists
 
     def _list(self, keys: Sequence[bytes]) -> None:
         for key in keys:
