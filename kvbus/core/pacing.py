@@ -169,9 +169,11 @@ class Pacer:
         due_at = account_due_at = max(account.due_at, waiting_since) + seconds / _reserved_share(account, other_load)
         spare_share = (1 - self._client_load - other_load) * _SPARE_SHARE * account.amount if self.has_clients else 1.0
         if spare_share > 0:
-            # Transfers restore redundancy. On a slow CPU, they take more of the spare time instead of taking longer.
-            is_estimated = kind is WorkKind.TRANSFER or not self.has_clients
-            pause = (slices * SLICE_SECONDS if is_estimated else seconds) / spare_share
+            if kind is WorkKind.TRANSFER:
+                # Transfers restore redundancy. On a slow CPU, they take more of the spare time and not longer.
+                pause = slices * min(account.slice_seconds, SLICE_SECONDS) / spare_share
+            else:
+                pause = (seconds if self.has_clients else slices * SLICE_SECONDS) / spare_share
             spare_at = max(account.due_at, now - _TIMER_SLACK_SECONDS) + pause
             account_due_at, due_at = min(due_at, spare_at), min(due_at, max(spare_at, now + _NEXT_STEP_SECONDS))
         account.due_at = account_due_at

@@ -8,6 +8,7 @@ import pytest
 from kvbus.consensus import log
 from kvbus.core.keyspace import Keyspace
 from kvbus.ports.engine import EngineSettings
+from kvbus.ports.sorted_load import SortedLoad
 from kvbus.sim.world import World
 from kvbus.torture.run import run_plan
 from kvbus.torture.swarm.draw import draw_swarm_plan
@@ -181,11 +182,18 @@ def test_older_sender_is_served_by_ordinary_writes(mode, monkeypatch):
     assert not loaded_bytes(world, "n3")
 
 
-def test_swarm_runs_include_loads(monkeypatch):
+def test_swarm_runs_include_loads_in_both_modes(monkeypatch):
     monkeypatch.undo()
-    worlds = []
-    assert run_plan(draw_swarm_plan(SWARM_SEED, 20.0), watch=worlds.append).failed() == []
-    assert any(loaded_bytes(worlds[0], name) for name in worlds[0].members())
+    modes, on_done = set(), SortedLoad._on_done
 
+    def record(load, pages, loaded):
+        if loaded is not None:
+            modes.add("ap" if load._summarize else "cp")
+        on_done(load, pages, loaded)
 
-SWARM_SEED = 1
+    monkeypatch.setattr(SortedLoad, "_on_done", record)
+    for seed in range(7, 31, 2):
+        assert run_plan(draw_swarm_plan(seed, 20.0)).failed() == []
+        if modes == {"ap", "cp"}:
+            break
+    assert modes == {"ap", "cp"}

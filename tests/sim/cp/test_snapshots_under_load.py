@@ -21,6 +21,7 @@ HOT = dict(list(VALUES.items())[:10])
 def small_budget(monkeypatch):
     limit_logs(monkeypatch, BUDGET_BYTES)
     monkeypatch.setattr(snapshots, "_PART_BYTES", 4000)
+    monkeypatch.setattr(snapshots, "_FAST_PART_SCALE", 1)
 
 
 def write_until(world, near, condition, seconds=20):

@@ -8,6 +8,7 @@ from kvbus.errors import CorruptionError
 from kvbus.ports.sorted_load import Loader, SortedLoad, pack_page, unpack_page
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import EngineOptions, open_engine, open_lsm
+from kvbus_storage.lsm.manifest_format import AddedTable, VersionEdit
 from tests.workers import HandWorker
 
 PREFIX, END = bytes(5) + b"\1", bytes(5) + b"\2"
@@ -59,19 +60,20 @@ def test_loaded_records_bypass_the_log_and_survive_a_power_cut():
     assert receiver.stored() == receiver.restarted() == pairs
 
 
-@pytest.mark.parametrize("is_flushed", [False, True])
-def test_load_hides_no_newer_write(is_flushed):
+@pytest.mark.parametrize("level", [None, 0, 3])
+def test_load_hides_no_newer_write(level):
     receiver = Receiver()
-    receiver.write(pairs_of([3, 4], b"newer"))
-    receiver.engine.purge([PREFIX + b"0004"])
-    if is_flushed:
+    receiver.write(pairs_of([3], b"newer"))
+    if level is not None:
         receiver.engine.flush()
-        receiver.engine.compact()
         receiver.work()
+        catalog = receiver.engine._catalog
+        catalog.install(VersionEdit(added=[AddedTable(level, 0, table.meta) for table in catalog.levels.tables()]))
     load = receiver.begin(pairs_of(range(8)))
-    receiver.write(pairs_of([5], b"newer"))
-    assert set(receiver.finish(load)) >= set(pairs_of([3, 5]))
-    assert [record for _, record in receiver.stored()].count(b"newer") == 2
+    receiver.write(pairs_of([4, 5], b"newer"))
+    receiver.engine.purge([PREFIX + b"0004"])
+    assert receiver.finish(load) == pairs_of([3, 4, 5])
+    assert receiver.stored() == sorted(pairs_of([0, 1, 2, 6, 7]) + pairs_of([3, 5], b"newer"))
 
 
 @pytest.mark.parametrize("seed", range(25))

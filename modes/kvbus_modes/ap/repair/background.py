@@ -52,7 +52,7 @@ Work: TypeAlias = Generator[PeerRequest | None, bytes, bytes]
 NEXT_STEP = PeerRequest(-1, 0, b"", waits=False)
 """A task yields this instead of None while it polls for a condition that cannot change during the current step."""
 POLL = PeerRequest(-1, 1, b"", waits=False)
-"""A task yields this while it waits for the engine's worker. The wait does not count as work."""
+"""A task yields this during a long wait, such as for the engine's worker. The wait does not count as work."""
 COMMIT = PeerRequest(-1, 2, b"", waits=False)
 """A task yields this instead of None after it has changed local data."""
 
@@ -180,7 +180,8 @@ class BackgroundTasks:
         else:
             task.resume = partial(task.work.send, payload)
         if task.is_fetching:
-            task.paused_until = self._pacer.incoming.charge(len(payload), now)
+            # A commit lets the storage budget follow the engine's backlog of loads.
+            task.paused_until, out.commit = self._pacer.incoming.charge(len(payload), now), True
         is_paced = head.kind != ANSWER or task.is_fetching
         if now < self._throttled_until(task) or (is_paced and now < self._next_slice_at[task.kind]):
             self.ready.append(task)

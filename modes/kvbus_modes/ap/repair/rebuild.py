@@ -15,7 +15,7 @@ from kvbus.core.quorum import mask_of
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import CorruptionError
 from kvbus.ports.mode import ModeContext
-from kvbus_modes.ap.repair.background import NEXT_STEP, BackgroundTasks, PeerCannotServe, PeerRequest
+from kvbus_modes.ap.repair.background import POLL, BackgroundTasks, PeerCannotServe, PeerRequest
 from kvbus_modes.ap.repair.reconciliation import Reconciler
 from kvbus_modes.ap.replica.store import Replica
 
@@ -136,4 +136,4 @@ class Rebuild:
     def wait_for_streams(self) -> Generator[PeerRequest | None, bytes, None]:
         """Wait while partitions are being streamed to this node, because a comparison would transfer them twice."""
         while self._sources & self._background_tasks.peers(self._exchange):
-            yield NEXT_STEP
+            yield POLL

@@ -47,7 +47,7 @@ from kvbus_modes.cp.raft.receipts import ReceiptKeys
 _PART_BYTES, _PART_KEYS = 128 << 10, 2048
 _FAST_PART_SECONDS, _FAST_PART_SCALE = 0.1, 4
 """If a part has taken less than ``_FAST_PART_SECONDS``, the next one may have ``_FAST_PART_SCALE`` times the bytes."""
-PART_SLICES = 2
+PART_SLICES = 3
 """The cost of sending or receiving one part, in time slices of the pacer, which throttles background work."""
 KEEPALIVE_PART, KEEPALIVE_SECONDS = 0xFFFFFFFF, 1.0
 """The part number with which a receiver reports that it is still working on a part, and the interval of the reports."""
@@ -343,6 +343,8 @@ class Snapshots:
             self._acknowledge_snapshot(group, peer, position, output)
             return
         assert group.role is Role.FOLLOWER, "only a follower installs a snapshot"
+        # A commit also lets the storage budget follow the engine's backlog of loads.
+        out.commit = True
         if position.part:
             incoming = self._incoming.get(group_id)
             previous = position._replace(part=position.part - 1)
@@ -353,7 +355,6 @@ class Snapshots:
             incoming.load.add([page], is_last=is_last)
         elif self._has_room(group, size_bytes, out):
             self.cancel(group_id)
-            out.commit = True
             try:
                 group.log.begin_snapshot(position.last_index, last_term)
                 self._store.drop(group_id)
