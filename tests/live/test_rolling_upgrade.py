@@ -1,12 +1,12 @@
 """Rolling upgrades from earlier releases, which are extracted from the git history."""
 
 import os
-import shutil
 import subprocess
 import sys
 import threading
 from collections import Counter
 from contextlib import contextmanager
+from functools import partial
 from itertools import count
 from pathlib import Path
 from time import monotonic, sleep
@@ -17,17 +17,33 @@ from kvbus import Client
 from kvbus.errors import KvbusError, Unsupported
 from kvbus.local.folder import ClusterFolder
 from kvbus.local.launch import readiness, start_stopped
+from tests.live.bulk_data import (
+    assert_replica_has_bulk_data,
+    empty_directory,
+    stats,
+    wait_until_filled,
+    write_bulk_data,
+)
 from tests.live.local_cluster import LocalCluster, run_kvbus
 from tests.live.ports import free_base_port
 
 pytestmark = pytest.mark.timeout(300)
 
-LATEST_RELEASE = "ae043fd9"
+LATEST_RELEASE = "d7f1b7ea"
+WITHOUT_FRAGMENTS = "ae043fd9"
 WITHOUT_SWITCHES = "11d66297"
 PREVIOUS = "6b94003"
 WITHOUT_INCR = "ba072fe"
 SETTINGS = '[keyspaces.default]\n[keyspaces.bank]\nmode = "cp"\n'
 MIXED_SECONDS = 2
+
+
+def run_old(cluster, commit, *arguments):
+    """Run ``kvbus cluster`` with the code of ``commit``, which the nodes that it starts use too."""
+    source = cluster.folder.parent / commit
+    path = os.pathsep.join(map(str, (source, source / "modes", source / "storage")))
+    command = [sys.executable, "-m", "kvbus", "cluster", *arguments, "--dir", str(cluster.folder)]
+    subprocess.run(command, cwd=source, env={**os.environ, "PYTHONPATH": path}, check=True)
 
 
 @contextmanager
@@ -41,16 +57,10 @@ def old_cluster(tmp_path, commit, nodes=3):
     assert archive.returncode == 0, f"this test needs a clone that has commit {commit}: {archive.stderr.decode()}"
     subprocess.run(["tar", "-x"], cwd=source, input=archive.stdout, check=True)
     (tmp_path / "settings.toml").write_text(SETTINGS, encoding="utf-8")
-    path = os.pathsep.join(map(str, (source, source / "modes", source / "storage")))
-    up = ["cluster", "up", "--nodes", str(nodes), "--base-port", str(free_base_port(nodes + 1)), "--dir", str(folder)]
+    up = ["up", "--nodes", str(nodes), "--base-port", str(free_base_port(nodes + 2))]
     cluster = LocalCluster(folder)
     try:
-        subprocess.run(
-            [sys.executable, "-m", "kvbus", *up, "--config", str(tmp_path / "settings.toml")],
-            cwd=source,
-            env={**os.environ, "PYTHONPATH": path},
-            check=True,
-        )
+        run_old(cluster, commit, *up, "--config", str(tmp_path / "settings.toml"))
         assert not any(is_upgraded(cluster, name) for name in cluster.names)
         yield cluster
     finally:
@@ -59,17 +69,15 @@ def old_cluster(tmp_path, commit, nodes=3):
 
 
 def is_upgraded(cluster, name):
-    """Earlier releases do not accept fragments."""
-    with cluster.connect(name) as wire:
-        return "fragments" in wire.ask(op="hello", v=1)
+    """Earlier releases have no sorted loads."""
+    return "engine_loaded_bytes" in stats(cluster, name)
 
 
 def upgrade(cluster, name, *, empty=False):
     """Restart a node with the code under test, and wait for nothing but its /readyz."""
     cluster.stop(name)
     if empty:
-        shutil.rmtree(cluster.node(name).data_dir)
-        Path(cluster.node(name).data_dir).mkdir()
+        empty_directory(cluster, name)
     start_stopped(ClusterFolder(cluster.folder), name)
     deadline = monotonic() + 60
     while not (answer := readiness(cluster.node(name).http)).get("ready"):
@@ -141,7 +149,7 @@ def upgrade_all(cluster):
     "release",
     [
         pytest.param(LATEST_RELEASE, marks=pytest.mark.slow),
-        *(pytest.param(each, marks=pytest.mark.long) for each in (WITHOUT_SWITCHES, PREVIOUS)),
+        *(pytest.param(each, marks=pytest.mark.long) for each in (WITHOUT_FRAGMENTS, WITHOUT_SWITCHES, PREVIOUS)),
     ],
 )
 def test_no_operation_fails_during_a_rolling_upgrade(tmp_path, release):
@@ -157,6 +165,25 @@ def test_no_operation_fails_during_a_rolling_upgrade_after_a_topology_change(tmp
         sleep(MIXED_SECONDS)
         with load(cluster, "ledger"):
             upgrade_all(cluster)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("receiver", ["new", "old"])
+def test_rebuild_and_join_work_between_this_version_and_the_latest_release(tmp_path, receiver):
+    with old_cluster(tmp_path, LATEST_RELEASE) as cluster:
+        started_at = monotonic()
+        write_bulk_data(cluster)
+        run = cluster.command if receiver == "new" else partial(run_old, cluster, LATEST_RELEASE)
+        if receiver == "old":
+            upgrade(cluster, "n1")
+            upgrade(cluster, "n2")
+        cluster.stop("n3")
+        empty_directory(cluster, "n3", started_at)
+        for name, command in (("n3", ("start", "n3")), ("n4", ("add",))):
+            run(*command)
+            wait_until_filled(cluster, name)
+            assert is_upgraded(cluster, name) == (receiver == "new")
+            assert_replica_has_bulk_data(cluster, name)
 
 
 @pytest.mark.long

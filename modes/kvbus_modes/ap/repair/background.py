@@ -12,9 +12,9 @@ from collections.abc import Callable, Container, Generator
 from functools import partial
 from typing import NamedTuple, TypeAlias
 
+from kvbus.core.flow_control.storage_budget import POLL_SECONDS
 from kvbus.core.links import Links
 from kvbus.core.pacing import SLICE_SECONDS, Pacer, WorkKind
-from kvbus.core.flow_control.storage_budget import POLL_SECONDS
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.types import BatchId, NodeIndex, NodeMask

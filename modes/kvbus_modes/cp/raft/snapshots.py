@@ -27,9 +27,9 @@ from kvbus.consensus.group import Group, Role
 from kvbus.consensus.messages import AppendResponse, Outgoing, Output
 from kvbus.core.change_log import ChangeLog
 from kvbus.core.commit_waiters import CommitWaiters
+from kvbus.core.flow_control.storage_budget import POLL_SECONDS
 from kvbus.core.keyspace import AFTER_ALL
 from kvbus.core.pacing import Pacer, WorkKind
-from kvbus.core.flow_control.storage_budget import POLL_SECONDS
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.topology.features import SORTED_LOADS

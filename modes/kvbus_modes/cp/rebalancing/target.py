@@ -21,9 +21,9 @@ from contextlib import contextmanager, suppress
 from math import inf
 
 from kvbus.consensus.log import GroupLog
+from kvbus.core.flow_control.storage_budget import POLL_SECONDS
 from kvbus.core.links import Links
 from kvbus.core.pacing import WorkKind
-from kvbus.core.flow_control.storage_budget import POLL_SECONDS
 from kvbus.core.tick import Effects
 from kvbus.core.topology.features import SORTED_LOADS
 from kvbus.core.types import Epoch, Lsn, NodeIndex, NodeMask
