@@ -150,6 +150,14 @@ def test_snapshot_outlasts_a_busy_worker(event, held, snapshots_begun):
     assert len(snapshots_begun) == 1
 
 
+def test_leader_abandons_the_snapshot_of_a_follower_whose_worker_hangs(held, snapshots_begun):
+    world = cluster("cp", "rebuild")
+    begin(world, "rebuild")
+    wait_for(world, lambda: len(snapshots_begun) == 2, 90)
+    held.release()
+    assert_result(world, VALUES)
+
+
 @EVENTS
 def test_snapshot_outlasts_the_pauses_of_a_small_cpu_share(event, monkeypatch, snapshots_begun):
     # Each part then pauses its sender, and the target of a move, for six seconds.

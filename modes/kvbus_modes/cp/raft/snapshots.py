@@ -58,6 +58,8 @@ To catch up, the leader then makes each part ``_BACKLOG_PART_SCALE`` times large
 """
 _TIMEOUT_SECONDS = 5.0
 """How many seconds a leader waits for an acknowledgement, and how long it pauses after a failure."""
+_MAX_PART_SECONDS = 60.0
+"""Keep-alives postpone the timeout only this long, because a stalled receiver would block the sender's snapshots."""
 _DECLINED_SECONDS = 1.0
 """How long a leader waits before it offers a declined snapshot again, for each snapshot that is waiting."""
 _SMALLER_SHARE = 7 / 8
@@ -118,7 +120,7 @@ class OutgoingSnapshot:
 
     def keep_alive(self, now: float) -> None:
         """Postpone the timeout, and keep the entries that follow the snapshot."""
-        self._active_at = now
+        self._active_at = min(now, self._sent_at + _MAX_PART_SECONDS)
         self.group.log.pin(self.peer, self.position.last_index, max(now, self.next_part_at))
 
     def has_timed_out(self, now: float, delays: Mapping[NodeIndex, float]) -> bool:

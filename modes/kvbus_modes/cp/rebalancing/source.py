@@ -89,14 +89,16 @@ class TransferSource:
         If the replica that is moving away leads its group, the callback ``transfer_leadership`` transfers the
         leadership.
         """
+        outgoing = self._snapshot_for(peer, group_id)
         if request.parts == KEEPALIVE_PART:
-            self._keep_alive(peer, group_id, request.snapshot_index, now)
+            if outgoing is not None:
+                outgoing.keep_alive(now)
             return
-        if self._outgoing is not None and self._outgoing[:2] == (group_id, peer):
+        if outgoing is not None:
             self._deferred = None
-            if request.parts and now < (next_part_at := self._outgoing[2].next_part_at):
+            if request.parts and now < outgoing.next_part_at:
                 self._deferred = (
-                    next_part_at,
+                    outgoing.next_part_at,
                     partial(self.handle_request, peer, group_id, request, transfer_leadership),
                 )
                 return
@@ -246,11 +248,13 @@ class TransferSource:
                 self._store.drop_later(group_id)
                 self._removing, out.commit = group_id, True
 
+    def _snapshot_for(self, peer: NodeIndex, group_id: int) -> OutgoingSnapshot | None:
+        return self._outgoing[2] if self._outgoing is not None and self._outgoing[:2] == (group_id, peer) else None
+
     def _continues_snapshot(self, peer: NodeIndex, group_id: int, request: TransferRequest, now: float) -> bool:
         """Return whether the request continues the current snapshot. If so, ``_payload`` holds the part to send."""
-        if self._outgoing is None or self._outgoing[:2] != (group_id, peer):
+        if (outgoing := self._snapshot_for(peer, group_id)) is None:
             return False
-        outgoing = self._outgoing[2]
         if request.snapshot_index == outgoing.position.last_index and request.parts == outgoing.position.part:
             outgoing.keep_alive(now)
             return True
@@ -280,13 +284,6 @@ class TransferSource:
     def _read_part(self, outgoing: OutgoingSnapshot, now: float) -> None:
         self._payload = b"\1" + outgoing.next_part(self._store.pacer, now)
         outgoing.keep_alive(now)
-
-    def _keep_alive(self, peer: NodeIndex, group_id: int, snapshot_index: int, now: float) -> None:
-        if self._outgoing is not None and self._outgoing[:2] == (group_id, peer):
-            self._outgoing[2].keep_alive(now)
-        elif (group := self._groups.get(group_id)) is not None:
-            # The target has all parts, and will need the entries that follow them.
-            group.log.pin(peer, snapshot_index, now)
 
     def _send(self, peer: NodeIndex, group_id: int, payload: bytes, out: Effects) -> None:
         out.send_peer(
