@@ -121,6 +121,7 @@ class SortedLoad:
         on_loaded: Runs at the moment when a batch becomes visible.
         summarize: See :class:`Batch`.
         after_lsn: No batch is loaded before the commit log is durable up to here.
+        needs_log: Whether the tables would be misread if the disk later lost the log up to ``after_lsn``.
 
     Attributes:
         leftovers: The pages that the owner must store with ordinary writes.
@@ -136,9 +137,11 @@ class SortedLoad:
         on_loaded: Callable[[Loaded], object],
         summarize: Summarize | None = None,
         after_lsn: int = 0,
+        needs_log: bool = False,
     ) -> None:
         self._loader, self.is_open, self._prefixes = loader, is_open, prefixes
         self._on_loaded, self._summarize, self._after_lsn = on_loaded, summarize, after_lsn
+        self._needs_log = needs_log
         self._pages: list[bytes] = []
         self._size_bytes = 0
         self._has_all = self._is_due = self.is_loading = False
@@ -179,7 +182,7 @@ class SortedLoad:
                 pages=pages,
                 prefixes=prefixes,
                 summarize=self._summarize,
-                after_lsn=self._after_lsn,
+                after_lsn=self._after_lsn if self._needs_log else 0,
                 is_wanted=lambda: self.is_open() and list(self._prefixes()) == prefixes,
                 done=partial(self._on_done, pages),
             )

@@ -8,7 +8,7 @@ from kvbus_storage.lsm import sorted_load
 from kvbus_storage.lsm.levels import Levels
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
-_TESTS = "tests/sim/test_sorted_loads.py::test_"
+_TESTS = "tests/sim/cluster/test_sorted_loads.py::test_"
 
 
 def votes_during_a_load():

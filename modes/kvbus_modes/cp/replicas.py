@@ -527,6 +527,8 @@ class Replicas:
         if self.leader_transfer.is_witness:
             self._log.apply(group_id, last, [], [])
             return Applied({}, [])
+        if first == 1:
+            self.store.used_groups.add(group_id)
         applied = apply(log.entries(first, last), first, self.engine.multi_get)
         keys, records = self.store.without_dropped(list(applied.records), list(applied.records.values()))
         self._log.apply(group_id, last, keys, records)

@@ -31,9 +31,9 @@ def lose_tail(world: World, name: str, kept: float, *, flushes: bool = True) -> 
         flush(world, name)
     world.kill(name)
     files = world.processes[name].disk.files
-    # The newest segment may be a blank spare.
-    file = files[max(path for path in files if path.startswith("log-0") and any(files[path].data))]
-    file.shorten(HEADER_BYTES + int((len(file.data.rstrip(b"\0")) - HEADER_BYTES) * kept))
+    # The newest segment may be a blank spare. A node that has only loaded tables has no segment.
+    for path in sorted(path for path in files if path.startswith("log-0") and any(files[path].data))[-1:]:
+        files[path].shorten(HEADER_BYTES + int((len(files[path].data.rstrip(b"\0")) - HEADER_BYTES) * kept))
     world.start(name)
 
 

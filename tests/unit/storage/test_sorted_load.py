@@ -153,7 +153,7 @@ def test_tables_are_never_used_without_the_log_record_that_precedes_them():
     receiver = Receiver()
     receiver.write(pairs_of([999]))
     lsn = receiver.engine.apply([END], [b"the snapshot begins"])
-    load = receiver.begin(pairs_of(range(100)), after_lsn=lsn)
+    load = receiver.begin(pairs_of(range(100)), after_lsn=lsn, needs_log=True)
     assert not load.is_loading
     receiver.engine.commit()
     load.poll()

@@ -33,6 +33,9 @@ class GroupStore:
     ) -> None:
         self._engine, self._topology, self.pacer, self.receipt_keys = engine, topology, pacer, receipt_keys
         self._loader = Loader(engine)
+        # The groups for which an earlier part of the commit log may describe applied entries. A replica without
+        # applied entries drops its records when it starts, so the tables of other groups do not depend on the log.
+        self.used_groups = set(engine.raft_log.groups())
         # The groups whose records are being removed, in the order of their turns, and the time of the next turn.
         self._removals: dict[int, RangeRemoval] = {}
         self._remove_at = 0.0
@@ -64,12 +67,15 @@ class GroupStore:
         A sender that may not be kept waiting for the engine's worker gets ordinary writes.
         """
         assert not self.is_removing(group_id), "the old records are gone before a snapshot is stored"
+        was_used = group_id in self.used_groups
+        self.used_groups.add(group_id)
         return SortedLoad(
             self._loader,
             is_open=is_open,
             prefixes=lambda: self.key_prefixes(group_id) if may_wait else (),
             on_loaded=lambda _: self.time_index.record_load(),
             after_lsn=self._engine.applied_lsn,
+            needs_log=was_used,
         )
 
     def advance_load(self, group_id: int, load: SortedLoad, kind: WriteKind, out: Effects) -> None:

@@ -480,7 +480,7 @@ class Snapshots:
             ReadOnly: The disk is full.
         """
         log = self._groups[group_id].log
-        if log.applied_index < log.first_index - 1 or (log.learner_generation and not log.applied_index):
+        if log.applied_index < log.first_index - 1 or not log.applied_index:
             self._store.drop(group_id)
 
 

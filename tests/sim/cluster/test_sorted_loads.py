@@ -7,6 +7,7 @@ import pytest
 
 from kvbus.consensus import log
 from kvbus.core.keyspace import Keyspace
+from kvbus.errors import CorruptionError
 from kvbus.ports.engine import EngineSettings
 from kvbus.ports.sorted_load import SortedLoad
 from kvbus.sim.world import World
@@ -14,6 +15,7 @@ from kvbus.torture.run import run_plan
 from kvbus.torture.swarm.draw import draw_swarm_plan
 from kvbus_modes.ap.repair import partition_streaming
 from kvbus_modes.cp.raft import snapshots
+from kvbus_storage.log.format import HEADER_BYTES
 from kvbus_storage.lsm.engine import LsmEngine
 from tests.sim.raft_logs import limit_logs
 from tests.sim.rebalancing import assert_replicas_have, finish, leave, replicas_of, roles, wait_for, write
@@ -178,6 +180,21 @@ def test_discarded_replica_does_not_complete_the_snapshot_that_it_was_receiving(
     corrupt.suspect(0)
     corrupt._health[0].is_corrupt, corrupt._health[0].discard_until = True, float("inf")
     assert_result(world, VALUES)
+
+
+def test_follower_refuses_a_log_that_has_lost_the_start_of_its_snapshot():
+    world = cluster("cp", "rebuild")
+    follower = next(name for name in world.names if replicas_of(world, name).groups[0].leader_state is None)
+    world.kill(follower)
+    write(world, dict.fromkeys(VALUES, bytes(200)))
+    world.timeline.run(5)
+    world.start(follower)
+    wait_for(world, lambda: loaded_bytes(world, follower))
+    world.kill(follower)
+    files = world.processes[follower].disk.files
+    files[max(path for path in files if path.startswith("log-0") and any(files[path].data))].shorten(HEADER_BYTES)
+    with pytest.raises(CorruptionError, match="empty data directory"):
+        world.start(follower)
 
 
 @MODES
