@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.cp.raft.snapshots import Snapshots
-from kvbus_storage.lsm import sorted_load
+from kvbus_storage.lsm import ingestion
 from kvbus_storage.lsm.levels import Levels
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
@@ -18,10 +18,10 @@ def votes_during_a_load():
 
 def load_ignores_local_tables():
     """A loaded table takes the first free level, even if a deeper one has newer records."""
-    place = sorted_load.place
+    place = ingestion.place
 
     def place_on_top(meta, memtables, levels, options):
-        upper = Levels(tuple(run for run in levels.runs if run.level <= sorted_load.FIRST_LEVEL))
+        upper = Levels(tuple(run for run in levels.runs if run.level <= ingestion.FIRST_LOAD_LEVEL))
         return place(meta, memtables, upper, options)
 
     replace_function(place, place_on_top)

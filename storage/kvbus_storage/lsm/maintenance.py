@@ -43,14 +43,22 @@ from kvbus_storage.lsm.catalog import Catalog, remove_files
 from kvbus_storage.lsm.compaction import CompactionTask, InputTable, compact
 from kvbus_storage.lsm.compaction_picker import Compaction, CompactionPicker, ManualCompaction
 from kvbus_storage.lsm.flush import FlushTask, flush, in_chunks
-from kvbus_storage.lsm.ingestion import Ingestion, IngestionQueue, IngestTask, ingest
+from kvbus_storage.lsm.ingestion import (
+    FIRST_LOAD_LEVEL,
+    Ingestion,
+    IngestionQueue,
+    IngestTask,
+    LoadTask,
+    ingest,
+    load,
+    place,
+)
 from kvbus_storage.lsm.installation import Installer
 from kvbus_storage.lsm.manifest_format import AddedTable, VersionEdit
 from kvbus_storage.lsm.memtables import FrozenMemtable, Memtables
 from kvbus_storage.lsm.obsolete_files import Sweeper, SweepTask, sweep
 from kvbus_storage.lsm.range_deletions import RangeTombstone, ranges_deleted_by
 from kvbus_storage.lsm.reclamation import Reclaimer
-from kvbus_storage.lsm.sorted_load import FIRST_LEVEL, LoadTask, load, place
 from kvbus_storage.lsm.throttling import Throttle, space_pause_seconds
 from kvbus_storage.options import MANY_TOMBSTONES, EngineOptions
 from kvbus_storage.raft_log import SegmentRaftLog
@@ -378,7 +386,7 @@ class Maintenance:
             self._log.sync()
         # Only later range deletions may apply to the tables.
         lsn = max([batch.after_lsn, self._catalog.flushed_lsn, *(each.lsn for each in self.range_tombstones)])
-        output = replace(self._output(lsn, level=FIRST_LEVEL), sync_bytes=LONG_SYNC_BYTES)
+        output = replace(self._output(lsn, level=FIRST_LOAD_LEVEL), sync_bytes=LONG_SYNC_BYTES)
         task = LoadTask(
             disk=self._disk, pages=batch.pages, prefixes=batch.prefixes, summarize=batch.summarize, output=output
         )
