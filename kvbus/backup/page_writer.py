@@ -11,7 +11,7 @@ from time import time_ns
 from typing import NamedTuple, TypeVar
 
 from kvbus.client import AsyncClient, GetReply, PutReply
-from kvbus.client.retry_budget import OVERLOAD_PAUSES_SECONDS
+from kvbus.client.overload import OVERLOAD_PAUSES_SECONDS
 from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.core.backup.page import Page
 from kvbus.core.typed.values import TypedValue, decode_value

@@ -19,7 +19,7 @@ from itertools import count
 from typing import Any, NamedTuple, cast
 
 from kvbus.backup.steps import AdminRequest, Parallel, Procedure, Reply, Sleep
-from kvbus.client.retry_budget import OVERLOAD_PAUSES_SECONDS
+from kvbus.client.overload import OVERLOAD_PAUSES_SECONDS
 from kvbus.core.columns import pack_full_column, unpack_full_column
 from kvbus.errors import ClientError, NoQuorum, Overloaded, StaleEpoch, error_from_map
 

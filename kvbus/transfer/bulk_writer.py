@@ -8,7 +8,7 @@ from itertools import islice
 from time import sleep, time
 from typing import TYPE_CHECKING, NamedTuple, cast
 
-from kvbus.client.retry_budget import OVERLOAD_PAUSES_SECONDS
+from kvbus.client.overload import OVERLOAD_PAUSES_SECONDS
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError, ConfigError, Overloaded, RequestTimeout, UnknownKeyspace
 from kvbus.system.byte_text import readable

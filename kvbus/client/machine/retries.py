@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.machine.node_selection import NodeLinks
+from kvbus.client.overload import is_sustained
 from kvbus.client.replies import Outcome, retry_after_ms
 from kvbus.core.authorization import WITHDRAWN
 from kvbus.core.operations import WRITES
@@ -93,11 +94,6 @@ class RetryPolicy:
         self._read_only[address] = now + AVOID_SECONDS
         self._links.avoid(address, now + AVOID_SECONDS)
         return True
-
-
-def is_sustained(error: ClientError) -> bool:
-    """Return whether ``error`` reports that the client's requests arrive faster than a node completes them."""
-    return isinstance(error, Overloaded) and error.details.get("sustained") is True
 
 
 def superseded_puts(puts: Sequence[Operation], outcomes: Sequence[Outcome]) -> set[Operation]:

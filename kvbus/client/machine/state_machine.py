@@ -41,7 +41,7 @@ from kvbus.client.machine.leader_hints import SILENCE_SECONDS, LeaderHints
 from kvbus.client.machine.locality import Locality
 from kvbus.client.machine.node_selection import LinkState, NodeLinks
 from kvbus.client.machine.per_key_order import KeyOrders
-from kvbus.client.machine.retries import AVOID_SECONDS, RetryPolicy, is_sustained, superseded_puts
+from kvbus.client.machine.retries import AVOID_SECONDS, RetryPolicy, superseded_puts
 from kvbus.client.machine.routing import ANY_NODE, RoutingTable
 from kvbus.client.machine.throttle import AdaptiveThrottle
 from kvbus.client.machine.timeouts import (
@@ -53,6 +53,7 @@ from kvbus.client.machine.timeouts import (
     unreachable,
 )
 from kvbus.client.machine.watches import Watches, WatchRequest
+from kvbus.client.overload import is_sustained
 from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes, plain_outcome
 from kvbus.core.authorization import WITHDRAWN
 from kvbus.core.operations import WRITES
@@ -409,8 +410,8 @@ class ClientMachine:
         if request.raft_group is not None:
             self._update_leader_hints(request.raft_group, address, reply, results[0])
         is_frame_rejected = reply.get("ok") is not True
-        if is_frame_rejected and isinstance(refusal := results[0], ClientError) and is_sustained(refusal):
-            self._throttle.record_overload(operations[0], self._open_operations + count, now)
+        if is_frame_rejected and isinstance(refusal := results[0], Overloaded) and is_sustained(refusal):
+            self._throttle.record_overload(operations[0].params, refusal, self._open_operations + count, now)
         elif self._throttle.keyspaces and not isinstance(results[0], Overloaded):
             self._throttle.record_accepted(operations[0].params.keyspace, count)
         final = superseded_puts(operations, results) if kind == "put" and reply.get("errors") else ()

@@ -9,16 +9,16 @@ Source: Beyer et al., "Site Reliability Engineering", chapter "Handling Overload
 from __future__ import annotations
 
 from dataclasses import dataclass
-from math import exp, inf
+from math import exp
 
 from kvbus.client.api.operation import Operation
+from kvbus.client.api.options import RequestParams
+from kvbus.client.replies import retry_after_ms
 from kvbus.errors import Overloaded
 
 _SENT_PER_ACCEPTED = 2
 _ACTIVE_SHARE = 1 / 2
 """Throttling ends after this share of a deadline without a sustained refusal."""
-_PROBE_MS = 100
-"""The interval at which a client without credit still sends, because it would otherwise never earn any."""
 _EXEMPT_KINDS = ("cas", "touch")
 """Locks are renewed with these operations."""
 
@@ -28,9 +28,10 @@ class _Account:
     """The number of operations that the client may send to one keyspace. The credit decays within about a second."""
 
     credit: float
-    active_until: float = -inf
-    decided_at: float = -inf
-    sent_at: float = -inf
+    retry_after_ms: float
+    active_until: float
+    decided_at: float
+    sent_at: float
 
 
 class AdaptiveThrottle:
@@ -43,10 +44,11 @@ class AdaptiveThrottle:
     def __init__(self) -> None:
         self.keyspaces: dict[str, _Account] = {}
 
-    def record_overload(self, refused: Operation, in_flight: int, now: float) -> None:
+    def record_overload(self, params: RequestParams, refusal: Overloaded, in_flight: int, now: float) -> None:
         """Record a sustained refusal. The ``in_flight`` operations that were sent before it may all be retried."""
-        keyspace, deadline_ms, _ = refused.params
-        account = self.keyspaces.setdefault(keyspace, _Account(in_flight, decided_at=now, sent_at=now))
+        keyspace, deadline_ms, _ = params
+        if (account := self.keyspaces.get(keyspace)) is None:
+            account = self.keyspaces[keyspace] = _Account(in_flight, retry_after_ms(refusal), now, now, now)
         account.active_until = now + deadline_ms / 1000 * _ACTIVE_SHARE
 
     def record_accepted(self, keyspace: str, count: int) -> None:
@@ -62,7 +64,8 @@ class AdaptiveThrottle:
                 admitted.append(operation)
             else:
                 message = "the cluster is overloaded, so the request was not sent; reduce the rate, or add capacity"
-                operation.settle(Overloaded(message, details={"retry_after_ms": _PROBE_MS, "sustained": True}))
+                pause_ms = self.keyspaces[operation.params.keyspace].retry_after_ms
+                operation.settle(Overloaded(message, details={"retry_after_ms": pause_ms, "sustained": True}))
         return admitted
 
     def allows(self, operation: Operation, now: float) -> bool:
@@ -76,7 +79,8 @@ class AdaptiveThrottle:
         if now > account.decided_at:
             account.credit *= exp(account.decided_at - now)
             account.decided_at = now
-            if account.credit > 0 or now >= account.sent_at + _PROBE_MS / 1000:
+            # A client without credit still sends now and then, because it would otherwise never earn any.
+            if account.credit > 0 or now >= account.sent_at + account.retry_after_ms / 1000:
                 account.sent_at = now
         if account.sent_at != now:
             return False

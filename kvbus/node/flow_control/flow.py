@@ -23,8 +23,11 @@ _CHECK_SHARE = 1 / 8
 _GROWTH_FACTOR = 1.05
 _OVERLOAD_GROWTHS = 6
 """An overload can begin when the checks that found growth outnumber the others by this much."""
-_LONG_CHECKS, _SHORT_CHECKS = 2, 1 / 2
-"""An overload begins only if the queue takes two intervals to drain. It then shortens the queue to half an interval."""
+_EXCESS_FACTOR = 2
+"""An overload begins if a queue takes this many intervals to drain, and then limits it to an interval divided by this.
+
+A queue that exceeds its limit by this factor also loses its oldest requests.
+"""
 _SMALL_SHARE = 1 / 8
 """A request below this share of its flow's mean cost is not refused early, such as a lock renewal among batches."""
 _MAX_INDEXED_KEYS = 65_536
@@ -95,7 +98,7 @@ class Flow:
         A queue that has overflowed also counts as growing.
         """
         deadline_seconds = self.requests[0].deadline_seconds
-        short_cost = self.started_cost * _SHORT_CHECKS
+        short_cost = self.started_cost / _EXCESS_FACTOR
         if self.max_cost < inf:
             self.max_cost = max(self.max_cost, short_cost) if now < self._overloaded_until else inf
         elif self._peak_cost is None:
@@ -103,15 +106,20 @@ class Flow:
             self._peak_cost = self._cost
         elif self._cost > self._peak_cost * _GROWTH_FACTOR or self.has_overflowed:
             self._growths, self._peak_cost = min(self._growths + 1, _OVERLOAD_GROWTHS), max(self._peak_cost, self._cost)
-            if self._growths == _OVERLOAD_GROWTHS and self._cost > _LONG_CHECKS * self.started_cost:
+            if self._growths == _OVERLOAD_GROWTHS and self._cost > _EXCESS_FACTOR * self.started_cost:
                 self.max_cost, self._overloaded_until, self._peak_cost = short_cost, now + deadline_seconds, None
         else:
             self._growths = max(self._growths - 1, 0)
         self.check_at, self.started_cost, self.has_overflowed = now + deadline_seconds * _CHECK_SHARE, 0, False
 
-    def refuses(self, cost: int, factor: int = 1) -> bool:
-        """Return whether the queue exceeds ``factor`` times ``max_cost``, and a request of ``cost`` is not small."""
-        return self._cost > factor * self.max_cost and cost * len(self.requests) >= self._cost * _SMALL_SHARE
+    def refuses(self, cost: int) -> bool:
+        """Return whether the flow is overloaded and has no room for a request of ``cost``."""
+        return self._cost > self.max_cost and cost * len(self.requests) >= self._cost * _SMALL_SHARE
+
+    def sheds_oldest(self) -> bool:
+        """Return whether the flow is overloaded and its queue is far too long, as it is when an overload begins."""
+        is_far_too_long = self._cost > _EXCESS_FACTOR * self.max_cost and len(self.requests) > 1
+        return is_far_too_long and self.refuses(self.requests[0].cost)
 
     def advance_read(self, keys_of: Callable[[bytes], Sequence[bytes]]) -> bool:
         """Move the oldest read whose keys have no earlier queued write to the front. Return False if there is none.

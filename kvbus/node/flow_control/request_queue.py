@@ -198,8 +198,7 @@ class RequestQueue:
         while requests and self._room > end_room:
             origin, body, is_write, cost, deadline_seconds, received_at = requests[0]
             waited_seconds = now - received_at
-            # An overloaded flow refuses new requests. It also refuses the oldest ones if its queue is far too long.
-            is_shed = len(requests) > 1 and flow.refuses(cost, 2)
+            is_shed = flow.sheds_oldest()
             if is_shed or waited_seconds >= window.max_wait_seconds(deadline_seconds):
                 flow.has_overflowed |= not is_shed
                 self._pop(flow)

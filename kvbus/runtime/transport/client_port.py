@@ -6,7 +6,6 @@ The node processes requests in batches. A *tick* is one such batch, the input of
 
 from __future__ import annotations
 
-import re
 from contextlib import suppress
 from time import monotonic
 
@@ -22,6 +21,7 @@ from kvbus.runtime.transport.sockets import has_message, plain_send
 from kvbus.runtime.transport.unread_replies import TRACKED_BYTES, UNREAD_BYTES, UnreadReplies
 from kvbus.wire.client_replies import Refusal, encode_reply
 from kvbus.wire.fragments import CLIENT_MARKER, FRAGMENT_BYTES, Reassembly
+from kvbus.wire.request_summary import summarize
 
 # ZeroMQ's receive queue is unbounded (see sockets.py) and hides the age of its requests, so the node moves all of them
 # to the request queue before each tick. It throttles a flood that has outlasted this time twice in a row.
@@ -32,10 +32,6 @@ _DROP_SECONDS = 0.004
 # client is throttled if that client sends too fast. Every 37th request is therefore a sample. The interval is prime
 # because ZeroMQ serves clients round-robin, and the samples must not all come from the same client.
 _REQUESTS_PER_CLOCK_READ = 36
-# This pattern recognises a read request without decoding it. It searches only the first bytes, because most requests
-# have the operation directly after the id. A read that the pattern misses is recognised later, when its reply is ready.
-_READ = re.compile(rb"\x62op(?:\x63get|\x64mget|\x64scan|\x6adirect_get)")
-_OP_WITHIN_BYTES = 64
 # These are plain integers, because combining pyzmq's flag enums costs more than sending a frame.
 _NOBLOCK = int(zmq.NOBLOCK)
 _NOBLOCK_SNDMORE = int(zmq.NOBLOCK | zmq.SNDMORE)
@@ -137,10 +133,11 @@ class ClientPort:
     def _reject_if_not_reading(self, origin: ClientOrigin, body: bytes) -> bool:
         """Reject a read request early if its client has too many unread replies.
 
-        Return True if the request was rejected or dropped.
+        Return True if the request was rejected or dropped. A read that is not recognised here is rejected when its
+        reply is ready.
         """
         dropped_at = self._unread_replies.slow_readers.get(origin.routing_id)
-        if dropped_at is None or not _READ.search(body, 0, _OP_WITHIN_BYTES):
+        if dropped_at is None or summarize(body).kind not in READS:
             return False
         if dropped_at and self._now - dropped_at < _DROP_SECONDS:
             # The send queue is still full. ZeroMQ frees space only after thousands of replies have been read.

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
 from kvbus.backup.page_writer import with_retries
 from kvbus.client.replies import PutReply
-from kvbus.client.retry_budget import RetryBudget
 from kvbus.errors import Overloaded, RequestTimeout
 from kvbus.gateway.redis.requests.retries import retry
 from kvbus.switch.copier import Copier
@@ -41,20 +41,18 @@ def failing(errors):
     return send
 
 
-def test_gateway_stops_retrying_refusals_once_retries_have_failed(pauses):
-    budget = RetryBudget()
+def test_gateway_retries_the_refusals_of_a_burst_but_not_those_of_a_sustained_overload(pauses):
+    sustained = partial(Overloaded, details={"sustained": True})
 
     def succeeds(errors):
         with suppress(Overloaded):
-            return asyncio.run(retry(failing(errors), sum(pauses) + 5, budget, is_repeatable=True)) is STORED
+            return asyncio.run(retry(failing(errors), sum(pauses) + 5, is_repeatable=True)) is STORED
         return False
 
     assert succeeds([Overloaded] * 20)
     assert not succeeds([Overloaded] * 100)
-    assert not succeeds([Overloaded])
-    assert succeeds([RequestTimeout, Overloaded, Overloaded])
-    pauses.append(1.0)
-    assert succeeds([Overloaded] * 20)
+    assert not succeeds([sustained])
+    assert succeeds([RequestTimeout, sustained, sustained]), "only a success resolves an unknown outcome"
 
 
 def test_restore_waits_for_an_overloaded_cluster_while_it_makes_progress(pauses):

@@ -200,6 +200,7 @@ def test_client_with_a_full_socket_is_served_again_after_it_reads() -> None:
 
 
 def test_stuck_client_stops_receiving_rejections(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvbus.runtime.transport.unread_replies._STUCK_SECONDS", 3600.0)
     room = Room()
     while room.reply(2 * MIB) == "ok":
         pass

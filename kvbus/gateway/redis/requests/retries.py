@@ -8,7 +8,7 @@ from time import monotonic
 from typing import TypeVar
 
 from kvbus.client.failures import Unreachable
-from kvbus.client.retry_budget import RetryBudget
+from kvbus.client.overload import is_sustained
 from kvbus.errors import ClientError, NoQuorum, Overloaded, ShuttingDown, StaleEpoch, TooLarge, Unauthorized, WrongType
 from kvbus.gateway.redis.replies import RedisError, wrong_type
 
@@ -27,7 +27,6 @@ async def retry_each(
     send: Callable[[list[Item], int], Awaitable[Sequence[T | ClientError]]],
     items: Sequence[Item],
     deadline: float,
-    budget: RetryBudget,
     *,
     is_repeatable: bool,
 ) -> list[T | ClientError]:
@@ -42,7 +41,8 @@ async def retry_each(
     failed = [index for index in failed if _should_retry(outcomes[index], is_repeatable)]
     pause = _FIRST_PAUSE_SECONDS
     while failed and monotonic() + pause + SHORTEST_ATTEMPT_SECONDS < deadline:
-        if _are_refused(outcomes, failed) and not budget.allows_retry(monotonic()):
+        if all(is_sustained(outcomes[index]) for index in failed):
+            # The client has already retried as often as an overloaded cluster can bear.
             break
         await asyncio.sleep(pause)
         pause = min(2 * pause, _LONGEST_PAUSE_SECONDS)
@@ -52,12 +52,10 @@ async def retry_each(
             if not isinstance(outcome, ClientError) or (isinstance(earlier, ClientError) and earlier.definite):
                 outcomes[index] = outcome
         failed = [index for index, each in zip(failed, retried, strict=True) if _should_retry(each, is_repeatable)]
-    if failed and _are_refused(outcomes, failed):
-        budget.record_failure(monotonic())
     return outcomes
 
 
-async def retry(send: Callable[[int], Awaitable[T]], deadline: float, budget: RetryBudget, *, is_repeatable: bool) -> T:
+async def retry(send: Callable[[int], Awaitable[T]], deadline: float, *, is_repeatable: bool) -> T:
     """Send a single request by the rules of :func:`retry_each`, and raise its error."""
 
     async def attempt(_: list[None], timeout_ms: int) -> list[T | ClientError]:
@@ -66,7 +64,7 @@ async def retry(send: Callable[[int], Awaitable[T]], deadline: float, budget: Re
         except ClientError as error:
             return [error.as_answer()]
 
-    (outcome,) = await retry_each(attempt, [None], deadline, budget, is_repeatable=is_repeatable)
+    (outcome,) = await retry_each(attempt, [None], deadline, is_repeatable=is_repeatable)
     if isinstance(outcome, ClientError):
         raise outcome
     return outcome
@@ -84,10 +82,6 @@ def error_reply(error: ClientError, *, is_write: bool) -> RedisError:
     if isinstance(error, TooLarge):
         return RedisError(error.message, kind="request_size")
     return RedisError(error.message, "NOPERM" if isinstance(error, Unauthorized) else "ERR")
-
-
-def _are_refused(outcomes: Sequence[object], failed: Sequence[int]) -> bool:
-    return all(isinstance(outcomes[index], Overloaded) for index in failed)
 
 
 def _should_retry(outcome: object, is_repeatable: bool) -> bool:

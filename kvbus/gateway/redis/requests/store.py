@@ -17,7 +17,6 @@ from typing import Literal, NamedTuple, cast
 from kvbus.client.api.scan import ScanPage
 from kvbus.client.failures import Siblings
 from kvbus.client.replies import GetReply, PutReply, TxnConflict, TxnReply
-from kvbus.client.retry_budget import RetryBudget
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.typed.values import TypedValue
 from kvbus.core.typed.writes import MAX_COLLECTION_BYTES
@@ -79,7 +78,6 @@ class Store:
         self._name = keyspace
         self._keep_ttl_refused_until = -inf
         self._write_budget = WriteBudget()
-        self._retry_budget = RetryBudget()
 
     def deadline(self) -> float:
         """Return the deadline of a command that starts now."""
@@ -118,7 +116,7 @@ class Store:
                 any_type=any_type,
             )
 
-        return await retry_each(send, keys, deadline, self._retry_budget, is_repeatable=True)
+        return await retry_each(send, keys, deadline, is_repeatable=True)
 
     async def read(
         self,
@@ -199,7 +197,6 @@ class Store:
         reply = await retry(
             lambda timeout_ms: self._client.txn(expect=expect, get=keys, keyspace=self._name, deadline_ms=timeout_ms),
             deadline,
-            self._retry_budget,
             is_repeatable=True,
         )
         return reply.reads
@@ -221,7 +218,6 @@ class Store:
                 prefix, cursor=cursor, page_keys=page_keys, keyspace=self._name, deadline_ms=timeout_ms
             ),
             deadline,
-            self._retry_budget,
             is_repeatable=True,
         )
 
@@ -237,7 +233,7 @@ class Store:
 
         try:
             async with self._reserve(sum(len(value) for _, value in items), deadline):
-                return await retry_each(send, items, deadline, self._retry_budget, is_repeatable=not keyspace.is_cp)
+                return await retry_each(send, items, deadline, is_repeatable=not keyspace.is_cp)
         except Overloaded as error:
             return [error.as_answer()] * len(items)
 
@@ -251,7 +247,7 @@ class Store:
                 batch, raise_on_error=False, keyspace=self._name, deadline_ms=timeout_ms
             )
 
-        return await retry_each(send, keys, deadline, self._retry_budget, is_repeatable=not keyspace.is_cp)
+        return await retry_each(send, keys, deadline, is_repeatable=not keyspace.is_cp)
 
     async def put_once(self, items: Mapping[bytes, bytes], ttl_ms: int | None, deadline: float) -> None:
         """Write keys that share a tag in a CP keyspace."""
@@ -262,7 +258,6 @@ class Store:
                     put=items, id=idempotency_key, ttl_ms=ttl_ms, keyspace=self._name, deadline_ms=timeout_ms
                 ),
                 deadline,
-                self._retry_budget,
                 is_repeatable=True,
             )
 
@@ -295,7 +290,6 @@ class Store:
                     key, value, rev=entry.rev, keep_ttl=True, keyspace=self._name, deadline_ms=timeout_ms
                 ),
                 deadline,
-                self._retry_budget,
                 is_repeatable=True,
             )
         else:
@@ -330,7 +324,7 @@ class Store:
                 raise
 
         try:
-            await retry(send, deadline, self._retry_budget, is_repeatable=True)
+            await retry(send, deadline, is_repeatable=True)
         except ClientError as error:
             if error.definite or not conflicts:
                 raise
@@ -369,7 +363,7 @@ class Store:
             )
 
         try:
-            reply = await retry(send, deadline, self._retry_budget, is_repeatable=True)
+            reply = await retry(send, deadline, is_repeatable=True)
         except ClientError:
             return "unknown"
         # After a retry, the id may have been used by the fence itself.
@@ -382,7 +376,6 @@ class Store:
                 key, by, id=idempotency_key, keyspace=self._name, deadline_ms=timeout_ms
             ),
             deadline,
-            self._retry_budget,
             is_repeatable=keyspace.is_cp,
         )
 
@@ -391,9 +384,7 @@ class Store:
         if isinstance(update, Increment):
             await self.increment(keyspace, key, update.by, deadline)
         else:
-            await retry(
-                lambda timeout_ms: self._send(key, update, timeout_ms), deadline, self._retry_budget, is_repeatable=True
-            )
+            await retry(lambda timeout_ms: self._send(key, update, timeout_ms), deadline, is_repeatable=True)
 
     async def _send(self, key: bytes, update: Put | Touch | Edit, timeout_ms: int) -> None:
         client, name = self._client, self._name
