@@ -16,7 +16,7 @@ from kvbus.wire.client_requests import RequestParser, ServedKeyspace
 SERVED = {name: ServedKeyspace("ap", "ctx", mode_plugin("ap").operations) for name in ("default", "ledger")}
 
 
-class Desk:
+class ManualReplies:
     """A request parser whose requests the test answers manually. A request's id is its number."""
 
     def __init__(self, most: int = 100) -> None:

@@ -15,7 +15,7 @@ from kvbus.errors import Unauthorized
 from kvbus.plugins import mode_plugin
 from kvbus.ports.mode import Limits
 from kvbus.wire.client_requests import RequestParser, ServedKeyspace
-from tests.unit.core.manual_replies import Desk
+from tests.unit.core.manual_replies import ManualReplies
 
 PARAMS = default_params("default", 5000)
 
@@ -33,22 +33,22 @@ def ids(started):
 
 
 def test_a_node_releases_the_keys_of_a_transaction_that_waited_too_long():
-    desk = Desk()
-    desk.request_parser = RequestParser(
-        {"default": ServedKeyspace("cp", "rev", mode_plugin("cp").operations)}, Limits(), desk.held
+    manual = ManualReplies()
+    manual.request_parser = RequestParser(
+        {"default": ServedKeyspace("cp", "rev", mode_plugin("cp").operations)}, Limits(), manual.held
     )
-    started = desk.send(
+    started = manual.send(
         {"id": 1, "op": "mget", "keys": [b"a", b"b"]},
         {"id": 2, "op": "txn", "delete": [b"c", b"a", b"b"], "deadline_ms": 100},
         {"id": 3, "op": "get", "key": b"c"},
         {"id": 4, "op": "txn", "delete": [b"b", b"c"]},
     )
     assert set(ids(started)) == {1}
-    desk.held.expire(1.0, out := Effects())
+    manual.held.expire(1.0, out := Effects())
     assert [(call.id, call.errors[0][1].code) for call in out.replies] == [(2, "overloaded")]
-    assert ids(desk.began(desk.held.release(out.replies, 1.0))) == [3]
-    assert ids(desk.answer(1)) == []
-    assert ids(desk.answer(3)) == [4]
+    assert ids(manual.began(manual.held.release(out.replies, 1.0))) == [3]
+    assert ids(manual.answer(1)) == []
+    assert ids(manual.answer(3)) == [4]
 
 
 def test_a_client_releases_the_keys_of_a_transaction_that_waited_too_long():
