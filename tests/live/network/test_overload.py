@@ -1,43 +1,47 @@
-"""An overloaded node keeps responding to other clients."""
+"""An overloaded node keeps serving the writes and pings of other clients."""
 
-from __future__ import annotations
-
-from threading import Event, Thread
+from concurrent.futures import ThreadPoolExecutor
+from threading import Event
 from time import monotonic, sleep
 
 import pytest
 
-from tests.live.local_cluster import LocalCluster
 from tests.live.wire_socket import WireSocket
 
 _KEYS = [b"overload%03d" % number for number in range(500)]
+_VALUE = bytes(100)
 _SECONDS = 10.0
 
 
-def _overwrite(address: str, stop: Event) -> None:
+def overwrite(address, stop):
+    """Write all keys again and again, and return the number of batches that succeeded completely."""
+    completed = 0
     with WireSocket(address) as client:
         while not stop.is_set():
-            client.ask(op="mput", keys=_KEYS, values=[bytes(100)] * len(_KEYS))
+            reply = client.ask(op="mput", keys=_KEYS, values=[_VALUE] * len(_KEYS))
+            completed += reply["ok"] and not reply.get("errors")
+    return completed
 
 
 @pytest.mark.slow
-def test_nodes_stay_responsive_under_contended_overwrites(cluster: LocalCluster) -> None:
-    stop = Event()
-    writers = [Thread(target=_overwrite, args=(address, stop)) for address in cluster.addresses[:2] * 2]
-    for writer in writers:
-        writer.start()
-    slowest = 0.0
-    try:
-        ends = monotonic() + _SECONDS
-        while monotonic() < ends:
-            for address in cluster.addresses:
-                begun = monotonic()
-                with WireSocket(address) as client:
-                    assert client.ask(op="ping")["ok"]
-                slowest = max(slowest, monotonic() - begun)
-            sleep(0.1)
-    finally:
-        stop.set()
-        for writer in writers:
-            writer.join()
+def test_nodes_stay_responsive_under_contended_overwrites(cluster):
+    stop, slowest, written = Event(), 0.0, {}
+    with ThreadPoolExecutor(4) as pool:
+        writers = [pool.submit(overwrite, address, stop) for address in cluster.addresses[:2] * 2]
+        try:
+            ends = monotonic() + _SECONDS
+            while monotonic() < ends:
+                for address in cluster.addresses:
+                    begun, key = monotonic(), b"overload/other/%d" % len(written)
+                    with WireSocket(address) as client:
+                        assert client.code(op="ping") == "ok"
+                        assert client.code(op="put", key=key, value=key) == "ok"
+                    slowest, written[key] = max(slowest, monotonic() - begun), key
+                sleep(0.1)
+        finally:
+            stop.set()
     assert slowest < 3.0
+    assert all(writer.result() > 1 for writer in writers)
+    with cluster.connect("n3") as client:
+        for key, value in (dict.fromkeys(_KEYS, _VALUE) | written).items():
+            assert set(client.ask(op="get", key=key)["values"]) == {value}
