@@ -10,23 +10,16 @@ import os
 import secrets
 import shutil
 import subprocess
-import time
 from contextlib import ExitStack, contextmanager
 
 import pytest
 
+from tests.live.polling import wait_for
 from tests.live.ports import free_base_port
 from tests.tidy.tree import CHECKOUT
 
 _PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "openssl")
 _CONTROLLERS = "statefulset,garbagecollector,pvc-protection,serviceaccount"
-
-
-def wait_until(condition, what, seconds=60):
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting until {what}"
-        time.sleep(0.2)
 
 
 class ControlPlane:
@@ -91,7 +84,7 @@ def control_plane(folder):
             "--service-cluster-ip-range=10.96.0.0/24", "--service-account-issuer=test",
             f"--service-account-key-file={key}", f"--service-account-signing-key-file={key}",
         )  # fmt: skip
-        wait_until(is_ready, "the API server is ready")
+        wait_for(is_ready, "the API server is not ready", pause_seconds=0.2)
         start(
             "kube-controller-manager", f"--kubeconfig={folder}/kubeconfig", "--leader-elect=false", "--secure-port=0",
             f"--controllers={_CONTROLLERS}", "--kube-api-qps=200",

@@ -192,11 +192,12 @@ class LocalCluster:
 
 @contextmanager
 def local_cluster(
-    folder: Path, *, nodes: int = 3, settings: str = "", mode: str = "ap", room: int = 0
+    folder: Path, *, nodes: int = 3, settings: str = "", mode: str = "ap", room: int = 0, secure: bool = False
 ) -> Iterator[LocalCluster]:
     """Run a cluster in ``folder`` and kill its processes afterwards.
 
     ``settings`` is TOML for all nodes. ``room`` is the number of additional nodes for which ports are reserved.
+    A ``secure`` cluster uses the credentials in ``folder / "keys"``, if there are any.
     """
     extra: list[str] = []
     folder.mkdir(parents=True, exist_ok=True)
@@ -206,6 +207,7 @@ def local_cluster(
     cluster = LocalCluster(folder)
     if (keys := os.environ.get(KEYS_VARIABLE)) is not None:
         copytree(keys, folder / "keys", dirs_exist_ok=True)
+    if secure or keys is not None:
         extra += ["--secure"]
     if mode != "ap":
         extra += ["--mode", mode]

@@ -9,13 +9,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from time import monotonic, sleep
 from typing import cast
 
 from kvbus.client import Client
 from kvbus.local.config_files import write_configs
 from kvbus.local.folder import LocalNode, planned_node
 from kvbus.local.launch import start, wait_until_ready
+from tests.live.polling import wait_for
 from tests.live.ports import free_base_port
 
 # This command prefix kills the node if the test process dies.
@@ -86,10 +86,11 @@ class PlacedNodes:
 
     def wait_for_stat(self, name: str, counter: str, expected: int) -> None:
         """Wait until one of the engine's counters is ``expected``."""
-        give_up = monotonic() + _CHANGE_SECONDS
-        while (found := self.stat(name, counter)) != expected:
-            assert monotonic() < give_up, f"{name} has {counter} {found}, not {expected}: {self.log(name)[-2000:]}"
-            sleep(0.05)
+        wait_for(
+            lambda: self.stat(name, counter) == expected,
+            lambda: f"{name} has {counter} {self.stat(name, counter)}, not {expected}: {self.log(name)[-2000:]}",
+            seconds=_CHANGE_SECONDS, pause_seconds=0.05,
+        )  # fmt: skip
 
     def close(self) -> None:
         """Kill all remaining nodes and their child processes."""

@@ -1,4 +1,4 @@
-"""Helpers that allocate free local ports and simulate ports that are in use."""
+"""The allocation of free local ports for tests and benchmarks, and the simulation of ports that are in use."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ atexit.register(_marks.close)
 
 
 def free_base_port(nodes: int) -> int:
-    """Reserve a block of free ports for ``nodes`` nodes and return its first port."""
+    """Reserve a block of free ports for ``nodes`` nodes and return its first port. Each node gets nine ports."""
     for _ in range(_TRIES):
         base = SystemRandom().randrange(_FIRST, _LAST - nodes * PORTS_PER_NODE, PORTS_PER_NODE)
         with ExitStack() as marks:

@@ -12,13 +12,13 @@ import subprocess
 import sys
 from functools import cache
 from pathlib import Path
-from time import monotonic, sleep
 from types import TracebackType
 from typing import Self
 
 import pytest
 
 from tests.live.placed_nodes import DIE_WITH_PARENT
+from tests.live.polling import wait_for
 
 _PACKAGES = {
     "fallocate": "util-linux",
@@ -67,10 +67,14 @@ class PrivateMounts:
 
     def unmount(self, folder: Path) -> None:
         """Unmount ``folder``, retrying while it is busy."""
-        give_up = monotonic() + _BUSY_SECONDS
-        while subprocess.run((*self.within, "umount", str(folder)), capture_output=True, check=False).returncode:
-            assert monotonic() < give_up, f"{folder} is still in use"
-            sleep(0.02)
+        wait_for(
+            lambda: (
+                not subprocess.run((*self.within, "umount", str(folder)), capture_output=True, check=False).returncode
+            ),
+            lambda: f"{folder} is still in use",
+            seconds=_BUSY_SECONDS,
+            pause_seconds=0.02,
+        )
 
     def view(self, path: Path) -> Path:
         """Return the path through which this process can access ``path`` inside the namespace."""

@@ -11,7 +11,7 @@ import redis
 from kvbus.transfer import redis_source
 from kvbus.transfer.redis_server import RedisServer
 from kvbus.transfer.redis_source import RedisSource, Target
-from tests.live.local_cluster import LocalCluster, run_kvbus
+from tests.live.local_cluster import local_cluster, run_kvbus
 from tests.live.ports import free_base_port
 from tests.live.redis_gateway import PATIENT, need, output_of, redis_gateway, running
 
@@ -21,12 +21,8 @@ BINARY = b"\xff\x00\r\n"
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory):
-    cluster = LocalCluster(tmp_path_factory.mktemp("load"))
-    cluster.command("up", "--base-port", str(free_base_port(3)))
-    try:
+    with local_cluster(tmp_path_factory.mktemp("load")) as cluster:
         yield cluster
-    finally:
-        cluster.command("down")
 
 
 @pytest.fixture

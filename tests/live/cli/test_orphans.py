@@ -6,12 +6,15 @@ import json
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
-from time import monotonic, sleep
+from time import monotonic
 
 import pytest
+
+from tests.live import polling
 
 OWNER = """
 import json, os, sys, time
@@ -28,6 +31,7 @@ with TemporaryCluster(2) as cluster:
     sys.stdin.read()
 """
 TORTURE = [sys.executable, "-m", "kvbus", "torture", "--seeds", "1-500", "--jobs", "2"]
+wait_for = partial(polling.wait_for, seconds=15, pause_seconds=0.05)
 
 
 def gone(pid: int) -> bool:
@@ -35,13 +39,6 @@ def gone(pid: int) -> bool:
         return not Path(f"/proc/{pid}/cmdline").read_bytes()
     except OSError:
         return True
-
-
-def wait_for(condition: Callable[[], bool], seconds: float = 15.0) -> None:
-    give_up = monotonic() + seconds
-    while not condition():
-        assert monotonic() < give_up
-        sleep(0.05)
 
 
 def children(pid: int) -> list[int]:
@@ -103,7 +100,7 @@ def test_interrupted_campaign_prints_partial_results(number: signal.Signals, tmp
     journal = tmp_path / "journal"
     command = [*TORTURE, "--resume", str(journal)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as campaign:
-        wait_for(lambda: journal.exists() and len(journal.read_text(encoding="utf-8").splitlines()) > 2, 60.0)
+        wait_for(lambda: journal.exists() and len(journal.read_text(encoding="utf-8").splitlines()) > 2, seconds=60)
         campaign.send_signal(number)
         try:
             shown, said = campaign.communicate(timeout=60)

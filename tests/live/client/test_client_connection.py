@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from time import monotonic, sleep
 
 import pytest
 import zmq
@@ -11,6 +10,7 @@ import zmq
 from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.transport.connection import DealerConnection
 from kvbus.client.transport.credentials import Credentials
+from tests.live.polling import wait_for
 from tests.live.ports import free_base_port
 
 Context = zmq.Context[zmq.Socket[bytes]]
@@ -37,11 +37,13 @@ def node_at(context: Context, address: str) -> zmq.Socket[bytes]:
     return node
 
 
-def wait_for(connection: DealerConnection, state: LinkState) -> None:
-    give_up = monotonic() + 10
-    while state not in connection.changes():
-        assert monotonic() < give_up, f"the connection did not become {state}"
-        sleep(0.005)
+def wait_for_state(connection: DealerConnection, state: LinkState) -> None:
+    wait_for(
+        lambda: state in connection.changes(),
+        lambda: f"the connection did not become {state}",
+        seconds=10,
+        pause_seconds=0.005,
+    )
 
 
 def heard(node: zmq.Socket[bytes]) -> list[bytes]:
@@ -55,17 +57,17 @@ def heard(node: zmq.Socket[bytes]) -> list[bytes]:
 def test_send_fails_if_the_node_was_never_reachable(context: Context, address: str) -> None:
     connection = DealerConnection(context, address, address, Credentials(""))
     assert [connection.send(b"early %d" % number) for number in range(3)] == [False] * 3
-    wait_for(connection, LinkState.DOWN)
+    wait_for_state(connection, LinkState.DOWN)
     connection.close()
 
 
 def test_lost_connection_never_reaches_a_new_node_at_the_same_address(context: Context, address: str) -> None:
     with node_at(context, address) as node:
         connection = DealerConnection(context, address, address, Credentials(""))
-        wait_for(connection, LinkState.CONNECTED)
+        wait_for_state(connection, LinkState.CONNECTED)
         assert connection.send(b"before")
         assert heard(node) == [b"before"]
-    wait_for(connection, LinkState.DOWN)
+    wait_for_state(connection, LinkState.DOWN)
     with node_at(context, address) as node:
         assert not node.poll(300)
         assert not connection.send(b"after")

@@ -16,6 +16,7 @@ from kvbus.client import AsyncClient, Client, GetReply, PutReply, Siblings, Unre
 from kvbus.errors import BadRequest, NoQuorum, RequestTimeout, ShuttingDown, TooLarge
 from kvbus.ports.mode import Limits
 from tests.fake_node import FakeNode, FakeStore
+from tests.live.polling import wait_for
 
 Run = Callable[[Coroutine[object, object, None]], None]
 
@@ -45,14 +46,6 @@ def nodes() -> Generator[list[FakeNode]]:
 
 def addresses(nodes: list[FakeNode]) -> list[str]:
     return [node.address for node in nodes]
-
-
-def until(condition: Callable[[], bool], seconds: float = 10.0) -> None:
-    """Wait for another thread or process."""
-    end = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < end, "it did not happen in time"
-        time.sleep(0.01)
 
 
 # --- the blocking client ---------------------------------------------------------------------------------------
@@ -284,7 +277,7 @@ def test_full_frames_are_sent_before_the_loop_iteration_ends(run: Run, nodes: li
         async with AsyncClient(nodes[0].address, routing="direct") as client:
             await client.ping()
             gets = [client.get(b"%d" % number) for number in range(600)]
-            until(lambda: nodes[0].frames[1:] == [("mget", 256), ("mget", 256)])
+            wait_for(lambda: nodes[0].frames[1:] == [("mget", 256), ("mget", 256)], seconds=10)
             assert len(await asyncio.gather(*gets)) == 600
 
     run(work())
@@ -330,7 +323,7 @@ def test_async_fail_over(run: Run, nodes: list[FakeNode]) -> None:
             await client.put_many((key, b"v") for key in keys)
             nodes[2].silent = True
             reads = [client.get(key) for key in keys]
-            await asyncio.to_thread(until, lambda: client._machine.links.any_up)
+            await asyncio.to_thread(wait_for, lambda: client._machine.links.any_up, seconds=10)
             await asyncio.to_thread(nodes[2].stop)
             assert [(await read).value for read in reads] == [b"v"] * 100
             assert all([(await client.put(key, b"w")).ctx for key in keys])

@@ -17,6 +17,7 @@ from kvbus.local.temporary import TemporaryCluster
 from kvbus.testing import Recorder, write_history
 from kvbus.testing.harness.recording import RecordingClient
 from tests.live.local_cluster import run_kvbus
+from tests.live.polling import wait_for
 
 CLIENTS = 6
 KEYS = [b"register-%d" % number for number in range(8)]
@@ -59,10 +60,8 @@ def wait_for_leaders(cluster: TemporaryCluster, patience: float) -> float:
 
 def wait_for_writes(kept: list[bytes], count: int) -> None:
     """Wait until the clients have added ``count`` more acknowledged writes to ``kept``."""
-    goal, deadline = len(kept) + count, monotonic() + 30
-    while len(kept) < goal:
-        assert monotonic() < deadline, "the cluster accepts no writes"
-        sleep(0.05)
+    goal = len(kept) + count
+    wait_for(lambda: len(kept) >= goal, "the cluster accepts no writes", seconds=30, pause_seconds=0.05)
 
 
 def disturb(cluster: TemporaryCluster, rounds: int) -> None:

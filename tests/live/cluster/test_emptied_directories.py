@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 from pathlib import Path
-from time import monotonic, sleep
+from time import sleep
 from typing import cast
 
 import pytest
@@ -12,6 +12,7 @@ import pytest
 from kvbus import GetReply
 from kvbus.local.launch import readiness
 from tests.live.placed_nodes import PlacedNodes, placed_nodes
+from tests.live.polling import wait_for
 
 KEYS = 10_000
 SPACES = ("default", "shop")
@@ -21,10 +22,12 @@ BETWEEN_STARTS_SECONDS, PATIENCE_SECONDS = 16.0, 60.0
 
 
 def wait_until_ready(nodes: PlacedNodes, name: str) -> None:
-    give_up = monotonic() + PATIENCE_SECONDS
-    while readiness(nodes.nodes[name].http).get("ready") is not True:
-        assert monotonic() < give_up, readiness(nodes.nodes[name].http)
-        sleep(0.05)
+    wait_for(
+        lambda: readiness(nodes.nodes[name].http).get("ready") is True,
+        lambda: readiness(nodes.nodes[name].http),
+        seconds=PATIENCE_SECONDS,
+        pause_seconds=0.05,
+    )
 
 
 @pytest.mark.slow

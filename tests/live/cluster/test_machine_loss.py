@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import count
 from threading import Event
-from time import monotonic, sleep
+from time import monotonic
 
 import pytest
 
@@ -19,6 +19,7 @@ from kvbus import Client
 from kvbus.cli.faults.lab.namespaces import check_machine
 from kvbus.errors import ClientError, ConfigError
 from tests.live.command_server import environment
+from tests.live.polling import wait_for
 from tests.tidy.tree import CHECKOUT
 
 ADDRESSES = ["10.0.0.1:7400", "10.0.0.2:7400", "10.0.0.3:7400"]
@@ -64,16 +65,6 @@ def connect(**options):
     return Client(ADDRESSES, key=os.environ["KVBUS_KEY"], **options)
 
 
-def wait_for(is_true, what):
-    deadline = monotonic() + 60
-    while True:
-        with suppress(ClientError):
-            if is_true():
-                return
-        assert monotonic() < deadline, f"timed out waiting for {what}"
-        sleep(0.1)
-
-
 def keep_writing(keyspace, acknowledged, is_over):
     with connect(keyspace=keyspace, deadline_ms=2000) as client:
         for key in (b"live-%d" % number for number in count()):
@@ -97,7 +88,11 @@ def lose_a_machine():
     machines = [[topology["nodes"][owner]["name"][0] for owner in row] for row in topology["owners"]]
     assert all(sorted(row) == ["a", "b", "c"] for row in machines), machines
     assert len(set(map(frozenset, topology["owners"]))) == 4
-    wait_for(lambda: subprocess.call(["kvbus", "keyspace", "add", "bank", "--mode", "cp"]) == 0, "all members")
+    wait_for(
+        lambda: subprocess.call(["kvbus", "keyspace", "add", "bank", "--mode", "cp"]) == 0,
+        "a member is missing",
+        pause_seconds=0.1,
+    )
     is_over = Event()
     with connect(deadline_ms=30_000) as client, ThreadPoolExecutor() as pool:
         acknowledged = {keyspace: write(client, keyspace, b"before") for keyspace in KEYSPACES}
@@ -105,7 +100,11 @@ def lose_a_machine():
 
         def wait_for_writes():
             goal = {keyspace: len(keys) + 200 for keyspace, keys in acknowledged.items()}
-            wait_for(lambda: all(len(acknowledged[each]) > goal[each] for each in KEYSPACES), "writes in both modes")
+            wait_for(
+                lambda: all(len(acknowledged[each]) > goal[each] for each in KEYSPACES),
+                "writes have stalled",
+                pause_seconds=0.1,
+            )
 
         try:
             wait_for_writes()

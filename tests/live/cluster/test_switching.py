@@ -9,7 +9,7 @@ import threading
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import count
-from time import monotonic, sleep
+from time import monotonic
 
 import pytest
 
@@ -18,12 +18,14 @@ from kvbus.errors import ClientError
 from kvbus.local.launch import readiness
 from kvbus.testing.history import History, Operation
 from kvbus.testing.linearizability import linearizability
+from tests.live import polling
 from tests.live.http_gateway import http_gateway
 from tests.live.local_cluster import local_cluster, run_kvbus
 from tests.live.redis_gateway import PATIENT, redis_gateway
 
 pytestmark = pytest.mark.timeout(300)
 DEADLINE_MS = 20_000
+wait_for = partial(polling.wait_for, seconds=30, pause_seconds=0.01)
 
 
 @pytest.fixture(scope="module")
@@ -55,13 +57,6 @@ def is_whole(cluster):
     return all(each.get("ready") and set(each["members"].values()) == {"up"} for each in reports)
 
 
-def wait_until(is_done, seconds=30):
-    deadline = monotonic() + seconds
-    while not is_done():
-        assert monotonic() < deadline
-        sleep(0.01)
-
-
 @contextmanager
 def repeating(*actions):
     """Call each action with 0, 1, 2, … in a thread of its own. No call may fail."""
@@ -81,7 +76,7 @@ def repeating(*actions):
     for thread in threads:
         thread.start()
     try:
-        wait_until(lambda: all(calls.values()))
+        wait_for(lambda: all(calls.values()))
         yield calls
     finally:
         is_over.set()
@@ -133,8 +128,8 @@ def test_clients_watches_and_the_gateway_follow_switches_in_both_directions(clus
             for mode in ("cp", "ap", "cp"):
                 switch(cluster, "shop", mode)
                 before = dict(calls)
-                wait_until(lambda before=before: all(calls[each] > before[each] + 3 for each in calls if each != watch))
-                wait_until(lambda before=before: seen[b"watched"] > before[blocking])
+                wait_for(lambda before=before: all(calls[each] > before[each] + 3 for each in calls if each != watch))
+                wait_for(lambda before=before: seen[b"watched"] > before[blocking])
         assert redis.set("lock", "me", nx=True)
         loop.run_until_complete(async_client.close())
         loop.close()
@@ -157,7 +152,7 @@ def register_history(cluster, keyspace):
         connect = partial(Client, routing="direct", keyspace=keyspace, deadline_ms=DEADLINE_MS)
         clients = [stack.enter_context(connect(cluster.node(name).client)) for name in cluster.names]
         with repeating(*(partial(access, *each) for each in enumerate(clients))):
-            wait_until(lambda: len(operations) >= 200)
+            wait_for(lambda: len(operations) >= 200)
     return History(tuple(sorted(operations, key=lambda each: each.start)), {})
 
 
@@ -188,7 +183,7 @@ def test_interrupted_switch_changes_nothing_and_can_be_repeated(cluster, fault):
 
         with repeating(write, increment) as calls:
             with subprocess.Popen([*command, "--dir", str(cluster.folder)], stderr=subprocess.PIPE, text=True) as run:
-                wait_until(lambda: wire.ask(op="admin.switch_check").get("switching") == name)
+                wait_for(lambda: wire.ask(op="admin.switch_check").get("switching") == name)
                 if fault == "killed member":
                     cluster.kill("n3")
                 elif fault == "partition":
@@ -199,7 +194,7 @@ def test_interrupted_switch_changes_nothing_and_can_be_repeated(cluster, fault):
             assert run.returncode
             assert fault == "killed command" or f"{name} keeps its mode" in message, message
             cluster.start("n3") if fault == "killed member" else kvbus(cluster, "heal")
-            wait_until(lambda: is_whole(cluster))
+            wait_for(lambda: is_whole(cluster))
             assert modes(cluster, name) == {first}
             switch(cluster, name, second, "--siblings", "newest")
         assert modes(cluster, name) == {second}

@@ -3,6 +3,7 @@
 import os
 import threading
 from contextlib import contextmanager
+from functools import partial
 from itertools import count
 from pathlib import Path
 from time import monotonic, sleep
@@ -14,6 +15,7 @@ from kvbus import Client
 from kvbus.errors import KvbusError
 from kvbus.local.folder import ClusterFolder
 from kvbus.local.launch import start_stopped
+from tests.live import polling
 from tests.live.local_cluster import local_cluster, run_kvbus
 
 LIBRARY = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
@@ -22,6 +24,7 @@ KEYSPACES = ("default", "bank")
 TTL_SECONDS, SLACK_SECONDS = 2.0, 0.5
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(LIBRARY is None, reason="needs libfaketime")]
+wait_for = partial(polling.wait_for, seconds=30, pause_seconds=0.1)
 
 
 def shift(cluster, names, seconds):
@@ -42,7 +45,7 @@ def restart(cluster, name):
     }
     with patch.dict(os.environ, faked):
         start_stopped(ClusterFolder(cluster.folder), name)
-    wait_until(lambda: is_ready(cluster, name))
+    wait_for(lambda: is_ready(cluster, name))
 
 
 def is_ready(cluster, name):
@@ -50,13 +53,6 @@ def is_ready(cluster, name):
         return cluster.http(name, "/readyz")[0] == 200
     except OSError:
         return False
-
-
-def wait_until(condition):
-    deadline = monotonic() + 30
-    while not condition():
-        assert monotonic() < deadline
-        sleep(0.1)
 
 
 def offset(cluster, name):
@@ -125,19 +121,19 @@ def test_one_wrong_clock_is_harmless_and_the_cluster_follows_all_three(tmp_path)
             with load(cluster):
                 for seconds in (YEAR, -YEAR):
                     shift(cluster, ["n1"], seconds)
-                    wait_until(lambda expected=seconds: abs(offset(cluster, "n1") - expected) < 2)
+                    wait_for(lambda expected=seconds: abs(offset(cluster, "n1") - expected) < 2)
                     sleep(2 * TTL_SECONDS)
                 restart(cluster, "n1")
                 sleep(TTL_SECONDS)
                 checked = run_kvbus("check", "--connect", cluster.addresses[1])
                 assert (checked.returncode, "the clock of n1 is 31,536,000 s behind" in checked.stdout) == (1, True)
                 shift(cluster, ["n1"], 0)
-                wait_until(lambda: offset(cluster, "n1") == 0)
+                wait_for(lambda: offset(cluster, "n1") == 0)
             assert count_present(client, lasting) == 1000
 
             shift(cluster, cluster.names, YEAR)
-            wait_until(lambda: count_present(client, lasting) == 0)
-            wait_until(lambda: not any(offset(cluster, name) for name in cluster.names))
+            wait_for(lambda: count_present(client, lasting) == 0)
+            wait_for(lambda: not any(offset(cluster, name) for name in cluster.names))
             sleep(TTL_SECONDS)
             with load(cluster):
                 sleep(2 * TTL_SECONDS)

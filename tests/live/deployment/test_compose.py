@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from time import monotonic, sleep
 
@@ -19,6 +20,7 @@ from ruamel.yaml import YAML
 
 from kvbus import Client
 from kvbus.local.launch import readiness
+from tests.live.polling import wait_for
 from tests.live.ports import free_base_port
 from tests.tidy.tree import CHECKOUT
 
@@ -44,12 +46,10 @@ class Container:
         with self.log.open("wb") as log:
             self.process = subprocess.Popen([FOLDER / "entrypoint.sh"], env=self.settings, stderr=log)
 
-    def wait_for(self, said: str) -> str:
-        give_up = monotonic() + 30
-        while said not in (log := self.log.read_text(encoding="utf-8")):
-            assert monotonic() < give_up, log
-            sleep(0.02)
-        return log
+    def wait_for_log(self, text: str) -> str:
+        read_log = partial(self.log.read_text, encoding="utf-8")
+        wait_for(lambda: text in read_log(), read_log, seconds=30, pause_seconds=0.02)
+        return read_log()
 
     def stop(self) -> int:
         assert self.process is not None
@@ -107,14 +107,14 @@ def test_entrypoint_runs_a_cluster_that_is_healthy_and_stops_cleanly(
     for container in first:
         container.start()
     for container in first:
-        container.wait_for('"event": "serving"')
+        container.wait_for_log('"event": "serving"')
         while readiness(f"127.0.0.1:{container.port + 3}").get("members") != dict.fromkeys(NODES, "up"):
             sleep(0.02)
         assert _health_check(container) == 0
     with Client(f"tcp://127.0.0.1:{containers[0].port}") as client:
         client.put(b"cart", b"beer", w=3)
         joining.start()
-        joining.wait_for('"event": "serving"')
+        joining.wait_for_log('"event": "serving"')
         while readiness(f"127.0.0.1:{joining.port + 3}").get("members") != dict.fromkeys((*NODES, JOINS), "up"):
             sleep(0.02)
     assert [container.stop() for container in containers] == [0, 0, 0, 0]
@@ -124,19 +124,19 @@ def test_entrypoint_runs_a_cluster_that_is_healthy_and_stops_cleanly(
 def test_chown_does_not_delay_start_and_sigterm_interrupts_a_delayed_start(containers: list[Container]) -> None:
     node = containers[0]
     node.start()
-    node.wait_for('"event": "serving"')
+    node.wait_for_log('"event": "serving"')
     assert node.stop() == 0
 
     subprocess.run(["chown", "-R", f"{os.getuid()}:{os.getgid()}", node.data_dir], check=True)
     node.start()
-    assert "waiting" not in node.wait_for('"event": "serving"')
+    assert "waiting" not in node.wait_for_log('"event": "serving"')
     assert node.stop() == 0
 
     # The first start from a copied data directory waits for up to 15 seconds.
     shutil.move(node.data_dir, f"{node.data_dir}-before")
     shutil.copytree(f"{node.data_dir}-before", node.data_dir)
     node.start()
-    node.wait_for("waiting")
+    node.wait_for_log("waiting")
     begun = monotonic()
     assert node.stop() == 0
     assert monotonic() - begun < 2

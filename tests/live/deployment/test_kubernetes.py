@@ -19,7 +19,8 @@ from kvbus.autoscale.policy import Rules
 from kvbus.autoscale.providers.kubernetes import KubernetesError, KubernetesProvider
 from kvbus.autoscale.view import Member, View
 from tests.kubernetes_packages import need_kubernetes
-from tests.live.kubernetes_api import control_plane, wait_until
+from tests.live.kubernetes_api import control_plane
+from tests.live.polling import wait_for
 from tests.tidy.tree import CHECKOUT
 from tests.unit.autoscale.fake_cluster import seen
 
@@ -53,7 +54,7 @@ class Namespace:
         self.wait_for_pods(replicas)
 
     def wait_for_pods(self, number):
-        wait_until(lambda: len(self.get("pods")["items"]) == number, f"there are {number} pods")
+        wait_for(lambda: len(self.get("pods")["items"]) == number, f"expected {number} pods", pause_seconds=0.2)
 
     def wait_until_idle(self):
         """Wait for the controller's status updates, with which a patch of the whole StatefulSet would conflict."""
@@ -63,7 +64,7 @@ class Namespace:
             status = found["status"].get("observedGeneration"), found["status"]["replicas"]
             return status == (found["metadata"]["generation"], found["spec"]["replicas"])
 
-        wait_until(is_idle, "the StatefulSet's status is current")
+        wait_for(is_idle, "the StatefulSet's status is stale", pause_seconds=0.2)
 
     def claims(self):
         """Return the ids of the volume claims that are neither being deleted nor left to the garbage collector."""

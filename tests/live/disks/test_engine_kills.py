@@ -13,6 +13,7 @@ from time import monotonic, sleep
 import pytest
 
 from tests.live.engine_process import EngineProcess, Line, check_folder
+from tests.live.polling import wait_for
 from tests.live.written_keys import WrittenKeys
 
 SEED = 20_261_123
@@ -95,7 +96,9 @@ def test_the_worker_does_not_outlive_its_process(tmp_path: Path) -> None:
         workers = process.workers()
         assert workers
         process.kill()
-        give_up = monotonic() + _GONE_SECONDS
-        while any(map(is_alive, workers)):
-            assert monotonic() < give_up, "the worker still runs, and may write into the next process's folder"
-            sleep(0.01)
+        wait_for(
+            lambda: not any(map(is_alive, workers)),
+            "the worker still runs, and may write into the next process's folder",
+            seconds=_GONE_SECONDS,
+            pause_seconds=0.01,
+        )

@@ -21,6 +21,7 @@ import pytest
 from kvbus.local.process import send_signal
 from tests.live.command_server import environment
 from tests.live.engine_process import EngineProcess, Line, check_folder
+from tests.live.polling import wait_for
 from tests.live.private_mounts import PrivateMounts, make_image, need_images
 from tests.live.written_keys import WrittenKeys
 
@@ -153,10 +154,12 @@ def test_nothing_stays_mounted_when_the_tests_are_killed(tmp_path: Path) -> None
         assert len(loop_devices(tmp_path / "image")) == 1
         owner.send_signal(signal.SIGKILL)
     try:
-        give_up = monotonic() + _GONE_SECONDS
-        while loop_devices(tmp_path / "image") or Path(f"/proc/{writer}").exists():
-            assert monotonic() < give_up, f"left: {loop_devices(tmp_path / 'image')}"
-            sleep(0.02)
+        wait_for(
+            lambda: not (loop_devices(tmp_path / "image") or Path(f"/proc/{writer}").exists()),
+            lambda: f"left: {loop_devices(tmp_path / 'image')}",
+            seconds=_GONE_SECONDS,
+            pause_seconds=0.02,
+        )
     finally:
         for worker in workers:
             send_signal(worker, signal.SIGKILL)

@@ -13,8 +13,8 @@ import ssl
 import subprocess
 import sys
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
-from time import monotonic, sleep
 from urllib.parse import quote
 
 import pytest
@@ -23,10 +23,10 @@ from kvbus import Client
 from kvbus.errors import ConfigError
 from kvbus.gateway.http import connection, watches
 from kvbus.gateway.settings import Address
+from tests.live import polling
 from tests.live.http_fuzzer import fuzz
 from tests.live.http_gateway import Http, http_gateway
-from tests.live.local_cluster import LocalCluster, run_kvbus
-from tests.live.ports import free_base_port
+from tests.live.local_cluster import local_cluster, run_kvbus
 from tests.tidy.tree import CHECKOUT
 
 KEYSPACES = """
@@ -39,20 +39,16 @@ conflicts = "newest"
 typed = true
 """
 PAGE = (CHECKOUT / "docs/guides/gateway.md").read_text(encoding="utf-8")
+wait_for = partial(polling.wait_for, seconds=30, pause_seconds=0.02)
 
 
 @pytest.fixture(scope="module")
 def secured(tmp_path_factory):
     folder = tmp_path_factory.mktemp("gateway")
-    (folder / "extra.toml").write_text(KEYSPACES, encoding="utf-8")
     for arguments in ([], ["reader", "--role", "read"], ["shop", "--role", "write", "--ks", "cache"]):
         assert run_kvbus("keygen", *arguments, "--keys", str(folder / "keys")).returncode == 0
-    cluster = LocalCluster(folder)
-    cluster.command("up", "--secure", "--base-port", str(free_base_port(3)), "--config", str(folder / "extra.toml"))
-    try:
+    with local_cluster(folder, settings=KEYSPACES, secure=True) as cluster:
         yield cluster
-    finally:
-        cluster.command("down")
 
 
 @pytest.fixture(scope="module")
@@ -63,15 +59,8 @@ def admin(secured):
 @pytest.fixture(scope="module")
 def http(admin):
     with http_gateway(**admin, hosts=["gateway"]) as gateway:
-        wait_until(lambda: gateway("PUT", "/v1/kv/ledger/ready", b"").status == 204)
+        wait_for(lambda: gateway("PUT", "/v1/kv/ledger/ready", b"").status == 204)
         yield gateway
-
-
-def wait_until(condition):
-    give_up = monotonic() + 30
-    while not condition():
-        assert monotonic() < give_up
-        sleep(0.02)
 
 
 def next_event(response):
@@ -227,7 +216,7 @@ def test_watch_streams_changes_and_a_disconnect_frees_its_place(http, monkeypatc
             with stream.getresponse() as events:
                 return events.status == 200
 
-    wait_until(can_watch)
+    wait_for(can_watch)
 
 
 def test_stalled_clients_are_disconnected_and_delay_nobody(admin, monkeypatch):
@@ -240,7 +229,7 @@ def test_stalled_clients_are_disconnected_and_delay_nobody(admin, monkeypatch):
         never_reads = stack.enter_context(http.raw())
         never_reads.sendall(b"GET /v1/kv/default/large HTTP/1.1\r\nHost: localhost\r\n\r\n" * 1500)
         assert http("GET", "/v1/kv/default/large").status == 200
-        wait_until(lambda: b'kvbus_gateway_connections{protocol="http"} 1.0' in http("GET", "/metrics").body)
+        wait_for(lambda: b'kvbus_gateway_connections{protocol="http"} 1.0' in http("GET", "/metrics").body)
         served = re.search(rb'requests_total\{operation="get",protocol="http"\} (\d+)', http("GET", "/metrics").body)
         assert int(served[1]) < 1500
 
@@ -329,4 +318,4 @@ def test_fuzzed_requests_cause_no_crash_or_hang(admin):
         print(f"KVBUS_FUZZ_SEED={seed}")
         statuses = fuzz(http, keyspaces, seed, float(os.environ.get("KVBUS_FUZZ_SECONDS", "2")))
         print(statuses.total(), dict(statuses))
-        wait_until(lambda: b'kvbus_gateway_connections{protocol="http"} 1.0' in http("GET", "/metrics").body)
+        wait_for(lambda: b'kvbus_gateway_connections{protocol="http"} 1.0' in http("GET", "/metrics").body)

@@ -7,8 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.live.local_cluster import LocalCluster, run_kvbus
-from tests.live.ports import free_base_port
+from tests.live.local_cluster import local_cluster, run_kvbus
 from tests.live.process_memory import GATEWAY_MIB, NODE_MIB, peak_mib
 from tests.live.redis_gateway import PATIENT, redis_gateway
 
@@ -18,12 +17,8 @@ def nodes(tmp_path_factory):
     folder = tmp_path_factory.mktemp("create")
     for arguments in ([], ["shop", "--role", "write"]):
         assert run_kvbus("keygen", *arguments, "--keys", str(folder / "keys")).returncode == 0
-    cluster = LocalCluster(folder)
-    cluster.command("up", "--secure", "--base-port", str(free_base_port(3)))
-    try:
+    with local_cluster(folder, secure=True) as cluster:
         yield cluster
-    finally:
-        cluster.command("down")
 
 
 def creating_gateway(nodes, keyspace):

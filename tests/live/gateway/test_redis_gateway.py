@@ -14,8 +14,7 @@ from time import sleep
 import pytest
 import redis
 
-from tests.live.local_cluster import LocalCluster, run_kvbus
-from tests.live.ports import free_base_port
+from tests.live.local_cluster import local_cluster, run_kvbus
 from tests.live.redis_gateway import (
     PATIENT,
     Visitor,
@@ -32,15 +31,10 @@ KEYSPACES = '[keyspaces.default]\nmode = "cp"\nplacement = "one"\ntyped = true\n
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory):
     folder = tmp_path_factory.mktemp("redis")
-    (folder / "extra.toml").write_text(KEYSPACES, encoding="utf-8")
     for arguments in ([], ["reader", "--role", "read"]):
         assert run_kvbus("keygen", *arguments, "--keys", str(folder / "keys")).returncode == 0
-    cluster, port = LocalCluster(folder), str(free_base_port(1))
-    cluster.command("up", "--secure", "--nodes", "1", "--base-port", port, "--config", str(folder / "extra.toml"))
-    try:
+    with local_cluster(folder, nodes=1, settings=KEYSPACES, secure=True) as cluster:
         yield cluster
-    finally:
-        cluster.command("down")
 
 
 @pytest.fixture(scope="module")

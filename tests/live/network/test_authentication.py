@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from shutil import copyfile
@@ -17,9 +17,11 @@ from kvbus.errors import ClientError, Unauthorized
 from kvbus.local.temporary import TemporaryCluster
 from kvbus.security import new_keys
 from kvbus.security.key_files import client_key
+from tests.live import polling
 
 SOON_SECONDS = 2.0
 PATIENCE_SECONDS = 15.0
+wait_for = partial(polling.wait_for, seconds=PATIENCE_SECONDS, pause_seconds=0.02)
 
 
 @pytest.fixture(scope="module")
@@ -29,7 +31,7 @@ def locked() -> Iterator[TemporaryCluster]:
         keys = running.folder / "keys"
         new_keys.add_client(keys, "reader", "read", [])
         new_keys.add_client(keys, "till", "write", ["cart"])
-        wait_until(lambda: all_logged(running, '"till"'))
+        wait_for(lambda: all_logged(running, '"till"'))
         yield running
 
 
@@ -40,13 +42,6 @@ def logged(cluster: TemporaryCluster, words: str) -> list[str]:
 
 def all_logged(cluster: TemporaryCluster, words: str) -> bool:
     return len(logged(cluster, words)) == len(cluster.nodes)
-
-
-def wait_until(is_so: Callable[[], object]) -> None:
-    give_up = monotonic() + PATIENCE_SECONDS
-    while not is_so():
-        assert monotonic() < give_up, "it did not come about"
-        sleep(0.02)
 
 
 def refused(cluster: TemporaryCluster, port: str, reason: str) -> float:
@@ -90,8 +85,8 @@ def test_invalid_credentials_are_rejected_counted_and_logged(locked: TemporaryCl
         (locked.key, peers, "peer", "unknown key", "the node does not know this client's key"),
     ):
         # The node may not notice a connection that the client closes first.
-        wait_until(partial(told_and_counted, locked, (port, reason), where, key, message))
-        wait_until(partial(logged, locked, f'"port": "{port}", "reason": "{reason}"'))
+        wait_for(partial(told_and_counted, locked, (port, reason), where, key, message))
+        wait_for(partial(logged, locked, f'"port": "{port}", "reason": "{reason}"'))
     with locked.cluster_client() as client:
         assert client.get(b"auth/x").values == []
 
@@ -114,24 +109,24 @@ def test_role_and_keyspaces_restrict_a_client(locked: TemporaryCluster) -> None:
         till.put(b"auth/role", b"1")
     with locked.client("n1") as admin:
         admin.admin("flush", {})
-    wait_until(lambda: '"client": "admin", "op": "admin.flush"' in locked.nodes["n1"].log.read_text())
+    wait_for(lambda: '"client": "admin", "op": "admin.flush"' in locked.nodes["n1"].log.read_text())
 
 
 def test_revoked_key_is_rejected_promptly(locked: TemporaryCluster) -> None:
     keys = locked.folder / "keys"
     path = new_keys.add_client(keys, "guest", "write", [])
     before = (keys / "clients.toml").read_text()
-    wait_until(lambda: all_logged(locked, '"guest"'))
+    wait_for(lambda: all_logged(locked, '"guest"'))
     with Client([node.client for node in locked.nodes.values()], key=path) as guest:
         guest.put(b"auth/guest", b"1")
         (keys / "clients.toml").write_text(before[: before.index("\n[guest]")])
         withdrawn_at = monotonic()
         with pytest.raises(Unauthorized, match=r"does not know|withdrawn"):
-            wait_until(lambda: not guest.put(b"auth/guest", b"2"))
+            wait_for(lambda: not guest.put(b"auth/guest", b"2"))
         assert monotonic() - withdrawn_at < SOON_SECONDS
     refusal = pytest.raises(Unauthorized, match=r"does not know|withdrawn")
     with Client(locked.nodes["n1"].client, key=path) as guest, refusal:
-        wait_until(lambda: not guest.get(b"auth/guest"))
+        wait_for(lambda: not guest.get(b"auth/guest"))
 
 
 def test_invalid_clients_file_is_ignored(locked: TemporaryCluster) -> None:
@@ -139,7 +134,7 @@ def test_invalid_clients_file_is_ignored(locked: TemporaryCluster) -> None:
     before = clients.read_text()
     try:
         clients.write_text("[admin\n")
-        wait_until(lambda: all_logged(locked, '"keys_not_read"'))
+        wait_for(lambda: all_logged(locked, '"keys_not_read"'))
         with locked.cluster_client() as client:
             client.put(b"auth/broken", b"1")
     finally:

@@ -6,12 +6,13 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from random import Random
-from time import monotonic, sleep
+from time import monotonic
 
 import pytest
 
 from kvbus.client import Client, GetReply, PutReply
 from tests.live.placed_nodes import DIE_WITH_PARENT, PlacedNodes, placed_nodes
+from tests.live.polling import wait_for
 from tests.live.private_mounts import need_tools
 from tests.live.wire_socket import WireSocket
 
@@ -51,10 +52,7 @@ def many_clients(address: str) -> Iterator[None]:
 
 def wait_until_full(nodes: PlacedNodes) -> None:
     """Wait until the node reaches its open file limit."""
-    give_up = monotonic() + _STORM_SECONDS
-    while open_files(nodes) < _FILES:
-        assert monotonic() < give_up, open_files(nodes)
-        sleep(0.05)
+    wait_for(lambda: open_files(nodes) >= _FILES, lambda: open_files(nodes), seconds=_STORM_SECONDS, pause_seconds=0.05)
 
 
 def open_files(nodes: PlacedNodes) -> int:

@@ -4,6 +4,7 @@ import shutil
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from ctypes import CDLL
+from functools import partial
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -16,11 +17,13 @@ from kvbus.errors import RequestTimeout
 from kvbus.local.launch import readiness
 from kvbus.local.temporary import TemporaryCluster
 from kvbus.wire.handshake import INCARNATION_SECONDS
+from tests.live import polling
 from tests.live.private_mounts import need_tools
 
 CLONE_NEWNET = 0x40000000
 MIB = 1 << 20
 VALUES = {b"large-%d" % number: Random(number).randbytes(MIB) for number in range(4)}
+wait_for = partial(polling.wait_for, seconds=150, pause_seconds=0.5)
 
 
 @pytest.fixture
@@ -48,13 +51,6 @@ def throttle():
             yield limit
         finally:
             assert libc.setns(original.fileno(), CLONE_NEWNET) == 0
-
-
-def wait_for(is_true):
-    deadline = monotonic() + 150
-    while not is_true():
-        assert monotonic() < deadline
-        sleep(0.5)
 
 
 def digests(cluster, name):

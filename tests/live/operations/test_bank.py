@@ -2,6 +2,7 @@
 
 import shutil
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -14,6 +15,7 @@ from kvbus import Client
 from kvbus.errors import ClientError
 from kvbus.local.launch import readiness
 from kvbus.torture.checks.bank import Audit, Transfer, check_bank
+from tests.live import polling
 from tests.live.local_cluster import local_cluster, run_kvbus
 
 SETTINGS = """
@@ -27,6 +29,7 @@ placement = "one"
 EXPECTED_ERRORS = ("conflict", "timeout", "no_quorum", "unreachable", "shutting_down", "stale_epoch", "overloaded")
 # Peers reject a new data directory for a node that started less than 15 seconds ago.
 BETWEEN_STARTS_SECONDS = 16.0
+wait_for = partial(polling.wait_for, seconds=90, pause_seconds=0.1)
 
 
 class Bank:
@@ -84,13 +87,6 @@ def run_client(banks, addresses, routing, seed, is_over):
             except ClientError as error:
                 if error.code not in EXPECTED_ERRORS:
                     raise
-
-
-def wait_for(is_true, what):
-    deadline = monotonic() + 90
-    while not is_true():
-        assert monotonic() < deadline, f"timed out waiting for {what}"
-        sleep(0.1)
 
 
 def inject_faults(cluster, banks, is_short):

@@ -3,6 +3,7 @@
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from random import Random
 from threading import Event, Lock
@@ -16,19 +17,14 @@ from kvbus.local.launch import readiness
 from kvbus.local.temporary import TemporaryCluster
 from kvbus.torture.checks.typed import check_typed
 from kvbus.torture.workloads.typed import TypedOperations
+from tests.live import polling
 from tests.typed_calls import perform
 
 MODES = ("ap", "cp")
 FOUNDERS = ("n1", "n2", "n3", "n4")
 PATIENCE_SECONDS = 90.0
 EXPECTED_ERRORS = {"timeout", "no_quorum", "unreachable", "shutting_down", "overloaded", "stale_epoch"}
-
-
-def wait_for(condition):
-    give_up = monotonic() + PATIENCE_SECONDS
-    while not condition():
-        assert monotonic() < give_up
-        sleep(0.2)
+wait_for = partial(polling.wait_for, seconds=PATIENCE_SECONDS, pause_seconds=0.2)
 
 
 def wait_until_ready(cluster):

@@ -13,6 +13,7 @@ import pytest
 
 from kvbus.client import AsyncClient
 from tests.live.local_cluster import LocalCluster, local_cluster, run_kvbus
+from tests.live.polling import wait_for
 from tests.live.wire_socket import WireSocket, code_of
 
 Json = dict[str, Any]
@@ -51,12 +52,14 @@ def states(cluster: LocalCluster, name: str) -> dict[str, str]:
     return {node["name"]: node["status"] for node in nodes}
 
 
-def wait_for(cluster: LocalCluster, name: str, down: set[str]) -> None:
+def wait_until_down(cluster: LocalCluster, name: str, down: set[str]) -> None:
     """Wait until ``name`` sees exactly these nodes down."""
-    give_up = monotonic() + PATIENCE_SECONDS
-    while {other for other, state in states(cluster, name).items() if state == "down"} != down:
-        assert monotonic() < give_up, f"{name} sees {states(cluster, name)}"
-        sleep(0.05)
+    wait_for(
+        lambda: {other for other, state in states(cluster, name).items() if state == "down"} == down,
+        lambda: f"{name} sees {states(cluster, name)}",
+        seconds=PATIENCE_SECONDS,
+        pause_seconds=0.05,
+    )
 
 
 def least_seconds(wire: WireSocket, **fields: object) -> float:
@@ -77,9 +80,9 @@ def test_both_sides_of_a_partition_serve_and_the_minority_reports_degraded(break
     report = as_json(breakable, "partition", "n1 | n2,n3")
     assert report["ways"] == [["n1", "n2"], ["n1", "n3"], ["n2", "n1"], ["n3", "n1"]]
     assert (report["kept_by"], report["failed"]) == (["n1", "n2", "n3"], [])
-    wait_for(breakable, "n1", {"n2", "n3"})
+    wait_until_down(breakable, "n1", {"n2", "n3"})
     for name in ("n2", "n3"):
-        wait_for(breakable, name, {"n1"})
+        wait_until_down(breakable, name, {"n1"})
     with breakable.connect("n1") as lone, breakable.connect("n2") as rest:
         left, right = (wire.ask(op="put", key=b"cut-cart", value=side) for wire, side in ((lone, b"A"), (rest, b"B")))
         assert (left["ok"], left["degraded"], left["acks"]) == (True, True, 1)
@@ -90,7 +93,7 @@ def test_both_sides_of_a_partition_serve_and_the_minority_reports_degraded(break
         assert rest.ask(op="get", key=b"cut-cart")["values"] == [b"B"]
         assert as_json(breakable, "heal") == {"healed": ["n1", "n2", "n3"], "not_running": [], "failed": []}
         for name in breakable.names:
-            wait_for(breakable, name, set())
+            wait_until_down(breakable, name, set())
         breakable.wait_until_whole()
         found: Any = lone.ask(op="get", key=b"cut-cart", r=3)["values"]
         assert sorted(found) == [b"A", b"B"]
@@ -125,15 +128,15 @@ def test_every_node_reports_an_isolated_node_as_down(breakable: LocalCluster) ->
 
 def test_one_way_partition_drops_only_that_link_at_both_ends(breakable: LocalCluster) -> None:
     run(breakable, "partition", "n1 -> n2")
-    wait_for(breakable, "n1", {"n2"})
-    wait_for(breakable, "n2", {"n1"})
+    wait_until_down(breakable, "n1", {"n2"})
+    wait_until_down(breakable, "n2", {"n1"})
     assert states(breakable, "n3") == {"n1": "up", "n2": "up", "n3": "up"}
     with breakable.connect("n1") as wire:
         put = wire.ask(op="put", key=b"cut-one-way", value=b"v", w=2)
         assert (put["ok"], put.get("degraded")) == (True, None), "n3 still hears n1"
     run(breakable, "heal")
     for name in ("n1", "n2"):
-        wait_for(breakable, name, set())
+        wait_until_down(breakable, name, set())
 
 
 @pytest.mark.slow
@@ -176,16 +179,17 @@ def test_clogged_link_stays_up_and_delivers_its_frames_after_heal(breakable: Loc
         held = [rule["held_bytes"] for rule in as_json(breakable, "fault", "list")["faults"]]
         assert min(held) > 0
         run(breakable, "heal")
-        give_up = monotonic() + PATIENCE_SECONDS
-        while far.ask(op="get", key=b"cut-clogged", r=1)["values"] != [b"v"]:
-            assert monotonic() < give_up
-            sleep(0.01)
+        wait_for(
+            lambda: far.ask(op="get", key=b"cut-clogged", r=1)["values"] == [b"v"],
+            seconds=PATIENCE_SECONDS,
+            pause_seconds=0.01,
+        )
 
 
 @pytest.mark.long
 def test_network_partition_persists_when_one_side_restarts(breakable: LocalCluster) -> None:
     run(breakable, "partition", "n1 | n2,n3")
-    wait_for(breakable, "n2", {"n1"})
+    wait_until_down(breakable, "n2", {"n1"})
     breakable.kill("n1")
     begun = monotonic()
     result = run(breakable, "cluster", "start", "n1")
@@ -196,7 +200,7 @@ def test_network_partition_persists_when_one_side_restarts(breakable: LocalClust
     assert states(breakable, "n1") == {"n1": "up", "n2": "down", "n3": "down"}
     run(breakable, "heal")
     for name in breakable.names:
-        wait_for(breakable, name, set())
+        wait_until_down(breakable, name, set())
 
 
 def test_paused_node_is_listed_misses_fault_rules_and_resumes(breakable: LocalCluster) -> None:

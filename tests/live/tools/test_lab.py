@@ -11,7 +11,6 @@ import sys
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
-from time import monotonic, sleep
 from typing import Any
 
 import pytest
@@ -20,6 +19,7 @@ from kvbus.cli.faults.lab.namespaces import check_machine, check_tools, check_us
 from kvbus.errors import ConfigError
 from tests.live.command_server import environment
 from tests.live.local_cluster import run_kvbus
+from tests.live.polling import wait_for
 
 _GONE_SECONDS = 20.0
 _TOOLS = ("ip", "mount", "nft", "nsenter", "setpriv", "unshare")
@@ -111,10 +111,9 @@ def family(pid: int) -> list[int]:
 
 
 def wait_until_gone(pids: list[int]) -> None:
-    give_up = monotonic() + _GONE_SECONDS
-    while left := sorted(parents().keys() & set(pids)):
-        assert monotonic() < give_up, f"still there after {_GONE_SECONDS} s: {left}"
-        sleep(0.02)
+    wait_for(
+        lambda: parents().keys().isdisjoint(pids), f"one of {pids} runs", seconds=_GONE_SECONDS, pause_seconds=0.02
+    )
 
 
 @pytest.mark.long

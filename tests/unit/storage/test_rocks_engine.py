@@ -6,7 +6,6 @@ import resource
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from time import monotonic, sleep
 
 import pytest
 
@@ -23,6 +22,7 @@ from kvbus_storage.rocks.database import Database
 from kvbus_storage.rocks.engine import RocksEngine
 from kvbus_storage.rocks.opening import open_rocks
 from kvbus_storage.rocks.torn_log import ends_torn
+from tests.live.polling import wait_for
 from tests.workers import NO_WORKER
 
 LOWEST, HIGHEST = b"", b"\xff" * 40
@@ -266,10 +266,7 @@ def test_manual_flush_or_compaction_shows_in_stats_until_done(disk: OsFolder, or
             engine.flush()
     getattr(engine, order)()
     assert engine.stats()[stat] > 0
-    give_up = monotonic() + 60
-    while engine.stats()[stat]:
-        assert monotonic() < give_up
-        sleep(0.01)
+    wait_for(lambda: not engine.stats()[stat], seconds=60, pause_seconds=0.01)
     assert engine.stats()["memtable_bytes"] < 1 << 20
     assert engine.stats()["log_bytes"] < 1 << 20
     engine.close()
@@ -281,17 +278,10 @@ def test_space_of_many_purged_keys_is_reclaimed_within_about_a_minute(disk: OsFo
     keys = [b"%04d" % number for number in range(2000)]
     engine.apply(keys, [bytes(200)] * len(keys))
     engine.flush()
-    wait_until(lambda: engine.stats()["table_bytes"] > 400_000)
+    wait_for(lambda: engine.stats()["table_bytes"] > 400_000, seconds=30)
     engine.purge(keys)
     assert not engine.flush_due()
     clock.now_s += 60
     assert engine.flush_due()
-    wait_until(lambda: engine.stats()["table_bytes"] < 10_000)
+    wait_for(lambda: engine.stats()["table_bytes"] < 10_000, seconds=30)
     engine.close()
-
-
-def wait_until(is_so: Callable[[], bool]) -> None:
-    give_up = monotonic() + 30
-    while not is_so():
-        assert monotonic() < give_up
-        sleep(0.01)
