@@ -31,9 +31,10 @@ import typer
 
 from benchmarks.harness.machine import describe_machine, thread_usage
 from benchmarks.harness.measurement import VALUE_BYTES, BenchmarkError
-from benchmarks.harness.processes import CHECKOUT, Children, free_ports, module, run
+from benchmarks.harness.processes import CHECKOUT, Children, module, run
 from kvbus import AsyncClient, Client, ClientError
-from kvbus.local.folder import PORTS_PER_NODE, ClusterFolder
+from kvbus.local.folder import ClusterFolder
+from tests.live.ports import free_base_port
 
 # The number of Raft groups that ``kvbus init`` chooses for each cluster size.
 _RAFT_GROUPS = {3: 8, 6: 16, 12: 32}
@@ -133,7 +134,7 @@ def new_cluster(parent: Path, size: int, *, copysets: bool) -> Generator[Cluster
         )
         cluster = Cluster(folder)
         children.cleanup.callback(cluster.stop)
-        base = free_ports(_LARGEST * PORTS_PER_NODE)
+        base = free_base_port(_LARGEST)
         cluster.command("up", "--nodes", str(size), "--base-port", str(base), "--config", str(settings))
         for keyspace in ("default", "strong"):
             with Client(cluster.addresses, keyspace=keyspace, deadline_ms=_DEADLINE_MS) as client:

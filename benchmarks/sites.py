@@ -13,22 +13,30 @@ import re
 import subprocess
 from collections.abc import Callable, Sequence
 from functools import partial
+from hashlib import shake_128
+from random import random, randrange
 from statistics import median
 from time import monotonic, sleep
 from typing import Annotated
 
 import typer
 
-from benchmarks.loads.steady import key_of, under_load, value_of, wait_for, wait_until_quiet, write_all
-from kvbus import GetReply
+from benchmarks.harness.machine import cpu_seconds
+from benchmarks.harness.measurement import VALUE_BYTES
+from benchmarks.loads.open_loop import Measurement, WrongResult, under_load
+from kvbus import AsyncClient, Client, GetReply
 from kvbus.config.data_centres import Sites
 from kvbus.local.temporary import TemporaryCluster
+from tests.live.polling import wait_for
 
 _EAST, _WEST = ("n1", "n2", "n3"), ("n4", "n5", "n6")
 _DELAY_MS = 80
 _SAMPLE_STEP = 401
+_PUT_SHARE, _BATCH_KEYS = 0.1, 2000
+_QUIET_SECONDS, _QUIET_SHARE = 12.0, 0.02
 _AFTER_SECONDS = 70
 """By this time after the recovery, anti-entropy has compared all replicas."""
+_wait_for = partial(wait_for, seconds=1200, pause_seconds=1)
 
 
 def main(
@@ -39,7 +47,7 @@ def main(
     with TemporaryCluster(sites=Sites.of({"east": 3, "west": 3}), delay_ms=_DELAY_MS) as cluster:
         with cluster.client("n1", deadline_ms=60_000) as client:
             write_all(client, keys)
-        wait_until_quiet(cluster)
+        _wait_for(partial(_is_quiet, cluster), "the nodes are busy")
         _one_at_a_time(cluster, "AP", min(keys, 1000))
         _lose_west(cluster, keys, away)
     os.environ["KVBUS_CLUSTER__LEADER_DC"] = "east"
@@ -47,6 +55,39 @@ def main(
     with TemporaryCluster(keyspaces={"default": {"mode": "cp"}}, sites=sites, delay_ms=_DELAY_MS) as cluster:
         sleep(10)
         _one_at_a_time(cluster, "CP", 50)
+
+
+def key_of(number: int) -> bytes:
+    return b"key-%012d" % number
+
+
+def value_of(number: int, generation: int) -> bytes:
+    """Return the incompressible value of a key in the given generation."""
+    return shake_128(b"%d %d" % (number, generation)).digest(VALUE_BYTES)
+
+
+def write_all(client: Client, keys: int, generation: int = 0) -> None:
+    """Write each key once."""
+    for first in range(0, keys, _BATCH_KEYS):
+        client.put_many({key_of(at): value_of(at, generation) for at in range(first, min(first + _BATCH_KEYS, keys))})
+
+
+def _is_quiet(cluster: TemporaryCluster) -> bool:
+    """Return whether the nodes have finished the background work that follows writes."""
+    pids = [node.pid for node in cluster.nodes.values() if node.pid is not None]
+    before = cpu_seconds(pids) or 0.0
+    sleep(_QUIET_SECONDS)
+    return (cpu_seconds(pids) or 0.0) - before < _QUIET_SECONDS * _QUIET_SHARE * len(pids)
+
+
+async def _request(keys: int, generation: int, client: AsyncClient) -> str:
+    number = randrange(keys)
+    if random() < _PUT_SHARE:
+        await client.put(key_of(number), value_of(number, generation))
+        return "put"
+    if not (await client.get(key_of(number))).values:
+        raise WrongResult("a get found no value")
+    return "get"
 
 
 def _one_at_a_time(cluster: TemporaryCluster, mode: str, count: int) -> None:
@@ -65,7 +106,9 @@ def _one_at_a_time(cluster: TemporaryCluster, mode: str, count: int) -> None:
 
 
 def _lose_west(cluster: TemporaryCluster, keys: int, away: float) -> None:
-    measure = partial(under_load, [cluster.nodes[name].client for name in _EAST], keys)
+    def measure(work: Callable[[], object], generation: int = 0) -> Measurement:
+        return under_load([cluster.nodes[name].client for name in _EAST], partial(_request, keys, generation), work)
+
     print("both up:   ", measure(partial(sleep, 20)), flush=True)
     before = _wan_bytes(cluster)
     with cluster.client("n1", deadline_ms=60_000) as client:
@@ -85,9 +128,9 @@ def _lose_west(cluster: TemporaryCluster, keys: int, away: float) -> None:
             with cluster.client(name, deadline_ms=60_000) as client:
                 client.ping()
         cluster.apply_dc_delay(*_WEST)
-        wait_for("the replicas to converge", lambda: not _stale(cluster, range(0, keys, _SAMPLE_STEP)))
+        _wait_for(lambda: not _stale(cluster, range(0, keys, _SAMPLE_STEP)))
         print(f"a sample of the western replicas is up to date after {monotonic() - started_at:.0f} s", flush=True)
-        wait_for("the replicas to converge", lambda: not _stale(cluster, range(keys)))
+        _wait_for(lambda: not _stale(cluster, range(keys)))
         print(f"all western replicas are up to date after {monotonic() - started_at:.0f} s", flush=True)
         sleep(max(0.0, started_at + _AFTER_SECONDS - monotonic()))
 

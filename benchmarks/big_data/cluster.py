@@ -9,24 +9,27 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from time import monotonic, sleep
 
 from benchmarks.big_data.bounds import BEYOND_BUDGET_MIB, Bounds, PeakMemory
 from benchmarks.harness import processes
 from benchmarks.harness.measurement import BenchmarkError, Sample
-from benchmarks.loads.mixed import DataSet, MixedLoad
-from benchmarks.loads.steady import RATE, wait_for
+from benchmarks.loads.mixed import DataSet, mixed_request
+from benchmarks.loads.open_loop import RATE, under_load
 from kvbus import ClientError
 from kvbus.local.launch import readiness
 from kvbus.local.temporary import TemporaryCluster
 from kvbus.wire.handshake import INCARNATION_SECONDS
 from kvbus_storage.options import EngineOptions
+from tests.live.polling import wait_for
 
 _LOAD_STEPS = 20
 _CATCH_UP_SECONDS = 60
 _EVENT_SECONDS = 7200.0
 _CHECKED_KEYS = 200
 _VICTIM = "n3"
+_wait_for = partial(wait_for, seconds=_EVENT_SECONDS, pause_seconds=1)
 
 
 def run(modes: Sequence[str], keys: int, value_bytes: int, budget_mib: int, down_seconds: int) -> Bounds:
@@ -36,25 +39,41 @@ def run(modes: Sequence[str], keys: int, value_bytes: int, budget_mib: int, down
     print(f"{keys:,} keys of {value_bytes:,} bytes, memory budget {budget_mib} MiB, {RATE} operations per second")
     print(f"{'event':<18}{'seconds':>9}{'p50, ms':>9}{'p99, ms':>9}{'memory, MiB':>13}{'failed':>8}", flush=True)
     bounds, data_sets = Bounds(), [DataSet(mode, value_bytes) for mode in modes]
-    with TemporaryCluster(3, {mode: {"mode": mode} for mode in modes}) as cluster:
-        events = _Events(cluster, data_sets)
-        events.measure("load", partial(events.load, keys // len(modes)))
-        events.measure("rolling restart", events.restart_each_node)
-        earlier = [len(data.changes) for data in data_sets]
-        events.measure("one node down", partial(events.keep_down, down_seconds))
-        missed = [list(data.changes)[count:] for data, count in zip(data_sets, earlier, strict=True)]
-        catch_up_seconds = events.measure("catch-up", partial(events.catch_up, missed))
-        # Peers refuse an empty data directory for a node that has only just started.
-        events.measure("no event", partial(sleep, 2 * INCARNATION_SECONDS))
-        events.measure("rebuild", events.rebuild)
-        events.measure("join", events.join)
-        events.measure("backup", events.back_up)
-        bounds.check("lost or wrong keys", sum(data.count_wrong_keys(events.addresses) for data in data_sets), 0)
+    keyspaces = {mode: {"mode": mode} for mode in modes}
+    with TemporaryDirectory() as folder:
+        with TemporaryCluster(3, keyspaces) as cluster:
+            events, backup, dump = _Events(cluster, data_sets), f"{folder}/backup", f"{folder}/dump.jsonl"
+            events.measure("load", partial(events.load, keys // len(modes)))
+            events.measure("rolling restart", events.restart_each_node)
+            earlier = [len(data.changes) for data in data_sets]
+            events.measure("one node down", partial(events.keep_down, down_seconds))
+            missed = [list(data.changes)[count:] for data, count in zip(data_sets, earlier, strict=True)]
+            catch_up_seconds = events.measure("catch-up", partial(events.catch_up, missed))
+            # Peers refuse an empty data directory for a node that has only just started.
+            events.measure("no event", partial(sleep, 2 * INCARNATION_SECONDS))
+            events.measure("rebuild", events.rebuild)
+            events.measure("join", events.join)
+            events.measure("backup", partial(_run_command, cluster, "backup", backup))
+            bounds.check("lost or wrong keys", sum(data.count_wrong_keys(events.addresses) for data in data_sets), 0)
+            _time_command(cluster, "dump", "--all-keyspaces", "--output", dump)
+        for command in (("restore", backup), ("load", dump)):
+            with TemporaryCluster(3, keyspaces) as empty:
+                _time_command(empty, *command)
     bounds.check("failed operations", events.failures, 0)
     bounds.check("catch-up, s", catch_up_seconds, _CATCH_UP_SECONDS)
     backlog_mib = EngineOptions(memory_bytes=budget_mib << 20).max_frozen_bytes >> 20
     bounds.check("memory of a node and its worker, MiB", events.peak_mib, budget_mib + backlog_mib + BEYOND_BUDGET_MIB)
     return bounds
+
+
+def _run_command(cluster: TemporaryCluster, *arguments: str) -> None:
+    processes.run(processes.module("kvbus", *arguments, "--connect", cluster.nodes["n1"].client), _EVENT_SECONDS)
+
+
+def _time_command(cluster: TemporaryCluster, *arguments: str) -> None:
+    started_at = monotonic()
+    _run_command(cluster, *arguments)
+    print(f"{'kvbus ' + arguments[0]:<18}{monotonic() - started_at:9.0f}", flush=True)
 
 
 class _Events:
@@ -68,14 +87,13 @@ class _Events:
     def measure(self, name: str, event: Callable[[], None]) -> float:
         """Run an event under load, print its figures and return its duration in seconds."""
         memory = PeakMemory(lambda: [node.pid for node in list(self._cluster.nodes.values()) if node.pid])
-        load, started_at = MixedLoad(self.addresses, self._data_sets), monotonic()
-        load.run_during(event)
-        seconds, peak_mib, failures = monotonic() - started_at, memory.stop(), load.failures.total()
-        sample = Sample.of(load.latencies_us, seconds)
+        load = under_load(self.addresses, partial(mixed_request, self._data_sets), event)
+        seconds, peak_mib, failures = load.seconds, memory.stop(), load.failures.total()
+        sample = Sample.of(load.all_latencies_us(), seconds)
         latencies = f"{sample.p50_us / 1000:9.1f}{sample.p99_us / 1000:9.1f}"
         print(f"{name:<18}{seconds:9.0f}{latencies}{peak_mib:13}{failures:8}", flush=True)
         for cause, count in load.failures.most_common(5):
-            print(f"  {count} times in {cause}", flush=True)
+            print(f"  {count} times {cause}", flush=True)
         self.failures += failures
         self.peak_mib = max(self.peak_mib, peak_mib)
         return seconds
@@ -102,7 +120,9 @@ class _Events:
         """Start the stopped node, and wait until its own replicas have every change that it missed."""
         self._start(_VICTIM)
         for data, numbers in zip(self._data_sets, missed, strict=True):
-            wait_for("the catch-up", partial(self._has_changes, data, [each for each in numbers if data.changes[each]]))
+            _wait_for(
+                partial(self._has_changes, data, [each for each in numbers if data.changes[each]]), "the catch-up"
+            )
 
     def _has_changes(self, data: DataSet, numbers: list[int]) -> bool:
         """Remove the numbers whose change has arrived, and return whether none is left.
@@ -128,11 +148,7 @@ class _Events:
 
     def join(self) -> None:
         with self._cluster.client(self._cluster.add()) as client:
-            wait_for("rebalancing", lambda: not client.stats()["moving_replicas"], _EVENT_SECONDS)
-
-    def back_up(self) -> None:
-        location = str(self._cluster.folder / "backup")
-        processes.run(processes.module("kvbus", "backup", location, "--connect", self.addresses[0]), _EVENT_SECONDS)
+            _wait_for(lambda: not client.stats()["moving_replicas"], "rebalancing")
 
     def _start(self, name: str) -> None:
         self._cluster.launch(name)
@@ -142,4 +158,4 @@ class _Events:
                 raise BenchmarkError(f"{name} has exited: {message}")
             return readiness(self._cluster.nodes[name].http).get("ready") is True
 
-        wait_for(f"{name} to become ready", is_ready, _EVENT_SECONDS)
+        _wait_for(is_ready, f"{name} is not ready")

@@ -12,7 +12,6 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from random import SystemRandom
 from time import monotonic, sleep
 from types import TracebackType
 from typing import cast
@@ -23,8 +22,6 @@ HOST = "127.0.0.1"
 CHECKOUT = Path(__file__).resolve().parents[2]
 _STOP_SECONDS = 5.0
 _POLL_SECONDS = 0.05
-# This range is below the ephemeral ports that operating systems use for outgoing connections.
-_FIRST_PORT, _LAST_PORT = 20_000, 30_000
 
 
 class Children:
@@ -156,36 +153,12 @@ def environment() -> dict[str, str]:
     return {**inherited, "PYTHONPATH": os.pathsep.join([*roots, *filter(None, [inherited.get("PYTHONPATH")])])}
 
 
-def free_ports(count: int) -> int:
-    """Return the first of ``count`` consecutive loopback ports that are currently free.
-
-    Raises:
-        BenchmarkError: No such range was found.
-    """
-    rng = SystemRandom()
-    for _ in range(100):
-        first = rng.randrange(_FIRST_PORT, _LAST_PORT - count)
-        if all(_is_free(port) for port in range(first, first + count)):
-            return first
-    raise BenchmarkError(f"no {count} consecutive ports are free between {_FIRST_PORT} and {_LAST_PORT}; free some")
-
-
 def tail(log: Path) -> str:
     """Return the last lines of a log file, or an empty string if it cannot be read."""
     try:
         return "\n".join(log.read_text(errors="replace").splitlines()[-15:])
     except OSError:
         return ""
-
-
-def _is_free(port: int) -> bool:
-    with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((HOST, port))
-        except OSError:
-            return False
-    return True
 
 
 def _interrupt(process: subprocess.Popen[str]) -> None:

@@ -1,18 +1,14 @@
-"""An open-loop load of gets, puts, deletes and writes with TTLs, which knows the right value of every key."""
+"""A workload of gets, puts, deletes and writes with TTLs, which knows the right value of every key."""
 
 from __future__ import annotations
 
-import asyncio
-from collections import Counter
-from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+import random
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from hashlib import shake_128
-from random import Random
-from time import monotonic
 
-from benchmarks.loads.steady import RATE
-from kvbus import AsyncClient, Client, ClientError
+from benchmarks.loads.open_loop import WrongResult
+from kvbus import AsyncClient, Client
 
 _GET_SHARE, _SESSION_SHARE = 0.5, 0.2
 _SESSION_TTL_MS = 60_000
@@ -67,54 +63,25 @@ class DataSet:
         return is_right.count(0)
 
 
-class MixedLoad:
-    """One period of load. ``failures`` counts the failed operations and the wrong results by their cause."""
-
-    def __init__(self, addresses: Sequence[str], data_sets: Sequence[DataSet]) -> None:
-        self._addresses, self._data_sets, self._random = addresses, data_sets, Random()
-        self.latencies_us: list[float] = []
-        self.failures = Counter[str]()
-
-    def run_during(self, work: Callable[[], object]) -> None:
-        """Send requests until ``work`` has returned."""
-        with ThreadPoolExecutor(1) as pool:
-            done = pool.submit(work)
-            asyncio.run(self._generate(done.done))
-            done.result()
-
-    async def _generate(self, is_over: Callable[[], bool]) -> None:
-        async with AsyncClient(self._addresses) as client, asyncio.TaskGroup() as tasks:
-            due = monotonic()
-            while not is_over():
-                tasks.create_task(self._measure(client, self._random.choice(self._data_sets), due))
-                due += self._random.expovariate(RATE)
-                await asyncio.sleep(due - monotonic())
-
-    async def _measure(self, client: AsyncClient, data: DataSet, due: float) -> None:
-        try:
-            await self._request(client, data)
-        except ClientError as error:
-            self.failures[f"{data.keyspace}: {error.code}: {error}"] += 1
-        self.latencies_us.append((monotonic() - due) * 1e6)
-
-    async def _request(self, client: AsyncClient, data: DataSet) -> None:
-        random, keyspace = self._random, data.keyspace
-        choice = random.random()
-        if choice < _SESSION_SHARE or not data.loaded:
-            session = b"session-%x" % random.getrandbits(64)
-            await client.put(session, random.randbytes(data.value_bytes), ttl_ms=_SESSION_TTL_MS, keyspace=keyspace)
-            return
-        number = random.randrange(data.loaded)
-        key, state = data.key(number), data.changes.get(number)
-        if choice < _SESSION_SHARE + _GET_SHARE or state is not None:
-            reply = await client.get(key, keyspace=keyspace)
-            # A change that overlaps the get allows either result.
-            if (state or number not in data.changes) and reply.values != data.values(number, is_changed=bool(state)):
-                self.failures[f"{keyspace}: a get returned a wrong result"] += 1
-            return
-        data.changes[number] = False
-        if values := data.values(number, is_changed=True):
-            await client.put(key, values[0], keyspace=keyspace)
-        else:
-            await client.delete(key, keyspace=keyspace)
-        data.changes[number] = True
+async def mixed_request(data_sets: Sequence[DataSet], client: AsyncClient) -> str:
+    """Send a random request to one of the data sets, and return its kind."""
+    data, draw = random.choice(data_sets), random.random()
+    if draw < _SESSION_SHARE or not data.loaded:
+        session = b"session-%x" % random.getrandbits(64)
+        await client.put(session, random.randbytes(data.value_bytes), ttl_ms=_SESSION_TTL_MS, keyspace=data.keyspace)
+        return "session"
+    number = random.randrange(data.loaded)
+    key, state = data.key(number), data.changes.get(number)
+    if draw < _SESSION_SHARE + _GET_SHARE or state is not None:
+        reply = await client.get(key, keyspace=data.keyspace)
+        # A change that overlaps the get allows either result.
+        if (state or number not in data.changes) and reply.values != data.values(number, is_changed=bool(state)):
+            raise WrongResult(f"a get in the keyspace {data.keyspace}")
+        return "get"
+    data.changes[number] = False
+    if values := data.values(number, is_changed=True):
+        await client.put(key, values[0], keyspace=data.keyspace)
+    else:
+        await client.delete(key, keyspace=data.keyspace)
+    data.changes[number] = True
+    return "change"

@@ -10,8 +10,9 @@ from pathlib import Path
 from subprocess import Popen
 
 from benchmarks.harness.measurement import KEYS, OPEN_LOOP_KEYS, Sample, Scenario, SystemName
-from benchmarks.harness.processes import HOST, Children, free_ports, run
+from benchmarks.harness.processes import HOST, Children, run
 from benchmarks.systems.go_driver import GoDriver, has_go, has_package
+from tests.live.ports import free_base_port
 
 _MEMBERS = 3
 _GO_CLIENT = "go.etcd.io/etcd/clientv3"
@@ -59,7 +60,7 @@ class Etcd:
 
     def start(self, keys: int = KEYS) -> None:
         """Build the load generator, start three members and write ``keys`` keys once."""
-        first = free_ports(2 * _MEMBERS)
+        first = free_base_port(1)
         clients = self._clients = [f"{HOST}:{first + 2 * number}" for number in range(_MEMBERS)]
         peers = [f"http://{HOST}:{first + 2 * number + 1}" for number in range(_MEMBERS)]
         self._driver = GoDriver("etcd", self._children.folder, clients, keys)

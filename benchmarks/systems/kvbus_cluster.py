@@ -17,12 +17,12 @@ from benchmarks.harness.measurement import (
     Way,
     parse_open_loop,
 )
-from benchmarks.harness.processes import HOST, Children, LoadProcess, environment, free_ports, module, run
+from benchmarks.harness.processes import HOST, Children, LoadProcess, environment, module, run
 from kvbus.local.config_files import KEYS as KEYS_FOLDER
 from kvbus.security.key_files import FIRST_CLIENT
+from tests.live.ports import free_base_port
 
 _NODES = 3
-_PORTS_PER_NODE = 10
 _FILL_SECONDS = 120.0
 _COMMAND_SECONDS = 60.0
 # The module of ``benchmarks.loads`` for each way of sending requests.
@@ -94,7 +94,7 @@ class Kvbus:
 
     def start_nodes(self, probe: Path | None = None) -> None:
         """Start three nodes. ``probe`` is a directory with a ``sitecustomize`` module for them."""
-        base = free_ports(_NODES * _PORTS_PER_NODE)
+        base = free_base_port(_NODES)
         self._children.cleanup.callback(self._down)
         settings = self._folder.with_suffix(".toml")
         settings.write_text(self._keyspace_settings, encoding="utf-8")
@@ -115,7 +115,7 @@ class Kvbus:
 
     def _start_gateway(self) -> LoadProcess:
         """Start a gateway and its load generator, and write the generator's keys."""
-        name, port = f"{self._folder.name}-gateway", free_ports(1)
+        name, port = f"{self._folder.name}-gateway", free_base_port(1)
         command = module("kvbus", "gateway", "--redis", f"{HOST}:{port}", "--dir", str(self._folder))
         self._children.wait_for_port(name, self._children.spawn(name, command), port)
         load = LoadProcess(self._children, f"{name}_load", module("benchmarks.loads.gateway", str(port)))

@@ -7,8 +7,9 @@ import socket
 from time import monotonic, sleep
 
 from benchmarks.harness.measurement import BenchmarkError, Sample, Scenario, SystemName
-from benchmarks.harness.processes import HOST, Children, free_ports
+from benchmarks.harness.processes import HOST, Children
 from benchmarks.systems.go_driver import GoDriver, has_go
+from tests.live.ports import free_base_port
 
 _SERVERS = 3
 _READY_SECONDS = 20.0
@@ -33,7 +34,7 @@ class Redis:
 
     def start(self) -> None:
         """Build the load generator, start the servers and write every key once."""
-        first = free_ports(_SERVERS)
+        first = free_base_port(1)
         self._driver = GoDriver("redis", self._children.folder, [f"{HOST}:{first}"])
         for number in range(_SERVERS):
             name, port = f"redis-{number}", first + number
