@@ -26,6 +26,7 @@ _OTHER_FILES = {
     "kvbus/wire/ADMIN_PROTOCOL.md": "reference/admin-protocol.md",
     "ARCHITECTURE.md": "internals/architecture.md",
     "CONTRIBUTING.md": "internals/contributing.md",
+    "tests/README.md": "internals/tests.md",
     "kvbus/backup/FORMAT.md": "internals/backup-format.md",
     "kvbus/wire/PEER_PROTOCOL.md": "internals/peer-protocol.md",
     "modes/kvbus_modes/ap/RECORD.md": "internals/record-format.md",

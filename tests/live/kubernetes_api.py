@@ -49,7 +49,7 @@ class ControlPlane:
 @contextmanager
 def control_plane(folder):
     if missing := [name for name in _PROGRAMS if not shutil.which(name)]:
-        pytest.skip(f"not on PATH: {', '.join(missing)}; CONTRIBUTING.md says how to install them")
+        pytest.skip(f"not on PATH: {', '.join(missing)}; tests/README.md says how to install them")
     port = int(os.environ.get("KVBUS_TEST_KUBERNETES_PORT") or free_base_port(1))
     plane = ControlPlane(folder, port)
     key, client, peer = str(folder / "key"), f"http://127.0.0.1:{port + 1}", f"http://127.0.0.1:{port + 2}"
