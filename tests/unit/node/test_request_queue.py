@@ -14,7 +14,7 @@ from kvbus.core.request import ClientOrigin
 from kvbus.core.tick import Tick
 from kvbus.node.flow_control.request_queue import RESERVED_REQUESTS, TICK_COST, RequestQueue
 from kvbus.wire.cbor import decode_map, dumps
-from tests.unit.core.manual_replies import Desk
+from tests.unit.core.manual_replies import ManualReplies
 
 STEP = 0.01
 BATCH = 50
@@ -27,9 +27,9 @@ class Server:
     """
 
     def __init__(self, rate=BATCH / STEP, delay=0.0):
-        self.desk, self.budget, self.rest_seconds = Desk(most=10_000), StorageBudget(), 0.0
-        self.parser, self.limited = self.desk.request_parser, self.desk.metrics.limited_requests
-        self.queue = RequestQueue(self.parser, self.budget, self.desk.metrics, TICK_COST)
+        self.manual, self.budget, self.rest_seconds = ManualReplies(most=10_000), StorageBudget(), 0.0
+        self.parser, self.limited = self.manual.request_parser, self.manual.metrics.limited_requests
+        self.queue = RequestQueue(self.parser, self.budget, self.manual.metrics, TICK_COST)
         self.rate, self.delay, self.stalled = rate, delay, set()
         self.now = self.busy_until = 0.0
         self.ids, self.sent, self.started, self.results = count(), {}, [], {}
@@ -59,7 +59,7 @@ class Server:
             while self.started and self.started[0][0] <= self.now:
                 *_, call = heappop(self.started)
                 self.queue.finish([call], self.now)
-                self.start(self.desk.held.release([call], self.now))
+                self.start(self.manual.held.release([call], self.now))
                 self.finish(call.id, "ok")
             while self.queue.count and self.tick():
                 pass
