@@ -312,10 +312,11 @@ def storage() -> Dashboard:
         graph("Fsync latency p99", "Fsync latency of the commit log. Writes wait for the fsync.", _SYNCS, unit="s"),
         graph(
             "Bytes written",
-            "Bytes written by flushes and compactions. Their ratio indicates the write amplification beyond the log.",
+            "Bytes of new tables. The ratio of compactions to flushes is the write amplification beyond the log.",
             {
                 "flushes": "sum(rate(kvbus_flushed_bytes_total[rate]))",
                 "compactions": "sum(rate(kvbus_compacted_bytes_total[rate]))",
+                "transfers": "sum(rate(kvbus_loaded_bytes_total[rate]))",
             },
             unit="binBps",
         ),

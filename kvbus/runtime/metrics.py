@@ -374,6 +374,7 @@ _STORAGE_COUNTERS = {
     "bloom_false_positives": "Bloom filter lookups that matched a key that the table does not contain.",
     "flushed_bytes": "Bytes of tables that flushes wrote.",
     "compacted_bytes": "Bytes of tables that compactions wrote.",
+    "loaded_bytes": "Bytes of tables that rebuilds, rebalancing and Raft snapshots wrote without the commit log.",
     "maintenance_failures": "Flushes and compactions that failed and were retried.",
 }
 

@@ -14,7 +14,7 @@ from kvbus.testing.verdict import Verdict
 _POLL_SECONDS = 2.0
 _ENGINE_COUNTERS = (
     *("cache_hits", "cache_misses", "bloom_probes", "bloom_false_positives", "maintenance_failures"),
-    *("flushes", "flushed_bytes", "flush_us", "compactions", "compacted_bytes", "compaction_us"),
+    *("flushes", "flushed_bytes", "flush_us", "compactions", "compacted_bytes", "compaction_us", "loaded_bytes"),
 )
 _TOLERANCE = 0.05
 

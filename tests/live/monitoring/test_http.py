@@ -68,6 +68,7 @@ FAMILIES = {
     "kvbus_bloom_false_positive": "counter",
     "kvbus_flushed_bytes": "counter",
     "kvbus_compacted_bytes": "counter",
+    "kvbus_loaded_bytes": "counter",
     "kvbus_maintenance_failures": "counter",
     "kvbus_sstable_bytes": "gauge",
     "kvbus_flush_seconds": "summary",
