@@ -176,7 +176,7 @@ class Metrics:
         if call.error is not None or call.errors:
             count = self._record_errors(call, kind, load, seconds, now)
         elif seconds >= SLOW_SECONDS and call.all_keys:
-            self.slow_log.add(call, _OK, now)
+            self.slow_log.add(call, "degraded" if call.degraded else _OK, now)
         if not call.all_keys:
             return
         if self.samples:

@@ -17,7 +17,7 @@ _ENTRIES = 128
 
 
 class SlowRequest(NamedTuple):
-    """One entry. ``replied_at`` is a monotonic time, and ``outcome`` is ``ok`` or an error code."""
+    """One entry. ``replied_at`` is a monotonic time, and ``outcome`` is ``ok``, ``degraded`` or an error code."""
 
     replied_at: float
     op: str

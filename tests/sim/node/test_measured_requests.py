@@ -155,6 +155,13 @@ def test_mode_that_measures_its_own_operations_is_not_counted_twice():
     assert metrics.outcomes()["ok"] == 2
 
 
+def test_slow_log_shows_that_a_reply_was_degraded():
+    world = cluster("ap")
+    delay(world, [("n1", "n3"), ("n2", "n3")], 1.2)
+    assert world.client("n3").put(b"k", b"v").degraded
+    assert [entry["outcome"] for entry in slow_log(world, "n3")] == ["degraded"]
+
+
 def test_slow_log_names_the_replica_that_responded_last_and_omits_fast_requests():
     world = cluster("ap")
     delay(world, [("n1", "n3"), ("n2", "n3")], 1.2)
