@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from kvbus.ports.mode import ModePlugin
+from tests.sim.bench import Bench, Reply
 from tests.sim.durability import durable_copies
-from tests.sim.world import Reply, World
 
 OPERATIONS = {"get": "get", "mget": "get", "put": "put", "mput": "put", "delete": "delete", "scan": "scan"}
 # The optional fields that the protocol defines for each operation. Each mode declares the fields that it supports.
@@ -35,7 +35,7 @@ BODIES: dict[str, dict[str, Any]] = {
 }  # fmt: skip
 
 
-def _count_copies(world: World, value: bytes, copies: list[int], reply: Reply) -> None:
+def _count_copies(world: Bench, value: bytes, copies: list[int], reply: Reply) -> None:
     if reply["ok"]:
         copies.append(durable_copies(world, value))
 
@@ -47,27 +47,27 @@ class ModeSuite(ABC):
     def plugin(self) -> ModePlugin:
         """Return the mode under test."""
 
-    def world(self, nodes: int = 3, seed: int = 0) -> World:
+    def world(self, nodes: int = 3, seed: int = 0) -> Bench:
         """Build a simulated cluster whose only keyspace uses this mode."""
-        return World(nodes, seed=seed, plugin=self.plugin())
+        return Bench(nodes, seed=seed, plugin=self.plugin())
 
-    def ask(self, world: World, node: int, op: str, **fields: Any) -> Reply:
+    def ask(self, world: Bench, node: int, op: str, **fields: Any) -> Reply:
         """Send a request to ``node``. If the node does not serve the key, retry at its first owner, as clients do."""
         return self.follow(world, world.ask(node, op, **fields), op=op, **fields)
 
-    def follow(self, world: World, reply: Reply, *, op: str, **fields: Any) -> Reply:
+    def follow(self, world: Bench, reply: Reply, *, op: str, **fields: Any) -> Reply:
         """Retry at the key's first owner if ``reply`` reports that the node does not serve the key."""
         if reply["ok"] or reply["error"]["code"] != "stale_epoch":
             return reply
         assert reply["error"]["definite"]
         return world.ask(world.first_owner(fields["key"]), op, **fields)
 
-    def token(self, world: World, reply: Reply) -> dict[str, Any]:
+    def token(self, world: Bench, reply: Reply) -> dict[str, Any]:
         """Return the reply's version token as a request field for the next write."""
         name = world.nodes[0].modes[self.plugin().name].token_name
         return {name: reply[name]}
 
-    def follow_up(self, world: World, node: int, reply: Reply, key: bytes, value: bytes | None) -> Reply:
+    def follow_up(self, world: Bench, node: int, reply: Reply, key: bytes, value: bytes | None) -> Reply:
         """Write ``value`` with the version token of ``reply``, or delete the key if ``value`` is None.
 
         The request is a ``cas`` if the mode's put or delete does not accept the token.
@@ -122,7 +122,7 @@ class ModeSuite(ABC):
         found = self._ask_around(world, "mget", [b"none", *keys[::-1]])
         assert found == {b"none": [], **{key: [key] for key in keys}}
 
-    def _ask_around(self, world: World, op: str, keys: list[bytes]) -> dict[bytes, Any]:
+    def _ask_around(self, world: Bench, op: str, keys: list[bytes]) -> dict[bytes, Any]:
         """Send a batch to each node in turn, omitting the keys already served, and return each key's outcome."""
         tokens = world.nodes[0].modes[self.plugin().name].token_name + "s"
         outcomes: dict[bytes, Any] = {}

@@ -7,7 +7,7 @@ from kvbus.ports.mode import ModePlugin
 from tests.conformance import released_example_mode
 from tests.conformance.example_mode import PrimaryPlugin
 from tests.conformance.mode_suite import ModeSuite
-from tests.sim.world import World
+from tests.sim.bench import Bench
 
 
 class TestApMode(ModeSuite):
@@ -29,7 +29,7 @@ class TestCpMode(ModeSuite):
     def plugin(self) -> ModePlugin:
         return mode_plugin("cp")
 
-    def world(self, nodes: int = 3, seed: int = 0) -> World:
+    def world(self, nodes: int = 3, seed: int = 0) -> Bench:
         """Build a simulated cluster and wait until its Raft groups have leaders."""
         world = super().world(nodes, seed)
         world.time.run(5)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus_modes.ap.versions.context import ENTRY
 from kvbus_modes.ap.versions.record import encode_one
-from tests.sim.world import World
+from tests.sim.bench import Bench
 
 
 def version(
@@ -17,7 +17,7 @@ def version(
     return encode_one(ENTRY.pack(server, epoch, 1), context, 5, expiry_ms, value)
 
 
-def store(world: World, node: int, records: Mapping[bytes, bytes]) -> None:
+def store(world: Bench, node: int, records: Mapping[bytes, bytes]) -> None:
     """Store ``records``, which are indexed by user key, in the replica of ``node``."""
     keys: list[bytes] = []
     for key in records:

@@ -7,11 +7,11 @@ from random import Random
 from kvbus.plugins import engine_plugin
 from kvbus.ports.engine import EngineSettings
 from kvbus.ports.raft_log import RaftLog
-from tests.sim.world import World
+from tests.sim.bench import Bench
 from tests.workers import NO_WORKER
 
 
-def durable_copies(world: World, value: bytes) -> int:
+def durable_copies(world: Bench, value: bytes) -> int:
     """Count the nodes that would recover ``value``, from a record or a Raft entry, after a power failure now."""
     copies = 0
     for disk in world.disks:

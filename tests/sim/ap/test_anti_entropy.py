@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 
 from kvbus.core.types import NodeIndex
-from kvbus.sim.world import World as Processes
+from kvbus.sim.world import World
 from kvbus_modes.ap import frames
 from kvbus_modes.ap.repair import anti_entropy_frames, merkle_trees
+from tests.sim.bench import Bench
 from tests.sim.repairs import are_equal, copies, fill, repair
-from tests.sim.world import World
 
 
-def cut_off(world: World, node: int, is_up: bool) -> None:
+def cut_off(world: Bench, node: int, is_up: bool) -> None:
     for other in range(3):
         if other != node:
             world.network.set_link(node, other, is_up)
@@ -24,7 +24,7 @@ def cut_off(world: World, node: int, is_up: bool) -> None:
 
 @pytest.mark.parametrize("lone", range(3))
 def test_replicas_converge_soon_after_a_network_partition_heals(lone: int) -> None:
-    world = World(3)
+    world = Bench(3)
     fill(world, 300)
     cut_off(world, lone, False)
     fill(world, 200, lone, b"lone")
@@ -42,7 +42,7 @@ def test_replicas_converge_soon_after_a_network_partition_heals(lone: int) -> No
 
 
 def test_periodic_anti_entropy_finds_writes_missed_while_links_stayed_up() -> None:
-    world = World(3)
+    world = Bench(3)
     world.time.run(1)
     world.network.silence(2, 0, 1)
     fill(world, 50)
@@ -55,7 +55,7 @@ def test_periodic_anti_entropy_finds_writes_missed_while_links_stayed_up() -> No
 
 
 def test_one_changed_key_causes_little_traffic_and_equal_replicas_are_not_rescanned() -> None:
-    world = World(3, partitions=4)
+    world = Bench(3, partitions=4)
     fill(world, 20_000)
     repair(world)
     world.time.run(20)
@@ -94,7 +94,7 @@ def watch_scans(node: Any, reads: list[bytes]) -> None:
 
 
 def test_restarted_node_receives_all_missed_writes() -> None:
-    world = World(3)
+    world = Bench(3)
     world.crash(2)
     fill(world, 2000)
     world.start(2)
@@ -105,7 +105,7 @@ def test_restarted_node_receives_all_missed_writes() -> None:
 
 
 def test_records_longer_than_a_frame_arrive_in_parts() -> None:
-    world = World(3, partitions=1)
+    world = Bench(3, partitions=1)
     cut_off(world, 1, False)
     fill(world, 1000, size=10_000)
     cut_off(world, 1, True)
@@ -114,7 +114,7 @@ def test_records_longer_than_a_frame_arrive_in_parts() -> None:
 
 
 def test_exchange_with_an_unresponsive_node_restarts() -> None:
-    world = World(3)
+    world = Bench(3)
     fill(world, 10)
     world.network.silence(0, 1)
     fill(world, 10, prefix=b"missed", w=1)
@@ -129,7 +129,7 @@ def test_exchange_with_an_unresponsive_node_restarts() -> None:
 
 def test_interrupted_exchange_leaves_no_stale_merkle_tree(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(merkle_trees, "_SLICE_KEYS", 16)
-    world = World(3, partitions=1)
+    world = Bench(3, partitions=1)
     fill(world, 500)
     world.time.run(20)
     cut_off(world, 0, False)
@@ -145,7 +145,7 @@ def test_interrupted_exchange_leaves_no_stale_merkle_tree(monkeypatch: pytest.Mo
 
 @pytest.mark.usefixtures("no_anti_entropy")
 def test_hints_are_replayed_as_soon_as_the_owner_reconnects() -> None:
-    world = World(3)
+    world = Bench(3)
     cut_off(world, 2, False)
     fill(world, 500)
     world.ask(0, "delete", key=b"k000001")
@@ -159,7 +159,7 @@ def test_hints_are_replayed_as_soon_as_the_owner_reconnects() -> None:
 
 
 def test_hints_are_replayed_when_a_congested_link_drains() -> None:
-    world = World(3)
+    world = Bench(3)
     links = world.nodes[0].links
     links.sent(NodeIndex(2), world.time.now, 65 << 20)
     fill(world, 10)
@@ -174,7 +174,7 @@ def test_hints_are_replayed_when_a_congested_link_drains() -> None:
 @pytest.mark.usefixtures("no_anti_entropy")
 @pytest.mark.parametrize("seed", range(4))
 def test_owners_that_reconnect_one_by_one_receive_all_missed_writes(seed: int) -> None:
-    world = Processes(3, seed=seed, partitions=4)
+    world = World(3, seed=seed, partitions=4)
     world.settle()
     world.partition("n1 | n2,n3")
     world.timeline.run(3)
@@ -189,7 +189,7 @@ def test_owners_that_reconnect_one_by_one_receive_all_missed_writes(seed: int) -
 @pytest.mark.usefixtures("no_anti_entropy")
 @pytest.mark.parametrize("reader", range(3))
 def test_read_repair_updates_a_stale_replica(reader: int) -> None:
-    world = World(3)
+    world = Bench(3)
     fill(world, 20)
     world.network.silence(2, 0, 1)
     fill(world, 20, size=50)
@@ -205,7 +205,7 @@ def test_read_repair_updates_a_stale_replica(reader: int) -> None:
 
 
 def test_repair_request_for_one_partition_repairs_only_that_partition() -> None:
-    world = World(3, partitions=4)
+    world = Bench(3, partitions=4)
     world.time.run(1)
     world.network.silence(2, 0, 1)
     fill(world, 100)
@@ -221,5 +221,5 @@ def test_repair_request_for_one_partition_repairs_only_that_partition() -> None:
 
 @pytest.mark.parametrize("partition", [-1, 4, "2", 1.5, True])
 def test_repair_request_for_an_invalid_partition_is_rejected(partition: object) -> None:
-    error = World(3, partitions=4).ask(0, "admin.repair", partition=partition)["error"]
+    error = Bench(3, partitions=4).ask(0, "admin.repair", partition=partition)["error"]
     assert error["message"] == "partition must be an integer from 0 to 3"

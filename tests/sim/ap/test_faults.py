@@ -13,13 +13,13 @@ import pytest
 from kvbus.ports.mode import Limits
 from kvbus_modes.ap import MODE
 from kvbus_modes.ap.mode import EPOCH_BITS
-from tests.sim.world import Reply, World
+from tests.sim.bench import Bench, Reply
 from tests.tidy.tree import CHECKOUT
 
 DEADLINE_MS = 1000
 
 
-def workload(world: World, *, nodes: int, operations: int, **demand: Any) -> dict[int, tuple[bytes, bytes]]:
+def workload(world: Bench, *, nodes: int, operations: int, **demand: Any) -> dict[int, tuple[bytes, bytes]]:
     """Send blind puts of unique values, gets and scans for 2 s. Return the key and value of each put by request id."""
     puts: dict[int, tuple[bytes, bytes]] = {}
     for number in range(operations):
@@ -36,7 +36,7 @@ def workload(world: World, *, nodes: int, operations: int, **demand: Any) -> dic
 @pytest.mark.parametrize("nodes", [3, 5])
 @pytest.mark.parametrize("seed", range(6))
 def test_message_loss_causes_no_late_reply_and_loses_no_acknowledged_put(seed: int, nodes: int) -> None:
-    world = World(nodes, seed=seed)
+    world = Bench(nodes, seed=seed)
     world.network.loss = 0.3
     sent_at: dict[int, float] = {}
     late: list[float] = []
@@ -64,7 +64,7 @@ def test_message_loss_causes_no_late_reply_and_loses_no_acknowledged_put(seed: i
 
 @pytest.mark.parametrize("seed", range(6))
 def test_crashes_lose_no_acknowledged_put(seed: int) -> None:
-    world = World(3, seed=seed)
+    world = Bench(3, seed=seed)
     puts: dict[int, bytes] = {}
     for number in range(150):
         node = world.rng.randrange(3)
@@ -90,7 +90,7 @@ def test_crashes_lose_no_acknowledged_put(seed: int) -> None:
 
 
 def test_restarted_node_keeps_acknowledged_writes_and_starts_a_new_epoch() -> None:
-    world = World(1, replicas=1)
+    world = Bench(1, replicas=1)
     first = world.ask(0, "put", key=b"k", value=b"first")
     world.crash(0)
     world.time.run(1)
@@ -104,7 +104,7 @@ def test_restarted_node_keeps_acknowledged_writes_and_starts_a_new_epoch() -> No
 
 
 def test_responses_to_a_previous_incarnation_are_ignored() -> None:
-    world = World(3)
+    world = Bench(3)
     world.network.slow = {(1, 0): 0.5, (2, 0): 0.5}
     lost = world.send(0, "put", key=b"k", value=b"v", w=3)
     world.time.run(0.1)
@@ -116,7 +116,7 @@ def test_responses_to_a_previous_incarnation_are_ignored() -> None:
     assert lost not in world.replies
 
 
-def script(world: World) -> str:
+def script(world: Bench) -> str:
     world.network.loss = 0.1
     workload(world, nodes=len(world.nodes), operations=40)
     world.crash(1)
@@ -128,23 +128,23 @@ def script(world: World) -> str:
 
 
 def test_the_same_seed_gives_the_same_run_byte_for_byte() -> None:
-    digests = [script(World(5, seed=seed)) for seed in (1, 1, 2)]
+    digests = [script(Bench(5, seed=seed)) for seed in (1, 1, 2)]
     assert digests[0] == digests[1] != digests[2]
 
 
 def test_a_run_does_not_depend_on_the_hash_seed() -> None:
-    code = "from tests.sim.ap.test_faults import World, script; print(script(World(5, seed=1)))"
+    code = "from tests.sim.ap.test_faults import Bench, script; print(script(Bench(5, seed=1)))"
     path = os.pathsep.join(entry for entry in (str(CHECKOUT), *sys.path) if entry)
     digests: list[str] = []
     for hash_seed in ("1", "2"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": path}
         run = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=True)
         digests.append(run.stdout.strip())
-    assert digests == [script(World(5, seed=1))] * 2
+    assert digests == [script(Bench(5, seed=1))] * 2
 
 
 def test_overload_sheds_operations_with_a_definite_error() -> None:
-    world = World(3, limits=Limits(pending_ops=10))
+    world = Bench(3, limits=Limits(pending_ops=10))
     world.network.silence(0, 1, 2)
     held = [world.send(0, "put", key=b"%d" % number, value=b"v", w=2) for number in range(10)]
     world.time.run(0.01)
@@ -162,7 +162,7 @@ def test_overload_sheds_operations_with_a_definite_error() -> None:
 
 
 def test_only_operations_over_the_limit_are_shed() -> None:
-    world = World(3, limits=Limits(pending_ops=10))
+    world = Bench(3, limits=Limits(pending_ops=10))
     keys = [b"%02d" % number for number in range(13)]
     reply = world.ask(0, "mput", keys=keys, values=keys)
     assert [(index, error["code"]) for index, error in reply["errors"]] == [(i, "overloaded") for i in (10, 11, 12)]
@@ -174,7 +174,7 @@ def test_only_operations_over_the_limit_are_shed() -> None:
 
 
 def test_stopping_node_finishes_in_flight_requests_and_rejects_new_ones() -> None:
-    world = World(3)
+    world = Bench(3)
     held = [world.send(0, "put", key=b"k", value=b"v"), world.send(0, "mget", keys=[b"a", b"b"])]
     world.time.run(0.00015)
     world.nodes[0].stopping = True
@@ -191,7 +191,7 @@ def test_stopping_node_finishes_in_flight_requests_and_rejects_new_ones() -> Non
 @pytest.mark.parametrize("op", ["put", "get", "scan"])
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_no_reply_arrives_after_its_deadline(op: str, deadline_ms: int, nodes: int) -> None:
-    world = World(nodes)
+    world = Bench(nodes)
     demands: dict[str, dict[str, Any]] = {"put": {"value": b"v", "w": 2}, "get": {"r": 3}, "scan": {"r": 3}}
     for i in range(nodes):
         world.network.silence(i, *(j for j in range(nodes) if j != i))
@@ -204,7 +204,7 @@ def test_no_reply_arrives_after_its_deadline(op: str, deadline_ms: int, nodes: i
 
 
 def test_full_disk_rejects_puts_and_serves_gets() -> None:
-    world = World(3)
+    world = Bench(3)
     world.ask(0, "put", key=b"k", value=b"v", w=3)
     disk = world.disks[0]
     disk.capacity_bytes = sum(len(file.data) for file in disk.files.values())
@@ -216,7 +216,7 @@ def test_full_disk_rejects_puts_and_serves_gets() -> None:
 
 
 def test_replica_with_a_full_disk_does_not_count_towards_the_quorum() -> None:
-    world = World(3)
+    world = Bench(3)
     world.ask(0, "put", key=b"k", value=b"v", w=3)
     for replica in (1, 2):
         disk = world.disks[replica]
@@ -231,7 +231,7 @@ def test_replica_with_a_full_disk_does_not_count_towards_the_quorum() -> None:
 
 def test_random_link_failures_under_load_leave_no_request_pending() -> None:
     rng = Random(5)
-    world = World(5, seed=5)
+    world = Bench(5, seed=5)
     for _ in range(30):
         workload(world, nodes=5, operations=3)
         i, j = rng.sample(range(5), 2)

@@ -12,18 +12,18 @@ from kvbus.wire.cbor import decode_map
 from kvbus.wire.peer_frames import HEAD_BYTES, unpack_head
 from kvbus_modes.ap import MODE
 from kvbus_modes.ap.frames import FORWARD, FORWARD_ANSWER
-from tests.sim.world import World
+from tests.sim.bench import Bench
 
 
-def owners(world: World, key: bytes) -> tuple[int, ...]:
+def owners(world: Bench, key: bytes) -> tuple[int, ...]:
     return world.topology.owners[partition_of(key_hash("default", key), world.topology.shift)]
 
 
-def stranger(world: World, key: bytes) -> int:
+def stranger(world: Bench, key: bytes) -> int:
     return next(node for node in range(5) if node not in owners(world, key))
 
 
-def hops(world: World) -> list[tuple[int, int]]:
+def hops(world: Bench) -> list[tuple[int, int]]:
     seen: list[tuple[int, int]] = []
 
     def tap(way: tuple[int, int], frames: list[bytes]) -> None:
@@ -35,9 +35,9 @@ def hops(world: World) -> list[tuple[int, int]]:
 
 def test_forwarded_put_takes_one_hop_and_returns_its_token() -> None:
     for number in range(20):
-        world, key = World(5, seed=number), b"key %d" % number
+        world, key = Bench(5, seed=number), b"key %d" % number
         world.time.run(1)
-        seen, node = hops(world), stranger(World(5), key)
+        seen, node = hops(world), stranger(Bench(5), key)
         put = world.ask(node, "put", key=key, value=b"v", receipt=True)
         ((sender, coordinator),) = seen
         assert (sender, coordinator in owners(world, key)) == (node, True)
@@ -48,7 +48,7 @@ def test_forwarded_put_takes_one_hop_and_returns_its_token() -> None:
 
 
 def test_any_node_serves_any_key() -> None:
-    world = World(5)
+    world = Bench(5)
     for number in range(60):
         key = b"%d" % number
         put = world.ask(number % 5, "put", key=key, value=key)
@@ -58,7 +58,7 @@ def test_any_node_serves_any_key() -> None:
 
 
 def test_batch_spans_replica_sets_and_returns_results_in_order() -> None:
-    world = World(5)
+    world = Bench(5)
     keys = [b"%d" % number for number in range(100)]
     put = world.ask(0, "mput", keys=keys, values=keys, receipt=True)
     assert put["errors"] == []
@@ -67,7 +67,7 @@ def test_batch_spans_replica_sets_and_returns_results_in_order() -> None:
 
 
 def test_degraded_flag_and_ack_count_are_relayed() -> None:
-    world, key = World(5), b"k"
+    world, key = Bench(5), b"k"
     node = stranger(world, key)
     first, *others = owners(world, key)
     for other in others:
@@ -78,9 +78,9 @@ def test_degraded_flag_and_ack_count_are_relayed() -> None:
     assert f"n{first + 1}" in put["receipt"]["replicas"]
 
 
-def with_full_key(key: bytes) -> tuple[World, int]:
+def with_full_key(key: bytes) -> tuple[Bench, int]:
     """Return a cluster in which ``key`` is at the sibling limit, and a non-owner that can reach only one owner."""
-    world = World(5)
+    world = Bench(5)
     node = stranger(world, key)
     coordinator, *others = owners(world, key)
     for other in others:
@@ -118,7 +118,7 @@ def test_each_relayed_operation_is_counted_by_its_outcome() -> None:
 
 
 def test_options_are_forwarded_with_the_put() -> None:
-    world, key = World(5), b"k"
+    world, key = Bench(5), b"k"
     node = stranger(world, key)
     put = world.ask(node, "put", key=key, value=b"v", ttl_ms=1000, w=3, receipt=True)
     assert put["receipt"]["acks"] == 3
@@ -128,7 +128,7 @@ def test_options_are_forwarded_with_the_put() -> None:
 
 @pytest.mark.parametrize("cause", ["lost", "silent"])
 def test_lost_coordinator_leaves_the_outcome_unknown(cause: str) -> None:
-    world, key = World(5), b"k"
+    world, key = Bench(5), b"k"
     node = stranger(world, key)
     others = [other for other in range(5) if other != node]
     world.network.silence(node, *others)
@@ -145,7 +145,7 @@ def test_lost_coordinator_leaves_the_outcome_unknown(cause: str) -> None:
 
 
 def test_request_fails_definitely_if_no_replica_is_reachable() -> None:
-    world, key = World(5), b"k"
+    world, key = Bench(5), b"k"
     node = stranger(world, key)
     for other in owners(world, key):
         world.crash(other)
@@ -155,7 +155,7 @@ def test_request_fails_definitely_if_no_replica_is_reachable() -> None:
 
 
 def test_unresponsive_coordinator_is_avoided_afterwards() -> None:
-    world, key = World(5), b"k"
+    world, key = Bench(5), b"k"
     node = stranger(world, key)
     silent = owners(world, key)[0]
     world.network.silence(node, silent)
@@ -164,7 +164,7 @@ def test_unresponsive_coordinator_is_avoided_afterwards() -> None:
 
 
 def test_puts_of_one_tick_on_one_key_are_all_coordinated() -> None:
-    world, key = World(5), b"k"
+    world, key = Bench(5), b"k"
     node = stranger(world, key)
     puts = [{"op": "put", "key": key, "value": b"%d" % number, "ctx": b""} for number in range(3)]
     ids = world.send_together(node, puts)
@@ -174,7 +174,7 @@ def test_puts_of_one_tick_on_one_key_are_all_coordinated() -> None:
 
 
 def test_puts_in_one_tick_beyond_the_batch_key_limit_all_succeed() -> None:
-    world = World(5, limits=Limits(batch_keys=8))
+    world = Bench(5, limits=Limits(batch_keys=8))
     requests = [{"op": "put", "key": b"%d" % number, "value": b"v"} for number in range(200)]
     ids = world.send_together(0, requests)
     world.time.run(1)
@@ -182,7 +182,7 @@ def test_puts_in_one_tick_beyond_the_batch_key_limit_all_succeed() -> None:
 
 
 def test_puts_in_one_tick_beyond_the_request_size_limit_all_succeed() -> None:
-    world = World(5, limits=Limits(request_bytes=20_000))
+    world = Bench(5, limits=Limits(request_bytes=20_000))
     requests = [{"op": "put", "key": b"%d" % number, "value": bytes(9000)} for number in range(50)]
     ids = world.send_together(0, requests)
     world.time.run(1)
@@ -190,7 +190,7 @@ def test_puts_in_one_tick_beyond_the_request_size_limit_all_succeed() -> None:
 
 
 def test_a_forwarded_put_is_never_forwarded_again() -> None:
-    world, key = World(5), b"k"
+    world, key = Bench(5), b"k"
     node = stranger(world, key)
     seen: list[bytes] = []
 

@@ -9,26 +9,26 @@ from kvbus.core.tick import Tick
 from kvbus.core.types import Epoch, NodeIndex
 from kvbus.wire.peer_frames import MAX_FRAME_BYTES, pack_head, unpack_head
 from kvbus_modes.ap.frames import READ, READ_ANSWER, READ_ANSWER_BYTES
+from tests.sim.bench import Bench, Reply
 from tests.sim.copies import store, version
-from tests.sim.world import Reply, World
 
 MIB = 1 << 20
 
 
-def holding(records: dict[bytes, bytes]) -> World:
+def holding(records: dict[bytes, bytes]) -> Bench:
     """Return a cluster of three nodes that hold the same records."""
-    world = World(3)
+    world = Bench(3)
     for node in range(3):
         store(world, node, records)
     return world
 
 
-def large(keys: list[bytes], size: int = MIB) -> World:
+def large(keys: list[bytes], size: int = MIB) -> Bench:
     """Return a cluster that holds a value of ``size`` bytes under each key."""
     return holding({key: version(bytes(size)) for key in keys})
 
 
-def frames_of(world: World, kind: int) -> list[int]:
+def frames_of(world: Bench, kind: int) -> list[int]:
     """Return a list that collects the size of each frame of ``kind`` that is sent from now on."""
     sizes: list[int] = []
 
@@ -133,7 +133,7 @@ def test_repeated_read_keeps_its_deadline() -> None:
 
 def test_responses_are_merged_up_to_the_shortest_and_the_rest_is_read_again() -> None:
     keys = [b"%d" % number for number in range(6)]
-    world = World(3)
+    world = Bench(3)
     for node in (0, 1, 2):
         store(world, node, {key: version(b"of %d" % node, server=node + 20) for key in keys})
     world.network.silence(0, 1, 2)

@@ -10,14 +10,14 @@ from kvbus.wire.client_requests import RequestParser, ServedKeyspace
 from kvbus.wire.peer_frames import unpack_head
 from kvbus_modes.ap.coordinator.dispatch import OPERATIONS
 from kvbus_modes.ap.frames import WRITE
+from tests.sim.bench import Bench
 from tests.sim.copies import store, version
-from tests.sim.world import World
 
 MIB = 1 << 20
 
 
 def test_batch_larger_than_a_frame_is_stored_on_all_replicas() -> None:
-    world = World(3)
+    world = Bench(3)
     keys = [b"%d" % number for number in range(40)]
     for node in range(3):
         store(world, node, {key: version(bytes(MIB)) for key in keys})
@@ -37,7 +37,7 @@ def test_batch_larger_than_a_frame_is_stored_on_all_replicas() -> None:
 
 
 def test_key_written_twice_in_a_large_tick_counts_once_in_memtable_bytes() -> None:
-    world = World(3)
+    world = Bench(3)
     keys = [b"%d" % number for number in range(10)]
     for node in range(3):
         store(world, node, {key: version(bytes(MIB)) for key in keys})

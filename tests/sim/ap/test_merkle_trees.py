@@ -9,23 +9,23 @@ import pytest
 
 from kvbus.core.keyspace import AFTER_ALL
 from kvbus.sim.process import Process
-from kvbus.sim.world import World as Processes
+from kvbus.sim.world import World
 from kvbus_modes.ap.merkle import Tree
 from kvbus_modes.ap.repair import merkle_trees
+from tests.sim.bench import Bench
 from tests.sim.copies import store, version
 from tests.sim.repairs import are_equal, fill, repair
-from tests.sim.world import World
 
 GRACE_SECONDS = 4.0
 KEYS = [b"k%03d" % number for number in range(100)]
 
 
-def overwrite(world: Processes) -> None:
+def overwrite(world: World) -> None:
     with world.client("n1") as client:
         client.put_many([(key, b"new") for key in KEYS[:50]])
 
 
-def merge(world: Processes) -> None:
+def merge(world: World) -> None:
     world.partition("n1 | n2,n3")
     world.timeline.run(3)
     for name in ("n1", "n2"):
@@ -37,14 +37,14 @@ def merge(world: Processes) -> None:
         assert sorted(client.get(KEYS[0], r=1).values) == [b"n1", b"n2"]
 
 
-def remove(world: Processes) -> None:
+def remove(world: World) -> None:
     with world.client("n1") as client:
         for key in KEYS[:50]:
             client.delete(key)
     world.timeline.run(4 * GRACE_SECONDS)
 
 
-def expire(world: Processes) -> None:
+def expire(world: World) -> None:
     with world.client("n1") as client:
         client.put_many([(key, b"short") for key in KEYS[:50]], ttl_ms=100)
     world.timeline.run(4 * GRACE_SECONDS)
@@ -62,8 +62,8 @@ def followed(process: Process) -> dict[bytes, Tree]:
 
 
 @pytest.mark.parametrize(("change", "left"), [(overwrite, 100), (merge, 100), (remove, 50), (expire, 50)])
-def test_trees_follow_every_kind_of_change(change: Callable[[Processes], None], left: int) -> None:
-    world = Processes(3, partitions=4, repair_seconds=1.0, tombstone_grace_seconds=GRACE_SECONDS)
+def test_trees_follow_every_kind_of_change(change: Callable[[World], None], left: int) -> None:
+    world = World(3, partitions=4, repair_seconds=1.0, tombstone_grace_seconds=GRACE_SECONDS)
     world.settle()
     with world.client("n1") as client:
         client.put_many([(key, b"old") for key in KEYS])
@@ -83,7 +83,7 @@ def test_trees_follow_every_kind_of_change(change: Callable[[Processes], None], 
 
 @pytest.mark.parametrize("node", range(3))
 def test_change_that_bypasses_a_tree_is_found_when_the_tree_reaches_its_maximum_age(node: int) -> None:
-    world = World(3)
+    world = Bench(3)
     world.time.run(1)
     fill(world, 300)
     repair(world)

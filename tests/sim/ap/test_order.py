@@ -14,8 +14,8 @@ from kvbus.client.replies import GetReply
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import ClientError
 from kvbus.plugins import mode_plugin
-from kvbus.sim.world import World as WholeWorld
-from tests.sim.world import World
+from kvbus.sim.world import World
+from tests.sim.bench import Bench
 
 KEYS = [b"a", b"b"]
 NODES = 5
@@ -82,7 +82,7 @@ def judge(requests: list[Request], replies: list[Request]) -> int:
     return exact
 
 
-def sent_without_waiting(world: World, node: int, requests: list[Request], trouble: Callable[[], object]) -> int:
+def sent_without_waiting(world: Bench, node: int, requests: list[Request], trouble: Callable[[], object]) -> int:
     ids: list[int] = []
     for begin in range(0, len(requests), 4):
         if begin == len(requests) // 2:
@@ -96,7 +96,7 @@ def sent_without_waiting(world: World, node: int, requests: list[Request], troub
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 @pytest.mark.parametrize("seed", range(6))
 def test_pipelined_requests_behave_like_sequential_requests(mode: str, seed: int) -> None:
-    world, rng = World(NODES, seed=seed, plugin=mode_plugin(mode)), Random(seed)
+    world, rng = Bench(NODES, seed=seed, plugin=mode_plugin(mode)), Random(seed)
     world.time.run(5)
     requests = [some_request(mode, rng, number) for number in range(120)]
     assert sent_without_waiting(world, seed % NODES, requests, lambda: None) > 40
@@ -105,7 +105,7 @@ def test_pipelined_requests_behave_like_sequential_requests(mode: str, seed: int
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 @pytest.mark.parametrize("asked", [["ab"], ["abc", "b"], ["ab", "ba", "bab"]])
 def test_held_batches_return_the_values_of_their_own_keys(mode: str, asked: list[str]) -> None:
-    world = World(plugin=mode_plugin(mode))
+    world = Bench(plugin=mode_plugin(mode))
     world.time.run(5)
     requests: list[Request] = [{"op": "mput", "keys": [b"b", b"a"], "values": [b"of b", b"of a"]}]
     requests += [{"op": "mget", "keys": [key.encode() for key in keys]} for keys in asked]
@@ -118,7 +118,7 @@ def test_held_batches_return_the_values_of_their_own_keys(mode: str, asked: list
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 def test_stopping_node_rejects_held_operations_once_and_promptly(mode: str) -> None:
-    world = World(plugin=mode_plugin(mode))
+    world = Bench(plugin=mode_plugin(mode))
     world.time.run(5)
     batch = {"op": "mput", "keys": [b"a", b"b"], "values": [b"2", b"2"]}
     begun, divided = world.send_together(0, [{"op": "put", "key": b"a", "value": b"1"}, batch], b"client")
@@ -137,7 +137,7 @@ def test_stopping_node_rejects_held_operations_once_and_promptly(mode: str) -> N
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 @pytest.mark.parametrize("seed", range(10))
 def test_order_holds_when_an_owner_or_leader_crashes(mode: str, seed: int) -> None:
-    world, rng = World(NODES, seed=seed, plugin=mode_plugin(mode)), Random(seed)
+    world, rng = Bench(NODES, seed=seed, plugin=mode_plugin(mode)), Random(seed)
     world.time.run(5)
     asked = next(node for node in range(NODES) if node != world.first_owner(b"a"))
     requests = [some_request(mode, rng, number) for number in range(120)]
@@ -147,7 +147,7 @@ def test_order_holds_when_an_owner_or_leader_crashes(mode: str, seed: int) -> No
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 @pytest.mark.parametrize("seed", range(6))
 def test_python_client_keeps_order_while_nodes_stop_crash_and_restart(mode: str, seed: int) -> None:
-    world = WholeWorld(3, seed=seed, keyspaces={"default": Keyspace(name="default", mode=mode, n=3, r=2, w=2)})
+    world = World(3, seed=seed, keyspaces={"default": Keyspace(name="default", mode=mode, n=3, r=2, w=2)})
     world.settle()
     shell, rng = world.open_shell(*world.names, routing="topology"), Random(seed)
     world.timeline.run(1)

@@ -9,16 +9,16 @@ from typing import Any
 import pytest
 
 from kvbus_modes.ap import frames
-from tests.sim.world import World
+from tests.sim.bench import Bench
 
 
-def values(world: World, node: int = 0, key: bytes = b"k", **options: int) -> list[bytes]:
+def values(world: Bench, node: int = 0, key: bytes = b"k", **options: int) -> list[bytes]:
     found: list[bytes] = world.ask(node, "get", key=key, **options)["values"]
     return found
 
 
 def test_a_put_replaces_and_a_delete_deletes_through_any_node() -> None:
-    world = World(5)
+    world = Bench(5)
     for node in range(5):
         put = world.ask(node, "put", key=b"k", value=b"%d" % node)
         assert values(world, (node + 1) % 5) == [b"%d" % node]
@@ -30,7 +30,7 @@ def test_a_put_replaces_and_a_delete_deletes_through_any_node() -> None:
 @pytest.mark.parametrize("seed", range(12))
 def test_each_write_leaves_one_value_despite_network_partitions(seed: int) -> None:
     """A node that missed writes coordinates new writes as soon as it reconnects."""
-    world, rng = World(3, seed=seed), Random(seed)
+    world, rng = Bench(3, seed=seed), Random(seed)
     lone: int | None = None
     for number in range(60):
         if rng.random() < 0.2:
@@ -47,7 +47,7 @@ def test_each_write_leaves_one_value_despite_network_partitions(seed: int) -> No
 
 
 def test_coordinator_that_missed_writes_repeats_its_write_once() -> None:
-    world = World(3)
+    world = Bench(3)
     for number in range(3):
         assert world.ask(0, "put", key=b"k", value=b"%d" % number, w=3)["ok"]
     world.network.silence(2, 0, 1)
@@ -66,7 +66,7 @@ def test_coordinator_that_missed_writes_repeats_its_write_once() -> None:
 
 
 def test_only_writes_without_a_context_are_repeated() -> None:
-    world = World(3)
+    world = Bench(3)
     for key in (b"a", b"b", b"c"):
         assert world.ask(0, "put", key=key, value=b"old", w=3)["ok"]
     world.network.silence(2, 0, 1)
@@ -84,7 +84,7 @@ def test_only_writes_without_a_context_are_repeated() -> None:
 def test_write_that_was_already_replaced_is_not_repeated() -> None:
     """Both writes are in flight together. Neither may resurrect the other, and exactly one must remain."""
     for seed in range(20):
-        world = World(3, seed=seed)
+        world = Bench(3, seed=seed)
         world.network.silence(2, 0, 1)
         assert world.ask(0, "put", key=b"k", value=b"missed", w=2)["ok"]
         world.network.cut.clear()
@@ -95,7 +95,7 @@ def test_write_that_was_already_replaced_is_not_repeated() -> None:
 
 
 def test_writes_on_both_sides_of_a_network_partition_become_siblings() -> None:
-    world = World(3)
+    world = Bench(3)
     world.ask(0, "put", key=b"k", value=b"old", w=3)
     for node in (1, 2):
         world.network.set_link(0, node, False)
@@ -110,7 +110,7 @@ def test_writes_on_both_sides_of_a_network_partition_become_siblings() -> None:
 
 
 def test_last_write_wins_if_the_keyspace_is_configured_for_it() -> None:
-    world = World(3, conflicts="newest")
+    world = Bench(3, conflicts="newest")
     for node in (1, 2):
         world.network.set_link(0, node, False)
     world.ask(1, "put", key=b"k", value=b"early")
@@ -127,7 +127,7 @@ def test_last_write_wins_if_the_keyspace_is_configured_for_it() -> None:
 
 
 def test_repeatedly_expiring_key_never_reaches_the_sibling_limit() -> None:
-    world = World(3)
+    world = Bench(3)
     for number in range(250):
         assert world.ask(number % 3, "put", key=b"session", value=b"x", ttl_ms=1, ctx=b"")["ok"]
         world.time.run(0.01)
@@ -136,7 +136,7 @@ def test_repeatedly_expiring_key_never_reaches_the_sibling_limit() -> None:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_delete_after_a_heal_removes_the_write_of_the_isolated_node(seed: int) -> None:
-    world = World(3, seed=seed)
+    world = Bench(3, seed=seed)
     for node in (1, 2):
         world.network.set_link(0, node, False)
     assert world.ask(0, "put", key=b"k", value=b"lone")["degraded"]
@@ -151,7 +151,7 @@ def test_delete_after_a_heal_removes_the_write_of_the_isolated_node(seed: int) -
 
 @pytest.mark.parametrize("seed", range(10))
 def test_node_with_a_full_disk_does_not_hide_versions_on_another_replica(seed: int) -> None:
-    world = World(3, seed=seed)
+    world = Bench(3, seed=seed)
     world.network.silence(2, 0, 1)
     assert world.ask(0, "put", key=b"k", value=b"missed", w=2)["ok"]
     world.network.cut.clear()
@@ -163,7 +163,7 @@ def test_node_with_a_full_disk_does_not_hide_versions_on_another_replica(seed: i
 
 
 def test_only_writes_to_contested_keys_wait_for_a_lagging_replica() -> None:
-    world = World(3)
+    world = Bench(3)
     world.time.run(1.0)  # Before the first anti-entropy exchange, a write waits for all replicas.
     world.network.slow[0, 1] = 0.1
     writers: dict[int, int] = {}

@@ -8,8 +8,8 @@ import pytest
 
 from kvbus.core.placement.ring import key_hash
 from kvbus.core.types import NodeIndex
+from tests.sim.bench import Bench, Reply
 from tests.sim.durability import durable_copies
-from tests.sim.world import Reply, World
 
 OTHERS = {0: (1, 2), 1: (0, 2), 2: (0, 1)}
 
@@ -21,7 +21,7 @@ def code(reply: Reply) -> tuple[str, bool]:
 @pytest.mark.parametrize("w", [1, 2, 3])
 @pytest.mark.parametrize("seed", range(5))
 def test_put_is_acknowledged_only_after_w_replicas_are_durable(w: int, seed: int) -> None:
-    world = World(3, seed=seed)
+    world = Bench(3, seed=seed)
     copies: list[int] = []
     world.on_reply = lambda reply: copies.append(durable_copies(world, b"a value"))
     assert world.ask(seed % 3, "put", key=b"k", value=b"a value", w=w)["ok"]
@@ -30,7 +30,7 @@ def test_put_is_acknowledged_only_after_w_replicas_are_durable(w: int, seed: int
 
 @pytest.mark.parametrize("seed", range(20))
 def test_reads_return_only_durable_values(seed: int) -> None:
-    world = World(3, seed=seed)
+    world = Bench(3, seed=seed)
     seen: list[tuple[Reply, int]] = []
     world.on_reply = lambda reply: seen.append((reply, durable_copies(world, b"a value")))
     world.send(0, "put", key=b"k", value=b"a value", w=3)
@@ -46,7 +46,7 @@ def test_reads_return_only_durable_values(seed: int) -> None:
 
 @pytest.mark.parametrize(("r", "w", "preset"), [(1, 3, "R=1,W=N"), (3, 1, "R=N,W=1"), (2, 2, "R+W>N"), (1, 1, "R+W≤N")])
 def test_every_preset_serves_puts_and_gets_and_is_named(r: int, w: int, preset: str) -> None:
-    world = World(3, r=r, w=w)
+    world = Bench(3, r=r, w=w)
     assert world.ask(0, "hello", v=1)["keyspaces"]["default"]["preset"] == preset
     put = world.ask(0, "put", key=b"k", value=b"v", receipt=True)
     assert (put["receipt"]["acks"] >= w, "degraded" in put) == (True, False)
@@ -59,7 +59,7 @@ def test_every_preset_serves_puts_and_gets_and_is_named(r: int, w: int, preset: 
 @pytest.mark.parametrize(("r", "w"), [(1, 3), (3, 1), (2, 2)])
 @pytest.mark.parametrize("seed", range(8))
 def test_overlapping_quorums_read_every_acknowledged_put(r: int, w: int, seed: int) -> None:
-    world = World(3, seed=seed, r=r, w=w)
+    world = Bench(3, seed=seed, r=r, w=w)
     token: dict[str, Any] = {}
     for number in range(6):
         value = b"%d" % number
@@ -68,7 +68,7 @@ def test_overlapping_quorums_read_every_acknowledged_put(r: int, w: int, seed: i
 
 
 def test_a_read_may_be_stale_where_r_plus_w_does_not_exceed_n() -> None:
-    world = World(3, r=1, w=1)
+    world = Bench(3, r=1, w=1)
     world.time.run(1)
     put = world.ask(0, "put", key=b"k", value=b"new", receipt=True)
     assert put["receipt"]["guarantee"] == "eventual"
@@ -78,7 +78,7 @@ def test_a_read_may_be_stale_where_r_plus_w_does_not_exceed_n() -> None:
 
 
 def test_one_dead_replica_causes_no_degradation_and_no_delay() -> None:
-    world = World(3)
+    world = Bench(3)
     world.ask(0, "put", key=b"k", value=b"v", w=3)
     world.crash(2)
     for number in range(10):
@@ -90,7 +90,7 @@ def test_one_dead_replica_causes_no_degradation_and_no_delay() -> None:
 
 
 def test_two_dead_replicas_cause_degraded_replies() -> None:
-    world = World(3)
+    world = Bench(3)
     world.crash(1)
     world.crash(2)
     put = world.ask(0, "put", key=b"k", value=b"v")
@@ -111,7 +111,7 @@ def test_two_dead_replicas_cause_degraded_replies() -> None:
 def test_unreachable_strict_quorum_is_rejected_and_stores_nothing(
     op: str, demand: dict[str, Any], required: int
 ) -> None:
-    world = World(3)
+    world = Bench(3)
     world.crash(1)
     world.crash(2)
     fields = {"put": {"key": b"k", "value": b"v"}, "scan": {}}.get(op, {"key": b"k"})
@@ -123,7 +123,7 @@ def test_unreachable_strict_quorum_is_rejected_and_stores_nothing(
 
 @pytest.mark.parametrize("demand", [{"w": 2}, {"pw": 2}, {"cl": "quorum"}])
 def test_strict_quorum_on_congested_links_is_rejected_and_stores_nothing(demand: dict[str, Any]) -> None:
-    world = World(3)
+    world = Bench(3)
     for peer in (1, 2):
         world.nodes[0].links.sent(NodeIndex(peer), world.time.now, 65 << 20)
     refused = world.ask(0, "put", key=b"k", value=b"v", **demand)
@@ -134,7 +134,7 @@ def test_strict_quorum_on_congested_links_is_rejected_and_stores_nothing(demand:
 
 
 def test_best_effort_quorum_on_congested_links_is_degraded() -> None:
-    world = World(3)
+    world = Bench(3)
     for peer in (1, 2):
         world.nodes[0].links.sent(NodeIndex(peer), world.time.now, 65 << 20)
     put = world.ask(0, "put", key=b"k", value=b"v")
@@ -142,14 +142,14 @@ def test_best_effort_quorum_on_congested_links_is_degraded() -> None:
 
 
 def test_quorum_larger_than_n_is_rejected() -> None:
-    world = World(3)
+    world = Bench(3)
     refused = world.ask(0, "put", key=b"k", value=b"v", w=4)
     assert (code(refused), refused["error"]["alive"]) == (("no_quorum", True), 3)
 
 
 @pytest.mark.parametrize("level", ["one", "quorum", "all", "local_one", "local_quorum", "each_quorum"])
 def test_every_consistency_level_is_a_strict_quorum(level: str) -> None:
-    world = World(3)
+    world = Bench(3)
     assert world.ask(0, "put", key=b"k", value=b"v", cl=level)["ok"]
     world.time.run(1)
     assert world.ask(0, "get", key=b"k", cl=level)["values"] == [b"v"]
@@ -159,14 +159,14 @@ def test_every_consistency_level_is_a_strict_quorum(level: str) -> None:
 
 
 def test_unknown_level_and_level_combined_with_numbers_are_rejected() -> None:
-    world = World(3)
+    world = Bench(3)
     assert code(world.ask(0, "get", key=b"k", cl="two")) == ("bad_request", True)
     assert code(world.ask(0, "get", key=b"k", cl="one", r=1)) == ("bad_request", True)
     assert code(world.ask(0, "scan", cl="two")) == ("bad_request", True)
 
 
 def test_availability_quorum_makes_the_default_quorums_strict() -> None:
-    world = World(3, availability="quorum")
+    world = Bench(3, availability="quorum")
     assert world.ask(0, "put", key=b"k", value=b"v")["ok"]
     world.crash(1)
     world.crash(2)
@@ -176,7 +176,7 @@ def test_availability_quorum_makes_the_default_quorums_strict() -> None:
 
 
 def test_only_the_first_best_effort_request_waits_for_silent_replicas() -> None:
-    world = World(3)
+    world = Bench(3)
     world.network.silence(0, 1, 2)
     before = world.time.now
     put = world.ask(0, "put", key=b"k", value=b"v")
@@ -189,7 +189,7 @@ def test_only_the_first_best_effort_request_waits_for_silent_replicas() -> None:
 
 
 def test_replica_is_considered_silent_until_it_responds() -> None:
-    world = World(3)
+    world = Bench(3)
     world.network.silence(0, 1, 2)
     assert world.ask(0, "put", key=b"k", value=b"v", deadline_ms=1000)["degraded"]
     world.time.run(5)
@@ -203,7 +203,7 @@ def test_replica_is_considered_silent_until_it_responds() -> None:
 
 
 def test_recovery_of_a_silent_replica_is_detected_without_requests() -> None:
-    world = World(3)
+    world = Bench(3)
     world.network.silence(0, 1)
     world.ask(0, "put", key=b"k", value=b"v", deadline_ms=1000)
     world.time.run(5)
@@ -214,7 +214,7 @@ def test_recovery_of_a_silent_replica_is_detected_without_requests() -> None:
 
 
 def test_an_idle_cluster_has_no_silent_node() -> None:
-    world = World(3)
+    world = Bench(3)
     world.ask(0, "put", key=b"k", value=b"v", w=3)
     world.time.run(10)
     states = world.nodes[0].links.states(world.time.now)
@@ -223,7 +223,7 @@ def test_an_idle_cluster_has_no_silent_node() -> None:
 
 @pytest.mark.parametrize(("op", "demand"), [("put", {"w": 2}), ("get", {"r": 2}), ("scan", {"r": 2})])
 def test_strict_quorum_on_silent_replicas_times_out_with_a_cause(op: str, demand: dict[str, Any]) -> None:
-    world = World(3)
+    world = Bench(3)
     world.network.silence(0, 1, 2)
     fields = {"put": {"key": b"k", "value": b"v"}, "scan": {}}.get(op, {"key": b"k"})
     before = world.time.now
@@ -236,7 +236,7 @@ def test_strict_quorum_on_silent_replicas_times_out_with_a_cause(op: str, demand
 
 
 def test_in_flight_requests_do_not_wait_for_a_lost_link() -> None:
-    world = World(3)
+    world = Bench(3)
     world.network.silence(0, 1, 2)
     put = world.send(0, "put", key=b"k", value=b"v")
     get = world.send(0, "get", key=b"other")
@@ -248,7 +248,7 @@ def test_in_flight_requests_do_not_wait_for_a_lost_link() -> None:
 
 
 def test_in_flight_read_switches_to_another_replica_when_a_link_is_lost() -> None:
-    world = World(3)
+    world = Bench(3)
     world.ask(1, "put", key=b"k", value=b"v", w=3)
     asked: list[int] = []
     world.network.tap = lambda way, frames: asked.append(way[1]) if way[0] == 0 else None
@@ -266,7 +266,7 @@ def test_in_flight_read_switches_to_another_replica_when_a_link_is_lost() -> Non
 
 def test_read_from_a_slow_replica_is_hedged() -> None:
     for slow in (1, 2):
-        world = World(3)
+        world = Bench(3)
         world.ask(1, "put", key=b"k", value=b"v", w=3)
         world.network.slow = {(0, slow): 5.0}
         for _ in range(2):
@@ -276,7 +276,7 @@ def test_read_from_a_slow_replica_is_hedged() -> None:
 
 
 def test_hedge_delay_follows_the_latency_of_each_replica() -> None:
-    world = World(3)
+    world = Bench(3)
     world.network.slow = {(0, 1): 0.2}
     for _ in range(100):
         world.ask(0, "get", key=b"k", r=2)
@@ -287,7 +287,7 @@ def test_hedge_delay_follows_the_latency_of_each_replica() -> None:
 
 
 def test_a_late_ack_and_a_late_answer_change_nothing() -> None:
-    world = World(3)
+    world = Bench(3)
     world.network.slow = {(2, 0): 1.0}
     put = world.ask(0, "put", key=b"k", value=b"v", receipt=True)
     assert (put["receipt"]["acks"], put["receipt"]["replicas"]) == (2, ["n1", "n2"])
@@ -299,7 +299,7 @@ def test_a_late_ack_and_a_late_answer_change_nothing() -> None:
 
 @pytest.mark.parametrize("outcome", ["answered", "failed"])
 def test_completed_read_is_released_within_a_second(outcome: str) -> None:
-    world = World(3)
+    world = Bench(3)
     world.network.slow = {(1, 0): 100.0} if outcome == "answered" else {(1, 0): 100.0, (2, 0): 100.0}
     deadline_ms = 600_000 if outcome == "answered" else 1000
     for number in range(4):
@@ -313,7 +313,7 @@ def test_completed_read_is_released_within_a_second(outcome: str) -> None:
 
 
 def test_ack_after_the_deadline_changes_nothing() -> None:
-    world = World(3)
+    world = Bench(3)
     world.network.slow = {(1, 0): 3.0, (2, 0): 3.0}
     put = world.send(0, "put", key=b"k", value=b"v", w=2, deadline_ms=1000)
     get = world.send(0, "get", key=b"k", r=2, deadline_ms=1000)
@@ -323,7 +323,7 @@ def test_ack_after_the_deadline_changes_nothing() -> None:
 
 
 def test_explain_describes_each_get_separately() -> None:
-    world = World(3)
+    world = Bench(3)
     world.ask(0, "put", key=b"k", value=b"v", w=3)
     ids = world.send_together(0, [{"op": "get", "key": key, "explain": True} for key in (b"k", b"other")])
     world.time.run(1)
@@ -342,7 +342,7 @@ def test_explain_describes_each_get_separately() -> None:
     ("get", {"pr": 1}, "eventual"), ("get", {"pr": 2}, "quorum"),
 ])  # fmt: skip
 def test_receipt_reports_the_guarantee_of_the_reply(op: str, demand: dict[str, Any], guarantee: str) -> None:
-    world = World(3)
+    world = Bench(3)
     fields = {"key": b"k", "value": b"v"} if op == "put" else {"key": b"k"}
     receipt = world.ask(1, op, **fields, **demand, receipt=True)["receipt"]
     assert (receipt["mode"], receipt["node"], receipt["epoch"], receipt["hinted"]) == ("ap", "n2", 1, 0)
@@ -352,7 +352,7 @@ def test_receipt_reports_the_guarantee_of_the_reply(op: str, demand: dict[str, A
 
 
 def test_small_strict_quorum_is_degraded_only_if_the_default_quorum_is_unreachable() -> None:
-    world = World(3)
+    world = Bench(3)
     assert "degraded" not in world.ask(0, "put", key=b"k", value=b"v", w=1)
     assert "degraded" not in world.ask(0, "get", key=b"k", r=1)
     world.crash(1)

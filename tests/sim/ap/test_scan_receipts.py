@@ -7,15 +7,15 @@ from collections.abc import Sequence
 from typing import Any
 
 from kvbus.core.placement.ring import key_hash, partition_of
-from tests.sim.world import Reply, World
+from tests.sim.bench import Bench, Reply
 
 KEYS = [b"key-%d" % number for number in range(200)]
 LOST = (2, 3)
 
 
-def filled_world(**keyspace: Any) -> World:
+def filled_world(**keyspace: Any) -> Bench:
     """Return a cluster of five nodes with keys in every partition."""
-    world = World(5, **keyspace)
+    world = Bench(5, **keyspace)
     assert world.ask(0, "mput", keys=KEYS, values=KEYS, w=3)["errors"] == []
     keys_in = Counter(partition_of(key_hash("default", key), world.topology.shift) for key in KEYS)
     assert len(keys_in) == world.topology.partitions
@@ -27,7 +27,7 @@ def names(nodes: Sequence[int]) -> list[str]:
     return [f"n{node + 1}" for node in nodes]
 
 
-def damaged_world(**keyspace: Any) -> tuple[World, Sequence[Sequence[int]]]:
+def damaged_world(**keyspace: Any) -> tuple[Bench, Sequence[Sequence[int]]]:
     """Return a cluster in which two nodes are down, and the remaining replicas of each partition.
 
     The first and the last partition still have two replicas. Some partitions between them have only one.
@@ -41,14 +41,14 @@ def damaged_world(**keyspace: Any) -> tuple[World, Sequence[Sequence[int]]]:
     return world, left
 
 
-def world_of_one_loss() -> World:
+def world_of_one_loss() -> Bench:
     """Return a cluster in which one node is down, so that every partition has two or three replicas."""
     world = filled_world()
     world.crash(LOST[0])
     return world
 
 
-def scan(world: World, **fields: Any) -> Reply:
+def scan(world: Bench, **fields: Any) -> Reply:
     """Scan through a running node and request a receipt."""
     reply = world.ask(1, "scan", receipt=True, **fields)
     assert reply["ok"], reply

@@ -16,15 +16,15 @@ from kvbus.ports.mode import Limits
 from kvbus.wire.peer_frames import pack_head, unpack_head
 from kvbus_modes.ap.frames import MAX_SCAN_PARTITIONS, SCAN, SCAN_ANSWER, decode_scan, write_payload
 from kvbus_modes.ap.versions.context import ENTRY, VECTOR_OF_ONE
+from tests.sim.bench import Bench, Reply
 from tests.sim.copies import store, version
-from tests.sim.world import Reply, World
 
 
-def in_order(world: World, keys: list[bytes]) -> list[bytes]:
+def in_order(world: Bench, keys: list[bytes]) -> list[bytes]:
     return sorted(keys, key=lambda key: (partition_of(key_hash("default", key), world.topology.shift), key))
 
 
-def pages(world: World, node: int, **fields: Any) -> list[Reply]:
+def pages(world: Bench, node: int, **fields: Any) -> list[Reply]:
     found = [world.ask(node, "scan", **fields)]
     while found[-1]["cursor"] is not None:
         found.append(world.ask(node, "scan", **fields, cursor=found[-1]["cursor"]))
@@ -32,8 +32,8 @@ def pages(world: World, node: int, **fields: Any) -> list[Reply]:
     return found
 
 
-def filled(nodes: int, count: int, **settings: Any) -> tuple[World, list[bytes]]:
-    world = World(nodes, **settings)
+def filled(nodes: int, count: int, **settings: Any) -> tuple[Bench, list[bytes]]:
+    world = Bench(nodes, **settings)
     rng = Random(count)
     keys = [rng.randbytes(rng.randint(1, 4)) + b"%d" % number for number in range(count)]
     for start in range(0, count, 100):
@@ -61,7 +61,7 @@ def test_values_are_returned_on_request(limit: int) -> None:
 
 
 def test_page_reports_remaining_ttls_on_request_if_a_value_expires() -> None:
-    world = World()
+    world = Bench()
     world.ask(0, "put", key=b"ever", value=b"v")
     assert "ttls_ms" not in world.ask(1, "scan", with_values=True, with_ttl=True)
     world.ask(0, "put", key=b"both", value=b"1")
@@ -94,7 +94,7 @@ def test_deleted_keys_are_not_listed() -> None:
 
 
 def test_thousands_of_deleted_keys_are_skipped_in_one_page() -> None:
-    world = World(3)
+    world = Bench(3)
     keys = [b"%d" % number for number in range(3000)]
     for start in range(0, 3000, 1000):
         world.ask(0, "mput", keys=keys[start : start + 1000], values=[b""] * 1000)
@@ -111,9 +111,9 @@ def test_thousands_of_deleted_keys_are_skipped_in_one_page() -> None:
     assert sum(frame[0] == SCAN for frame in asked) < 20
 
 
-def deleted(count: int, *kept: bytes, **settings: Any) -> World:
+def deleted(count: int, *kept: bytes, **settings: Any) -> Bench:
     """Return a cluster that holds ``count`` tombstones and the live keys ``kept``."""
-    world = World(3, **settings)
+    world = Bench(3, **settings)
     records = {b"%d" % number: version(None) for number in range(count)}
     for node in range(3):
         store(world, node, {**records, **{key: version(key) for key in kept}})
@@ -159,7 +159,7 @@ def test_queued_scans_fail_at_their_deadline_or_on_a_lost_link(lost: bool) -> No
 
 @pytest.mark.parametrize(("nodes", "most_requests"), [(3, 13), (5, 40)])
 def test_tombstones_are_skipped_with_few_requests(nodes: int, most_requests: int) -> None:
-    world = World(nodes)
+    world = Bench(nodes)
     context = VECTOR_OF_ONE + ENTRY.pack(9, 4, 1)
     for node in range(nodes):
         store(world, node, {b"%d" % number: version(None, context=context) for number in range(8000)})
@@ -216,7 +216,7 @@ def _arrive(frame: bytes, tick: Tick) -> None:
 
 
 def test_a_page_ends_where_the_reply_is_full() -> None:
-    world = World(5, limits=Limits(reply_bytes=20_000))
+    world = Bench(5, limits=Limits(reply_bytes=20_000))
     keys = [b"%d" % number for number in range(20)]
     for key in keys:
         world.ask(0, "put", key=key, value=bytes(6000), w=3)
@@ -226,7 +226,7 @@ def test_a_page_ends_where_the_reply_is_full() -> None:
 
 
 def test_responses_are_merged_up_to_the_shortest() -> None:
-    world = World(3)
+    world = Bench(3)
     for node in range(3):
         world.network.silence(node, *(other for other in range(3) if other != node))
     for number in range(90):
@@ -258,7 +258,7 @@ def test_response_for_an_earlier_run_is_not_used_for_a_later_run() -> None:
 
 
 def test_invalid_cursor_is_rejected() -> None:
-    world = World(3)
+    world = Bench(3)
     for cursor in (b"", b"x", b"\xff\xff"):
         refused = world.ask(0, "scan", cursor=cursor)
         assert (refused["ok"], refused["error"]["code"]) == (False, "bad_request")
@@ -267,7 +267,7 @@ def test_invalid_cursor_is_rejected() -> None:
 
 
 def test_a_scan_reads_its_own_nodes_acknowledged_puts() -> None:
-    world = World(3, r=1, w=1)
+    world = Bench(3, r=1, w=1)
     world.ask(0, "put", key=b"k", value=b"v")
     assert world.ask(0, "scan")["keys"] == [b"k"]
 

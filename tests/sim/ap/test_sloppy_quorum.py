@@ -8,19 +8,19 @@ import pytest
 
 import kvbus.sim.world
 from kvbus_storage.lsm.engine import LsmEngine
-from tests.sim.world import World
+from tests.sim.bench import Bench
 
 KEY = b"cart"
 
 
-def five() -> tuple[World, list[int], list[int]]:
+def five() -> tuple[Bench, list[int], list[int]]:
     """Return a cluster of five nodes, the owners of ``KEY``, and the other nodes."""
-    world = World(5)
+    world = Bench(5)
     owners = world.owners(KEY)
     return world, owners, [node for node in range(5) if node not in owners]
 
 
-def holders(world: World) -> list[int]:
+def holders(world: Bench) -> list[int]:
     return [
         node for node in world.nodes if any(key.endswith(KEY) for key, _ in world.engines[node].scan(b"", b"\xff" * 40))
     ]

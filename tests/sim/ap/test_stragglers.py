@@ -8,14 +8,14 @@ from kvbus.core.tick import Tick
 from kvbus.core.types import Epoch, NodeIndex
 from kvbus.wire.peer_frames import pack_head, unpack_head
 from kvbus_modes.ap.frames import WRITE, WRITE_ACK, ack_payload
-from tests.sim.world import World
+from tests.sim.bench import Bench
 
 
 class Batch:
     """Three puts that arrive at node 0 in one tick. The test supplies the acknowledgements of replicas 1 and 2."""
 
     def __init__(self, **demand: Any) -> None:
-        self.world = World(3)
+        self.world = Bench(3)
         self.world.time.run(1)
         sent: list[bytes] = []
         self.world.network.silence(0, 1, 2)
@@ -104,7 +104,7 @@ def test_operation_listed_twice_as_failed_is_counted_once() -> None:
 
 
 def test_local_write_still_counts_after_an_earlier_failure_on_a_replica() -> None:
-    world = World(3)
+    world = Bench(3)
     world.time.run(1)
     world.network.silence(0, 2)
     world.network.slow = {(0, 1): 1.0, (1, 0): 1.0}
@@ -121,7 +121,7 @@ def test_local_write_still_counts_after_an_earlier_failure_on_a_replica() -> Non
 
 
 def test_writes_that_were_durable_before_a_failed_append_are_acknowledged() -> None:
-    world = World(1)
+    world = Bench(1)
     put = world.send(0, "put", key=b"k", value=b"v")
     world.time.run(0.00015)
 
@@ -134,7 +134,7 @@ def test_writes_that_were_durable_before_a_failed_append_are_acknowledged() -> N
 
 
 def test_completed_writes_are_released_within_a_second() -> None:
-    world = World(3)
+    world = Bench(3)
     world.network.slow = {(1, 0): 100.0}
     for number in range(4):
         assert world.ask(0, "put", key=b"%d" % number, value=b"v", deadline_ms=600_000)["ok"]

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from kvbus_modes.ap import MODE
-from tests.sim.world import Reply, World
+from tests.sim.bench import Bench, Reply
 
 SX, SY, SZ = 0, 1, 2
 
 
-def clock(world: World, reply: Reply) -> dict[int, int]:
+def clock(world: Bench, reply: Reply) -> dict[int, int]:
     return MODE.clock(reply["ctx"])
 
 
 def test_classic_scenario_d1_to_d5() -> None:
-    world = World(3)
+    world = Bench(3)
     d1 = world.ask(SX, "put", key=b"k", value=b"D1")
     assert clock(world, d1) == {SX: 1}
     d2 = world.ask(SX, "put", key=b"k", value=b"D2", ctx=d1["ctx"])
@@ -33,14 +33,14 @@ def test_classic_scenario_d1_to_d5() -> None:
 
 
 def test_two_blind_puts_are_siblings() -> None:
-    world = World(3)
+    world = Bench(3)
     world.ask(0, "put", key=b"k", value=b"a", ctx=b"")
     world.ask(1, "put", key=b"k", value=b"b", ctx=b"")
     assert sorted(world.ask(2, "get", key=b"k", r=3)["values"]) == [b"a", b"b"]
 
 
 def test_overwrite_with_a_put_token_keeps_versions_the_client_never_saw() -> None:
-    world = World(3)
+    world = Bench(3)
     world.ask(0, "put", key=b"k", value=b"first")
     second = world.ask(0, "put", key=b"k", value=b"second", ctx=b"")
     world.ask(0, "put", key=b"k", value=b"third", ctx=second["ctx"])
@@ -48,7 +48,7 @@ def test_overwrite_with_a_put_token_keeps_versions_the_client_never_saw() -> Non
 
 
 def test_two_blind_puts_of_one_tick_are_siblings() -> None:
-    world = World(3)
+    world = Bench(3)
     requests = [{"op": "put", "key": b"k", "value": value, "ctx": b""} for value in (b"a", b"b")]
     ids = world.send_together(0, requests)
     world.time.run(1)
@@ -58,7 +58,7 @@ def test_two_blind_puts_of_one_tick_are_siblings() -> None:
 
 
 def test_delete_with_a_token_removes_only_seen_versions_and_keeps_the_context() -> None:
-    world = World(3)
+    world = Bench(3)
     seen = world.ask(0, "put", key=b"k", value=b"seen")
     world.ask(1, "put", key=b"k", value=b"unseen", ctx=b"")
     world.ask(2, "delete", key=b"k", ctx=seen["ctx"])
@@ -70,18 +70,18 @@ def test_delete_with_a_token_removes_only_seen_versions_and_keeps_the_context() 
 
 
 def test_delete_with_an_empty_token_removes_nothing() -> None:
-    world = World(3)
+    world = Bench(3)
     world.ask(0, "put", key=b"k", value=b"v")
     assert world.ask(0, "delete", key=b"k", ctx=b"")["ok"]
     assert world.ask(0, "get", key=b"k")["values"] == [b"v"]
 
 
 def test_absent_key_has_no_values_and_an_empty_context() -> None:
-    assert World(3).ask(0, "get", key=b"k") == {"id": 1, "ok": True, "values": [], "ctx": b""}
+    assert Bench(3).ask(0, "get", key=b"k") == {"id": 1, "ok": True, "values": [], "ctx": b""}
 
 
 def test_value_expires_at_every_node_at_the_coordinators_time() -> None:
-    world = World(3)
+    world = Bench(3)
     world.ask(0, "put", key=b"k", value=b"v", ttl_ms=2000)
     world.time.run(1.9)
     assert [world.ask(node, "get", key=b"k", r=1)["values"] for node in range(3)] == [[b"v"]] * 3
@@ -93,7 +93,7 @@ def test_value_expires_at_every_node_at_the_coordinators_time() -> None:
 
 
 def test_put_over_the_sibling_limit_is_rejected_and_changes_nothing() -> None:
-    world = World(3)
+    world = Bench(3)
     for number in range(100):
         assert world.ask(0, "put", key=b"k", value=b"%d" % number, ctx=b"")["ok"]
     refused = world.ask(0, "put", key=b"k", value=b"one too many", ctx=b"")
@@ -106,7 +106,7 @@ def test_put_over_the_sibling_limit_is_rejected_and_changes_nothing() -> None:
 
 
 def test_merge_ignores_the_sibling_limit() -> None:
-    world = World(3)
+    world = Bench(3)
     for node in range(3):
         world.network.silence(node, *(other for other in range(3) if other != node))
     values = [b"%d" % number for number in range(60)]
@@ -120,7 +120,7 @@ def test_merge_ignores_the_sibling_limit() -> None:
 
 
 def test_rejected_put_does_not_affect_the_rest_of_its_batch() -> None:
-    world = World(3)
+    world = Bench(3)
     for number in range(100):
         world.ask(0, "put", key=b"full", value=b"%d" % number, ctx=b"")
     reply = world.ask(0, "mput", keys=[b"a", b"full", b"b"], values=[b"1", b"x", b"2"], ctxs=[None, b"", None])
@@ -130,7 +130,7 @@ def test_rejected_put_does_not_affect_the_rest_of_its_batch() -> None:
 
 
 def test_forged_token_is_rejected_and_the_node_keeps_serving() -> None:
-    world = World(3)
+    world = Bench(3)
     for forged in (b"x", b"\x01" * 25, bytes(25)):
         refused = world.ask(0, "put", key=b"k", value=b"v", ctx=forged)
         assert (refused["error"]["code"], refused["error"]["definite"]) == ("bad_request", True)
@@ -138,7 +138,7 @@ def test_forged_token_is_rejected_and_the_node_keeps_serving() -> None:
 
 
 def test_each_key_of_a_batch_has_its_own_token() -> None:
-    world = World(3)
+    world = Bench(3)
     first = world.ask(0, "mput", keys=[b"a", b"b"], values=[b"1", b"2"])
     second = world.ask(0, "mput", keys=[b"a", b"b"], values=[b"3", b"4"], ctxs=[first["ctxs"][0], b""])
     assert [MODE.clock(token) for token in second["ctxs"]] == [{0: 2}, {0: 1}]

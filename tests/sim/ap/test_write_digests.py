@@ -19,7 +19,7 @@ from kvbus_modes.ap.frames import (
 )
 from kvbus_modes.ap.versions.incoming import all_valid
 from kvbus_modes.ap.versions.record import assemble, encode_one, spans
-from tests.sim.world import World
+from tests.sim.bench import Bench
 
 ALL = (b"", b"\xff" * 40)
 ONE_SIBLING = b"\x01\x01\x00"
@@ -34,7 +34,7 @@ def entry(server: int, counter: int) -> bytes:
     return server.to_bytes(4, "little") + (1).to_bytes(8, "little") + counter.to_bytes(8, "little")
 
 
-def take(world: World, node: int, frame: bytes) -> None:
+def take(world: Bench, node: int, frame: bytes) -> None:
     def arrive(tick: Tick) -> None:
         tick.frames.append((NodeIndex(0), frame))
 
@@ -46,9 +46,9 @@ def write(keys: list[bytes], records: list[bytes], digest: bytes) -> bytes:
     return pack_head(WRITE, space=0, batch=1, epoch=Epoch(1)) + digest + write_payload(keys, records)
 
 
-def world_of_keys(count: int) -> tuple[World, list[bytes], list[bytes]]:
+def world_of_keys(count: int) -> tuple[Bench, list[bytes], list[bytes]]:
     """Return a cluster with one version of ``count`` keys on all nodes, the sorted engine keys, and their records."""
-    world = World(3)
+    world = Bench(3)
     world.ask(0, "mput", keys=[b"%d" % number for number in range(count)], values=[b"old"] * count)
     world.time.run(1)
     found = dict(world.engines[1].scan(*ALL))
@@ -81,7 +81,7 @@ def test_matching_digest_skips_the_merge(count: int) -> None:
 
 @pytest.mark.parametrize("count", [1, 20])
 def test_coordinator_sends_a_digest_that_matches_the_replica(count: int) -> None:
-    world = World(3)
+    world = Bench(3)
     matched = 0
 
     def look(way: tuple[int, int], frames: list[bytes]) -> None:

@@ -16,7 +16,7 @@ from kvbus.core.types import NodeIndex
 from kvbus.sim.network import BadLine
 from kvbus.sim.timeline import Timeline
 from kvbus.sim.world import World
-from tests.sim.world import World as Bench
+from tests.sim.bench import Bench
 
 
 def views(world: World, member: str) -> dict[str, tuple[str, list[str]]]:

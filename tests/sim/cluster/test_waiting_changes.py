@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from tests.sim.world import World
+from tests.sim.bench import Bench
 
 
 def test_a_node_without_a_majority_queues_a_bounded_number_of_changes():
-    world = World(3)
+    world = Bench(3)
     world.time.run(5.0)
     world.crash(1)
     world.crash(2)

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from kvbus_modes.cp import frames
+from tests.sim.bench import Bench
 from tests.sim.single_group import group_at, one_group
-from tests.sim.world import World
 
 
-def kinds_sent(world: World) -> set[int]:
+def kinds_sent(world: Bench) -> set[int]:
     kinds: set[int] = set()
     world.network.tap = lambda way, sent: kinds.update(frame[0] for frame in sent)
     return kinds
@@ -110,7 +110,7 @@ def test_put_costs_the_leader_one_fsync_and_is_visible_to_every_kind_of_read() -
         assert world.time.now - begun < 0.02
 
 
-def costs(world: World, node: int, requests: list[dict[str, Any]]) -> dict[str, int]:
+def costs(world: Bench, node: int, requests: list[dict[str, Any]]) -> dict[str, int]:
     """Return the median steps, peer frames and fsyncs of all nodes for requests that are sent one at a time."""
     counts: Counter[str] = Counter()
 
@@ -154,7 +154,7 @@ def test_lone_get_costs_one_round_trip_to_one_peer(role: str, steps: int) -> Non
     assert costs(world, leader if role == "leader" else follower, gets) == {"steps": steps, "frames": 2, "fsyncs": 0}
 
 
-def get_seconds(world: World, node: int) -> float:
+def get_seconds(world: Bench, node: int) -> float:
     begun = world.time.now
     assert world.ask(node, "get", key=b"k")["values"] == [b"old"]
     return world.time.now - begun

@@ -9,15 +9,15 @@ import pytest
 from kvbus.plugins import mode_plugin
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.requests import dispatch, engine_reads
+from tests.sim.bench import Bench
 from tests.sim.single_group import one_group
-from tests.sim.world import World
 
 KEYS = sorted(b"in/%d" % number for number in range(200))
 
 
 def loaded(nodes):
     """Return a cluster with 16 partitions in 8 groups."""
-    world = World(nodes, plugin=mode_plugin("cp"))
+    world = Bench(nodes, plugin=mode_plugin("cp"))
     world.time.run(5)
     world.send_together(0, [{"op": "put", "key": key, "value": key} for key in (*KEYS, b"a", b"z")])
     world.time.run(2)

@@ -39,14 +39,14 @@ from kvbus_modes.ap.repair.anti_entropy_frames import (
 )
 from kvbus_modes.ap.repair.anti_entropy_frames import KEYS as KEYS_FLAG
 from kvbus_modes.ap.versions.record import encode_one
-from tests.sim.world import Reply, World
+from tests.sim.bench import Bench, Reply
 
 KEYS = [b"a", b"b"]
 
 
 def captured(nodes: int) -> list[bytes]:
     """Return one frame of each kind and size that a busy cluster sends."""
-    world = World(nodes)
+    world = Bench(nodes)
     frames: dict[tuple[int, int], bytes] = {}
     world.network.tap = lambda way, sent: frames.update({(frame[0], len(frame)): frame for frame in sent})
     for number in range(30):
@@ -61,11 +61,11 @@ def captured(nodes: int) -> list[bytes]:
 FRAMES = captured(5)
 
 
-def errors(world: World, node: int = 0) -> int:
+def errors(world: Bench, node: int = 0) -> int:
     return world.nodes[node].metrics.peer_protocol_errors_total
 
 
-def battered(world: World, garbage: list[bytes]) -> dict[int, Reply]:
+def battered(world: Bench, garbage: list[bytes]) -> dict[int, Reply]:
     """Make node 0 serve a put, gets and a scan while a peer sends it the frames in ``garbage``."""
     put = world.ask(0, "mput", keys=KEYS, values=[b"v", b"w"])
     requests = [
@@ -87,7 +87,7 @@ def battered(world: World, garbage: list[bytes]) -> dict[int, Reply]:
 @given(st.lists(st.binary(max_size=80), max_size=12))
 @settings(max_examples=60)
 def test_random_bytes_change_nothing(garbage: list[bytes]) -> None:
-    world = World(3)
+    world = Bench(3)
     battered(world, [frame for frame in garbage if not 0x10 <= (frame or b"\0")[0] < 0x20])
     assert [reply["ok"] for reply in world.replies.values()] == [True] * 6
     assert errors(world) >= sum(not 0x10 <= (frame or b"\0")[0] < 0x20 for frame in garbage)
@@ -96,7 +96,7 @@ def test_random_bytes_change_nothing(garbage: list[bytes]) -> None:
 @given(st.integers(0x10, 0x1F), st.binary(max_size=60), st.integers(0, 1 << 42))
 @settings(max_examples=150)
 def test_node_survives_random_bodies_of_every_frame_kind(kind: int, body: bytes, batch: int) -> None:
-    world = World(3)
+    world = Bench(3)
     replies = battered(world, [pack_head(kind, space=0, batch=batch, epoch=Epoch(1)) + body])
     assert all(reply["ok"] for reply in replies.values())
 
@@ -105,7 +105,7 @@ def test_node_survives_random_bodies_of_every_frame_kind(kind: int, body: bytes,
 @settings(max_examples=250)
 def test_truncated_frame_is_counted_and_changes_nothing(frame: bytes, data: st.DataObject) -> None:
     cut = data.draw(st.integers(0, len(frame) - 1))
-    world = World(3)
+    world = Bench(3)
     before = list(world.engines[0].scan(b"", b"\xff" * 40))
     world.network.post((1, 0), [frame[:cut]])
     world.time.run(0.1)
@@ -118,7 +118,7 @@ def test_truncated_frame_is_counted_and_changes_nothing(frame: bytes, data: st.D
 @given(st.sampled_from(FRAMES), st.integers(0, 1 << 62), st.randoms(use_true_random=False))
 @settings(max_examples=150)
 def test_node_survives_a_corrupt_frame(frame: bytes, batch: int, rng: Random) -> None:
-    world = World(3)
+    world = Bench(3)
     damaged = bytearray(frame)
     for _ in range(rng.randint(1, 4)):
         damaged[rng.randrange(len(damaged))] = rng.randrange(256)
@@ -159,7 +159,7 @@ def wrong_answers() -> list[tuple[int, bytes]]:
 @pytest.mark.parametrize("flags", [0, EXHAUSTED])
 @pytest.mark.parametrize(("kind", "body"), wrong_answers())
 def test_response_that_does_not_match_its_request_is_ignored(kind: int, body: bytes, flags: int) -> None:
-    world = World(5)
+    world = Bench(5)
     for node in range(5):
         world.ask(node, "mput", keys=[b"%d" % number for number in range(20)], values=[b"v"] * 20)
     before = list(world.engines[0].scan(b"", b"\xff" * 40))
@@ -185,7 +185,7 @@ def test_response_that_does_not_match_its_request_is_ignored(kind: int, body: by
 
 
 def test_an_unknown_batch_is_ignored() -> None:
-    world = World(3)
+    world = Bench(3)
     for kind, body in ((WRITE_ACK, ack_payload([])), (READ_ANSWER, pack_column([]))):
         world.network.post((1, 0), [pack_head(kind, space=0, batch=77, epoch=Epoch(1)) + body])
     world.time.run(1)
@@ -193,7 +193,7 @@ def test_an_unknown_batch_is_ignored() -> None:
 
 
 def test_frame_after_a_malformed_one_is_still_served() -> None:
-    world = World(3)
+    world = Bench(3)
     asked = pack_head(READ, space=0, batch=5, epoch=Epoch(1)) + pack_column([bytes(6) + b"key"])
     answers: list[bytes] = []
     world.network.tap = lambda way, frames: answers.extend(frames)
@@ -205,7 +205,7 @@ def test_frame_after_a_malformed_one_is_still_served() -> None:
 
 
 def test_invalid_anti_entropy_frames_are_counted_and_change_nothing() -> None:
-    world = World(3)
+    world = Bench(3)
     world.time.run(1)
     space = world.keyspace.space
     buckets = partition_payload(0xFFFF_FFFF, 1, array("Q", bytes(8 * 1024)))
@@ -220,7 +220,7 @@ def test_invalid_anti_entropy_frames_are_counted_and_change_nothing() -> None:
 
 
 def test_invalid_range_repair_requests_are_counted() -> None:
-    world = World(3)
+    world = Bench(3)
     world.time.run(1)
     head, absent = world.keyspace.engine_head(0), world.keyspace.engine_head(16)
     sums = [SumsRequest(absent, [], []), SumsRequest(head + b"k", [], []), SumsRequest(head, [], [head + b"k"] * 33)]

@@ -9,16 +9,16 @@ import pytest
 from kvbus.core.metrics import SECONDS_BUCKETS, Histogram, Metrics
 from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus.ports.mode import Limits
-from tests.sim.world import World
+from tests.sim.bench import Bench
 
 KEYS = [b"%d" % number for number in range(8)]
 
 
-def metrics_of(world: World, node: int) -> Metrics:
+def metrics_of(world: Bench, node: int) -> Metrics:
     return world.nodes[node].metrics
 
 
-def requests(world: World, node: int) -> dict[tuple[str, str], int]:
+def requests(world: Bench, node: int) -> dict[tuple[str, str], int]:
     """Return the number of AP operations that the node has counted, by kind and outcome."""
     found = metrics_of(world, node).request_seconds
     assert {mode for _, mode, _ in found} <= {"ap"}
@@ -27,11 +27,11 @@ def requests(world: World, node: int) -> dict[tuple[str, str], int]:
     }
 
 
-def quorum_failures(world: World, node: int) -> dict[str, int]:
+def quorum_failures(world: Bench, node: int) -> dict[str, int]:
     return {reason: count for reason, count in metrics_of(world, node).quorum_failures.items() if count}
 
 
-def quorums(world: World, node: int) -> dict[str, int]:
+def quorums(world: Bench, node: int) -> dict[str, int]:
     """Return the number of AP quorums that the node has counted, by kind of operation."""
     found = metrics_of(world, node).quorum_seconds
     assert {mode for _, mode in found} <= {"ap"}
@@ -39,7 +39,7 @@ def quorums(world: World, node: int) -> dict[str, int]:
 
 
 def test_each_operation_is_counted_once_and_only_by_its_coordinator() -> None:
-    world = World(3)
+    world = Bench(3)
     for key in KEYS[:3]:
         assert world.ask(0, "put", key=key, value=b"v")["ok"]
     ctxs = world.ask(0, "mput", keys=KEYS, values=KEYS)["ctxs"]
@@ -57,7 +57,7 @@ def test_each_operation_is_counted_once_and_only_by_its_coordinator() -> None:
 
 
 def test_requests_in_one_tick_are_counted_per_operation() -> None:
-    world = World(3)
+    world = Bench(3)
     puts = [{"op": "put", "key": key, "value": b"v"} for key in KEYS]
     world.send_together(0, [*puts, {"op": "mget", "keys": KEYS}, {"op": "get", "key": b"k", "r": 4}])
     world.time.run(1)
@@ -66,7 +66,7 @@ def test_requests_in_one_tick_are_counted_per_operation() -> None:
 
 
 def test_impossible_strict_quorum_is_counted_as_no_quorum_per_operation() -> None:
-    world = World(3)
+    world = Bench(3)
     assert world.ask(0, "put", key=b"k", value=b"v", w=4)["error"]["code"] == "no_quorum"
     assert len(world.ask(0, "mput", keys=KEYS, values=KEYS, w=4)["errors"]) == 8
     assert len(world.ask(0, "mget", keys=KEYS[:5], r=4)["errors"]) == 5
@@ -77,7 +77,7 @@ def test_impossible_strict_quorum_is_counted_as_no_quorum_per_operation() -> Non
 
 
 def test_strict_quorum_timeout_is_counted_with_its_duration() -> None:
-    world = World(3)
+    world = Bench(3)
     world.network.silence(0, 1, 2)
     numbers = world.send_together(
         0,
@@ -98,7 +98,7 @@ def test_strict_quorum_timeout_is_counted_with_its_duration() -> None:
 
 
 def test_rejected_operation_is_counted_separately_from_its_batch() -> None:
-    world = World(3, limits=Limits(siblings=3))
+    world = Bench(3, limits=Limits(siblings=3))
     for number in range(3):
         assert world.ask(0, "put", key=KEYS[0], value=b"%d" % number, ctx=b"")["ok"]
     reply = world.ask(0, "mput", keys=KEYS[:3], values=KEYS[:3], ctxs=[b"", b"nonsense", None])
@@ -112,7 +112,7 @@ def test_rejected_operation_is_counted_separately_from_its_batch() -> None:
 
 
 def test_forwarded_put_is_counted_only_by_the_receiving_node() -> None:
-    world = World(5)
+    world = Bench(5)
     owners = world.topology.owners[partition_of(key_hash("default", KEYS[0]), world.topology.shift)]
     outsider, *_ = [node for node in range(5) if node not in owners]
     for _ in range(3):
@@ -124,7 +124,7 @@ def test_forwarded_put_is_counted_only_by_the_receiving_node() -> None:
 
 
 def test_siblings_are_counted_where_a_write_is_coordinated() -> None:
-    world = World(3)
+    world = Bench(3)
     for _ in range(4):
         world.ask(0, "mput", keys=[b"a", b"b"], values=[b"v", b"v"], ctxs=[b"", b""])
     ctx = world.ask(0, "get", key=b"a")["ctx"]
@@ -138,7 +138,7 @@ def test_siblings_are_counted_where_a_write_is_coordinated() -> None:
 
 
 def test_each_shed_operation_is_counted_as_overloaded() -> None:
-    world = World(3, limits=Limits(pending_ops=6))
+    world = Bench(3, limits=Limits(pending_ops=6))
     assert len(world.ask(0, "mput", keys=KEYS, values=KEYS)["errors"]) == 2
     world.network.silence(0, 1, 2)
     for key in KEYS[:6]:
@@ -170,7 +170,7 @@ def test_a_histogram_puts_a_whole_batch_into_the_bucket_of_its_duration() -> Non
 
 
 def test_degraded_replies_are_counted_per_operation() -> None:
-    world = World(3)
+    world = Bench(3)
     assert world.ask(0, "mput", keys=KEYS, values=KEYS)["ctxs"]
     assert metrics_of(world, 0).degraded_total == 0
     world.crash(1)

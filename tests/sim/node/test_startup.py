@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import tests.sim.world
 from kvbus.sim.world import World
+from tests.sim.bench import Bench
 
 
 def test_restarted_node_reports_no_key_as_absent_before_its_links_are_up() -> None:
@@ -33,7 +33,7 @@ def test_a_node_that_starts_alone_serves_after_two_seconds() -> None:
 
 
 def test_read_with_a_lost_response_uses_a_replica_whose_link_comes_up() -> None:
-    world = tests.sim.world.World(3)
+    world = Bench(3)
     world.ask(0, "put", key=b"k", value=b"1", w=3)
     world.network.set_link(0, 2, False)
     world.network.cut[1, 0] = None

@@ -6,12 +6,12 @@ from collections import Counter
 
 from kvbus.plugins import mode_plugin
 from kvbus.ports.mode import Limits
-from tests.sim.world import World
+from tests.sim.bench import Bench
 
 
 def alone(**settings):
     """Return a cluster whose first node has just lost both of its peers."""
-    world = World(3, **settings)
+    world = Bench(3, **settings)
     world.time.run(5.0)
     world.crash(1)
     world.crash(2)

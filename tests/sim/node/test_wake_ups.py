@@ -9,7 +9,7 @@ from kvbus.core.types import NodeIndex
 from kvbus.errors import RequestTimeout
 from kvbus.sim.client import SimClient
 from kvbus.sim.world import World
-from tests.sim.world import World as Bench
+from tests.sim.bench import Bench
 
 
 def waiting(deadline_ms: int = 5000) -> tuple[World, SimClient]:

@@ -18,7 +18,7 @@ SOURCE, TARGET = NodeIndex(0), NodeIndex(1)
 GROUP, PLACE = 4, 3
 
 
-class Desk:
+class TargetNode:
     """The target node for one group's replica. Received data become durable before the next poll."""
 
     def __init__(self) -> None:
@@ -50,27 +50,27 @@ class Desk:
 
 
 def test_moved_replica_participates_once_complete_and_keeps_its_vote() -> None:
-    desk = Desk()
-    desk.take(Entries(0, 1, 5, 2, FINAL | MORE, [4], [b""]))
-    assert desk.look() == []
-    desk.take(Entries(1, 2, 5, 2, FINAL, [5], [b""]))
-    assert desk.look() == []
-    assert desk.look() == [GROUP]
-    log = desk.restarted()
+    node = TargetNode()
+    node.take(Entries(0, 1, 5, 2, FINAL | MORE, [4], [b""]))
+    assert node.look() == []
+    node.take(Entries(1, 2, 5, 2, FINAL, [5], [b""]))
+    assert node.look() == []
+    assert node.look() == [GROUP]
+    log = node.restarted()
     assert (log.term, log.vote, log.last_index, log.applied_index, log.learner_generation) == (5, 2, 2, 2, 0)
 
 
 def test_replica_starts_as_a_learner_if_its_source_had_lost_its_votes() -> None:
-    desk = Desk()
-    desk.take(Entries(0, 0, 0, 0, FINAL | LOST_VOTES, [], []))
-    assert desk.look() == [GROUP]
-    assert desk.restarted().learner_generation > 0
+    node = TargetNode()
+    node.take(Entries(0, 0, 0, 0, FINAL | LOST_VOTES, [], []))
+    assert node.look() == [GROUP]
+    assert node.restarted().learner_generation > 0
 
 
 def test_advance_copy_does_not_take_over_a_slot_that_went_to_another_node() -> None:
-    desk = Desk()
-    copy = desk.taking.transfers[GROUP] = IncomingReplica(GroupLog(desk.engine.raft_log, GROUP, 1), 0, is_moving=True)
-    desk.look()
-    desk.take(Entries(0, 1, 5, 2, FINAL, [5], [b""]))
-    assert desk.look() + desk.look() == []
+    node = TargetNode()
+    copy = node.taking.transfers[GROUP] = IncomingReplica(GroupLog(node.engine.raft_log, GROUP, 1), 0, is_moving=True)
+    node.look()
+    node.take(Entries(0, 1, 5, 2, FINAL, [5], [b""]))
+    assert node.look() + node.look() == []
     assert copy.log.learner_generation > 0

@@ -14,12 +14,12 @@ from kvbus.core.types import NodeIndex
 from kvbus.plugins import mode_plugin
 from kvbus.runtime.metrics import NodeCollector, exposition, registry_for
 from tests.monitoring import metrics_asked_for
-from tests.sim.world import World
+from tests.sim.bench import Bench
 
 Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 
 
-def scraped(world: World) -> Samples:
+def scraped(world: Bench) -> Samples:
     """Return all samples of node 0 at time 0, keyed by name and sorted labels."""
     collector = NodeCollector(
         world.nodes[0], lambda: {"peer_refusals_total": 29, "loop_lag_seconds": 0.25}, lambda: 0.0
@@ -33,9 +33,9 @@ def scraped(world: World) -> Samples:
 
 
 @pytest.fixture
-def world() -> World:
+def world() -> Bench:
     """Return a simulated cluster whose node 0 has a distinct value for each metric."""
-    world = World(3)
+    world = Bench(3)
     metrics, links = world.nodes[0].metrics, world.nodes[0].links
     metrics.shed_total, metrics.peer_protocol_errors_total, metrics.bad_requests_total = 7, 11, 13
     metrics.damaged_reads_total, metrics.degraded_total = 37, 41
@@ -54,7 +54,7 @@ def world() -> World:
     return world
 
 
-def test_counters_and_gauges_are_exported_under_their_names(world: World) -> None:
+def test_counters_and_gauges_are_exported_under_their_names(world: Bench) -> None:
     samples = {name: value for (name, labels), value in scraped(world).items() if not labels}
     expected = {
         "kvbus_shed_total": 7,
@@ -73,7 +73,7 @@ def test_counters_and_gauges_are_exported_under_their_names(world: World) -> Non
     assert {name: samples[name] for name in expected} == expected
 
 
-def test_histograms_and_failures_are_exported_per_label(world: World) -> None:
+def test_histograms_and_failures_are_exported_per_label(world: Bench) -> None:
     samples = scraped(world)
 
     def sample(name: str, **labels: str) -> float | None:
@@ -89,7 +89,7 @@ def test_histograms_and_failures_are_exported_per_label(world: World) -> None:
     assert sample("kvbus_quorum_failures_total", reason="timeout") == 6
 
 
-def test_scrape_yields_to_the_event_loop_and_has_the_standard_text(world: World) -> None:
+def test_scrape_yields_to_the_event_loop_and_has_the_standard_text(world: Bench) -> None:
     registry = registry_for(NodeCollector(world.nodes[0], dict, lambda: 0.0))
 
     async def scrape():
@@ -102,7 +102,7 @@ def test_scrape_yields_to_the_event_loop_and_has_the_standard_text(world: World)
     assert asyncio.run(scrape()) == (generate_latest(registry), True)
 
 
-def test_histogram_buckets_are_cumulative(world: World) -> None:
+def test_histogram_buckets_are_cumulative(world: Bench) -> None:
     samples = scraped(world)
     fsyncs = {
         dict(labels)["le"]: value
@@ -116,7 +116,7 @@ def test_histogram_buckets_are_cumulative(world: World) -> None:
     assert (siblings["1.0"], siblings["25.0"], siblings["50.0"], siblings["+Inf"]) == (31, 31, 32, 32)
 
 
-def test_each_member_is_in_one_state(world: World) -> None:
+def test_each_member_is_in_one_state(world: Bench) -> None:
     states = {
         (dict(labels)["member"], dict(labels)["state"])
         for (name, labels), value in scraped(world).items()
@@ -126,7 +126,7 @@ def test_each_member_is_in_one_state(world: World) -> None:
 
 
 def test_cp_node_exports_the_metrics_used_by_dashboards_and_alerts() -> None:
-    world = World(3, plugin=mode_plugin("cp"))
+    world = Bench(3, plugin=mode_plugin("cp"))
 
     def led() -> dict[object, float]:
         return {labels: value for (name, labels), value in scraped(world).items() if name.endswith("group_has_leader")}
@@ -143,7 +143,7 @@ def test_cp_node_exports_the_metrics_used_by_dashboards_and_alerts() -> None:
 
 
 def test_scrape_and_stats_report_the_load_and_size_of_each_keyspace() -> None:
-    world = World(1)
+    world = Bench(1)
     assert world.ask(0, "put", key=b"k", value=bytes(10 << 10))["ok"]
     load = world.nodes[0].metrics.keyspaces["default"]
     load.operations["put"], load.refused, load.received_bytes, load.sent_bytes = 2, 3, 5 << 10, 7 << 10
@@ -160,7 +160,7 @@ def test_scrape_and_stats_report_the_load_and_size_of_each_keyspace() -> None:
     assert [stats[f"keyspace_default_{figure}"] for figure in figures] == [2, 3, 5, 7, 10]
 
 
-def test_scrape_and_stats_report_the_background_cpu_time_by_kind(world: World) -> None:
+def test_scrape_and_stats_report_the_background_cpu_time_by_kind(world: Bench) -> None:
     world.nodes[0].pacer.cpu_seconds[WorkKind.ANTI_ENTROPY] = 1.5
     assert scraped(world)["kvbus_background_cpu_seconds_total", (("kind", "anti_entropy"),)] == 1.5
     stats = world.nodes[0].stats()

@@ -11,7 +11,7 @@ from kvbus.plugins import mode_plugin
 from kvbus.runtime.metrics import _RUNTIME_HELP, NodeCollector
 from kvbus.runtime.resources import resources
 from tests.monitoring import metrics_asked_for
-from tests.sim.world import World
+from tests.sim.bench import Bench
 from tests.tidy.tree import CHECKOUT
 from tests.unit.storage.flushed_engine import flushed
 
@@ -29,7 +29,7 @@ def name_of(family):
 @pytest.fixture(scope="module")
 def node_metrics():
     """Return the labels of each metric of a node that has all optional parts."""
-    node = World(1, plugin=mode_plugin("cp")).nodes[0]
+    node = Bench(1, plugin=mode_plugin("cp")).nodes[0]
     _, node.engine, _ = flushed()
     node.metrics.resources = lambda: resources(".")
     collector = NodeCollector(node, lambda: dict.fromkeys(_RUNTIME_HELP, 0), float)

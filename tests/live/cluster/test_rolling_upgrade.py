@@ -8,7 +8,6 @@ from collections import Counter
 from contextlib import contextmanager
 from functools import partial
 from itertools import count
-from pathlib import Path
 from time import monotonic, sleep
 
 import pytest
@@ -25,7 +24,9 @@ from tests.live.bulk_data import (
     write_bulk_data,
 )
 from tests.live.local_cluster import LocalCluster, run_kvbus
+from tests.live.polling import wait_for
 from tests.live.ports import free_base_port
+from tests.tidy.tree import CHECKOUT
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -51,9 +52,7 @@ def old_cluster(tmp_path, commit, nodes=3):
     """Run nodes of ``commit``. The cluster's own commands start nodes of the code under test."""
     source, folder = tmp_path / commit, tmp_path / "c"
     source.mkdir()
-    archive = subprocess.run(
-        ["git", "archive", commit], cwd=Path(__file__).parents[2], capture_output=True, check=False
-    )
+    archive = subprocess.run(["git", "archive", commit], cwd=CHECKOUT, capture_output=True, check=False)
     assert archive.returncode == 0, f"this test needs a clone that has commit {commit}: {archive.stderr.decode()}"
     subprocess.run(["tar", "-x"], cwd=source, input=archive.stdout, check=True)
     (tmp_path / "settings.toml").write_text(SETTINGS, encoding="utf-8")
@@ -68,6 +67,10 @@ def old_cluster(tmp_path, commit, nodes=3):
             cluster.node(name).kill()
 
 
+def sees_all_members(cluster, name):
+    return readiness(cluster.node(name).http)["members"] == dict.fromkeys(cluster.names, "up")
+
+
 def is_upgraded(cluster, name):
     """Earlier releases have no sorted loads."""
     return "engine_loaded_bytes" in stats(cluster, name)
@@ -79,10 +82,8 @@ def upgrade(cluster, name, *, empty=False):
     if empty:
         empty_directory(cluster, name)
     start_stopped(ClusterFolder(cluster.folder), name)
-    deadline = monotonic() + 60
-    while not (answer := readiness(cluster.node(name).http)).get("ready"):
-        assert monotonic() < deadline, f"{name} is not ready: {answer}"
-        sleep(0.02)
+    http = cluster.node(name).http
+    wait_for(lambda: readiness(http).get("ready"), lambda: readiness(http), pause_seconds=0.02)
     assert is_upgraded(cluster, name)
 
 
@@ -201,11 +202,8 @@ def test_a_node_joins_through_members_of_the_previous_release(tmp_path):
     with old_cluster(tmp_path, PREVIOUS) as cluster, load(cluster):
         cluster.command("add")
         assert [is_upgraded(cluster, name) for name in cluster.names] == [False, False, False, True]
-        deadline = monotonic() + 120
         with cluster.connect("n4") as wire:
-            while wire.ask(op="stats")["stats"]["moving_replicas"]:
-                assert monotonic() < deadline, "rebalancing has not finished"
-                sleep(0.2)
+            wait_for(lambda: not wire.ask(op="stats")["stats"]["moving_replicas"], seconds=120, pause_seconds=0.2)
 
 
 def owners(cluster, name):
@@ -246,10 +244,7 @@ def test_incr_is_refused_until_the_last_member_supports_it(tmp_path):
     with old_cluster(tmp_path, WITHOUT_INCR) as cluster:
         for upgraded, outdated in (("n1", "n2, n3"), ("n2", "n3")):
             upgrade(cluster, upgraded)
-            deadline = monotonic() + 30
-            while readiness(cluster.node("n1").http)["members"] != dict.fromkeys(cluster.names, "up"):
-                assert monotonic() < deadline, "n1 is not connected to all members"
-                sleep(0.05)
+            wait_for(partial(sees_all_members, cluster, "n1"), seconds=30, pause_seconds=0.05)
             with cluster.connect("n1") as wire:
                 error = wire.ask(op="incr", ks="bank", key=b"counter")["error"]
             assert error["code"] == Unsupported.code

@@ -41,7 +41,7 @@ Reply = dict[str, Any]
 COMMIT_SECONDS, WALL_MS = 0.0003, 1_700_000_000_000
 
 
-class World:
+class Bench:
     """Nodes 0, 1, …, which are named ``n1``, ``n2``, …. The seed and the requests determine the whole run.
 
     ``down`` holds the nodes that are switched off. ``on_reply`` is called for each reply when it is sent. ``digest``
