@@ -125,7 +125,7 @@ class GroupStore:
         return [keys[at] for at in positions], [records[at] for at in positions]
 
     def live_bytes(self, group_id: int) -> int:
-        """Estimate the disk space that a group's records need. Return 0 if the engine cannot tell."""
+        """Estimate the disk space that a group's records need. Return 0 if the engine has no estimate."""
         return self._engine.live_bytes(self.key_ranges(group_id)) if isinstance(self._engine, SampledEngine) else 0
 
     def drop(self, group_id: int) -> bool:
