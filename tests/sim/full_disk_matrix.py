@@ -263,6 +263,10 @@ class _Cluster:
             return "the topology is still changing"
         if full := self._full_nodes():
             return f"{full} still refuse new data"
+        reserves = [world.processes[name].engine.reserve for name in self.full if name in world.members()]
+        if any(each.room_bytes < 2 * _VALUE_BYTES for each in reserves):
+            # A node that restarts at the edge of its reserve may accept one more write, although nothing was freed.
+            return "the remedy has freed too little"
         if unready := [name for name in world.members() if world.processes[name].node.unready_reasons()]:
             return f"{unready} are not ready"
         for keyspace in () if self.is_writing else self.allowed:
