@@ -79,5 +79,6 @@ def keys_in(body: bytes) -> list[bytes]:
         if type(listed := fields.get(name)) is list:
             items += cast("list[object]", listed)
     # The conditions and the puts of a transaction are arrays that begin with the key.
-    keys = [cast("list[object]", item)[0] if type(item) is list and item else item for item in items]
-    return [key for key in keys if type(key) is bytes]
+    for array in [cast("list[object]", item) for item in items if type(item) is list]:
+        items += array[:1]
+    return [key for key in items if type(key) is bytes]
