@@ -74,7 +74,7 @@ class Driver:
         # The duration and the CPU time of the last step, which the next tick reports.
         self._step_seconds = self._step_cpu_seconds = 0.0
         # Reading the CPU time is a system call, so the driver reads it only while background work is in progress. For
-        # the first step of such work, the duration stands in for the CPU time.
+        # the first step of such work, the duration is used as the CPU time.
         self._reads_cpu_until = 0.0
         # An idle node polls less often. ``_had_work`` is True if clients, the disk or peer links caused work since the
         # last periodic poll. ``_idle_at`` is the time from which the node will count as idle.

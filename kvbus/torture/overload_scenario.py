@@ -114,7 +114,8 @@ class OverloadScenario:
 
         self._offer(spike_rate, _WARM_UP_SECONDS)
         garbage_before = self._count_garbage()
-        spike = self._offer(spike_rate, _MEASURED_SECONDS)
+        # A batch of dead keys is removed only every few seconds, so a shorter period would measure chance.
+        spike = self._offer(spike_rate, 2 * _MEASURED_SECONDS)
         garbage_during = self._count_garbage()
 
         self._injector.schedule(plan.faults)
@@ -231,7 +232,8 @@ class OverloadScenario:
         return [
             overload.counted("storage", delayed, "requests that waited for the storage budget", is_expected=True),
             overload.served("storage", writes.samples, period),
-            overload.served("reads", reads.samples, period, deadline_share=1 / 8),
+            overload.served("reads", reads.samples, period),
+            overload.reads(reads.samples, writes.samples, period),
             overload.fairness(self._light.samples, period, "storage"),
         ]
 

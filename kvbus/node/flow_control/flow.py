@@ -43,6 +43,7 @@ class QueuedRequest(NamedTuple):
     cost: int
     deadline_seconds: float
     received_at: float
+    encoded_id: bytes | None
 
 
 class Flow:
@@ -77,7 +78,9 @@ class Flow:
         if not self.requests and request.received_at >= self.check_at:
             # The queue was empty when its check was due.
             self.check_at = request.received_at + request.deadline_seconds * _CHECK_SHARE
-            self._peak_cost = self._growths = self.started_cost = 0
+            self._peak_cost = self.started_cost = 0
+            # Refused clients pause or move between nodes, so a new queue needs less proof during an overload.
+            self._growths = _OVERLOAD_GROWTHS - 2 if request.received_at < self.window.overloaded_until else 0
             self.limit, self.has_overflowed, self.max_cost = Limit.CPU, False, inf
         self.requests.append(request)
         self._cost += request.cost
@@ -108,6 +111,7 @@ class Flow:
             self._growths, self._peak_cost = min(self._growths + 1, _OVERLOAD_GROWTHS), max(self._peak_cost, self._cost)
             if self._growths == _OVERLOAD_GROWTHS and self._cost > _EXCESS_FACTOR * self.started_cost:
                 self.max_cost, self._overloaded_until, self._peak_cost = short_cost, now + deadline_seconds, None
+                self.window.overloaded_until = self._overloaded_until
         else:
             self._growths = max(self._growths - 1, 0)
         self.check_at, self.started_cost, self.has_overflowed = now + deadline_seconds * _CHECK_SHARE, 0, False

@@ -147,20 +147,24 @@ class RequestQueue:
             ):
                 if not flow.requests:
                     self._turns.append(flow)
-                flow.push(QueuedRequest(origin, body, is_write, cost, deadline_ms / 1000, now))
+                flow.push(QueuedRequest(origin, body, is_write, cost, deadline_ms / 1000, now, encoded_id))
                 self._usage[client] = count + 1, used_bytes + size
                 self.count += 1
                 self._bytes += size
                 return True
             flow.has_overflowed = True
+        self._refuse_in(flow, origin, body, encoded_id, _SUSTAINED if is_overloaded else _QUEUE_FULL)
+        return False
+
+    def _refuse_in(
+        self, flow: Flow, origin: ClientOrigin, body: bytes, encoded_id: bytes | None, refusal: Refusal
+    ) -> None:
         self._limited[flow.limit] += 1
-        refusal = _SUSTAINED if is_overloaded else _QUEUE_FULL
         if encoded_id is None:
             self.refuse(origin, body, refusal)
         else:
-            self._metrics.record_refusal(keyspace, 1, size)
+            self._metrics.record_refusal(flow.keyspace, 1, len(body))
             self.refusals.append((origin, refusal.reply_to(encoded_id)))
-        return False
 
     def refuse(self, origin: ClientOrigin, body: bytes, refusal: Refusal) -> None:
         """Refuse a request that has not started, and decode as little of it as possible."""
@@ -196,14 +200,13 @@ class RequestQueue:
         if now >= flow.check_at:
             flow.check_growth(now)
         while requests and self._room > end_room:
-            origin, body, is_write, cost, deadline_seconds, received_at = requests[0]
+            origin, body, is_write, cost, deadline_seconds, received_at, encoded_id = requests[0]
             waited_seconds = now - received_at
             is_shed = flow.sheds_oldest()
             if is_shed or waited_seconds >= window.max_wait_seconds(deadline_seconds):
                 flow.has_overflowed |= not is_shed
                 self._pop(flow)
-                self._limited[flow.limit] += 1
-                self.refuse(origin, body, _SUSTAINED if is_shed else _QUEUE_FULL)
+                self._refuse_in(flow, origin, body, encoded_id, _SUSTAINED if is_shed else _QUEUE_FULL)
                 continue
             uses_window = flow.in_flight + cost > self._light_cost
             if uses_window and not window.has_room(flow.in_flight, deadline_seconds, now):

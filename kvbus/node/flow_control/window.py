@@ -32,13 +32,14 @@ class Window:
 
     Attributes:
         in_flight: The cost of the requests that have started in this window. The caller adds to it.
+        overloaded_until: The end of the latest overload of a flow that uses this window. The flows set it.
     """
 
     def __init__(self, min_size: int) -> None:
         self._min_size = self._size = float(min_size)
         self.in_flight = self._unfinished = self._doublings = 0
         self._round_seconds = self._round_at = self._progress_at = 0.0
-        self._fastest_seconds = inf
+        self._fastest_seconds, self.overloaded_until = inf, -inf
 
     def has_room(self, flow_in_flight: int, deadline_seconds: float, now: float) -> bool:
         """Return whether a flow that has ``flow_in_flight`` may start a request with this deadline."""

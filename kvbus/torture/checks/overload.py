@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from math import inf
+from statistics import median
 from typing import NamedTuple
 
 from kvbus.core.keyspace import AFTER_KEYS, DEFAULT_KEYSPACE, ENGINE_HEAD_BYTES
@@ -100,13 +101,20 @@ def latency(samples: Sequence[Sample], before: Period, after: Period) -> Verdict
     )  # fmt: skip
 
 
-def served(checker: str, samples: Sequence[Sample], period: Period, deadline_share: float = 1.0) -> Verdict:
-    """Check that every operation that ended in ``period`` succeeded within a share of its deadline."""
-    completed, max_seconds = period.completed(samples), _DEADLINE_SECONDS * deadline_share
-    count = sum(_latency(each) <= max_seconds for each in completed)
+def served(checker: str, samples: Sequence[Sample], period: Period) -> Verdict:
+    """Check that every operation that ended in ``period`` succeeded within its deadline."""
+    completed = period.completed(samples)
+    count = sum(map(_is_good, completed))
+    reason = f"{count} of {len(completed)} operations succeeded"
+    return Verdict(checker=checker, ok=0 < count == len(completed), judged=len(completed), reason=reason)
+
+
+def reads(gets: Sequence[Sample], puts: Sequence[Sample], period: Period) -> Verdict:
+    """Check that the gets on a connection do not wait for its throttled puts. They may still wait for the window."""
+    get, put = (median(list(map(_latency, period.completed(each))) or [inf]) for each in (gets, puts))
     return Verdict(
-        checker=checker, ok=0 < count == len(completed), judged=len(completed),
-        reason=f"{count} of {len(completed)} operations succeeded within {max_seconds:g} s",
+        checker="reads", ok=get < put / 4, judged=len(period.completed(gets)),
+        reason=f"the median get took {get * 1000:.0f} ms, and the median put {put * 1000:.0f} ms",
     )  # fmt: skip
 
 
