@@ -24,8 +24,8 @@ from kvbus.wire.fragments import CLIENT_MARKER, FRAGMENT_BYTES, Reassembly
 from kvbus.wire.request_summary import summarize
 
 # ZeroMQ's receive queue is unbounded (see sockets.py) and hides the age of its requests, so the node moves all of them
-# to the request queue before each tick. It throttles a flood that has outlasted this time twice in a row.
-_MAX_QUEUEING_SECONDS, _THROTTLED_FLOODS = 0.25, 2
+# to the request queue before each tick. It throttles a flood that has outlasted this time five times in a row.
+_MAX_QUEUEING_SECONDS, _THROTTLED_FLOODS = 0.1, 5
 _DROP_SECONDS = 0.004
 """After a reply has been dropped, the client's reads are dropped without a reply for this long."""
 # The number of requests that are queued between two clock reads. The next request is then taken as a sample, and its
