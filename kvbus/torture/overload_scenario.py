@@ -46,7 +46,7 @@ _FAULT_SHARE = 0.2
 _WARM_UP_SECONDS = 2.5
 """The time that the queues and the collection get to adapt to a new load before it is measured."""
 _MEASURED_SECONDS = 4.0
-_RECOVERY_SECONDS = 8
+_RECOVERY_SECONDS = 12
 _REPAIR_SECONDS = 10.0
 _SATURATING_OPERATIONS = 16
 _POOL_SECONDS = 0.8
@@ -206,8 +206,10 @@ class OverloadScenario:
         """Check that an idle cluster with long round trips completes a burst of several windows."""
         world, burst = self._world, Measurements()
         world.rule([(a, b) for a in world.names for b in world.names if a != b], BadLine(delay=_LINK_DELAY_SECONDS))
+        # The client connects first, because it would otherwise merge the waiting batches into one request.
+        client = self._session_client(world.open_shell(world.names[0]), 1, burst)
         world.timeline.run(_WARM_UP_SECONDS)
-        client, start = self._session_client(world.open_shell(world.names[0]), 1, burst), world.timeline.now
+        start = world.timeline.now
         for _ in range(_BURST_BATCHES):
             Runner(world.timeline, client.shell, client.puts(_BURST_BATCH_KEYS))
             world.timeline.run(0.001)

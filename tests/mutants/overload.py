@@ -12,7 +12,7 @@ from tests.mutants.planting import Mutant, replace_function, replace_method
 def refuses_late() -> None:
     """A node starts every request that has not used up nearly all of its deadline in the queue."""
     replace_method(Flow, "refuses", lambda *arguments: False)
-    replace_method(Window, "max_wait_seconds", lambda window, deadline_seconds: 0.9 * deadline_seconds)
+    replace_method(Window, "max_wait_seconds", lambda window, deadline_seconds, now: 0.9 * deadline_seconds)
 
 
 def prolongs_overload() -> None:

@@ -203,7 +203,7 @@ class RequestQueue:
             origin, body, is_write, cost, deadline_seconds, received_at, encoded_id = requests[0]
             waited_seconds = now - received_at
             is_shed = flow.sheds_oldest()
-            if is_shed or waited_seconds >= window.max_wait_seconds(deadline_seconds):
+            if is_shed or waited_seconds >= window.max_wait_seconds(deadline_seconds, now):
                 flow.has_overflowed |= not is_shed
                 self._pop(flow)
                 self._refuse_in(flow, origin, body, encoded_id, _SUSTAINED if is_shed else _QUEUE_FULL)

@@ -73,9 +73,8 @@ class Window:
     def _target_seconds(self) -> float:
         return max(_TARGET_SECONDS, self._fastest_seconds * _SLOW_PATH_FACTOR)
 
-    def max_wait_seconds(self, deadline_seconds: float) -> float:
+    def max_wait_seconds(self, deadline_seconds: float, now: float) -> float:
         """Return the wait after which a request would probably time out if it were started."""
-        return min(
-            deadline_seconds * DEADLINE_SHARE,
-            max(deadline_seconds - _SLOW_PATH_FACTOR * self._round_seconds, deadline_seconds / 2),
-        )
+        # The latency varies more during an overload.
+        needed = self._round_seconds * _SLOW_PATH_FACTOR * (2 if now < self.overloaded_until else 1)
+        return min(deadline_seconds * DEADLINE_SHARE, max(deadline_seconds - needed, deadline_seconds / 2))
