@@ -174,7 +174,7 @@ def test_corrupt_leader_reports_that_the_intact_replica_is_too_far_behind(monkey
     assert world.processes["n2"].node.stats()["cp_unrepairable_groups"] == 1
     assert "kvbus check" in world.processes["n1"].node.unready_reasons()["catching_up"]
 
-    # The manual's remedy gives up the writes that n1 has missed.
+    # The manual's remedy loses the writes that n1 has missed.
     for name in ("n2", "n3"):
         world.kill(name)
         world.processes[name].disk = MemoryDisk()
