@@ -20,6 +20,7 @@ MANY_TOMBSTONES, _TOMBSTONES_AGE_S = 1000, 60.0
 
 It is flushed early because the deleted data keeps using disk space until the flush.
 """
+_LARGE_STORE_BUDGETS, _LARGE_BLOCK_FACTOR = 4, 4
 _MIN_FITTED_BYTES = 16 << 10
 _POLICIES = ("batch", "interval", "none")
 _COMPRESSIONS = ("lz4", "zstd", "none")
@@ -191,6 +192,15 @@ class EngineOptions:
             level1_bytes=min(self.level1_bytes, 4 * unit_bytes),
             segment_bytes=min(self.segment_bytes, 8 * unit_bytes),
         )
+
+    def block_bytes_in(self, level: int, stored_bytes: int) -> int:
+        """Return the block size of new tables in ``level``, if all tables together have ``stored_bytes``.
+
+        Each block has an index entry in memory. If the data is several times larger than the budget, the deep levels
+        therefore get larger blocks, so that their indexes do not displace the caches.
+        """
+        is_large = level >= 2 and stored_bytes > _LARGE_STORE_BUDGETS * self.memory_bytes
+        return self.block_bytes * (_LARGE_BLOCK_FACTOR if is_large else 1)
 
     def age_s(self, tombstones: int) -> float:
         """Return the age in seconds at which a memtable with this many ``tombstones`` is flushed."""

@@ -510,7 +510,7 @@ class Maintenance:
             lsn=lsn,
             guards=self._catalog.levels.guards if level < 2 else (),
             table_bytes=options.table_bytes if level else options.level0_table_bytes,
-            block_bytes=options.block_bytes,
+            block_bytes=options.block_bytes_in(level, self._catalog.table_bytes),
             compression=options.compression,
             sync_bytes=SHORT_SYNC_BYTES if self.throttle.is_low_impact else LONG_SYNC_BYTES,
             give_way=keep_on if self.throttle.is_far_behind else self._worker.give_way,

@@ -44,7 +44,7 @@ from kvbus_storage.table.writer import TableMeta
 logger = logging.getLogger(__name__)
 
 _BLOCK_BITS = 32
-_WINDOW_BLOCKS = 32
+_WINDOW_BLOCKS, _WINDOW_BYTES = 32, 128 << 10
 _SEPARATOR_BYTES = 80
 """The approximate memory usage of one index entry: a short bytes object, two pointers and an offset."""
 _WITHOUT_TIME_INDEX = "a table is searched without its time index until it is compacted; no data is lost: %s"
@@ -228,7 +228,7 @@ class Table:
             keys, records = self._entries_of(block, min(block + count, self.blocks))
             block += count
             # Most scans are short, so the readahead starts small and doubles.
-            count = min(2 * count, _WINDOW_BLOCKS)
+            count = min(2 * count, _WINDOW_BLOCKS, 1 + _WINDOW_BYTES * self.blocks // (self.meta.data_bytes + 1))
             low, high = bisect_left(keys, start), bisect_left(keys, end)
             if low < high:
                 yield keys[low:high], records[low:high]

@@ -162,3 +162,18 @@ def test_tables_are_never_used_without_the_log_record_that_precedes_them():
     log.shorten(len(log.data.rstrip(b"\0")) - 5)
     with pytest.raises(CorruptionError, match="empty data directory"):
         receiver.restarted()
+
+
+def test_data_far_beyond_the_budget_needs_less_index_memory_per_key():
+    receiver, random, growth = Receiver(EngineOptions(memory_bytes=1 << 20)), Random(1), []
+    batches = [
+        [(PREFIX + b"%d/%05d" % (batch, number), random.randbytes(1000)) for number in range(4500)]
+        for batch in range(2)
+    ]
+    for pairs in batches:
+        before = receiver.engine.stats()["memory_bytes"]
+        assert receiver.finish(receiver.begin(pairs)) == []
+        growth.append(receiver.engine.stats()["memory_bytes"] - before)
+    assert growth[1] < growth[0] / 3
+    assert receiver.stored() == receiver.restarted() == batches[0] + batches[1]
+    assert all(receiver.engine.get(key) == record for key, record in batches[1])
