@@ -10,7 +10,7 @@ The published figures use Debian's build of Python. A build without profile-guid
 default, is 10 to 15 % slower. The ratios between systems also depend on the CPU model.
 
 ``benchmarks.big_data --cluster`` measures three nodes under 200 gets, puts, deletes and writes with TTLs per second. It
-reports a load, a rolling restart, an outage, a rebuild, a join and a backup, and then checks every key. Finally, it
+reports a load, a rolling restart, an outage, a rebuild and a join, checks every key, and reports a backup. Finally, it
 times a dump, and a restore and a load into new clusters, without other requests.
 
 ``benchmarks.endurance`` starts the workloads of :mod:`benchmarks.loads.endurance` at fixed rates, without waiting for

@@ -22,11 +22,21 @@ def main() -> int:
     parser.add_argument("--cluster", choices=("ap", "cp", "both"), help="measure a cluster with keys in these modes")
     parser.add_argument("--value-bytes", type=int, default=100, help="the size of a value in the cluster")
     parser.add_argument("--down-seconds", type=int, default=300, help="how long one node of the cluster is down")
+    parser.add_argument(
+        "--transfers", action="store_true", help="load the cluster in key order, and measure only a rebuild and a join"
+    )
     chosen = parser.parse_args()
     tempfile.tempdir = chosen.folder
     if chosen.cluster:
         modes = ("ap", "cp") if chosen.cluster == "both" else (chosen.cluster,)
-        bounds = cluster.run(modes, chosen.keys, chosen.value_bytes, chosen.budget_mib, chosen.down_seconds)
+        bounds = cluster.run(
+            modes,
+            chosen.keys,
+            chosen.value_bytes,
+            chosen.budget_mib,
+            chosen.down_seconds,
+            only_transfers=chosen.transfers,
+        )
     else:
         with tempfile.TemporaryDirectory() as folder:
             bounds = engine.run(Path(folder) / "data", chosen.keys, chosen.gets, chosen.budget_mib << 20)

@@ -32,7 +32,9 @@ _VICTIM = "n3"
 _wait_for = partial(wait_for, seconds=_EVENT_SECONDS, pause_seconds=1)
 
 
-def run(modes: Sequence[str], keys: int, value_bytes: int, budget_mib: int, down_seconds: int) -> Bounds:
+def run(
+    modes: Sequence[str], keys: int, value_bytes: int, budget_mib: int, down_seconds: int, *, only_transfers: bool
+) -> Bounds:
     """Divide ``keys`` among one keyspace per mode, print a line for each event, and check the bounds."""
     # With the default grace period, no deleted or expired key would be collected during the run.
     os.environ.update(KVBUS_STORAGE__MEMORY_BUDGET=f"{budget_mib}MiB", KVBUS_REPAIR__TOMBSTONE_GRACE_S="60")
@@ -43,27 +45,35 @@ def run(modes: Sequence[str], keys: int, value_bytes: int, budget_mib: int, down
     with TemporaryDirectory() as folder:
         with TemporaryCluster(3, keyspaces) as cluster:
             events, backup, dump = _Events(cluster, data_sets), f"{folder}/backup", f"{folder}/dump.jsonl"
-            events.measure("load", partial(events.load, keys // len(modes)))
-            events.measure("rolling restart", events.restart_each_node)
-            earlier = [len(data.changes) for data in data_sets]
-            events.measure("one node down", partial(events.keep_down, down_seconds))
-            missed = [list(data.changes)[count:] for data, count in zip(data_sets, earlier, strict=True)]
-            catch_up_seconds = events.measure("catch-up", partial(events.catch_up, missed))
+            if only_transfers:
+                events.load_in_order(keys // len(modes))
+            else:
+                events.measure("load", partial(events.load, keys // len(modes)))
+                bounds.check("catch-up, s", _measure_outages(events, data_sets, down_seconds), _CATCH_UP_SECONDS)
             # Peers refuse an empty data directory for a node that has only just started.
             events.measure("no event", partial(sleep, 2 * INCARNATION_SECONDS))
             events.measure("rebuild", events.rebuild)
             events.measure("join", events.join)
-            events.measure("backup", partial(_run_command, cluster, "backup", backup))
             bounds.check("lost or wrong keys", sum(data.count_wrong_keys(events.addresses) for data in data_sets), 0)
-            _time_command(cluster, "dump", "--all-keyspaces", "--output", dump)
-        for command in (("restore", backup), ("load", dump)):
+            if not only_transfers:
+                events.measure("backup", partial(_run_command, cluster, "backup", backup))
+                _time_command(cluster, "dump", "--all-keyspaces", "--output", dump)
+        for command in () if only_transfers else (("restore", backup), ("load", dump)):
             with TemporaryCluster(3, keyspaces) as empty:
                 _time_command(empty, *command)
     bounds.check("failed operations", events.failures, 0)
-    bounds.check("catch-up, s", catch_up_seconds, _CATCH_UP_SECONDS)
     backlog_mib = EngineOptions(memory_bytes=budget_mib << 20).max_frozen_bytes >> 20
     bounds.check("memory of a node and its worker, MiB", events.peak_mib, budget_mib + backlog_mib + BEYOND_BUDGET_MIB)
     return bounds
+
+
+def _measure_outages(events: _Events, data_sets: Sequence[DataSet], down_seconds: int) -> float:
+    """Measure a rolling restart and an outage of one node, and return the seconds that the node needs to catch up."""
+    events.measure("rolling restart", events.restart_each_node)
+    earlier = [len(data.changes) for data in data_sets]
+    events.measure("one node down", partial(events.keep_down, down_seconds))
+    missed = [list(data.changes)[count:] for data, count in zip(data_sets, earlier, strict=True)]
+    return events.measure("catch-up", partial(events.catch_up, missed))
 
 
 def _run_command(cluster: TemporaryCluster, *arguments: str) -> None:
@@ -106,6 +116,12 @@ class _Events:
                     numbers = range(data.loaded, keys * step // _LOAD_STEPS)
                     pool.submit(DataSet(data.keyspace, data.value_bytes).load, self.addresses, numbers).result()
                     data.loaded = numbers.stop
+
+    def load_in_order(self, keys: int) -> None:
+        """Write the keys in the order in which the engines store them, so that their tables need no compaction."""
+        for data in self._data_sets:
+            data.load(self.addresses, sorted(range(keys), key=data.position))
+            data.loaded = keys
 
     def restart_each_node(self) -> None:
         for name in self._cluster.nodes:

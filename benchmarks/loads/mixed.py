@@ -9,12 +9,14 @@ from hashlib import shake_128
 
 from benchmarks.loads.open_loop import WrongResult
 from kvbus import AsyncClient, Client
+from kvbus.core.placement.ring import key_hash, partition_shift
 
 _GET_SHARE, _SESSION_SHARE = 0.5, 0.2
 _SESSION_TTL_MS = 60_000
 _BATCH_BYTES, _BATCH_KEYS = 2 << 20, 4000
 _BULK_DEADLINE_MS = 120_000
 _PREFIX = b"key-"
+_PARTITION_SHIFT = partition_shift(64)
 
 
 @dataclass(slots=True)
@@ -36,13 +38,18 @@ class DataSet:
         """Return a key. Its digits are reversed, so that the keys are not written in sorted order."""
         return _PREFIX + (b"%012d" % number)[::-1]
 
+    def position(self, number: int) -> tuple[int, bytes]:
+        """Return the partition and the key, by which an engine orders the keys of a keyspace."""
+        key = self.key(number)
+        return key_hash(self.keyspace, key) >> _PARTITION_SHIFT, key
+
     def values(self, number: int, *, is_changed: bool) -> list[bytes]:
         """Return the result of a get before or after the key's change. Values are incompressible."""
         if is_changed and number % 3 == 0:
             return []
         return [shake_128(b"%d %d" % (number, is_changed)).digest(self.value_bytes)]
 
-    def load(self, addresses: Sequence[str], numbers: range) -> None:
+    def load(self, addresses: Sequence[str], numbers: Sequence[int]) -> None:
         """Write the first value of each of these keys."""
         step = max(1, min(_BATCH_KEYS, _BATCH_BYTES // self.value_bytes))
         with Client(addresses, keyspace=self.keyspace, deadline_ms=_BULK_DEADLINE_MS) as client:
