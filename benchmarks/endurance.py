@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from statistics import quantiles
-from time import monotonic, sleep
+from time import monotonic
 from typing import Annotated, cast
 
 import typer
@@ -37,6 +37,7 @@ from kvbus import AsyncClient, ClientError
 from kvbus.core.tick import next_period
 from kvbus.local.launch import readiness
 from kvbus.local.temporary import TemporaryCluster
+from tests.live.polling import poll
 
 _SETTINGS = {
     "KVBUS_REPAIR__TOMBSTONE_GRACE_S": "20",
@@ -228,11 +229,11 @@ def _restart(cluster: TemporaryCluster, name: str) -> None:
     if not cluster.nodes[name].stop():
         raise BenchmarkError(f"{name} did not stop in time and was killed")
     cluster.launch(name)
-    deadline = monotonic() + _READY_SECONDS
-    while not (state := readiness(cluster.nodes[name].http)).get("ready"):
-        if (message := cluster.exit_message(name)) or monotonic() > deadline:
-            raise BenchmarkError(f"{name} did not become ready after its restart: {message or state.get('reasons')}")
-        sleep(0.1)
+    http = cluster.nodes[name].http
+    poll(lambda: readiness(http).get("ready") or cluster.exit_message(name), seconds=_READY_SECONDS, pause_seconds=0.1)
+    if not (state := readiness(http)).get("ready"):
+        reason = cluster.exit_message(name) or state.get("reasons")
+        raise BenchmarkError(f"{name} did not become ready after its restart: {reason}")
 
 
 async def _sample(cluster: TemporaryCluster, load: Load, seconds: float, cpu_percent: float, report: Report) -> None:

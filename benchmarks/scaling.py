@@ -33,8 +33,7 @@ from benchmarks.harness.machine import describe_machine, thread_usage
 from benchmarks.harness.measurement import VALUE_BYTES, BenchmarkError
 from benchmarks.harness.processes import CHECKOUT, Children, module, run
 from kvbus import AsyncClient, Client, ClientError
-from kvbus.local.folder import ClusterFolder
-from tests.live.ports import free_base_port
+from tests.live.local_cluster import LocalCluster
 
 # The number of Raft groups that ``kvbus init`` chooses for each cluster size.
 _RAFT_GROUPS = {3: 8, 6: 16, 12: 32}
@@ -80,25 +79,11 @@ class Result:
     busiest_us: list[float]
 
 
-class Cluster:
+class Cluster(LocalCluster):
     """A running cluster with an AP and a CP keyspace."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder = folder
-
-    @property
-    def addresses(self) -> list[str]:
-        """The client addresses of all nodes."""
-        return [node.client for node in ClusterFolder(self._folder).nodes()]
-
-    def command(self, *arguments: str) -> None:
-        """Run ``kvbus cluster`` with ``arguments``."""
-        run(module("kvbus", "cluster", *arguments, "--dir", str(self._folder)), _COMMAND_SECONDS)
-
-    def stop(self) -> None:
-        """Stop the nodes, if any were started."""
-        if (self._folder / "cluster.json").exists():
-            self.command("down")
+        super().__init__(folder, lambda arguments: run(module("kvbus", *arguments), _COMMAND_SECONDS))
 
     def replica_sets(self) -> int:
         """Return the number of distinct sets of nodes that own a partition."""
@@ -107,7 +92,7 @@ class Cluster:
 
     def cpu_seconds(self) -> list[float]:
         """Return the CPU time that each node has used."""
-        usages = [thread_usage([node.pid or 0]) for node in ClusterFolder(self._folder).nodes()]
+        usages = [thread_usage([node.pid or 0]) for node in self.nodes.values()]
         if None in usages:
             raise BenchmarkError("this system does not report the CPU time of threads; run the benchmark on Linux")
         return [usage.cpu_seconds for usage in usages if usage is not None]
@@ -126,16 +111,13 @@ class Cluster:
 def new_cluster(parent: Path, size: int, *, copysets: bool) -> Generator[Cluster]:
     """Run a cluster, and write every key to both keyspaces."""
     with TemporaryDirectory(dir=parent) as run_folder, Children(Path(run_folder)) as children:
-        folder, settings = children.folder / "cluster", children.folder / "settings.toml"
-        settings.write_text(
+        settings = (
             f"[cluster]\nraft_groups = {_RAFT_GROUPS[size]}\ncopysets = {json.dumps(copysets)}\n"
-            '[keyspaces.default]\n[keyspaces.strong]\nmode = "cp"\n',
-            encoding="utf-8",
+            '[keyspaces.default]\n[keyspaces.strong]\nmode = "cp"\n'
         )
-        cluster = Cluster(folder)
-        children.cleanup.callback(cluster.stop)
-        base = free_base_port(_LARGEST)
-        cluster.command("up", "--nodes", str(size), "--base-port", str(base), "--config", str(settings))
+        cluster = Cluster(children.folder / "cluster")
+        children.cleanup.callback(cluster.down)
+        cluster.up(size, settings, room=_LARGEST - size)
         for keyspace in ("default", "strong"):
             with Client(cluster.addresses, keyspace=keyspace, deadline_ms=_DEADLINE_MS) as client:
                 client.put_many(dict.fromkeys(_KEYS, _VALUE), raise_on_error=True)

@@ -17,7 +17,6 @@ from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from random import randbytes
-from time import monotonic, sleep
 
 from benchmarks.big_data.bounds import Bounds, PeakMemory
 from benchmarks.harness import processes
@@ -26,6 +25,7 @@ from benchmarks.loads.mixed import DataSet
 from benchmarks.loads.open_loop import under_load
 from kvbus import AsyncClient, ClientError
 from kvbus.local.temporary import TemporaryCluster
+from tests.live.polling import poll
 
 _MAX_PAUSE_SECONDS, _MAX_COMMAND_MIB = 2.0, 128
 _MAX_DISK_RATIO, _DISK_MARGIN_MIB = 1.25, 16
@@ -48,10 +48,8 @@ def _table_mib(folder: Path) -> float:
 def _settled_table_mib(cluster: TemporaryCluster, max_mib: float) -> float:
     """Flush the memtables, and wait until the tables fit into ``max_mib`` or the time is up."""
     processes.run(_command(cluster, "flush", "--wait"), _COMMAND_SECONDS)
-    deadline = monotonic() + _SETTLE_SECONDS
-    while (size := _table_mib(cluster.folder)) > max_mib and monotonic() < deadline:
-        sleep(1.0)
-    return size
+    poll(lambda: _table_mib(cluster.folder) <= max_mib, seconds=_SETTLE_SECONDS, pause_seconds=1.0)
+    return _table_mib(cluster.folder)
 
 
 def _measure(cluster: TemporaryCluster, mode: str, keys: int, bounds: Bounds) -> None:

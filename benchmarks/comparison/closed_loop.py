@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from time import monotonic, sleep
+from time import sleep
 
 from benchmarks.harness.machine import cpu_seconds, least_disturbed, thread_usage
 from benchmarks.harness.measurement import DiskResult, Sample, Scenario, System, SystemName, Work
@@ -13,6 +13,7 @@ from benchmarks.harness.processes import Children
 from benchmarks.systems.etcd import Etcd
 from benchmarks.systems.kvbus_cluster import Kvbus, KvbusCp, KvbusRedis, KvbusSecured, KvbusTags
 from benchmarks.systems.redis import Redis
+from tests.live.polling import poll
 
 # A system is idle if all its servers together use at most this share of a core during one sample.
 _IDLE_CORES = 0.1
@@ -92,13 +93,14 @@ def _wait_until_idle(running: Sequence[System]) -> bool:
     def used_seconds() -> list[float]:
         return [usage.cpu_seconds for system in running if (usage := thread_usage(system.process_ids()))]
 
-    deadline = monotonic() + _SETTLE_SECONDS
-    while monotonic() < deadline:
+    def are_idle() -> bool:
         before = used_seconds()
         sleep(_SAMPLE_SECONDS)
-        if all(now - then <= _IDLE_CORES * _SAMPLE_SECONDS for then, now in zip(before, used_seconds(), strict=True)):
-            return True
-    return False
+        return all(
+            now - then <= _IDLE_CORES * _SAMPLE_SECONDS for then, now in zip(before, used_seconds(), strict=True)
+        )
+
+    return poll(are_idle, seconds=_SETTLE_SECONDS, pause_seconds=0)
 
 
 def _idle_percent(running: Sequence[System]) -> dict[SystemName, float]:

@@ -18,6 +18,7 @@ from benchmarks.harness.processes import Children
 from benchmarks.loads.blocking import BlockingLoad
 from benchmarks.systems.kvbus_cluster import Kvbus, KvbusCp
 from kvbus import Client
+from tests.live.polling import poll
 
 NAME = "work per operation"
 _KEYS, _OPERATIONS = 1000, 500
@@ -73,10 +74,8 @@ def _signal(pids: Sequence[int], number: int, folder: Path) -> tuple[Counter[str
     deadline = monotonic() + _SIGNAL_SECONDS
     for pid in pids:
         result = folder / f"{pid}-{number}.json"
-        while not result.exists():
-            if monotonic() > deadline:
-                raise BenchmarkError(f"the node with the process id {pid} did not report its bytecodes")
-            sleep(0.01)
+        if not poll(result.exists, seconds=deadline - monotonic(), pause_seconds=0.01):
+            raise BenchmarkError(f"the node with the process id {pid} did not report its bytecodes")
         counts = json.loads(result.read_text(encoding="utf-8"))
         result.unlink()
         bytecodes.update(counts["bytecodes"])

@@ -12,11 +12,11 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from time import monotonic, sleep
 from types import TracebackType
 from typing import cast
 
 from benchmarks.harness.measurement import BenchmarkError
+from tests.live.polling import poll
 
 HOST = "127.0.0.1"
 CHECKOUT = Path(__file__).resolve().parents[2]
@@ -71,16 +71,9 @@ class Children:
         Raises:
             BenchmarkError: The process exited, or the wait timed out. The message includes the end of its log.
         """
-        deadline = monotonic() + seconds
-        while True:
-            try:
-                socket.create_connection((HOST, port), timeout=1).close()
-            except OSError:
-                if process.poll() is not None or monotonic() >= deadline:
-                    raise BenchmarkError(f"{name} is not listening on port {port}:\n{tail(self.log(name))}") from None
-                sleep(_POLL_SECONDS)
-            else:
-                return
+        poll(lambda: _is_listening(port) or process.poll() is not None, seconds=seconds, pause_seconds=_POLL_SECONDS)
+        if not _is_listening(port):
+            raise BenchmarkError(f"{name} is not listening on port {port}:\n{tail(self.log(name))}")
 
 
 class LoadProcess:
@@ -159,6 +152,14 @@ def tail(log: Path) -> str:
         return "\n".join(log.read_text(errors="replace").splitlines()[-15:])
     except OSError:
         return ""
+
+
+def _is_listening(port: int) -> bool:
+    try:
+        socket.create_connection((HOST, port), timeout=1).close()
+    except OSError:
+        return False
+    return True
 
 
 def _interrupt(process: subprocess.Popen[str]) -> None:

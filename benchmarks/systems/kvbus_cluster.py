@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import json
 import os
+from collections.abc import Sequence
 from pathlib import Path
-from typing import cast
 
 from benchmarks.harness.measurement import (
     GRACE_SECONDS,
@@ -20,6 +19,7 @@ from benchmarks.harness.measurement import (
 from benchmarks.harness.processes import HOST, Children, LoadProcess, environment, module, run
 from kvbus.local.config_files import KEYS as KEYS_FOLDER
 from kvbus.security.key_files import FIRST_CLIENT
+from tests.live.local_cluster import LocalCluster
 from tests.live.ports import free_base_port
 
 _NODES = 3
@@ -47,6 +47,8 @@ class Kvbus:
     def __init__(self, children: Children, folder_name: str = "kvbus") -> None:
         self._children = children
         self._folder = children.folder / folder_name
+        self._cluster = LocalCluster(self._folder, self._run_kvbus)
+        self._prefix: list[str] = []
         self._loads: dict[str, LoadProcess] = {}
         self._pids: list[int] = []
 
@@ -69,7 +71,7 @@ class Kvbus:
 
     def folder_to_stall(self) -> Path:
         """Return the first node's data directory. In a CP cluster, every node leads some of the Raft groups."""
-        return Path(str(self._nodes()[0]["data_dir"]))
+        return self._cluster.data("n1")
 
     def measure(self, scenario: Scenario, seconds: float) -> Sample:
         name = _LOADS[scenario.way]
@@ -90,21 +92,19 @@ class Kvbus:
     @property
     def addresses(self) -> str:
         """The nodes' client addresses, separated by commas."""
-        return ",".join(str(node["client"]) for node in self._nodes())
+        return ",".join(self._cluster.addresses)
 
     def start_nodes(self, probe: Path | None = None) -> None:
         """Start three nodes. ``probe`` is a directory with a ``sitecustomize`` module for them."""
-        base = free_base_port(_NODES)
-        self._children.cleanup.callback(self._down)
-        settings = self._folder.with_suffix(".toml")
-        settings.write_text(self._keyspace_settings, encoding="utf-8")
-        up = ("up", "--mode", self.mode, "--dir", str(self._folder), "--nodes", str(_NODES), "--base-port", str(base))
-        command = module("kvbus", "cluster", *up, "--config", str(settings), *["--secure"] * self._is_secured)
         if probe is not None:
             path = os.pathsep.join([str(probe), environment()["PYTHONPATH"]])
-            command = ["env", f"PYTHONPATH={path}", f"BENCHMARK_PROBE={self._children.folder}", *command]
-        run(command, _COMMAND_SECONDS)
-        self._pids = [pid for node in self._nodes() if isinstance(pid := node["pid"], int)]
+            self._prefix = ["env", f"PYTHONPATH={path}", f"BENCHMARK_PROBE={self._children.folder}"]
+        self._children.cleanup.callback(self._cluster.down)
+        self._cluster.up(_NODES, self._keyspace_settings, mode=self.mode, secure=self._is_secured)
+        self._pids, self._prefix = self._cluster.pids, []
+
+    def _run_kvbus(self, arguments: Sequence[str]) -> str:
+        return run([*self._prefix, *module("kvbus", *arguments)], _COMMAND_SECONDS)
 
     def _start_load(self, name: str, keys: int) -> LoadProcess:
         credentials = [str(self._folder / KEYS_FOLDER / f"{FIRST_CLIENT}.key")] if self._is_secured else []
@@ -121,14 +121,6 @@ class Kvbus:
         load = LoadProcess(self._children, f"{name}_load", module("benchmarks.loads.gateway", str(port)))
         load.call({"op": "fill"}, _FILL_SECONDS)
         return load
-
-    def _nodes(self) -> list[dict[str, object]]:
-        text = (self._folder / "cluster.json").read_text(encoding="utf-8")
-        return cast("list[dict[str, object]]", json.loads(text)["nodes"])
-
-    def _down(self) -> None:
-        if (self._folder / "cluster.json").exists():
-            run(module("kvbus", "cluster", "down", "--dir", str(self._folder)), _COMMAND_SECONDS)
 
 
 class KvbusCp(Kvbus):

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import shutil
 import socket
-from time import monotonic, sleep
 
 from benchmarks.harness.measurement import BenchmarkError, Sample, Scenario, SystemName
 from benchmarks.harness.processes import HOST, Children
 from benchmarks.systems.go_driver import GoDriver, has_go
+from tests.live.polling import poll
 from tests.live.ports import free_base_port
 
 _SERVERS = 3
@@ -62,11 +62,11 @@ class Redis:
 
 def _wait_for_replicas(port: int) -> None:
     """Wait until the primary reports that all replicas are online."""
-    deadline = monotonic() + _READY_SECONDS
-    while monotonic() < deadline:
+
+    def are_online() -> bool:
         with socket.create_connection((HOST, port), timeout=5) as output:
             output.sendall(b"INFO replication\r\n")
-            if output.recv(65_536).count(b"state=online") == _SERVERS - 1:
-                return
-        sleep(_POLL_SECONDS)
-    raise BenchmarkError(f"the Redis replicas did not come online within {_READY_SECONDS:.0f} s")
+            return output.recv(65_536).count(b"state=online") == _SERVERS - 1
+
+    if not poll(are_online, seconds=_READY_SECONDS, pause_seconds=_POLL_SECONDS):
+        raise BenchmarkError(f"the Redis replicas did not come online within {_READY_SECONDS:.0f} s")

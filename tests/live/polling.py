@@ -19,9 +19,14 @@ def wait_for(
     Raises:
         AssertionError: ``seconds`` have passed. The message has ``details``, which may be a function.
     """
+    if not (result := poll(condition, seconds=seconds, pause_seconds=pause_seconds)):
+        raise AssertionError(f"timed out after {seconds} s: {details() if callable(details) else details}")
+    return result
+
+
+def poll(condition: Callable[[], _Result], *, seconds: float, pause_seconds: float) -> _Result:
+    """Wait like :func:`wait_for`, but return the last, false result after ``seconds`` instead of failing."""
     deadline = monotonic() + seconds
-    while not (result := condition()):
-        if monotonic() >= deadline:
-            raise AssertionError(f"timed out after {seconds} s: {details() if callable(details) else details}")
+    while not (result := condition()) and monotonic() < deadline:
         sleep(pause_seconds)
     return result

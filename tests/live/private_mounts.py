@@ -17,7 +17,7 @@ from typing import Self
 
 import pytest
 
-from tests.live.placed_nodes import DIE_WITH_PARENT
+from tests.live.local_cluster import DIE_WITH_PARENT
 from tests.live.polling import wait_for
 
 _PACKAGES = {

@@ -12,7 +12,7 @@ from time import monotonic, sleep
 from kvbus.client import Client
 from kvbus.errors import ClientError
 from tests.live.issued_versions import IssuedVersions
-from tests.live.placed_nodes import PlacedNodes
+from tests.live.local_cluster import LocalCluster
 from tests.live.private_mounts import PrivateMounts, make_image
 
 _DISK_BYTES = 48 << 20
@@ -111,7 +111,7 @@ class Writer:
 
 
 @contextmanager
-def small_disk(nodes: PlacedNodes, name: str, kind: str, image: Path) -> Iterator[Disk]:
+def small_disk(nodes: LocalCluster, name: str, kind: str, image: Path) -> Iterator[Disk]:
     """Mount a small file system at a node's data directory."""
     with PrivateMounts() as mounts:
         if kind == "ext4":

@@ -16,7 +16,7 @@ import pytest
 
 from kvbus import AsyncClient, Client
 from kvbus.core.placement.ring import key_hash, partition_of, partition_shift
-from tests.live.placed_nodes import DIE_WITH_PARENT, placed_nodes
+from tests.live.local_cluster import DIE_WITH_PARENT, unstarted_cluster
 
 SETTINGS = '[keyspaces.default]\nmode = "ap"\n[keyspaces.bank]\nmode = "cp"\n'
 SETTINGS += '[keyspaces.shop]\nmode = "ap"\ntyped = true\n'
@@ -168,7 +168,9 @@ def test_every_public_method_has_a_check():
 def started(folder, layout):
     """Start the nodes of a layout. With four nodes, the first one lacks a replica of some keys."""
     is_lone = layout == "lone node on 0.0.0.0"
-    with placed_nodes(folder, 1 if is_lone else 4, SETTINGS + "[security]\ninsecure = true\n" * is_lone) as nodes:
+    with unstarted_cluster(
+        folder, nodes=1 if is_lone else 4, settings=SETTINGS + "[security]\ninsecure = true\n" * is_lone
+    ) as nodes:
         for node in nodes.nodes.values():
             text = Path(node.config).read_text(encoding="utf-8")
             if is_lone:
@@ -182,7 +184,7 @@ def started(folder, layout):
                 head, listen, rest = text.partition("[listen]")
                 text = head + listen + rest.replace(f"{host}:{int(port) + 5}", node.client, 1)
             Path(node.config).write_text(text, encoding="utf-8")
-        nodes.start(dict.fromkeys(nodes.nodes, DIE_WITH_PARENT))
+        nodes.start_within(dict.fromkeys(nodes.names, DIE_WITH_PARENT))
         yield nodes
 
 
@@ -199,14 +201,14 @@ def keys_elsewhere(topology):
 @pytest.mark.parametrize("layout", ["all nodes reachable", "tunnel", "lone node on 0.0.0.0", "first node gone"])
 def test_every_operation_works_in_every_layout(tmp_path, layout):
     async def main(nodes):
-        address = nodes.nodes["n1"].client
+        address = nodes.node("n1").client
         with Client(address, deadline_ms=20_000) as blocking:
             async with AsyncClient(address, deadline_ms=20_000) as awaiting:
                 for client in (blocking, awaiting):
                     await done(client.put("ready", "1", keyspace="bank"))
                 keys = keys_elsewhere(await awaiting.topology())
                 if layout == "first node gone":
-                    nodes.stop("n1")
+                    nodes.terminate("n1")
                     await asyncio.sleep(0.1)
                 for client in (blocking, awaiting):
                     for check in dict.fromkeys(CHECKS[name] for name in operations(type(client))):

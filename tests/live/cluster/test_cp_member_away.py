@@ -12,7 +12,7 @@ import pytest
 
 from kvbus.errors import ClientError
 from kvbus.local.launch import readiness
-from tests.live.placed_nodes import PlacedNodes, placed_nodes
+from tests.live.local_cluster import LocalCluster, unstarted_cluster
 from tests.live.process_memory import rss_anon_bytes
 
 MEMORY_BYTES, MARGIN_BYTES = 64 << 20, 150_000_000
@@ -26,7 +26,7 @@ PATIENCE_SECONDS = 60.0
 class Writer:
     """Overwrites its own keys with 10 KB values. ``written`` holds the last acknowledged values."""
 
-    def __init__(self, nodes: PlacedNodes, number: int) -> None:
+    def __init__(self, nodes: LocalCluster, number: int) -> None:
         self.written: dict[bytes, bytes] = {}
         self.longest, self.failed, self.count = 0.0, list[str](), 0
         self._nodes, self._number = nodes, number
@@ -52,7 +52,7 @@ class Writer:
                 self.written |= items
 
 
-def memory_bytes(nodes: PlacedNodes) -> int:
+def memory_bytes(nodes: LocalCluster) -> int:
     """Return the highest anonymous memory use of any node, including its worker."""
     found = [0]
     for node in nodes.nodes.values():
@@ -63,7 +63,7 @@ def memory_bytes(nodes: PlacedNodes) -> int:
     return max(found)
 
 
-def wait_for_leaders(nodes: PlacedNodes) -> None:
+def wait_for_leaders(nodes: LocalCluster) -> None:
     """Wait until each node knows a leader for every partition and is no longer a learner in any."""
     give_up = monotonic() + PATIENCE_SECONDS
     while True:
@@ -77,8 +77,8 @@ def wait_for_leaders(nodes: PlacedNodes) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_down_member_causes_no_stall_or_memory_growth_and_catches_up(tmp_path: Path) -> None:
-    with placed_nodes(tmp_path, 3, SETTINGS) as nodes:
-        nodes.start({"n1": (), "n2": (), "n3": ()})
+    with unstarted_cluster(tmp_path, settings=SETTINGS) as nodes:
+        nodes.start_within({"n1": (), "n2": (), "n3": ()})
         wait_for_leaders(nodes)
         nodes.kill("n3")
         sleep(3)
@@ -88,7 +88,7 @@ def test_down_member_causes_no_stall_or_memory_growth_and_catches_up(tmp_path: P
             most = max(most, memory_bytes(nodes))
             sleep(0.1)
         longest = max(writer.longest for writer in writers)
-        nodes.start({"n3": ()})
+        nodes.start_within({"n3": ()})
         sleep(3)
         for writer in writers:
             writer.stop()

@@ -11,7 +11,7 @@ import pytest
 
 from kvbus import GetReply
 from kvbus.local.launch import readiness
-from tests.live.placed_nodes import PlacedNodes, placed_nodes
+from tests.live.local_cluster import LocalCluster, unstarted_cluster
 from tests.live.polling import wait_for
 
 KEYS = 10_000
@@ -21,10 +21,10 @@ SETTINGS = '[keyspaces.default]\nmode = "ap"\n[keyspaces.shop]\nmode = "cp"\n'
 BETWEEN_STARTS_SECONDS, PATIENCE_SECONDS = 16.0, 60.0
 
 
-def wait_until_ready(nodes: PlacedNodes, name: str) -> None:
+def wait_until_ready(nodes: LocalCluster, name: str) -> None:
     wait_for(
-        lambda: readiness(nodes.nodes[name].http).get("ready") is True,
-        lambda: readiness(nodes.nodes[name].http),
+        lambda: readiness(nodes.node(name).http).get("ready") is True,
+        lambda: readiness(nodes.node(name).http),
         seconds=PATIENCE_SECONDS,
         pause_seconds=0.05,
     )
@@ -33,21 +33,21 @@ def wait_until_ready(nodes: PlacedNodes, name: str) -> None:
 @pytest.mark.slow
 def test_wiping_each_node_after_the_previous_is_ready_loses_no_data(tmp_path: Path) -> None:
     values = {b"%05d" % number: b"%05d" % number * 20 for number in range(KEYS)}
-    with placed_nodes(tmp_path, 3, SETTINGS) as nodes:
-        nodes.start({"n1": (), "n2": (), "n3": ()})
-        for name in nodes.nodes:
+    with unstarted_cluster(tmp_path, settings=SETTINGS) as nodes:
+        nodes.start_within({"n1": (), "n2": (), "n3": ()})
+        for name in nodes.names:
             wait_until_ready(nodes, name)
         with nodes.client("n1", deadline_ms=20_000) as client:
             for space in SPACES:
                 client.put_many(values.items(), keyspace=space)
         sleep(BETWEEN_STARTS_SECONDS)
-        for name in nodes.nodes:
+        for name in nodes.names:
             nodes.kill(name)
             shutil.rmtree(nodes.data(name))
             nodes.data(name).mkdir()
             nodes.launch(name)
             wait_until_ready(nodes, name)
-        for name in nodes.nodes:
+        for name in nodes.names:
             with nodes.client(name, deadline_ms=20_000) as client:
                 for space in SPACES:
                     replies = client.get_many(values, keyspace=space, raise_on_error=True)

@@ -5,7 +5,7 @@ import subprocess
 import sys
 import threading
 from collections import Counter
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from itertools import count
 from time import monotonic, sleep
@@ -25,7 +25,6 @@ from tests.live.bulk_data import (
 )
 from tests.live.local_cluster import LocalCluster, run_kvbus
 from tests.live.polling import wait_for
-from tests.live.ports import free_base_port
 from tests.tidy.tree import CHECKOUT
 
 pytestmark = pytest.mark.timeout(300)
@@ -39,12 +38,18 @@ SETTINGS = '[keyspaces.default]\n[keyspaces.bank]\nmode = "cp"\n'
 MIXED_SECONDS = 2
 
 
-def run_old(cluster, commit, *arguments):
-    """Run ``kvbus cluster`` with the code of ``commit``, which the nodes that it starts use too."""
-    source = cluster.folder.parent / commit
-    path = os.pathsep.join(map(str, (source, source / "modes", source / "storage")))
-    command = [sys.executable, "-m", "kvbus", "cluster", *arguments, "--dir", str(cluster.folder)]
-    subprocess.run(command, cwd=source, env={**os.environ, "PYTHONPATH": path}, check=True)
+def with_code_of(folder, commit):
+    """Return the cluster in ``folder`` with the commands of ``commit``. The nodes that they start use that code too."""
+    source = folder.parent / commit
+    environment = {
+        **os.environ,
+        "PYTHONPATH": os.pathsep.join(map(str, (source, source / "modes", source / "storage"))),
+    }
+    command = [sys.executable, "-m", "kvbus"]
+    return LocalCluster(
+        folder,
+        lambda arguments: subprocess.check_output([*command, *arguments], cwd=source, env=environment, text=True),
+    )
 
 
 @contextmanager
@@ -55,16 +60,10 @@ def old_cluster(tmp_path, commit, nodes=3):
     archive = subprocess.run(["git", "archive", commit], cwd=CHECKOUT, capture_output=True, check=False)
     assert archive.returncode == 0, f"this test needs a clone that has commit {commit}: {archive.stderr.decode()}"
     subprocess.run(["tar", "-x"], cwd=source, input=archive.stdout, check=True)
-    (tmp_path / "settings.toml").write_text(SETTINGS, encoding="utf-8")
-    up = ["up", "--nodes", str(nodes), "--base-port", str(free_base_port(nodes + 2))]
-    cluster = LocalCluster(folder)
-    try:
-        run_old(cluster, commit, *up, "--config", str(tmp_path / "settings.toml"))
+    with closing(LocalCluster(folder)) as cluster:
+        with_code_of(folder, commit).up(nodes, SETTINGS, room=2)
         assert not any(is_upgraded(cluster, name) for name in cluster.names)
         yield cluster
-    finally:
-        for name in cluster.names:
-            cluster.node(name).kill()
 
 
 def sees_all_members(cluster, name):
@@ -174,7 +173,7 @@ def test_rebuild_and_join_work_between_this_version_and_the_latest_release(tmp_p
     with old_cluster(tmp_path, LATEST_RELEASE) as cluster:
         started_at = monotonic()
         write_bulk_data(cluster)
-        run = cluster.command if receiver == "new" else partial(run_old, cluster, LATEST_RELEASE)
+        run = (cluster if receiver == "new" else with_code_of(cluster.folder, LATEST_RELEASE)).command
         if receiver == "old":
             upgrade(cluster, "n1")
             upgrade(cluster, "n2")

@@ -9,8 +9,7 @@ import pytest
 
 from kvbus.client import Client
 from kvbus.errors import ClientError, ReadOnly
-from tests.live.local_cluster import run_kvbus
-from tests.live.placed_nodes import placed_nodes
+from tests.live.local_cluster import run_kvbus, unstarted_cluster
 from tests.live.private_mounts import need_mounts
 from tests.live.small_disks import small_disk
 
@@ -28,13 +27,13 @@ class SmallCluster:
 
     def __init__(self, nodes, disks):
         self.nodes, self.disks = nodes, disks
-        self.addresses = [node.client for node in nodes.nodes.values()]
+        self.addresses = nodes.addresses
 
     def start(self):
-        self.nodes.start({name: disk.mounts.within for name, disk in self.disks.items()})
+        self.nodes.start_within({name: disk.mounts.within for name, disk in self.disks.items()})
 
     def restart(self):
-        assert self.nodes.stop("n1") == 0
+        assert self.nodes.terminate("n1") == 0
         self.nodes.kill("n2")
         self.nodes.kill("n3")
         self.start()
@@ -80,8 +79,8 @@ def small_cluster(folder, mode, engine="lsm", replicas=3):
         mode = "{mode}"
     """
     with ExitStack() as opened:
-        nodes = opened.enter_context(placed_nodes(folder / "cluster", 3, settings))
-        disks = {name: opened.enter_context(small_disk(nodes, name, "tmpfs", folder)) for name in nodes.nodes}
+        nodes = opened.enter_context(unstarted_cluster(folder / "cluster", settings=settings))
+        disks = {name: opened.enter_context(small_disk(nodes, name, "tmpfs", folder)) for name in nodes.names}
         cluster = SmallCluster(nodes, disks)
         cluster.start()
         yield cluster

@@ -14,7 +14,7 @@ import pytest
 
 from kvbus.client import Client
 from kvbus.errors import ClientError
-from tests.live.placed_nodes import DIE_WITH_PARENT, PlacedNodes, placed_nodes
+from tests.live.local_cluster import DIE_WITH_PARENT, LocalCluster, unstarted_cluster
 from tests.live.private_mounts import need_tools
 
 _SETTINGS = '[storage]\nmemory_budget = "1MiB"\n'
@@ -75,9 +75,9 @@ def thread_of(line: str) -> str:
     return line.split(maxsplit=1)[0]
 
 
-def assert_holds(nodes: PlacedNodes, acknowledged: dict[bytes, bytes]) -> None:
+def assert_holds(nodes: LocalCluster, acknowledged: dict[bytes, bytes]) -> None:
     """Restart the node without the fault and assert that no acknowledged write is lost."""
-    nodes.start({"n1": DIE_WITH_PARENT})
+    nodes.start_within({"n1": DIE_WITH_PARENT})
     with nodes.client("n1") as client:
         for (key, value), reply in zip(acknowledged.items(), client.get_many(acknowledged), strict=True):
             assert not isinstance(reply, ClientError), reply
@@ -102,11 +102,11 @@ def test_failed_fsync_stops_the_node_and_loses_no_acknowledged_write(
     # Only blocking commits of at least 64 KiB start writeback before their fsync. With the small memory budget, a log
     # segment would hold only two of them.
     settings, least_bytes = (_BLOCKING_COMMITS, 1400) if call == "sync_file_range" else (_SETTINGS, 0)
-    with placed_nodes(tmp_path / "cluster", 1, settings) as nodes:
-        nodes.start({"n1": failing(trace, call, nodes.data("n1") / file, when, error)})
+    with unstarted_cluster(tmp_path / "cluster", nodes=1, settings=settings) as nodes:
+        nodes.start_within({"n1": failing(trace, call, nodes.data("n1") / file, when, error)})
         with nodes.client("n1") as client:
             acknowledged = write_until(client, lambda errors: errors == _BATCH, least_bytes)
-        assert nodes.wait_for_exit("n1") == 1
+        assert nodes.exit_code("n1") == 1
         assert re.search(r'"event": "fatal", "level": "critical"', nodes.log("n1"))
         assert len(acknowledged) >= _LEAST
         assert_holds(nodes, acknowledged)
@@ -129,13 +129,13 @@ def test_failed_fsync_stops_the_node_and_loses_no_acknowledged_write(
 )
 def test_flush_is_retried_after_enospc_on_fsync(file: str, when: int, tmp_path: Path) -> None:
     trace = tmp_path / "trace"
-    with placed_nodes(tmp_path / "cluster", 1, _SETTINGS) as nodes:
-        nodes.start({"n1": failing(trace, "fdatasync", nodes.data("n1") / file, when, "ENOSPC")})
+    with unstarted_cluster(tmp_path / "cluster", nodes=1, settings=_SETTINGS) as nodes:
+        nodes.start_within({"n1": failing(trace, "fdatasync", nodes.data("n1") / file, when, "ENOSPC")})
         with nodes.client("n1") as client:
-            acknowledged = write_until(client, lambda errors: nodes.stat("n1", "flushes") >= 3)
-        assert nodes.stat("n1", "maintenance_failures") == 1
+            acknowledged = write_until(client, lambda errors: nodes.engine_stat("n1", "flushes") >= 3)
+        assert nodes.engine_stat("n1", "maintenance_failures") == 1
         assert "failed and will be tried again" in nodes.log("n1")
-        nodes.wait_for_stat("n1", "read_only", 0)
+        nodes.wait_for_engine_stat("n1", "read_only", 0)
         nodes.kill("n1")
         assert_holds(nodes, acknowledged)
     assert syncs_from_the_failed_one_on(trace)

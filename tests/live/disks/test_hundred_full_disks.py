@@ -16,7 +16,7 @@ import pytest
 
 from kvbus.client import Client
 from kvbus.errors import ClientError
-from tests.live.placed_nodes import PlacedNodes, placed_nodes
+from tests.live.local_cluster import LocalCluster, unstarted_cluster
 from tests.live.private_mounts import need_mounts
 from tests.live.small_disks import Disk, Writer, small_disk
 
@@ -100,20 +100,20 @@ def at_work(*writers: Writer | StrictWriter) -> Iterator[None]:
     assert broken == []
 
 
-def restart(nodes: PlacedNodes, name: str, disk: Disk, rng: Random) -> None:
+def restart(nodes: LocalCluster, name: str, disk: Disk, rng: Random) -> None:
     """Restart a node while its disk is full. The node may be unable to start until space is freed."""
     within = disk.mounts.within
     if rng.random() < 0.5:
         nodes.kill(name)
     else:
-        assert nodes.stop(name) == 0, nodes.log(name)[-3000:]
+        assert nodes.terminate(name) == 0, nodes.log(name)[-3000:]
     for _ in range(rng.randrange(3)):
         nodes.launch(name, within)
         sleep(rng.uniform(0.0, 2.0))
         if not nodes.has_ended(name):
             nodes.kill(name)
     disk.make_room()
-    nodes.start({name: within})
+    nodes.start_within({name: within})
 
 
 @pytest.mark.long
@@ -123,11 +123,11 @@ def test_hundred_full_disks_lose_no_data_and_reuse_no_version(count: int, tmp_pa
     need_mounts()
     rng = Random(count)
     with ExitStack() as opened:
-        nodes = opened.enter_context(placed_nodes(tmp_path / "cluster", count, _SETTINGS))
-        names = list(nodes.nodes)
+        nodes = opened.enter_context(unstarted_cluster(tmp_path / "cluster", nodes=count, settings=_SETTINGS))
+        names = nodes.names
         disks = {name: opened.enter_context(small_disk(nodes, name, "tmpfs", tmp_path / "image")) for name in names}
-        nodes.start({name: disks[name].mounts.within for name in names})
-        addresses = [node.client for node in nodes.nodes.values()]
+        nodes.start_within({name: disks[name].mounts.within for name in names})
+        addresses = nodes.addresses
         plain, strict = (opened.enter_context(Client(addresses, keyspace=each)) for each in ("default", "strict"))
         writers = [Writer(opened.enter_context(nodes.client(name)), name.encode(), keys=_KEYS) for name in names]
         strict_writers = [StrictWriter(strict, b"strict-%d" % number) for number in range(2)]
@@ -146,7 +146,7 @@ def test_hundred_full_disks_lose_no_data_and_reuse_no_version(count: int, tmp_pa
                 ended = [name for name in names if nodes.has_ended(name)]
                 assert ended == [], nodes.log(ended[0])[-3000:]
             print(f"{_FULL_DISKS} full disks in {monotonic() - begun:.0f} s")
-        nodes.start({})
+        nodes.start_within({})
         give_up = monotonic() + _RECOVERY_SECONDS
         while errors := [error for each in writers for error in each.write(w=count)] + strict_writers[0].write():
             assert monotonic() < give_up, f"writes did not resume: {errors[0]!r}"

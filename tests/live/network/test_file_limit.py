@@ -11,7 +11,7 @@ from time import monotonic
 import pytest
 
 from kvbus.client import Client, GetReply, PutReply
-from tests.live.placed_nodes import DIE_WITH_PARENT, PlacedNodes, placed_nodes
+from tests.live.local_cluster import DIE_WITH_PARENT, LocalCluster, unstarted_cluster
 from tests.live.polling import wait_for
 from tests.live.private_mounts import need_tools
 from tests.live.wire_socket import WireSocket
@@ -27,13 +27,13 @@ _LOAD_SECONDS = 60.0
 _STORM_SECONDS = 20.0
 
 
-def load(nodes: PlacedNodes, client: Client) -> list[bytes]:
+def load(nodes: LocalCluster, client: Client) -> list[bytes]:
     """Write until the node has ``_TABLES`` tables, and return all keys."""
     noise = Random(1)
     keys: list[bytes] = []
     give_up = monotonic() + _LOAD_SECONDS
-    while nodes.stat("n1", "tables") < _TABLES:
-        assert monotonic() < give_up, f"{nodes.stat('n1', 'tables')} tables of {len(keys)} values"
+    while nodes.engine_stat("n1", "tables") < _TABLES:
+        assert monotonic() < give_up, f"{nodes.engine_stat('n1', 'tables')} tables of {len(keys)} values"
         fresh = [b"%06d" % number for number in range(len(keys), len(keys) + _BATCH)]
         for reply in client.put_many((key, noise.randbytes(_VALUE_BYTES)) for key in fresh):
             assert isinstance(reply, PutReply), reply
@@ -50,24 +50,24 @@ def many_clients(address: str) -> Iterator[None]:
         yield
 
 
-def wait_until_full(nodes: PlacedNodes) -> None:
+def wait_until_full(nodes: LocalCluster) -> None:
     """Wait until the node reaches its open file limit."""
     wait_for(lambda: open_files(nodes) >= _FILES, lambda: open_files(nodes), seconds=_STORM_SECONDS, pause_seconds=0.05)
 
 
-def open_files(nodes: PlacedNodes) -> int:
-    pid = nodes.nodes["n1"].pid
+def open_files(nodes: LocalCluster) -> int:
+    pid = nodes.node("n1").pid
     return len(list(Path(f"/proc/{pid}/fd").iterdir()))
 
 
 @pytest.mark.slow
 def test_node_at_its_file_limit_serves_connected_clients(tmp_path: Path) -> None:
     need_tools("setpriv", "prlimit")
-    with placed_nodes(tmp_path, 1, _SETTINGS) as nodes:
-        nodes.start({"n1": (*DIE_WITH_PARENT, "prlimit", f"--nofile={_FILES}:{_FILES}")})
+    with unstarted_cluster(tmp_path, nodes=1, settings=_SETTINGS) as nodes:
+        nodes.start_within({"n1": (*DIE_WITH_PARENT, "prlimit", f"--nofile={_FILES}:{_FILES}")})
         with nodes.client("n1") as client:
             keys = load(nodes, client)
-            with many_clients(nodes.nodes["n1"].client):
+            with many_clients(nodes.node("n1").client):
                 wait_until_full(nodes)
                 found = [reply.value or b"" for reply in client.get_many(keys) if isinstance(reply, GetReply)]
                 assert list(map(len, found)) == [_VALUE_BYTES] * len(keys)
@@ -77,4 +77,4 @@ def test_node_at_its_file_limit_serves_connected_clients(tmp_path: Path) -> None
                 wait_until_full(nodes)
             with nodes.client("n1", deadline_ms=10_000) as late:
                 assert late.get(b"meanwhile").value == b"v"
-        assert nodes.stop("n1") == 0
+        assert nodes.terminate("n1") == 0
