@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
-from time import monotonic, sleep
 from typing import cast
 
 import pytest
+
+from tests.live.polling import wait_for
 
 pytest.importorskip("rocksdict")
 
@@ -143,7 +144,7 @@ class TestRocksEngine(EngineSuite):
         self._place = image
 
     def settle(self, engine: Engine) -> None:
-        give_up = monotonic() + PATIENCE_S
-        while any(count for name, count in engine.stats().items() if name.startswith("running_")):
-            assert monotonic() < give_up
-            sleep(0.001)
+        def is_idle() -> bool:
+            return not any(count for name, count in engine.stats().items() if name.startswith("running_"))
+
+        wait_for(is_idle, seconds=PATIENCE_S, pause_seconds=0.001)

@@ -45,6 +45,12 @@ def own_processors(_: int) -> set[int]:
     return os.sched_getaffinity(0)
 
 
+async def pass_time(until: Callable[[], bool]) -> None:
+    async with asyncio.timeout(PATIENCE_SECONDS):
+        while not until():
+            await asyncio.sleep(0.005)
+
+
 @pytest.fixture(params=["process", "inline"])
 def bench(request: pytest.FixtureRequest) -> Generator[tuple[Worker, Pass]]:
     """Yield a worker and a function that advances time until a condition holds."""
@@ -56,11 +62,6 @@ def bench(request: pytest.FixtureRequest) -> Generator[tuple[Worker, Pass]]:
 
         async def make() -> ProcessWorker:
             return ProcessWorker()
-
-        async def pass_time(until: Callable[[], bool]) -> None:
-            async with asyncio.timeout(PATIENCE_SECONDS):
-                while not until():
-                    await asyncio.sleep(0.005)
 
         worker = runner.run(make())
         try:
@@ -110,9 +111,7 @@ def test_job_that_calls_sys_exit_is_reported_as_worker_death() -> None:
         worker = ProcessWorker()
         worker.submit(sys.exit, 1, found.append)
         worker.submit(doubled, 2, found.append)
-        async with asyncio.timeout(PATIENCE_SECONDS):
-            while len(found) < 2:
-                await asyncio.sleep(0.005)
+        await pass_time(lambda: len(found) >= 2)
         worker.close()
 
     asyncio.run(leave())
@@ -127,9 +126,7 @@ def test_worker_process_avoids_the_cpu_that_serves_the_disk(tmp_path: Path) -> N
     async def ask() -> None:
         worker = ProcessWorker(str(tmp_path))
         worker.submit(own_processors, 0, found.append)
-        async with asyncio.timeout(PATIENCE_SECONDS):
-            while not found:
-                await asyncio.sleep(0.005)
+        await pass_time(lambda: bool(found))
         worker.close()
 
     asyncio.run(ask())
@@ -184,9 +181,7 @@ def test_failure_to_start_the_process_is_reported_as_worker_death() -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
             os.close(opened)
         worker.submit(doubled, 2, found.append)
-        async with asyncio.timeout(PATIENCE_SECONDS):
-            while len(found) < 2:
-                await asyncio.sleep(0.005)
+        await pass_time(lambda: len(found) >= 2)
         worker.close()
 
     asyncio.run(run_out_of_files())

@@ -3,19 +3,12 @@
 import os
 
 from kvbus import Client
-from tests.live.local_cluster import run_kvbus
 
 BANK = '[keyspaces.default]\nmode = "ap"\n[keyspaces.bank]\nmode = "cp"\n'
 
 
 def partitions(number):
     return f"[cluster]\npartitions = {number}\n"
-
-
-def kvbus(cluster, *arguments, status=0):
-    done = run_kvbus(*map(str, arguments), "--dir", str(cluster.folder))
-    assert done.returncode == status, done.stdout + done.stderr
-    return done.stdout + done.stderr
 
 
 def contents(cluster, keyspace, prefix=b""):

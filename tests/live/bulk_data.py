@@ -8,6 +8,7 @@ from time import monotonic, sleep
 from kvbus import Client
 from kvbus.local.launch import readiness
 from kvbus.wire.handshake import INCARNATION_SECONDS
+from tests.live.polling import wait_for
 
 KEYS = [b"%05d" % number for number in range(8000)]
 DELETED = frozenset(KEYS[::50])
@@ -52,9 +53,8 @@ def stats(cluster, name):
 
 
 def wait_until_filled(cluster, name):
-    deadline = monotonic() + 120
-    while not readiness(cluster.node(name).http).get("ready") or any(
-        map(stats(cluster, name).get, ("moving_replicas", "cp_learners"))
-    ):
-        assert monotonic() < deadline, f"{name} has not been filled"
-        sleep(0.1)
+    def is_filled():
+        is_ready = readiness(cluster.node(name).http).get("ready")
+        return is_ready and not any(map(stats(cluster, name).get, ("moving_replicas", "cp_learners")))
+
+    wait_for(is_filled, f"{name} has not been filled", seconds=120, pause_seconds=0.1)

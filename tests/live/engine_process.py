@@ -14,13 +14,13 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from time import monotonic, sleep
 from typing import NamedTuple
 
 from kvbus.runtime.disk.os_disk import OsDisk
 from kvbus.runtime.process_worker import ProcessWorker
 from kvbus_storage import EngineOptions, LsmEngine, open_lsm
 from tests.live.command_server import environment
+from tests.live.polling import wait_for
 from tests.live.written_keys import WrittenKeys, last_number, write
 from tests.workers import HandWorker
 
@@ -83,11 +83,14 @@ class EngineProcess:
 
     def wait_until_written(self, flushes: int = 0) -> None:
         """Wait until the writer has recovered and has written a batch after at least ``flushes`` flushes."""
-        give_up = monotonic() + _START_SECONDS
-        while not (line := self.line()).number or line.flushes < flushes:
+
+        def has_written() -> bool:
+            if (line := self.line()).number and line.flushes >= flushes:
+                return True
             assert self._process.poll() is None, self.errors
-            assert monotonic() < give_up, f"only {line} after {_START_SECONDS} s: {self.errors}"
-            sleep(_POLL_SECONDS)
+            return False
+
+        wait_for(has_written, lambda: (self.line(), self.errors), seconds=_START_SECONDS, pause_seconds=_POLL_SECONDS)
 
     def workers(self) -> list[int]:
         """Return the process ids of the writer's workers."""
@@ -113,10 +116,12 @@ class EngineProcess:
         with suppress(ProcessLookupError):
             os.killpg(self.pid, signal.SIGKILL)
         self._process.wait()
-        give_up = monotonic() + _END_SECONDS
-        while _runs_in_group(self.pid):
-            assert monotonic() < give_up, f"a part of {self.pid} still runs"
-            sleep(_POLL_SECONDS)
+        wait_for(
+            lambda: not _runs_in_group(self.pid),
+            f"a part of {self.pid} still runs",
+            seconds=_END_SECONDS,
+            pause_seconds=_POLL_SECONDS,
+        )
 
 
 def check_folder(folder: Path, keys: WrittenKeys, acknowledged: int) -> int:

@@ -17,6 +17,8 @@ from typing import Self
 
 import pytest
 
+from kvbus.cli.faults.lab.namespaces import check_machine
+from kvbus.errors import ConfigError
 from tests.live.local_cluster import DIE_WITH_PARENT
 from tests.live.polling import wait_for
 
@@ -141,3 +143,11 @@ def _why_no_image_mount() -> str:
     command = ["unshare", "--mount", "sh", "-c", script + 'mount -o loop "$image" /mnt; umount /mnt']
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     return f"cannot mount an ext4 image through a loop device: {done.stderr}" if done.returncode else ""
+
+
+def need_lab() -> None:
+    """Skip the test if this machine cannot run a lab, with the command's own error message."""
+    try:
+        check_machine()
+    except ConfigError as error:
+        pytest.skip(str(error))

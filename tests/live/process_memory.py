@@ -37,3 +37,11 @@ def children(pid: int) -> list[int]:
         if int(parent) == pid and state != b"Z":
             found.append(int(path.parent.name))
     return found
+
+
+def is_alive(pid: int) -> bool:
+    """Return whether the process is running. A zombie does not count."""
+    try:
+        return bool(Path(f"/proc/{pid}/cmdline").read_bytes())
+    except OSError:
+        return False

@@ -6,11 +6,12 @@ import json
 import re
 import subprocess
 from pathlib import Path
-from time import monotonic, sleep, time
+from time import time
 from typing import Any
 from urllib.parse import urlencode
 
 from tests.live.local_cluster import LocalCluster, open_here
+from tests.live.polling import wait_for
 from tests.live.ports import free_base_port
 from tests.monitoring import RULES
 
@@ -76,13 +77,15 @@ class Prometheus:
 
     def wait_for(self, *alerts: tuple[str, str], absent: bool = False) -> set[tuple[str, str]]:
         """Wait until all ``alerts`` fire, or until none does if ``absent`` is set. Return the firing alerts."""
-        give_up = monotonic() + PATIENCE_SECONDS
-        while True:
+        firing: set[tuple[str, str]] = set()
+
+        def are_as_expected() -> bool:
+            nonlocal firing
             try:
                 firing = self.firing()
-                if not firing & set(alerts) if absent else firing >= set(alerts):
-                    return firing
             except OSError:
-                firing = set()  # The server is still starting.
-            assert monotonic() < give_up, f"{alerts}: {firing} fire"
-            sleep(0.2)
+                return False  # The server is still starting.
+            return not firing & set(alerts) if absent else firing >= set(alerts)
+
+        wait_for(are_as_expected, lambda: f"{alerts}: {firing} fire", seconds=PATIENCE_SECONDS, pause_seconds=0.2)
+        return firing

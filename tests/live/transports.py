@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from kvbus.core.flow_control.storage_budget import StorageBudget
 from kvbus.core.metrics import Metrics
@@ -16,6 +17,7 @@ from kvbus.system.dns import Resolve, resolve
 from kvbus.wire.client_requests import RequestParser
 from kvbus.wire.handshake import Handshake
 from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION, Hello
+from tests.live.polling import wait_for
 from tests.live.ports import free_base_port
 
 
@@ -74,3 +76,16 @@ def open_transport(
         metrics=metrics,
         log=lambda event, fields: None,
     )
+
+
+def turn_until(ends: Mapping[str, Any], condition: Callable[[], bool], seconds: float) -> None:
+    """Call ``turn`` on each manually driven transport until ``condition`` holds. A failure shows their links."""
+
+    def holds_or_turn() -> bool:
+        if condition():
+            return True
+        for end in ends.values():
+            end.turn()
+        return False
+
+    wait_for(holds_or_turn, lambda: {name: end.up for name, end in ends.items()}, seconds=seconds)

@@ -6,18 +6,15 @@ from kvbus.backup.procedure import Backup, BackupOptions
 from kvbus.backup.survey import survey_members
 from kvbus.backup.targets import Target, check_targets, prepare_targets
 from kvbus.core.keyspace import Keyspace
-from kvbus.sim.world import World
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
+from tests.sim.worlds import settled_world
 
 NOW_MS = 1_800_000_000_000
 
 
 def cluster(nodes=3, seed=1, partitions=8, **options):
     keyspaces = {"default": Keyspace(name="default"), "bank": Keyspace(name="bank", mode="cp")}
-    world = World(nodes, seed=seed, partitions=partitions, keyspaces=keyspaces, **options)
-    world.settle()
-    world.timeline.run(3)
-    return world
+    return settled_world(nodes, seed=seed, partitions=partitions, keyspaces=keyspaces, run_seconds=3, **options)
 
 
 def perform(world, procedure, driver=None):

@@ -192,3 +192,9 @@ class Bench:
         assert reply["id"] not in self.replies, "a call was answered twice"
         self.replies[reply["id"]], self.replied_at[reply["id"]] = reply, self.time.now
         self.on_reply(reply)
+
+
+def cut_off(world: Bench, node: int, is_up: bool) -> None:
+    for other in range(len(world.nodes)):
+        if other != node:
+            world.network.set_link(node, other, is_up)

@@ -6,6 +6,7 @@ from random import Random
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.world import World
+from tests.sim.worlds import settled_world
 
 KEYS = [b"key-%02d" % number for number in range(40)]
 
@@ -19,8 +20,7 @@ def flushed(nodes: int, random_bytes: int = 0, mode: str = "ap") -> World:
     """Return a cluster whose nodes have all data in tables and none in memory."""
     copies, quorum = min(3, nodes), min(2, nodes)
     keyspace = Keyspace(name="default", mode=mode, n=copies, r=quorum, w=quorum)
-    world = World(nodes, seed=1, partitions=4, keyspaces={"default": keyspace})
-    world.settle()
+    world = settled_world(nodes, seed=1, partitions=4, keyspaces={"default": keyspace})
     with world.client("n1") as client:
         for key in KEYS:
             client.put(key, value_of(key, random_bytes))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.world import World
 from tests.sim.node_requests import order
+from tests.sim.worlds import settled_world
 
 SPACES = {
     "default": Keyspace(name="default", n=3, r=2, w=2),
@@ -14,9 +15,7 @@ KEYS = [b"k%d" % number for number in range(20)]
 
 
 def world_of(nodes: int, seed: int) -> World:
-    world = World(nodes, seed=seed, keyspaces=SPACES, partitions=8, raft_groups=4)
-    world.settle()
-    return world
+    return settled_world(nodes, seed=seed, keyspaces=SPACES, partitions=8, raft_groups=4)
 
 
 def write(world: World, near: str, value: bytes) -> None:

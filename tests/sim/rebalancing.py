@@ -6,7 +6,7 @@ from random import Random
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.ports.engine import EngineSettings
-from kvbus.sim.world import World
+from tests.sim.worlds import settled_world
 
 VALUES = {b"key-%03d" % number: Random(number).randbytes(1000) for number in range(400)}
 
@@ -15,11 +15,10 @@ def cluster(mode, nodes=4, *, replicas=3, partitions=1, seed=1, **options):
     """Return a cluster whose replicas all have ``VALUES``. Its nodes flush only when a test requests it."""
     quorum = replicas // 2 + 1
     keyspaces = {"default": Keyspace(name="default", mode=mode, n=replicas, r=quorum, w=quorum)}
-    world = World(
+    world = settled_world(
         nodes, seed=seed, replicas=replicas, partitions=partitions, raft_groups=partitions, keyspaces=keyspaces,
         storage=EngineSettings(memory_bytes=64 << 20), **options,
     )  # fmt: skip
-    world.settle()
     write(world, VALUES)
     world.timeline.run(2)
     return world

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.disk import MemoryDisk
-from kvbus.sim.world import World
+from tests.sim.worlds import settled_world
 
 KEYS = [b"k%d" % number for number in range(60)]
 
 
 def cluster(mode, nodes=3, seed=0, **settings):
     spaces = {"default": Keyspace(name="default", mode=mode)}
-    world = World(nodes, seed=seed, keyspaces=spaces, partitions=8, raft_groups=4, **settings)
-    world.settle()
-    return world
+    return settled_world(nodes, seed=seed, keyspaces=spaces, partitions=8, raft_groups=4, **settings)
 
 
 def write(world, keyspace="added", near="n1"):

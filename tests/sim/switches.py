@@ -4,10 +4,10 @@ from math import inf
 from random import Random
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.sim.world import World
 from kvbus.switch.procedure import ModeSwitch, SwitchOptions
 from kvbus.torture.swarm.switching import InterruptibleDriver
 from tests.sim.rebalancing import wait_for
+from tests.sim.worlds import settled_world
 
 VALUES = {b"key-%d" % number: b"value-%d" % number for number in range(50)}
 OTHER = {"ap": "cp", "cp": "ap"}
@@ -15,9 +15,7 @@ OTHER = {"ap": "cp", "cp": "ap"}
 
 def cluster(mode, nodes=3, *, partitions=4, values=VALUES, **settings):
     keyspaces = {"default": Keyspace(name="default", mode=mode, **settings)}
-    world = World(nodes, seed=1, partitions=partitions, keyspaces=keyspaces)
-    world.settle()
-    world.timeline.run(3)
+    world = settled_world(nodes, seed=1, partitions=partitions, keyspaces=keyspaces, run_seconds=3)
     with world.client() as client:
         client.put_many(values, raise_on_error=True)
     return world

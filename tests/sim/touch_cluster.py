@@ -3,8 +3,8 @@
 import pytest
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.sim.world import World
 from tests.sim.old_members import run_old_version
+from tests.sim.worlds import settled_world
 
 KEYSPACES = {
     "default": Keyspace(name="default"),
@@ -14,10 +14,7 @@ KEYSPACES = {
 
 
 def cluster(nodes=3, **settings):
-    world = World(nodes, seed=1, partitions=4, keyspaces=KEYSPACES, **settings)
-    world.settle()
-    world.timeline.run(4)
-    return world
+    return settled_world(nodes, seed=1, partitions=4, keyspaces=KEYSPACES, run_seconds=4, **settings)
 
 
 @pytest.fixture

@@ -1,7 +1,7 @@
 """A simulated cluster with keyspaces that support transactions."""
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.sim.world import World
+from tests.sim.worlds import settled_world
 
 KEYSPACES = {
     "default": Keyspace(name="default", mode="cp", placement="tags"),
@@ -12,10 +12,7 @@ KEYSPACES = {
 
 
 def cluster(keyspaces=KEYSPACES):
-    world = World(3, seed=1, partitions=4, raft_groups=1, keyspaces=keyspaces)
-    world.settle()
-    world.timeline.run(4)
-    return world
+    return settled_world(3, seed=1, partitions=4, raft_groups=1, keyspaces=keyspaces, run_seconds=4)
 
 
 def leader(world):

@@ -24,7 +24,8 @@ from kvbus.client.machine.batching import Frame
 from kvbus.core.backup.marker import MARKER_KEY, Marker
 from kvbus.core.backup.page import Page
 from kvbus.errors import ClientError, Conflict
-from tests.live.backups import BANK, contents, fill, kvbus, partitions
+from tests.live.backups import BANK, contents, fill, partitions
+from tests.live.cluster_commands import kvbus
 from tests.live.command_server import environment
 from tests.live.local_cluster import local_cluster, run_kvbus
 from tests.live.polling import wait_for
@@ -97,7 +98,7 @@ def test_restore_keeps_siblings_and_expiry_and_rejects_old_revisions(single, tmp
         wait_for(lambda: not client.get(b"a/token", keyspace="bank").values)
     # The keyspace default of the new cluster exists already, and its log starts again.
     with local_cluster(tmp_path / "new", nodes=1, mode="cp", settings=partitions(8)) as target:
-        assert "has mode cp" in kvbus(target, "restore", tmp_path, status=1)
+        assert "has mode cp" in kvbus(target, "restore", tmp_path, code=1)
         assert "1 keys restored" in kvbus(
             target, "restore", tmp_path, "--ks", "bank", "--into", "default", "--prefix", "a/"
         )
@@ -121,7 +122,7 @@ def test_if_absent_undoes_a_delete_and_keeps_newer_values(single, tmp_path, keys
         revision = client.get(b"b/0").rev
         client.delete(b"b/0")
         client.put(b"b/1", b"newer")
-        assert "already has keys" in kvbus(single, "restore", tmp_path, "--prefix", "b/", status=1)
+        assert "already has keys" in kvbus(single, "restore", tmp_path, "--prefix", "b/", code=1)
         counts = json.loads(kvbus(single, "restore", tmp_path, "--prefix", "b/", "--if-absent", "-o", "json"))
         assert counts["keyspaces"] == {keyspace: {"restored": 1, "expired": 0, "present": 2}}
         assert contents(single, keyspace, b"b/") == original | {b"b/1": [b"newer"]}
@@ -130,7 +131,7 @@ def test_if_absent_undoes_a_delete_and_keeps_newer_values(single, tmp_path, keys
                 client.cas(b"b/0", b"v", rev=revision)
     kvbus(single, "restore", tmp_path, "--prefix", "b/", "--overwrite")
     assert contents(single, keyspace, b"b/") == original
-    assert "no key" in kvbus(single, "restore", tmp_path, "--prefix", "typo", status=3)
+    assert "no key" in kvbus(single, "restore", tmp_path, "--prefix", "typo", code=3)
 
 
 def test_damage_is_detected_before_the_restore_changes_anything(single, tmp_path):
@@ -155,7 +156,7 @@ def test_damage_is_detected_before_the_restore_changes_anything(single, tmp_path
         for number, (damage, path, message) in enumerate(cases):
             place = copytree(tmp_path / "good", tmp_path / str(number))
             damage(place / path)
-            assert message in kvbus(single, "restore", place, "--ks", "bank", "--into", "never", status=1)
+            assert message in kvbus(single, "restore", place, "--ks", "bank", "--into", "never", code=1)
         assert (client.topology()["epoch"], "never" in client.hello()["keyspaces"]) == (epoch, False)
 
 
@@ -205,10 +206,10 @@ def test_interrupted_restore_runs_again_without_overwrite(single, tmp_path):
         wait_for(lambda: next(iter(client.scan(b"d/", page_keys=1)), None))
         restore.kill()
         assert client.get(MARKER_KEY).values
-    assert "unfinished restore" in kvbus(single, *arguments[:-2], status=1)
+    assert "unfinished restore" in kvbus(single, *arguments[:-2], code=1)
     kvbus(single, *arguments)
     assert contents(single, "resumed") == original
-    assert "already has keys" in kvbus(single, *arguments, status=1)
+    assert "already has keys" in kvbus(single, *arguments, code=1)
 
 
 def test_keep_and_restore_tell_clusters_of_one_name_apart(single, tmp_path):
@@ -217,13 +218,13 @@ def test_keep_and_restore_tell_clusters_of_one_name_apart(single, tmp_path):
     real, cluster = made["name"], made["cluster"]
     with local_cluster(tmp_path / cluster, nodes=1, settings=partitions(4)) as new:
         assert f"--keep left {real}: from another cluster" in kvbus(new, "backup", tmp_path, "--keep", 1)
-        question = kvbus(new, "restore", tmp_path, status=1)
+        question = kvbus(new, "restore", tmp_path, code=1)
         assert (real in question, "choose a backup with --at" in question, contents(new, "default")) == (True, True, {})
         # An interrupted restore has answered the question, so the same command continues it.
         with Client(new.addresses) as client:
             client.put(MARKER_KEY, Marker(real, {"default": "default"}, b"g/").encode())
             client.put(b"g/0", b"half")
-        assert "restore into default was unfinished" in kvbus(new, "backup", tmp_path, "--keep", 1, status=1)
+        assert "restore into default was unfinished" in kvbus(new, "backup", tmp_path, "--keep", 1, code=1)
         kvbus(new, "restore", tmp_path, "--at", real, "--prefix", "g/1", "--if-absent")
         with Client(new.addresses) as client:
             assert client.get(MARKER_KEY).values
@@ -256,9 +257,9 @@ def test_interrupted_overwrite_makes_the_next_backup_degraded(single, tmp_path):
     with Client(single.addresses, keyspace="merged") as client, started(single, *arguments) as restore:
         wait_for(lambda: next(iter(client.scan(b"h/", page_keys=1)), None))
         restore.kill()
-    assert "was unfinished" in kvbus(single, "backup", tmp_path, "--ks", "merged", "--keep", 1, status=1)
+    assert "was unfinished" in kvbus(single, "backup", tmp_path, "--ks", "merged", "--keep", 1, code=1)
     assert "unfinished restore" in kvbus(
-        single, *arguments[:-1], "--at", min(Repository(str(tmp_path)).names()), status=1
+        single, *arguments[:-1], "--at", min(Repository(str(tmp_path)).names()), code=1
     )
     kvbus(single, *arguments)
     kvbus(single, "backup", tmp_path, "--ks", "merged")

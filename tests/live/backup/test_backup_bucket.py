@@ -11,7 +11,8 @@ import pytest
 from kvbus.backup.repository import Repository
 from kvbus.backup.stores import open_store
 from kvbus.cli.connection import listens
-from tests.live.backups import BANK, contents, fill, kvbus, partitions
+from tests.live.backups import BANK, contents, fill, partitions
+from tests.live.cluster_commands import kvbus
 from tests.live.local_cluster import local_cluster, run_kvbus
 from tests.live.polling import wait_for
 from tests.live.ports import free_base_port
@@ -73,4 +74,4 @@ def test_backup_verify_keep_and_restore(s3, tmp_path, monkeypatch):
         done = run_kvbus("backups", URL, "--verify")
         assert (done.returncode, "is corrupt" in done.stderr, "is missing" in done.stderr) == (1, True, True)
         monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
-        assert "check the endpoint, the bucket and the credentials" in kvbus(target, "backup", URL, status=1)
+        assert "check the endpoint, the bucket and the credentials" in kvbus(target, "backup", URL, code=1)

@@ -17,17 +17,12 @@ import typer
 
 from kvbus.cli.transfer.load import load
 from kvbus.transfer.export import open_output
+from tests.live.cluster_commands import as_json
 from tests.live.command_server import environment
 from tests.live.local_cluster import LocalCluster, local_cluster, run_kvbus
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
-
-
-def as_json(cluster: LocalCluster, *arguments: str, code: int = 0) -> Any:
-    done = run_kvbus(*arguments, "--dir", str(cluster.folder), "-o", "json")
-    assert done.returncode == code, done.stdout + done.stderr
-    return json.loads(done.stdout)
 
 
 def values_of(cluster: LocalCluster, prefix: str) -> dict[str, list[str]]:

@@ -11,7 +11,8 @@ import redis
 from kvbus.transfer import redis_source
 from kvbus.transfer.redis_server import RedisServer
 from kvbus.transfer.redis_source import RedisSource, Target
-from tests.live.local_cluster import local_cluster, run_kvbus
+from tests.live.cluster_commands import run_on
+from tests.live.local_cluster import local_cluster
 from tests.live.ports import free_base_port
 from tests.live.redis_gateway import PATIENT, need, output_of, redis_gateway, running
 
@@ -47,8 +48,7 @@ def source(nodes, tmp_path):
 
 
 def load(nodes, *arguments, code):
-    done = run_kvbus("load", *arguments, "--dir", str(nodes.folder))
-    assert done.returncode == code, done.stdout + done.stderr
+    done = run_on(nodes, "load", *arguments, code=code)
     assert "s3cret" not in done.stdout + done.stderr
     return done
 

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from kvbus import Client
+from tests.live.cluster_commands import as_json
 from tests.live.command_server import environment
 from tests.live.local_cluster import LocalCluster, local_cluster, run_kvbus
 from tests.live.ports import free_base_port
@@ -23,14 +24,6 @@ Json = dict[str, Any]
 
 def kvbus(cluster: LocalCluster, *arguments: str) -> subprocess.CompletedProcess[str]:
     return run_kvbus(*arguments, "--dir", str(cluster.folder))
-
-
-def as_json(cluster: LocalCluster, *arguments: str, code: int = 0) -> Json:
-    done = kvbus(cluster, *arguments, "-o", "json")
-    assert done.returncode == code, done.stdout + done.stderr
-    assert done.stderr == ""
-    found: Json = json.loads(done.stdout)
-    return found
 
 
 def test_cluster_json_has_the_documented_fields_and_ports(cluster: LocalCluster) -> None:

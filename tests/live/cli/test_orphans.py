@@ -15,6 +15,7 @@ from time import monotonic
 import pytest
 
 from tests.live import polling
+from tests.live.process_memory import is_alive
 
 OWNER = """
 import json, os, sys, time
@@ -34,13 +35,6 @@ TORTURE = [sys.executable, "-m", "kvbus", "torture", "--seeds", "1-500", "--jobs
 wait_for = partial(polling.wait_for, seconds=15, pause_seconds=0.05)
 
 
-def gone(pid: int) -> bool:
-    try:
-        return not Path(f"/proc/{pid}/cmdline").read_bytes()
-    except OSError:
-        return True
-
-
 def children(pid: int) -> list[int]:
     return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text(encoding="ascii").split()]
 
@@ -54,9 +48,9 @@ def test_a_temporary_clusters_nodes_and_folder_do_not_outlive_their_owner(
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as owner:
         assert owner.stdout is not None
         folder, *pids = json.loads(owner.stdout.readline())[:3]
-        assert not any(gone(pid) for pid in pids)
+        assert all(map(is_alive, pids))
         owner.send_signal(number)
-    wait_for(lambda: all(gone(pid) for pid in pids) and not Path(folder).exists())
+    wait_for(lambda: not any(map(is_alive, pids)) and not Path(folder).exists())
 
 
 @pytest.mark.parametrize("also", [(), ("forks",)], ids=["alone", "with a child"])
@@ -65,7 +59,7 @@ def test_clean_exit_leaves_no_nodes_or_folder(also: tuple[str, ...]) -> None:
     done = subprocess.run([sys.executable, "-c", OWNER, *also], input=b"", capture_output=True, check=True)
     assert monotonic() - begun < 25, "its owner waited for a child that is none of its business"
     folder, *pids = json.loads(done.stdout)[:3]
-    assert all(gone(pid) for pid in pids)
+    assert not any(map(is_alive, pids))
     assert not Path(folder).exists()
     assert done.stderr == b""
 
@@ -81,7 +75,7 @@ def test_concurrent_temporary_clusters_use_distinct_ports() -> None:
         reports = [json.loads(owner.stdout.readline()) for owner in running if owner.stdout is not None]
         addresses = [address for each in reports for address in each[3:]]
         assert len(addresses) == len({*addresses}) == 6
-        assert not any(gone(pid) for each in reports for pid in each[1:3])
+        assert all(is_alive(pid) for each in reports for pid in each[1:3])
         for owner in running:
             owner.communicate()
 
@@ -118,7 +112,7 @@ def test_a_campaigns_workers_do_not_outlive_it() -> None:
         wait_for(lambda: len(children(campaign.pid)) >= 3)
         workers = children(campaign.pid)
         campaign.kill()
-    wait_for(lambda: all(gone(pid) for pid in workers))
+    wait_for(lambda: not any(map(is_alive, workers)))
 
 
 WORKING = """
@@ -146,4 +140,4 @@ def test_a_nodes_worker_does_not_outlive_it(tmp_path: Path) -> None:
         workers = children(owner.pid)
         assert workers
         owner.kill()
-    wait_for(lambda: all(gone(pid) for pid in workers))
+    wait_for(lambda: not any(map(is_alive, workers)))

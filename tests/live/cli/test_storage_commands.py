@@ -5,14 +5,8 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from tests.live.cluster_commands import as_json
 from tests.live.local_cluster import LocalCluster, run_kvbus
-
-
-def kvbus(cluster: LocalCluster, *arguments: str, code: int = 0) -> dict[str, Any]:
-    done = run_kvbus(*arguments, "--dir", str(cluster.folder), "-o", "json")
-    assert done.returncode == code, done.stdout + done.stderr
-    found: dict[str, Any] = json.loads(done.stdout)
-    return found
 
 
 def write(cluster: LocalCluster, name: str, count: int, value: bytes = b"v") -> None:
@@ -28,14 +22,14 @@ def states(found: dict[str, Any]) -> dict[str, str]:
 def test_flush_and_compact_run_on_all_nodes(unharmed_cluster: LocalCluster) -> None:
     for value in (b"v", b"w"):
         write(unharmed_cluster, "n1", 100, value)
-        flushed = kvbus(unharmed_cluster, "flush", "--wait", "--timeout", "60")
+        flushed = as_json(unharmed_cluster, "flush", "--wait", "--timeout", "60")
         assert states(flushed) == dict.fromkeys(("n1", "n2", "n3"), "done")
         for node in flushed["nodes"]:
             before, after = node["before"], node["after"]
             assert before["engine_memtable_bytes"] > after["engine_memtable_bytes"]
             assert after["engine_flushes"] > before["engine_flushes"]
             assert after["engine_frozen_memtables"] == 0
-    compacted = kvbus(unharmed_cluster, "compact", "--wait", "--timeout", "60")
+    compacted = as_json(unharmed_cluster, "compact", "--wait", "--timeout", "60")
     assert states(compacted) == dict.fromkeys(("n1", "n2", "n3"), "done")
     for node in compacted["nodes"]:
         assert node["before"]["engine_level0_depth"] > 0
@@ -48,10 +42,10 @@ def test_flush_and_compact_run_on_all_nodes(unharmed_cluster: LocalCluster) -> N
 
 def test_flush_can_target_one_node_and_returns_without_waiting(unharmed_cluster: LocalCluster) -> None:
     write(unharmed_cluster, "n1", 10)
-    begun = kvbus(unharmed_cluster, "flush", "n2")
+    begun = as_json(unharmed_cluster, "flush", "n2")
     assert states(begun) == {"n2": "begun"}
     assert begun["nodes"][0]["after"] is None
-    assert kvbus(unharmed_cluster, "flush", "n9", code=1)["error"]["message"] == (
+    assert as_json(unharmed_cluster, "flush", "n9", code=1)["error"]["message"] == (
         "there is no node 'n9'; there are: n1, n2, n3"
     )
     drawn = run_kvbus("flush", "n2", "--wait", "--dir", str(unharmed_cluster.folder))
@@ -61,14 +55,14 @@ def test_flush_can_target_one_node_and_returns_without_waiting(unharmed_cluster:
 
 def test_stopped_node_is_reported_and_the_others_flush(cluster: LocalCluster) -> None:
     cluster.stop("n3")
-    found = kvbus(cluster, "flush", "--wait", code=1)
+    found = as_json(cluster, "flush", "--wait", code=1)
     assert states(found) == {"n1": "done", "n2": "done"}
     assert [(each["node"], each["code"]) for each in found["failed"]] == [("n3", "unreachable")]
 
 
 def test_a_stopped_node_is_verified_and_a_running_one_refused(cluster: LocalCluster) -> None:
     write(cluster, "n1", 50)
-    kvbus(cluster, "flush", "--wait")
+    as_json(cluster, "flush", "--wait")
     write(cluster, "n1", 50)
     data_dir = cluster.node("n1").data_dir
     refused = run_kvbus("verify", data_dir)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator
 from threading import Thread
 from unittest.mock import AsyncMock, create_autospec
 
@@ -11,15 +10,8 @@ import pytest
 
 from kvbus import AsyncClient, PutReply, Unreachable
 from kvbus.client.api.batch_errors import CHUNK
-from tests.fake_node import FakeNode, FakeStore
 
 FILLER = [(b"%d" % number, b"v") for number in range(CHUNK)]
-
-
-@pytest.fixture
-def node() -> Generator[FakeNode]:
-    with FakeNode(FakeStore()) as served:
-        yield served
 
 
 @pytest.fixture(params=["asyncio", "uvloop"])

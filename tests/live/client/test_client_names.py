@@ -39,12 +39,6 @@ def set_addresses(monkeypatch: pytest.MonkeyPatch) -> Generator[Tell]:
     end.set()
 
 
-@pytest.fixture
-def node() -> Generator[FakeNode]:
-    with FakeNode(FakeStore()) as served:
-        yield served
-
-
 def port_of(node: FakeNode) -> str:
     return node.address.rpartition(":")[2]
 

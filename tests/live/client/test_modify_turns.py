@@ -6,7 +6,6 @@ import asyncio
 import os
 import signal
 from collections import Counter
-from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
 from threading import Event
 
@@ -15,13 +14,7 @@ import pytest
 from kvbus.client import AsyncClient, Client
 from kvbus.client.api.modify import Merge
 from kvbus.errors import Conflict
-from tests.fake_node import FakeNode, FakeStore
-
-
-@pytest.fixture
-def node() -> Generator[FakeNode]:
-    with FakeNode(FakeStore()) as served:
-        yield served
+from tests.fake_node import FakeNode
 
 
 def add(found: list[bytes]) -> bytes:

@@ -10,13 +10,13 @@ from contextlib import contextmanager
 from itertools import count, islice
 from pathlib import Path
 from threading import Thread
-from time import monotonic, sleep
 
 import pytest
 
 from kvbus import AsyncClient, Client
 from kvbus.core.placement.ring import key_hash, partition_of, partition_shift
 from tests.live.local_cluster import DIE_WITH_PARENT, unstarted_cluster
+from tests.live.polling import poll
 
 SETTINGS = '[keyspaces.default]\nmode = "ap"\n[keyspaces.bank]\nmode = "cp"\n'
 SETTINGS += '[keyspaces.shop]\nmode = "ap"\ntyped = true\n'
@@ -253,9 +253,7 @@ def test_idle_blocking_watch_lets_other_threads_work_and_ends_when_closed(unharm
         thread.start()
         for number in range(100):
             client.put("busy", str(number))
-        give_up = monotonic() + 10
-        while len(seen) < 2 and monotonic() < give_up:
-            sleep(0.01)
+        poll(lambda: len(seen) >= 2, seconds=10, pause_seconds=0.01)
         (changes if closed == "watch" else client).close()
         thread.join(10)
         assert not thread.is_alive()

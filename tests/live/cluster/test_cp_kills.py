@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from random import Random
-from threading import Event, Thread
+from threading import Event
 from time import monotonic, sleep
 
 import pytest
@@ -18,6 +19,7 @@ from kvbus.testing import Recorder, write_history
 from kvbus.testing.harness.recording import RecordingClient
 from tests.live.local_cluster import run_kvbus
 from tests.live.polling import wait_for
+from tests.live.threads import in_threads
 
 CLIENTS = 6
 KEYS = [b"register-%d" % number for number in range(8)]
@@ -27,15 +29,8 @@ PAUSE_SECONDS = 4.0
 @contextmanager
 def clients_at_work(work: Callable[[int, Event], None]) -> Iterator[None]:
     is_over = Event()
-    threads = [Thread(target=work, args=(number, is_over)) for number in range(CLIENTS)]
-    for thread in threads:
-        thread.start()
-    try:
+    with in_threads(is_over, [partial(work, number, is_over) for number in range(CLIENTS)]):
         yield
-    finally:
-        is_over.set()
-        for thread in threads:
-            thread.join()
 
 
 def busiest_leader(cluster: TemporaryCluster) -> str:
@@ -50,12 +45,12 @@ def busiest_leader(cluster: TemporaryCluster) -> str:
 def wait_for_leaders(cluster: TemporaryCluster, patience: float) -> float:
     """Wait until every node knows a leader for each partition, and return the elapsed seconds."""
     begun = monotonic()
-    while True:
-        leaderless = [readiness(node.http).get("partitions_without_leader") for node in cluster.nodes.values()]
-        if leaderless == [0] * len(leaderless):
-            return monotonic() - begun
-        assert monotonic() - begun < patience, f"partitions without a leader: {leaderless}"
-        sleep(0.02)
+
+    def leaderless() -> list[object]:
+        return [readiness(node.http).get("partitions_without_leader") for node in cluster.nodes.values()]
+
+    wait_for(lambda: set(leaderless()) == {0}, leaderless, seconds=patience, pause_seconds=0.02)
+    return monotonic() - begun
 
 
 def wait_for_writes(kept: list[bytes], count: int) -> None:
@@ -116,8 +111,7 @@ def test_leader_failures_keep_the_history_linearizable_and_lose_no_write(tmp_pat
             node.kill()
         for name in cluster.nodes:
             cluster.launch(name)
-        while not all(readiness(node.http) for node in cluster.nodes.values()):
-            sleep(0.02)
+        wait_for(lambda: all(readiness(node.http) for node in cluster.nodes.values()), pause_seconds=0.02)
         took = wait_for_leaders(cluster, 10)
         with cluster.cluster_client() as client:
             found = client.get_many(kept, deadline_ms=20_000)

@@ -13,6 +13,7 @@ import pytest
 from kvbus.errors import ClientError
 from kvbus.local.launch import readiness
 from tests.live.local_cluster import LocalCluster, unstarted_cluster
+from tests.live.polling import wait_for
 from tests.live.process_memory import rss_anon_bytes
 
 MEMORY_BYTES, MARGIN_BYTES = 64 << 20, 150_000_000
@@ -65,13 +66,14 @@ def memory_bytes(nodes: LocalCluster) -> int:
 
 def wait_for_leaders(nodes: LocalCluster) -> None:
     """Wait until each node knows a leader for every partition and is no longer a learner in any."""
-    give_up = monotonic() + PATIENCE_SECONDS
-    while True:
-        reports = [readiness(node.http) for node in nodes.nodes.values()]
-        if all(each and not each.get("partitions_without_leader") and not each.get("learner_of") for each in reports):
-            return
-        assert monotonic() < give_up, reports
-        sleep(0.1)
+
+    def reports() -> list:
+        return [readiness(node.http) for node in nodes.nodes.values()]
+
+    def is_settled(report) -> bool:
+        return report and not report.get("partitions_without_leader") and not report.get("learner_of")
+
+    wait_for(lambda: all(map(is_settled, reports())), reports, seconds=PATIENCE_SECONDS, pause_seconds=0.1)
 
 
 @pytest.mark.long
@@ -97,13 +99,13 @@ def test_down_member_causes_no_stall_or_memory_growth_and_catches_up(tmp_path: P
         print(f"{megabytes} MB written, the longest write took {longest:.2f} s, {most / 1e6:.0f} MB of memory at most")
         assert [error for writer in writers for error in writer.failed] == []
         with nodes.client("n3", deadline_ms=20_000) as client:
-            give_up = monotonic() + PATIENCE_SECONDS
-            while True:
+
+            def found() -> list[bytes | None]:
                 replies = client.get_many(written, stale=True, raise_on_error=False)
-                found = [None if isinstance(reply, ClientError) else reply.value for reply in replies]
-                if found == list(written.values()):
-                    break
-                assert monotonic() < give_up, "it lacks data"
-                sleep(0.2)
+                return [None if isinstance(reply, ClientError) else reply.value for reply in replies]
+
+            wait_for(
+                lambda: found() == [*written.values()], "n3 lacks data", seconds=PATIENCE_SECONDS, pause_seconds=0.2
+            )
     assert longest < LONGEST_STALL_SECONDS
     assert most <= MEMORY_BYTES + MARGIN_BYTES

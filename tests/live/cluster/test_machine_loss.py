@@ -16,10 +16,10 @@ from time import monotonic
 import pytest
 
 from kvbus import Client
-from kvbus.cli.faults.lab.namespaces import check_machine
-from kvbus.errors import ClientError, ConfigError
+from kvbus.errors import ClientError
 from tests.live.command_server import environment
 from tests.live.polling import wait_for
+from tests.live.private_mounts import need_lab
 from tests.tidy.tree import CHECKOUT
 
 ADDRESSES = ["10.0.0.1:7400", "10.0.0.2:7400", "10.0.0.3:7400"]
@@ -45,10 +45,7 @@ POWER_OFF = (
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_losing_a_machine_loses_no_data_and_leaves_both_modes_available(tmp_path):
-    try:
-        check_machine()
-    except ConfigError as error:
-        pytest.skip(str(error))
+    need_lab()
     script = f'{DEPLOY}cd "{CHECKOUT}"\n"$PYTHON" -m tests.live.cluster.test_machine_loss\n'
     (tmp_path / "script.sh").write_text(script, encoding="utf-8")
     (tmp_path / "stage").mkdir()

@@ -22,6 +22,7 @@ from kvbus.local.folder import ClusterFolder, planned_node
 from kvbus.local.launch import readiness
 from tests.live.command_server import CommandServer
 from tests.live.local_cluster import LocalCluster, local_cluster, run_kvbus
+from tests.live.polling import poll, wait_for
 from tests.live.wire_socket import code_of
 
 THREADS, KEYS = 3, 3000
@@ -122,9 +123,7 @@ def test_a_node_can_be_started_while_another_one_waits_for_it_to_join(tmp_path: 
         cluster.kill("n3")
         joining = Thread(target=server.run, args=(["cluster", "add", "--dir", str(cluster.folder)],))
         joining.start()
-        give_up = monotonic() + 20
-        while "n4" not in cluster.names and monotonic() < give_up:
-            sleep(0.05)
+        poll(lambda: "n4" in cluster.names, seconds=20, pause_seconds=0.05)
         cluster.start("n3")
         joining.join()
         assert shares(cluster).keys() == {"n1", "n2", "n3", "n4"}
@@ -157,9 +156,7 @@ def test_a_broken_machine_is_replaced_at_another_address_and_no_other_file_is_ed
             # The wait ensures that no version number is reused.
             sleep(BETWEEN_STARTS_SECONDS)
             cluster.start("n3")
-        give_up = monotonic() + 30
-        while not readiness(cluster.node("n3").http).get("ready") and monotonic() < give_up:
-            sleep(0.1)
+        poll(lambda: readiness(cluster.node("n3").http).get("ready"), seconds=30, pause_seconds=0.1)
         assert readiness(cluster.node("n3").http)["members"] == dict.fromkeys(cluster.names, "up")
 
 
@@ -176,10 +173,7 @@ def test_node_force_removed_during_a_partition_rejects_requests_after_heal(tmp_p
         assert shares(cluster).keys() == {"n1", "n2", "n3"}
         change(cluster, "heal")
         assert cluster.says("n4", "n4 is no longer a member")
-        give_up = monotonic() + 10
-        while (found := cluster.http("n4", "/readyz"))[0] != 503 and monotonic() < give_up:
-            sleep(0.1)
-        assert found[0] == 503
-        assert "n4 is no longer a member" in found[2]
+        wait_for(lambda: cluster.http("n4", "/readyz")[0] == 503, seconds=10, pause_seconds=0.1)
+        assert "n4 is no longer a member" in cluster.http("n4", "/readyz")[2]
         with cluster.connect("n4") as wire:
             assert code_of(wire.ask(op="get", key=b"k")) == "shutting_down"

@@ -1,6 +1,7 @@
 """A rolling restart that waits for each node's /readyz is invisible to clients."""
 
 import threading
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 from kvbus import Client
 from kvbus.errors import KvbusError
 from tests.live.local_cluster import local_cluster
+from tests.live.threads import in_threads
 
 THREADS = 8
 
@@ -27,14 +29,9 @@ def test_no_operation_fails_during_a_rolling_restart(tmp_path: Path) -> None:
                     failed.append(repr(error))
                 done[number] += 1
 
-        threads = [threading.Thread(target=load, args=(number,)) for number in range(THREADS)]
-        for thread in threads:
-            thread.start()
-        for name in cluster.names:
-            cluster.command("stop", name)
-            cluster.command("start", name)
-        is_over.set()
-        for thread in threads:
-            thread.join()
+        with in_threads(is_over, [partial(load, number) for number in range(THREADS)]):
+            for name in cluster.names:
+                cluster.command("stop", name)
+                cluster.command("start", name)
     assert failed == []
     assert min(done) > 100

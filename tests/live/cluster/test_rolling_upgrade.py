@@ -25,6 +25,7 @@ from tests.live.bulk_data import (
 )
 from tests.live.local_cluster import LocalCluster, run_kvbus
 from tests.live.polling import wait_for
+from tests.live.threads import in_threads
 from tests.tidy.tree import CHECKOUT
 
 pytestmark = pytest.mark.timeout(300)
@@ -118,16 +119,9 @@ def load(cluster, cp_keyspace="bank"):
 
     work = [(write, "default"), (write, cp_keyspace), (increment, cp_keyspace)] * 2
     work += [(renew, "default"), (renew, cp_keyspace)]
-    threads = [threading.Thread(target=run, args=(number, *each)) for number, each in enumerate(work)]
-    for thread in threads:
-        thread.start()
-    try:
+    with in_threads(is_over, [partial(run, number, *each) for number, each in enumerate(work)]):
         sleep(MIXED_SECONDS)
         yield
-    finally:
-        is_over.set()
-        for thread in threads:
-            thread.join()
     assert failures == []
     assert len(sums) > 100
     assert sorted(sums) == list(range(1, len(sums) + 1))

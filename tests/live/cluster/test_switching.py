@@ -19,9 +19,11 @@ from kvbus.local.launch import readiness
 from kvbus.testing.history import History, Operation
 from kvbus.testing.linearizability import linearizability
 from tests.live import polling
+from tests.live.cluster_commands import run_on
 from tests.live.http_gateway import http_gateway
-from tests.live.local_cluster import local_cluster, run_kvbus
+from tests.live.local_cluster import local_cluster
 from tests.live.redis_gateway import PATIENT, redis_gateway
+from tests.live.threads import in_threads
 
 pytestmark = pytest.mark.timeout(300)
 DEADLINE_MS = 20_000
@@ -34,14 +36,8 @@ def cluster(tmp_path_factory):
         yield running
 
 
-def kvbus(cluster, *arguments, status=0):
-    done = run_kvbus(*arguments, "--dir", str(cluster.folder))
-    assert done.returncode == status, done.stdout + done.stderr
-    return done
-
-
-def switch(cluster, name, mode, *options, status=0):
-    return kvbus(cluster, "keyspace", "set", name, "--mode", mode, "--yes", *options, status=status)
+def switch(cluster, name, mode, *options, code=0):
+    return run_on(cluster, "keyspace", "set", name, "--mode", mode, "--yes", *options, code=code)
 
 
 def modes(cluster, name):
@@ -72,21 +68,14 @@ def repeating(*actions):
                 failures.append(f"{action}: {error!r}")
             calls[action] += 1
 
-    threads = [threading.Thread(target=run, args=(action,)) for action in actions]
-    for thread in threads:
-        thread.start()
-    try:
+    with in_threads(is_over, [partial(run, action) for action in actions]):
         wait_for(lambda: all(calls.values()))
         yield calls
-    finally:
-        is_over.set()
-        for thread in threads:
-            thread.join()
     assert failures == []
 
 
 def test_clients_watches_and_the_gateway_follow_switches_in_both_directions(cluster):
-    kvbus(cluster, "keyspace", "add", "shop", "--typed", "--placement", "tags")
+    run_on(cluster, "keyspace", "add", "shop", "--typed", "--placement", "tags")
     seen, loop = {}, asyncio.new_event_loop()
     with (
         Client(cluster.addresses, keyspace="shop", deadline_ms=DEADLINE_MS) as client,
@@ -160,7 +149,7 @@ def register_history(cluster, keyspace):
 def test_interrupted_switch_changes_nothing_and_can_be_repeated(cluster, fault):
     name, values = fault.replace(" ", "-"), {b"%d" % number: b"v" for number in range(20_000)}
     first, second = ("ap", "cp") if fault in ("killed command", "partition") else ("cp", "ap")
-    kvbus(cluster, "keyspace", "add", name, "--mode", first, "--typed")
+    run_on(cluster, "keyspace", "add", name, "--mode", first, "--typed")
     command = [sys.executable, "-m", "kvbus", "keyspace", "set", name, "--mode", second, "--yes"]
     with Client(cluster.addresses, keyspace=name, deadline_ms=DEADLINE_MS) as client, cluster.connect("n1") as wire:
         client.put_many(values)
@@ -187,13 +176,13 @@ def test_interrupted_switch_changes_nothing_and_can_be_repeated(cluster, fault):
                 if fault == "killed member":
                     cluster.kill("n3")
                 elif fault == "partition":
-                    kvbus(cluster, "partition", "n1,n2 | n3")
+                    run_on(cluster, "partition", "n1,n2 | n3")
                 else:
                     run.send_signal(signal.SIGKILL if fault == "killed command" else signal.SIGINT)
                 message = run.communicate()[1]
             assert run.returncode
             assert fault == "killed command" or f"{name} keeps its mode" in message, message
-            cluster.start("n3") if fault == "killed member" else kvbus(cluster, "heal")
+            cluster.start("n3") if fault == "killed member" else run_on(cluster, "heal")
             wait_for(lambda: is_whole(cluster))
             assert modes(cluster, name) == {first}
             switch(cluster, name, second, "--siblings", "newest")
@@ -203,35 +192,35 @@ def test_interrupted_switch_changes_nothing_and_can_be_repeated(cluster, fault):
     assert found == {key: value for key, value in values.items() if value and key not in uncertain}
     if second == "cp":
         assert linearizability(register_history(cluster, name)).ok
-    kvbus(cluster, "keyspace", "drop", name, "--yes")
+    run_on(cluster, "keyspace", "drop", name, "--yes")
 
 
 def test_round_trip_gives_the_same_dump_and_an_earlier_backup_can_be_restored(cluster, tmp_path):
     def dump(name):
-        records = [json.loads(line) for line in kvbus(cluster, "dump", "--ks", name).stdout.splitlines()]
+        records = [json.loads(line) for line in run_on(cluster, "dump", "--ks", name).stdout.splitlines()]
         return [
             {field: each[field] for field in each if field not in ("ttl_ms", "dumped_at_ms")}
             for each in records
             if "key" in each
         ]
 
-    kvbus(cluster, "keyspace", "add", "trip")
+    run_on(cluster, "keyspace", "add", "trip")
     with Client(cluster.addresses, keyspace="trip") as client:
         client.put_many({b"%d" % number: b"v" for number in range(100)})
         client.put(b"session", b"v", ttl_ms=3_600_000)
         client.put(b"cart", b"apple")
         client.put(b"cart", b"pear", ctx=b"")
-        refused = switch(cluster, "trip", "cp", status=1)
+        refused = switch(cluster, "trip", "cp", code=1)
         assert "siblings: cart\n" in refused.stderr
         client.put(b"cart", b"apple, pear", cl="all")
     before = dump("trip")
-    kvbus(cluster, "backup", str(tmp_path), "--ks", "trip")
-    assert "linearizable" in kvbus(cluster, "keyspace", "set", "trip", "--mode", "cp", "--preview").stdout
-    assert "add --yes" in kvbus(cluster, "keyspace", "set", "trip", "--mode", "cp", status=1).stderr
+    run_on(cluster, "backup", str(tmp_path), "--ks", "trip")
+    assert "linearizable" in run_on(cluster, "keyspace", "set", "trip", "--mode", "cp", "--preview").stdout
+    assert "add --yes" in run_on(cluster, "keyspace", "set", "trip", "--mode", "cp", code=1).stderr
     assert modes(cluster, "trip") == {"ap"}
     switch(cluster, "trip", "cp")
-    assert "kvbus keyspace set trip --mode ap" in kvbus(cluster, "restore", str(tmp_path), status=1).stderr
-    kvbus(cluster, "restore", str(tmp_path), "--ks", "trip", "--into", "earlier")
+    assert "kvbus keyspace set trip --mode ap" in run_on(cluster, "restore", str(tmp_path), code=1).stderr
+    run_on(cluster, "restore", str(tmp_path), "--ks", "trip", "--into", "earlier")
     switch(cluster, "trip", "ap")
     assert dump("trip") == before
     assert len(before) == 102
@@ -239,7 +228,7 @@ def test_round_trip_gives_the_same_dump_and_an_earlier_backup_can_be_restored(cl
 
 
 def test_dump_that_a_switch_to_cp_overtakes_names_the_switch(cluster):
-    kvbus(cluster, "keyspace", "add", "dumped")
+    run_on(cluster, "keyspace", "add", "dumped")
     with Client(cluster.addresses, keyspace="dumped", deadline_ms=DEADLINE_MS) as client:
         client.put_many({b"%d" % number: b"v" * 100 for number in range(5000)}, raise_on_error=True)
     command = [sys.executable, "-m", "kvbus", "dump", "--ks", "dumped", "--dir", str(cluster.folder)]

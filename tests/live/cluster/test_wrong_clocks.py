@@ -17,6 +17,7 @@ from kvbus.local.folder import ClusterFolder
 from kvbus.local.launch import start_stopped
 from tests.live import polling
 from tests.live.local_cluster import local_cluster, run_kvbus
+from tests.live.threads import in_threads
 
 LIBRARY = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
 YEAR = 365 * 86_400
@@ -87,16 +88,9 @@ def load(cluster):
             assert not present or begun < acknowledged + TTL_SECONDS + SLACK_SECONDS, "a key expired late"
             sleep(0.02)
 
-    threads = [threading.Thread(target=run, args=(keyspace, first)) for keyspace in KEYSPACES for first in range(3)]
-    for thread in threads:
-        thread.start()
-        sleep(TTL_SECONDS / len(threads))
-    try:
+    works = [partial(run, keyspace, first) for keyspace in KEYSPACES for first in range(3)]
+    with in_threads(is_over, works, apart_seconds=TTL_SECONDS / len(works)):
         yield
-    finally:
-        is_over.set()
-        for thread in threads:
-            thread.join()
     assert failures == []
     assert min(map(expired.count, KEYSPACES)) >= 6
 

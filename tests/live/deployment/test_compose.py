@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from time import monotonic, sleep
+from time import monotonic
 
 import pytest
 from ruamel.yaml import YAML
@@ -92,6 +92,11 @@ def _image_health_check() -> list[str]:
     return words
 
 
+def _wait_for_members(container, names) -> None:
+    http = f"127.0.0.1:{container.port + 3}"
+    wait_for(lambda: readiness(http).get("members") == dict.fromkeys(names, "up"), pause_seconds=0.02)
+
+
 def _health_check(container: Container) -> int:
     """Run the image's health check with an unreachable proxy configured, and return its exit code."""
     words = [word.replace(":7403", f":{container.port + 3}") for word in _image_health_check()]
@@ -108,15 +113,13 @@ def test_entrypoint_runs_a_cluster_that_is_healthy_and_stops_cleanly(
         container.start()
     for container in first:
         container.wait_for_log('"event": "serving"')
-        while readiness(f"127.0.0.1:{container.port + 3}").get("members") != dict.fromkeys(NODES, "up"):
-            sleep(0.02)
+        _wait_for_members(container, NODES)
         assert _health_check(container) == 0
     with Client(f"tcp://127.0.0.1:{containers[0].port}") as client:
         client.put(b"cart", b"beer", w=3)
         joining.start()
         joining.wait_for_log('"event": "serving"')
-        while readiness(f"127.0.0.1:{joining.port + 3}").get("members") != dict.fromkeys((*NODES, JOINS), "up"):
-            sleep(0.02)
+        _wait_for_members(joining, (*NODES, JOINS))
     assert [container.stop() for container in containers] == [0, 0, 0, 0]
     assert all('"event": "stopped"' in container.log.read_text("utf-8") for container in containers)
 

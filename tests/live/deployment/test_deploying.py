@@ -13,9 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from kvbus.cli.faults.lab.namespaces import check_machine
-from kvbus.errors import ConfigError
 from tests.live.command_server import environment
+from tests.live.private_mounts import need_lab
 from tests.monitoring import need_promtool
 from tests.tidy.tree import CHECKOUT
 
@@ -54,10 +53,7 @@ def commands(section: str) -> str:
 @pytest.mark.timeout(300)
 def test_documented_commands_install_upgrade_and_replace_machines(tmp_path: Path) -> None:
     need_promtool()
-    try:
-        check_machine()
-    except ConfigError as error:
-        pytest.skip(str(error))
+    need_lab()
     page = (CHECKOUT / "docs/operations/deploying.md").read_text(encoding="utf-8")
     before, after = page.split("## Replacing a machine\n")
     before += (CHECKOUT / "docs/operations/upgrading.md").read_text(encoding="utf-8")

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from kvbus.local.temporary import TemporaryCluster
+from tests.live.local_cluster import local_cluster
 from tests.tidy.tree import CHECKOUT
 
 EXAMPLES = CHECKOUT / "examples"
@@ -20,8 +20,8 @@ README = (EXAMPLES / "README.md").read_text(encoding="utf-8")
 def programs(tmp_path_factory):
     """Return a folder with the programs, which have the addresses of a cluster with the README's keyspaces."""
     folder = tmp_path_factory.mktemp("examples")
-    with TemporaryCluster() as cluster:
-        first, second = (cluster.nodes[name].client.removeprefix("tcp://") for name in ("n1", "n2"))
+    with local_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
+        first, second = (cluster.node(name).client.removeprefix("tcp://") for name in ("n1", "n2"))
         for command in re.findall(r"^\$ (kvbus keyspace .*)", README, re.MULTILINE):
             subprocess.run([*shlex.split(command), "--connect", first], check=True, capture_output=True)
         for path in EXAMPLES.glob("*.py"):

@@ -12,7 +12,8 @@ from typing import IO
 import pytest
 
 from kvbus.client import Client
-from kvbus.local.temporary import TemporaryCluster
+from kvbus.local.toml_writer import toml_text
+from tests.live.local_cluster import local_cluster
 from tests.tidy.tree import CHECKOUT
 
 RECIPES = "docs/guides/recipes.md"
@@ -25,11 +26,11 @@ KEYSPACES = {
 
 
 @pytest.fixture(scope="module")
-def addresses() -> Iterator[list[str]]:
-    with TemporaryCluster(keyspaces=KEYSPACES) as running:
-        with running.cluster_client(keyspace="bank") as client:
+def addresses(tmp_path_factory) -> Iterator[list[str]]:
+    with local_cluster(tmp_path_factory.mktemp("pages"), settings=toml_text({"keyspaces": KEYSPACES})) as running:
+        with Client(running.addresses, keyspace="bank") as client:
             client.put("account", "100")  # The tutorial writes this key with the command line.
-        yield [node.client.removeprefix("tcp://") for node in running.nodes.values()]
+        yield [address.removeprefix("tcp://") for address in running.addresses]
 
 
 def examples(page: str, addresses: list[str]) -> list[str]:

@@ -14,6 +14,7 @@ import pytest
 
 from tests.live.engine_process import EngineProcess, Line, check_folder
 from tests.live.polling import wait_for
+from tests.live.process_memory import is_alive
 from tests.live.written_keys import WrittenKeys
 
 SEED = 20_261_123
@@ -29,14 +30,6 @@ def writing(folder: Path, output: Path) -> Iterator[EngineProcess]:
         yield process
     finally:
         process.clear()
-
-
-def is_alive(pid: int) -> bool:
-    """Return whether the process is running. A zombie does not count."""
-    try:
-        return bool(Path(f"/proc/{pid}/cmdline").read_bytes())
-    except OSError:
-        return False
 
 
 def _one_life(folder: Path, output: Path, random: Random) -> Line:

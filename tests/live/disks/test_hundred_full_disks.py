@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from random import Random
-from threading import Event, Thread
+from threading import Event
 from time import monotonic, sleep
 
 import pytest
@@ -17,8 +18,10 @@ import pytest
 from kvbus.client import Client
 from kvbus.errors import ClientError
 from tests.live.local_cluster import LocalCluster, unstarted_cluster
+from tests.live.polling import wait_for
 from tests.live.private_mounts import need_mounts
 from tests.live.small_disks import Disk, Writer, small_disk
+from tests.live.threads import in_threads
 
 _SETTINGS = """
 [storage]
@@ -88,15 +91,8 @@ def at_work(*writers: Writer | StrictWriter) -> Iterator[None]:
             broken.append(error)
             raise
 
-    threads = [Thread(target=work, args=(writer,)) for writer in writers]
-    for thread in threads:
-        thread.start()
-    try:
+    with in_threads(is_over, [partial(work, writer) for writer in writers]):
         yield
-    finally:
-        is_over.set()
-        for thread in threads:
-            thread.join()
     assert broken == []
 
 
@@ -147,10 +143,11 @@ def test_hundred_full_disks_lose_no_data_and_reuse_no_version(count: int, tmp_pa
                 assert ended == [], nodes.log(ended[0])[-3000:]
             print(f"{_FULL_DISKS} full disks in {monotonic() - begun:.0f} s")
         nodes.start_within({})
-        give_up = monotonic() + _RECOVERY_SECONDS
-        while errors := [error for each in writers for error in each.write(w=count)] + strict_writers[0].write():
-            assert monotonic() < give_up, f"writes did not resume: {errors[0]!r}"
-            sleep(0.5)
+
+        def write_errors() -> list:
+            return [error for each in writers for error in each.write(w=count)] + strict_writers[0].write()
+
+        wait_for(lambda: not write_errors(), lambda: write_errors()[:1], seconds=_RECOVERY_SECONDS, pause_seconds=0.5)
         for writer in writers:
             # Read all replicas, because some values may have reached only one so far.
             writer.check(plain, r=count)

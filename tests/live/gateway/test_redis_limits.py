@@ -9,17 +9,14 @@ from time import monotonic, sleep
 import pytest
 import redis
 
-from kvbus.local.temporary import TemporaryCluster
+from kvbus.local.toml_writer import toml_text
+from tests.live.local_cluster import local_cluster
 from tests.live.process_memory import GATEWAY_MIB, NODE_MIB, peak_mib
 from tests.live.redis_gateway import PATIENT, SESSIONS, redis_gateway
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-KEYSPACES = {"default": {**SESSIONS, "value_bytes": 1 << 20}}
-
-
-def addresses(cluster: TemporaryCluster) -> list[str]:
-    return [node.client for node in cluster.nodes.values()]
+SETTINGS = toml_text({"keyspaces": {"default": {**SESSIONS, "value_bytes": 1 << 20}}})
 
 
 def warm_up(client: redis.Redis) -> None:
@@ -29,8 +26,11 @@ def warm_up(client: redis.Redis) -> None:
 
 
 @pytest.fixture(scope="module")
-def gateway():
-    with TemporaryCluster(1, KEYSPACES) as cluster, redis_gateway(addresses(cluster)) as running:
+def gateway(tmp_path_factory):
+    with (
+        local_cluster(tmp_path_factory.mktemp("limits"), nodes=1, settings=SETTINGS) as cluster,
+        redis_gateway(cluster.addresses) as running,
+    ):
         yield running
 
 
@@ -82,13 +82,13 @@ def test_one_connection_cannot_occupy_all_workers(gateway):
     assert all(isinstance(reply, redis.ResponseError) for reply in runaways.result())
 
 
-def test_large_values_and_a_large_hash_stay_within_the_documented_memory():
+def test_large_values_and_a_large_hash_stay_within_the_documented_memory(tmp_path):
     def value(number: int) -> bytes:
         return Random(number).randbytes(500_000)
 
     with (
-        TemporaryCluster(3, KEYSPACES) as cluster,
-        redis_gateway(addresses(cluster), *PATIENT) as gateway,
+        local_cluster(tmp_path, settings=SETTINGS) as cluster,
+        redis_gateway(cluster.addresses, *PATIENT) as gateway,
         gateway.client() as client,
     ):
         batches = [range(first, first + 100) for first in range(0, 1000, 100)]
@@ -109,7 +109,7 @@ def test_large_values_and_a_large_hash_stay_within_the_documented_memory():
         for number in range(1, 51):
             assert client.eval("return redis.call('HINCRBY', KEYS[1], 'hits', 1)", 1, "hash") == number
         assert client.hgetall("hash") == {**fields, b"hits": b"50"}
-        nodes_mib, gateway_mib = [peak_mib(node.pid) for node in cluster.nodes.values()], peak_mib(gateway.process.pid)
+        nodes_mib, gateway_mib = [*map(peak_mib, cluster.pids)], peak_mib(gateway.process.pid)
     print(f"\nnodes: {nodes_mib} MiB; gateway: {gateway_mib} MiB")
     assert max(nodes_mib) < NODE_MIB
     assert gateway_mib < GATEWAY_MIB

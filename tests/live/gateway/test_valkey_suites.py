@@ -22,7 +22,8 @@ from pathlib import Path
 
 import pytest
 
-from kvbus.local.temporary import TemporaryCluster
+from kvbus.local.toml_writer import toml_text
+from tests.live.local_cluster import local_cluster
 from tests.live.ports import free_base_port
 from tests.live.redis_gateway import PATIENT, SESSIONS, need, redis_gateway
 
@@ -36,13 +37,14 @@ REFUSED = re.compile(r"(?:command|wrong arguments for) '([\w ]+)': (?:the kvbus|
 
 
 @pytest.fixture(scope="module")
-def gateway():
+def gateway(tmp_path_factory):
     if "VALKEY_SOURCE" not in os.environ:
         pytest.skip("set VALKEY_SOURCE to a checkout of Valkey")
     need("tclsh")
+    settings = toml_text({"keyspaces": {"default": SESSIONS}})
     with (
-        TemporaryCluster(1, {"default": SESSIONS}) as cluster,
-        redis_gateway([node.client for node in cluster.nodes.values()], "--allow-flush", *PATIENT) as running,
+        local_cluster(tmp_path_factory.mktemp("valkey"), nodes=1, settings=settings) as cluster,
+        redis_gateway(cluster.addresses, "--allow-flush", *PATIENT) as running,
     ):
         yield running
 

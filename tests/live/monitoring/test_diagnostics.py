@@ -3,15 +3,16 @@
 import json
 from contextlib import contextmanager
 from random import Random
-from threading import Event, Thread
+from threading import Event
 
 import pytest
 
 from kvbus.client import Client
-from kvbus.local.temporary import TemporaryCluster
 from kvbus.security import new_keys
+from tests.live.cluster_commands import run_on
 from tests.live.local_cluster import local_cluster, run_kvbus
 from tests.live.polling import wait_for
+from tests.live.threads import in_threads
 
 HOT_KEY = b"hot\x1b[2J\n[red]\xe2\x80\xae"
 SHOWN_KEY = r"hot\x1b[2J\n[red]\u202e"
@@ -25,8 +26,7 @@ def nodes(tmp_path_factory):
 
 
 def kvbus(nodes, *arguments, status=0):
-    done = run_kvbus(*arguments, "--dir", str(nodes.folder))
-    assert done.returncode == status, done.stderr
+    done = run_on(nodes, *arguments, code=status)
     return json.loads(done.stdout) if "json" in arguments else done.stdout + done.stderr
 
 
@@ -45,13 +45,8 @@ def load(nodes, keyspace, call):
                     call(busy, next_key)
                 quiet.get(next_key())
 
-    worker = Thread(target=work)
-    worker.start()
-    try:
+    with in_threads(done, [work]):
         yield
-    finally:
-        done.set()
-        worker.join()
 
 
 CALLS = {
@@ -104,9 +99,9 @@ def test_result_names_a_node_that_does_not_respond(cluster):
     assert [each["node"] for each in result["failed"]] == ["n2"]
 
 
-def test_both_commands_need_the_admin_role():
-    with TemporaryCluster(1, secure=True) as secured:
-        keys, node = secured.folder / "keys", secured.nodes["n1"]
+def test_both_commands_need_the_admin_role(tmp_path):
+    with local_cluster(tmp_path, nodes=1, secure=True) as secured:
+        keys, node = secured.folder / "keys", secured.node("n1")
         new_keys.add_client(keys, "writer", "write", [])
         wait_for(lambda: '"writer"' in node.log.read_text())
         for command in (["slowlog"], ["hotkeys", "--seconds", "0.1"]):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from threading import Event, Thread
+from threading import Event
 from time import sleep
 
 import pytest
@@ -14,6 +14,7 @@ from kvbus.client import Client
 from kvbus.errors import ClientError
 from tests.live.local_cluster import LocalCluster, local_cluster, run_kvbus
 from tests.live.prometheus import Prometheus
+from tests.live.threads import in_threads
 from tests.monitoring import metrics_asked_for, need_promtool, panel_expressions
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -38,13 +39,8 @@ def load(cluster: LocalCluster) -> Iterator[None]:
                     except ClientError:
                         continue
 
-    worker = Thread(target=work)
-    worker.start()
-    try:
+    with in_threads(done, [work]):
         yield
-    finally:
-        done.set()
-        worker.join()
 
 
 def test_alerts_fire_and_clear_and_every_panel_has_data(tmp_path: Path) -> None:

@@ -8,7 +8,6 @@ from dataclasses import replace
 from pathlib import Path
 from random import Random
 from struct import pack
-from time import monotonic, sleep
 
 import pytest
 
@@ -21,6 +20,7 @@ from kvbus.core.types import Epoch
 from kvbus.wire.peer_frames import MAX_FRAME_BYTES, MAX_FRAMES, PEER_PROTOCOL_VERSION, Hello, pack_head
 from kvbus_modes.ap.mode import EPOCH_BITS
 from tests.live.local_cluster import LocalCluster
+from tests.live.polling import poll
 from tests.live.wire_socket import WireSocket, code_of
 
 SEED = 20_260_803
@@ -46,10 +46,8 @@ def stranger(cluster: LocalCluster) -> Iterator[WireSocket]:
 
 def _count_after(cluster: LocalCluster, counter: str, before: float, expected: int) -> float:
     """Wait until n1's counter has grown by ``expected`` or the wait times out, and return the increase."""
-    give_up = monotonic() + 20
-    while (grown := cluster.metric("n1", counter) - before) < expected and monotonic() < give_up:
-        sleep(0.02)
-    return grown
+    poll(lambda: cluster.metric("n1", counter) - before >= expected, seconds=20, pause_seconds=0.02)
+    return cluster.metric("n1", counter) - before
 
 
 def _hello(cluster: LocalCluster, name: str) -> Hello:

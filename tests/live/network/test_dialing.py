@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from threading import Event
-from time import monotonic, sleep
+from time import monotonic
 
 import pytest
 
@@ -15,7 +16,7 @@ from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex
 from kvbus.runtime.transport.zmq_transport import Addresses
 from kvbus.system.dns import Resolve, resolve
-from tests.live.transports import loopback_topology, open_transport
+from tests.live.transports import loopback_topology, open_transport, turn_until
 
 NAMES = ("n1", "n2", "n3")
 BACK_SECONDS = 10.0
@@ -73,13 +74,7 @@ def nodes() -> Iterator[Nodes]:
             node.transport.close()
 
 
-def until(nodes: Nodes, condition: Callable[[], bool], seconds: float = BACK_SECONDS) -> None:
-    give_up = monotonic() + seconds
-    while not condition():
-        assert monotonic() < give_up, {name: node.up for name, node in nodes.items()}
-        for node in nodes.values():
-            node.turn()
-        sleep(0.002)
+until = partial(turn_until, seconds=BACK_SECONDS)
 
 
 def is_whole(nodes: Nodes) -> bool:

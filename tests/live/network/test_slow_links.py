@@ -98,8 +98,7 @@ def test_nodes_replicate_rebuild_and_rebalance_large_values(throttle, mode, site
 
         with ThreadPoolExecutor(1) as pool:
             added = pool.submit(cluster.add)
-            while "n4" not in cluster.nodes and not added.done():
-                sleep(0.01)
+            wait_for(lambda: "n4" in cluster.nodes or added.done(), pause_seconds=0.01)
             throttle(cluster.nodes["n4"].peer)
             with cluster.client(added.result(), deadline_ms=60_000) as client:
                 wait_for(lambda: not client.stats()["moving_replicas"])

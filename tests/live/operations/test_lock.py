@@ -10,21 +10,23 @@ from time import monotonic, sleep
 
 import pytest
 
-from kvbus import AsyncClient, LockLost, LockTimeout, lock_value
+from kvbus import AsyncClient, Client, LockLost, LockTimeout, lock_value
 from kvbus.core.faults.partition_spec import parse_partition
 from kvbus.local.temporary import TemporaryCluster
+from tests.live.local_cluster import local_cluster
+from tests.live.polling import wait_for
 
 CP = {"default": {"mode": "cp"}}
 
 
 @pytest.fixture(scope="module")
-def node():
-    with TemporaryCluster(1, CP) as cluster:
+def node(tmp_path_factory):
+    with local_cluster(tmp_path_factory.mktemp("lock"), nodes=1, mode="cp") as cluster:
         yield cluster
 
 
 def test_blocking_lock_renews_itself_and_reports_its_loss(node):
-    with node.cluster_client() as client:
+    with Client(node.addresses) as client:
         lock = client.lock("sync", ttl_ms=1000, value="me")
         with lock:
             assert not lock.wait_lost(1300)
@@ -48,7 +50,7 @@ def test_blocking_lock_renews_itself_and_reports_its_loss(node):
 
 
 def test_closing_the_client_loses_its_lock(node):
-    with node.cluster_client() as client:
+    with Client(node.addresses) as client:
         lock = client.lock("closed", ttl_ms=600)
         lock.acquire()
     assert lock.wait_lost()
@@ -132,11 +134,12 @@ def events(path):
 
 def next_holder(path):
     """Wait until a process writes in a new tenure, and return its id."""
-    seen, end = max((token for _, token, _ in events(path)), default=0), monotonic() + 30
-    while not (new := [pid for event, token, pid in events(path) if event == "write" and token > seen]):
-        assert monotonic() < end, "no process acquires the lock"
-        sleep(0.02)
-    return new[-1]
+    seen = max((token for _, token, _ in events(path)), default=0)
+
+    def new_holders():
+        return [pid for event, token, pid in events(path) if event == "write" and token > seen]
+
+    return wait_for(new_holders, "no process acquires the lock", seconds=30, pause_seconds=0.02)[-1]
 
 
 @pytest.mark.long

@@ -6,7 +6,8 @@ from time import sleep
 import pytest
 
 from kvbus import AsyncClient, Client, LockTimeout, TxnConflict, lock_value
-from tests.live.backups import contents, kvbus, partitions
+from tests.live.backups import contents, partitions
+from tests.live.cluster_commands import kvbus
 from tests.live.local_cluster import local_cluster
 
 pytestmark = pytest.mark.long

@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 from kvbus import AsyncClient
-from kvbus.local.temporary import TemporaryCluster
+from tests.live.local_cluster import local_cluster
 
 ACCOUNTS = [f"{{bank}}/{number}" for number in range(4)]
 
@@ -26,13 +26,12 @@ async def transfer_and_audit(addresses):
         await asyncio.gather(*map(transfer, range(12)))
 
 
-def test_concurrent_transfers_keep_the_sum_and_count_once_after_a_node_is_killed():
-    with TemporaryCluster(
-        keyspaces={"default": {"mode": "ap"}, "shop": {"mode": "cp", "placement": "tags"}}
-    ) as cluster:
-        addresses = [node.client for node in cluster.nodes.values()]
+def test_concurrent_transfers_keep_the_sum_and_count_once_after_a_node_is_killed(tmp_path):
+    settings = '[keyspaces.default]\nmode = "ap"\n[keyspaces.shop]\nmode = "cp"\nplacement = "tags"\n'
+    with local_cluster(tmp_path, settings=settings) as cluster:
+        addresses = cluster.addresses
         asyncio.run(transfer_and_audit(addresses))
-        cluster.nodes["n3"].kill()
+        cluster.kill("n3")
         with cluster.client("n1", keyspace="shop", deadline_ms=30_000) as client:
             client.get(ACCOUNTS[0])  # A read waits for the election.
         asyncio.run(transfer_and_audit(addresses[:2]))

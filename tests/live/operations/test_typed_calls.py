@@ -6,7 +6,8 @@ import json
 import pytest
 
 from kvbus import AsyncClient, Client, TypedValue, WrongType
-from tests.live.local_cluster import local_cluster, run_kvbus
+from tests.live.cluster_commands import run_on
+from tests.live.local_cluster import local_cluster
 
 SETTINGS = """
 [cluster]
@@ -42,8 +43,7 @@ def client(typed_cluster, keyspace):
 @pytest.fixture
 def kvbus(typed_cluster):
     def run(*arguments, status=0):
-        done = run_kvbus(*map(str, arguments), "--dir", str(typed_cluster.folder))
-        assert done.returncode == status, done.stdout + done.stderr
+        done = run_on(typed_cluster, *arguments, code=status)
         return done.stderr if status else done.stdout
 
     return run

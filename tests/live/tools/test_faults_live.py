@@ -12,6 +12,7 @@ from typing import Any, cast
 import pytest
 
 from kvbus.client import AsyncClient
+from tests.live.cluster_commands import as_json, kvbus
 from tests.live.local_cluster import LocalCluster, local_cluster, run_kvbus
 from tests.live.polling import wait_for
 from tests.live.wire_socket import WireSocket, code_of
@@ -27,22 +28,7 @@ def breakable(cluster: LocalCluster) -> Iterator[LocalCluster]:
     yield cluster
     for name in cluster.names:
         cluster.node(name).resume()
-    run(cluster, "heal")
-
-
-def run(cluster: LocalCluster, *arguments: str, code: int = 0) -> str:
-    """Run a command and return its standard output and standard error."""
-    done = run_kvbus(*arguments, "--dir", str(cluster.folder))
-    assert done.returncode == code, done.stdout + done.stderr
-    return done.stdout + done.stderr
-
-
-def as_json(cluster: LocalCluster, *arguments: str, code: int = 0) -> Json:
-    done = run_kvbus(*arguments, "-o", "json", "--dir", str(cluster.folder))
-    assert done.returncode == code, done.stdout + done.stderr
-    assert done.stderr == ""
-    found: Json = json.loads(done.stdout)
-    return found
+    kvbus(cluster, "heal")
 
 
 def states(cluster: LocalCluster, name: str) -> dict[str, str]:
@@ -100,20 +86,20 @@ def test_both_sides_of_a_partition_serve_and_the_minority_reports_degraded(break
 
 
 def test_status_lists_injected_faults(breakable: LocalCluster) -> None:
-    run(breakable, "partition", "n1 | n2,n3")
-    run(breakable, "fault", "delay", "n2 -> n3", "--ms", "5", "--jitter-ms", "3")
+    kvbus(breakable, "partition", "n1 | n2,n3")
+    kvbus(breakable, "fault", "delay", "n2 -> n3", "--ms", "5", "--jitter-ms", "3")
     assert as_json(breakable, "status")["faults"] == ["partition: n1 | n2,n3", "delay 5 ms + 0 to 3: n2 -> n3"]
-    assert "(remove them with kvbus heal):\n  partition: n1 | n2,n3\n  delay" in run(breakable, "status")
+    assert "(remove them with kvbus heal):\n  partition: n1 | n2,n3\n  delay" in kvbus(breakable, "status")
     listed = as_json(breakable, "fault", "list")["faults"]
     assert len(listed) == 9, "both ends of four directions, and one sender"
     assert breakable.metric("n1", "kvbus_fault_rules") == 4
-    run(breakable, "heal")
+    kvbus(breakable, "heal")
     assert as_json(breakable, "status")["faults"] == []
-    assert run(breakable, "fault", "list") == "no faults are injected\n"
+    assert kvbus(breakable, "fault", "list") == "no faults are injected\n"
 
 
 def test_every_node_reports_an_isolated_node_as_down(breakable: LocalCluster) -> None:
-    run(breakable, "partition", "n1 | n2,n3")
+    kvbus(breakable, "partition", "n1 | n2,n3")
     give_up = monotonic() + PATIENCE_SECONDS
     for address in breakable.addresses:
         while True:
@@ -122,19 +108,19 @@ def test_every_node_reports_an_isolated_node_as_down(breakable: LocalCluster) ->
             if statuses == [("n1", "down"), ("n2", "up"), ("n3", "up")]:
                 break
             assert monotonic() < give_up, statuses
-    assert run(breakable, "check", code=1) == "n1 is down: it answers here, but n2 and n3 cannot reach it\n"
-    assert "2 of 3 nodes up" in run(breakable, "top")
+    assert kvbus(breakable, "check", code=1) == "n1 is down: it answers here, but n2 and n3 cannot reach it\n"
+    assert "2 of 3 nodes up" in kvbus(breakable, "top")
 
 
 def test_one_way_partition_drops_only_that_link_at_both_ends(breakable: LocalCluster) -> None:
-    run(breakable, "partition", "n1 -> n2")
+    kvbus(breakable, "partition", "n1 -> n2")
     wait_until_down(breakable, "n1", {"n2"})
     wait_until_down(breakable, "n2", {"n1"})
     assert states(breakable, "n3") == {"n1": "up", "n2": "up", "n3": "up"}
     with breakable.connect("n1") as wire:
         put = wire.ask(op="put", key=b"cut-one-way", value=b"v", w=2)
         assert (put["ok"], put.get("degraded")) == (True, None), "n3 still hears n1"
-    run(breakable, "heal")
+    kvbus(breakable, "heal")
     for name in ("n1", "n2"):
         wait_until_down(breakable, name, set())
 
@@ -147,9 +133,9 @@ def test_delay_applies_once_per_round_trip_until_healed(breakable: LocalCluster)
     with breakable.connect("n1") as wire:
         plain = least_seconds(wire, op="get", key=b"cut-slow", r=3)
         # Only the delayed replies can wake the replicas.
-        run(breakable, "fault", "delay", "* -> n1", "--ms", str(delay_ms))
+        kvbus(breakable, "fault", "delay", "* -> n1", "--ms", str(delay_ms))
         slow = least_seconds(wire, op="get", key=b"cut-slow", r=3)
-        run(breakable, "heal")
+        kvbus(breakable, "heal")
         healed = least_seconds(wire, op="get", key=b"cut-slow", r=3)
     print(f"get {plain * 1000:.1f} ms, delayed {slow * 1000:.1f} ms, healed {healed * 1000:.1f} ms")
     assert delay_ms / 1000 <= slow < 2 * delay_ms / 1000
@@ -157,7 +143,7 @@ def test_delay_applies_once_per_round_trip_until_healed(breakable: LocalCluster)
 
 
 def test_lossy_link_fails_only_some_strict_quorum_writes(breakable: LocalCluster) -> None:
-    run(breakable, "fault", "drop", "n1 -> n2", "--chance", "0.5")
+    kvbus(breakable, "fault", "drop", "n1 -> n2", "--chance", "0.5")
     with breakable.connect("n1") as wire:
         codes = [
             wire.code(op="put", key=b"cut-lossy-%d" % number, value=b"v", w=3, deadline_ms=150) for number in range(24)
@@ -170,7 +156,7 @@ def test_lossy_link_fails_only_some_strict_quorum_writes(breakable: LocalCluster
 
 
 def test_clogged_link_stays_up_and_delivers_its_frames_after_heal(breakable: LocalCluster) -> None:
-    run(breakable, "fault", "clog", "n1 -> n2,n3")
+    kvbus(breakable, "fault", "clog", "n1 -> n2,n3")
     with breakable.connect("n1") as near, breakable.connect("n2") as far:
         put = near.ask(op="put", key=b"cut-clogged", value=b"v")
         assert (put["ok"], put["degraded"], put["acks"]) == (True, True, 1)
@@ -178,7 +164,7 @@ def test_clogged_link_stays_up_and_delivers_its_frames_after_heal(breakable: Loc
         assert "down" not in states(breakable, "n1").values()
         held = [rule["held_bytes"] for rule in as_json(breakable, "fault", "list")["faults"]]
         assert min(held) > 0
-        run(breakable, "heal")
+        kvbus(breakable, "heal")
         wait_for(
             lambda: far.ask(op="get", key=b"cut-clogged", r=1)["values"] == [b"v"],
             seconds=PATIENCE_SECONDS,
@@ -188,44 +174,44 @@ def test_clogged_link_stays_up_and_delivers_its_frames_after_heal(breakable: Loc
 
 @pytest.mark.long
 def test_network_partition_persists_when_one_side_restarts(breakable: LocalCluster) -> None:
-    run(breakable, "partition", "n1 | n2,n3")
+    kvbus(breakable, "partition", "n1 | n2,n3")
     wait_until_down(breakable, "n2", {"n1"})
     breakable.kill("n1")
     begun = monotonic()
-    result = run(breakable, "cluster", "start", "n1")
+    result = kvbus(breakable, "cluster", "start", "n1")
     assert monotonic() - begun < 30, "it does not wait for links that are cut"
     assert "did not wait for its links because of injected faults (partition: n1 | n2,n3)" in result
     assert [rule["node"] for rule in as_json(breakable, "fault", "list")["faults"]] == ["n2", "n2", "n3", "n3"]
     sleep(0.5)  # By then, n1 has sent its first hellos.
     assert states(breakable, "n1") == {"n1": "up", "n2": "down", "n3": "down"}
-    run(breakable, "heal")
+    kvbus(breakable, "heal")
     for name in breakable.names:
         wait_until_down(breakable, name, set())
 
 
 def test_paused_node_is_listed_misses_fault_rules_and_resumes(breakable: LocalCluster) -> None:
     assert as_json(breakable, "pause", "n3")["nodes"][0]["state"] == "paused"
-    assert run(breakable, "pause", "n3") == "n3 is already paused\n"
+    assert kvbus(breakable, "pause", "n3") == "n3 is already paused\n"
     shown = {node["name"]: node["state"] for node in as_json(breakable, "cluster", "status")["nodes"]}
     assert shown == {"n1": "running", "n2": "running", "n3": "paused"}
-    assert "paused" in run(breakable, "cluster", "start", "n3")
+    assert "paused" in kvbus(breakable, "cluster", "start", "n3")
     cut = as_json(breakable, "partition", "n3", code=1)
     assert cut["kept_by"] == ["n1", "n2"]
     assert [(each["node"], each["code"]) for each in cut["failed"]] == [("n3", "unreachable")]
     slow = as_json(breakable, "fault", "delay", "n3 -> n1", "--ms", "5")
     assert (slow["kept_by"], slow["bare"]) == (["n1"], []), "the receiver stands in for a sender that does not answer"
-    assert run(breakable, "resume", "n3") == "resumed n3\n"
-    assert run(breakable, "resume", "n3") == "n3 was not paused\n"
+    assert kvbus(breakable, "resume", "n3") == "resumed n3\n"
+    assert kvbus(breakable, "resume", "n3") == "n3 was not paused\n"
     assert as_json(breakable, "heal")["healed"] == ["n1", "n2", "n3"]
 
 
 def test_a_paused_node_can_be_stopped_and_one_that_is_stopped_cannot_be_paused(breakable: LocalCluster) -> None:
-    run(breakable, "pause", "n3")
+    kvbus(breakable, "pause", "n3")
     said_before = len(breakable.log("n3"))
-    assert run(breakable, "cluster", "stop", "n3") == "stopped n3\n"
+    assert kvbus(breakable, "cluster", "stop", "n3") == "stopped n3\n"
     assert '"event": "stopped"' in breakable.log("n3")[said_before:], "it ended cleanly"
     for command in ("pause", "resume"):
-        assert "n3 is not running; start it with: kvbus cluster start n3" in run(breakable, command, "n3", code=1)
+        assert "n3 is not running; start it with: kvbus cluster start n3" in kvbus(breakable, command, "n3", code=1)
     cut = as_json(breakable, "partition", "n3", code=1)
     assert (cut["kept_by"], cut["failed"][0]["message"]) == (["n1", "n2"], "n3 is not running")
     assert as_json(breakable, "heal") == {"healed": ["n1", "n2"], "not_running": ["n3"], "failed": []}
@@ -285,5 +271,5 @@ def test_async_client_can_inject_and_heal_faults(breakable: LocalCluster) -> Non
 def test_invalid_fault_command_changes_nothing_and_names_the_fix(
     breakable: LocalCluster, arguments: tuple[str, ...], code: int, fix: str
 ) -> None:
-    assert fix in " ".join(run(breakable, *arguments, code=code).replace("│", "").split())
+    assert fix in " ".join(kvbus(breakable, *arguments, code=code).replace("│", "").split())
     assert as_json(breakable, "fault", "list")["faults"] == []

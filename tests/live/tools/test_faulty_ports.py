@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
-from time import monotonic, sleep
+from functools import partial
+from time import monotonic
 from typing import Any
 
 import pytest
@@ -17,7 +18,7 @@ from kvbus.core.types import NodeIndex
 from kvbus.runtime.transport.gossip_port import GossipPort
 from kvbus.runtime.transport.peer_port import PeerPort
 from kvbus.runtime.transport.zmq_transport import ZmqTransport
-from tests.live.transports import loopback_topology, open_transport
+from tests.live.transports import loopback_topology, open_transport, turn_until
 
 NAMES = ("n1", "n2", "n3")
 PATIENCE_SECONDS = 20.0
@@ -77,13 +78,7 @@ class End:
 Ends = dict[str, End]
 
 
-def until(ends: Ends, condition: Callable[[], bool]) -> None:
-    give_up = monotonic() + PATIENCE_SECONDS
-    while not condition():
-        assert monotonic() < give_up, {name: end.up for name, end in ends.items()}
-        for end in ends.values():
-            end.turn()
-        sleep(0.002)
+until = partial(turn_until, seconds=PATIENCE_SECONDS)
 
 
 def all_up(ends: Ends) -> bool:

@@ -15,11 +15,12 @@ from typing import Any
 
 import pytest
 
-from kvbus.cli.faults.lab.namespaces import check_machine, check_tools, check_user
+from kvbus.cli.faults.lab.namespaces import check_tools, check_user
 from kvbus.errors import ConfigError
 from tests.live.command_server import environment
 from tests.live.local_cluster import run_kvbus
 from tests.live.polling import wait_for
+from tests.live.private_mounts import need_lab
 
 _GONE_SECONDS = 20.0
 _TOOLS = ("ip", "mount", "nft", "nsenter", "setpriv", "unshare")
@@ -58,10 +59,7 @@ sys.exit(7)
 @pytest.fixture(scope="module")
 def machine() -> None:
     """Skip the test if this machine cannot run a lab, with the command's own error message."""
-    try:
-        check_machine()
-    except ConfigError as error:
-        pytest.skip(str(error))
+    need_lab()
 
 
 @dataclass(frozen=True)

@@ -9,17 +9,11 @@ from typing import Any
 import pytest
 
 from kvbus.core.types import NodeIndex
-from kvbus.sim.world import World
 from kvbus_modes.ap import frames
 from kvbus_modes.ap.repair import anti_entropy_frames, merkle_trees
-from tests.sim.bench import Bench
+from tests.sim.bench import Bench, cut_off
 from tests.sim.repairs import are_equal, copies, fill, repair
-
-
-def cut_off(world: Bench, node: int, is_up: bool) -> None:
-    for other in range(3):
-        if other != node:
-            world.network.set_link(node, other, is_up)
+from tests.sim.worlds import settled_world
 
 
 @pytest.mark.parametrize("lone", range(3))
@@ -174,8 +168,7 @@ def test_hints_are_replayed_when_a_congested_link_drains() -> None:
 @pytest.mark.usefixtures("no_anti_entropy")
 @pytest.mark.parametrize("seed", range(4))
 def test_owners_that_reconnect_one_by_one_receive_all_missed_writes(seed: int) -> None:
-    world = World(3, seed=seed, partitions=4)
-    world.settle()
+    world = settled_world(3, seed=seed, partitions=4)
     world.partition("n1 | n2,n3")
     world.timeline.run(3)
     with world.client("n1") as lone, world.client("n2") as majority:

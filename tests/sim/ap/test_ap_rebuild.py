@@ -10,9 +10,9 @@ from contextlib import suppress
 import pytest
 
 from kvbus.errors import ClientError, NoQuorum, RequestTimeout, ShuttingDown
-from kvbus.sim.world import World
 from tests.sim.flushed import KEYS, flushed, value_of
 from tests.sim.restarts import emptied
+from tests.sim.worlds import settled_world
 
 
 @pytest.mark.parametrize("name", ["n1", "n3"])
@@ -151,8 +151,7 @@ def test_up_to_date_copies_of_all_data_directories_need_no_rebuild() -> None:
 
 
 def test_rebuild_sends_each_key_once_and_uses_both_peers() -> None:
-    world = World(3, seed=1, partitions=8)
-    world.settle()
+    world = settled_world(3, seed=1, partitions=8)
     with world.client("n1") as client:
         for first in range(0, 24_000, 1000):
             client.put_many([(b"%06d" % number, b"") for number in range(first, first + 1000)])
@@ -173,8 +172,7 @@ def test_rebuild_sends_each_key_once_and_uses_both_peers() -> None:
 
 @pytest.mark.parametrize("coordinator", ["n1", "n3"])
 def test_rebuilding_replica_does_not_count_for_a_strict_delete_without_a_context(coordinator: str) -> None:
-    world = World(3, partitions=1)
-    world.settle()
+    world = settled_world(3, partitions=1)
     world.stop("n3")
     with world.client("n1") as client:
         client.put(b"session", b"logged in", w=2)

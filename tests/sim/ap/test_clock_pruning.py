@@ -12,10 +12,10 @@ from kvbus.core.topology.features import FEATURES, PRUNE_CLOCKS
 from kvbus.errors import BadRequest
 from kvbus.plugins import token_dots
 from kvbus.sim.disk import MemoryDisk
-from kvbus.sim.world import World
 from kvbus_modes.ap.versions.context import EMPTY, ENTRY, Context
 from kvbus_modes.ap.versions.record import encode_one
 from tests.sim.old_members import run_old_version
+from tests.sim.worlds import settled_world
 
 KEY = b"key"
 PRUNING_SECONDS = 8.0
@@ -23,9 +23,7 @@ PRUNING_SECONDS = 8.0
 
 
 def started(nodes=3, **settings):
-    world = World(nodes, partitions=1, tombstone_grace_seconds=1.0, repair_seconds=0.5, **settings)
-    world.settle()
-    return world
+    return settled_world(nodes, partitions=1, tombstone_grace_seconds=1.0, repair_seconds=0.5, **settings)
 
 
 def largest_record(world):

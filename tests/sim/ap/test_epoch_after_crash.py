@@ -2,13 +2,12 @@
 
 from copy import deepcopy
 
-from kvbus.sim.world import World
 from tests.sim.node_requests import ask
+from tests.sim.worlds import settled_world
 
 
 def test_write_after_a_crash_does_not_reuse_the_dot_of_a_lost_write():
-    world = World(3, seed=1)
-    world.settle()
+    world = settled_world(3, seed=1)
     context = ask(world, "n1", "put", key=b"k", value=b"first", w=3)["ctx"]
     process = world.processes["n1"]
     synced = deepcopy(process.disk)

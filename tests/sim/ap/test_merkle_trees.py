@@ -15,6 +15,7 @@ from kvbus_modes.ap.repair import merkle_trees
 from tests.sim.bench import Bench
 from tests.sim.copies import store, version
 from tests.sim.repairs import are_equal, fill, repair
+from tests.sim.worlds import settled_world
 
 GRACE_SECONDS = 4.0
 KEYS = [b"k%03d" % number for number in range(100)]
@@ -63,8 +64,7 @@ def followed(process: Process) -> dict[bytes, Tree]:
 
 @pytest.mark.parametrize(("change", "left"), [(overwrite, 100), (merge, 100), (remove, 50), (expire, 50)])
 def test_trees_follow_every_kind_of_change(change: Callable[[World], None], left: int) -> None:
-    world = World(3, partitions=4, repair_seconds=1.0, tombstone_grace_seconds=GRACE_SECONDS)
-    world.settle()
+    world = settled_world(3, partitions=4, repair_seconds=1.0, tombstone_grace_seconds=GRACE_SECONDS)
     with world.client("n1") as client:
         client.put_many([(key, b"old") for key in KEYS])
     world.timeline.run(3)

@@ -14,8 +14,8 @@ from kvbus.client.replies import GetReply
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import ClientError
 from kvbus.plugins import mode_plugin
-from kvbus.sim.world import World
 from tests.sim.bench import Bench
+from tests.sim.worlds import settled_world
 
 KEYS = [b"a", b"b"]
 NODES = 5
@@ -147,8 +147,7 @@ def test_order_holds_when_an_owner_or_leader_crashes(mode: str, seed: int) -> No
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 @pytest.mark.parametrize("seed", range(6))
 def test_python_client_keeps_order_while_nodes_stop_crash_and_restart(mode: str, seed: int) -> None:
-    world = World(3, seed=seed, keyspaces={"default": Keyspace(name="default", mode=mode, n=3, r=2, w=2)})
-    world.settle()
+    world = settled_world(3, seed=seed, keyspaces={"default": Keyspace(name="default", mode=mode, n=3, r=2, w=2)})
     shell, rng = world.open_shell(*world.names, routing="topology"), Random(seed)
     world.timeline.run(1)
     trouble = {50: world.stop, 120: world.start, 160: world.kill, 240: world.start}

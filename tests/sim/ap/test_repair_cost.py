@@ -10,7 +10,6 @@ from kvbus.core.topology.features import FEATURES, RANGE_REPAIR
 from kvbus.ports.disk_reserve import DiskReserve
 from kvbus.ports.engine import EngineSettings
 from kvbus.sim.disk import MemoryDisk
-from kvbus.sim.world import World
 from kvbus_modes.ap.frames import write_payload
 from kvbus_modes.ap.repair import hinted_handoff, partition_streaming, reconciliation
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
@@ -21,6 +20,7 @@ from kvbus_modes.ap.versions.expiry import is_deleted
 from kvbus_storage.table.block import DataBlock
 from tests.sim.copies import version
 from tests.sim.old_members import run_old_version
+from tests.sim.worlds import settled_world
 
 KEYS = [b"k%05d" % number for number in range(8000)]
 HEAD = Keyspace(name="default").engine_head(0)
@@ -42,8 +42,7 @@ def reads(monkeypatch):
 
 def loaded(keys=KEYS):
     """Return a cluster whose only partition holds ``keys`` in tables, and which has compared its replicas since."""
-    world = World(3, partitions=1, storage=EngineSettings())
-    world.settle()
+    world = settled_world(3, partitions=1, storage=EngineSettings())
     put(world, keys, bytes(100))
     flush(world)
     world.timeline.run(8)
@@ -100,9 +99,7 @@ def test_a_returning_node_is_repaired_without_reading_old_records(reads, crashed
 @pytest.mark.parametrize("stopped", ["n1", "n3"])
 def test_the_writes_of_an_outage_are_repaired_before_a_bulk_load_is_compared(reads, stopped, monkeypatch):
     monkeypatch.setattr(reconciliation, "_LARGE_KEYS", 1000)
-    world = World(3, partitions=2, storage=EngineSettings())
-    world.settle()
-    world.timeline.run(3)
+    world = settled_world(3, partitions=2, storage=EngineSettings(), run_seconds=3)
     with monkeypatch.context() as patch:
         # No exchange completes between the load and the outage.
         patch.setattr(AntiEntropy, "exchange", lambda *args, **kwargs: None)
@@ -129,8 +126,7 @@ def test_a_large_replica_that_has_moved_is_removed_without_purging_each_key(monk
     monkeypatch.setattr(hinted_handoff, "MANY_KEYS", 100)
     purged, remove = [], Replica.remove
     monkeypatch.setattr(Replica, "remove", lambda replica, records: (purged.extend(records), remove(replica, records)))
-    world = World(3, partitions=4, storage=EngineSettings())
-    world.settle()
+    world = settled_world(3, partitions=4, storage=EngineSettings())
     put(world, KEYS[:1000], b"old")
     client = world.open_plain_client("n1")
     world.timeline.run(1)

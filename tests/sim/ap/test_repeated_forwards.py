@@ -4,15 +4,16 @@ import pytest
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.process import Process
-from kvbus.sim.world import World
 from kvbus_modes.ap import frames as ap_frames
 from kvbus_modes.cp import frames as cp_frames
+from tests.sim.worlds import settled_world
 
 
 @pytest.mark.parametrize(("mode", "between"), [("ap", 0), ("ap", 1100), ("cp", 0), ("cp", 4200)])
 def test_a_repeated_forward_does_not_bring_a_deleted_key_back(monkeypatch, mode, between):
-    world = World(2, seed=1, replicas=1, partitions=1, keyspaces={"default": Keyspace(name="default", mode=mode, n=1)})
-    world.settle()
+    world = settled_world(
+        2, seed=1, replicas=1, partitions=1, keyspaces={"default": Keyspace(name="default", mode=mode, n=1)}
+    )
     (owner,) = world.owners("default", b"key")
     client = world.client(next(name for name in world.names if name != owner))
     forwards, receive_frames = [], Process.receive_frames

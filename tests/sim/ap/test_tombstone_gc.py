@@ -18,14 +18,13 @@ from kvbus_modes.ap.repair.tombstone_gc import TombstoneCollector
 from tests.sim.node_requests import ask
 from tests.sim.rebalancing import flush
 from tests.sim.tombstones import GRACE_SECONDS, stored
+from tests.sim.worlds import settled_world
 
 KEYS = [b"k%04d" % number for number in range(200)]
 
 
 def started(nodes: int = 3, *, repair_seconds: float = 1.0) -> World:
-    world = World(nodes, tombstone_grace_seconds=GRACE_SECONDS, repair_seconds=repair_seconds, partitions=4)
-    world.settle()
-    return world
+    return settled_world(nodes, tombstone_grace_seconds=GRACE_SECONDS, repair_seconds=repair_seconds, partitions=4)
 
 
 def write_and_delete(world: World, keys: list[bytes] = KEYS) -> None:
@@ -226,8 +225,7 @@ def lag_seconds(world: World, name: str) -> int:
 
 
 def test_one_collection_removes_any_number_of_keys() -> None:
-    world = World(1, tombstone_grace_seconds=60.0, partitions=4)
-    world.settle()
+    world = settled_world(1, tombstone_grace_seconds=60.0, partitions=4)
     write_expired(world, 70_000)
     metrics = world.processes["n1"].metrics
     while not metrics.collected_keys_total:
@@ -251,8 +249,7 @@ def test_rounds_that_run_out_of_memory_reach_every_partition(monkeypatch: pytest
 def test_only_one_owner_proposes_a_key(monkeypatch: pytest.MonkeyPatch) -> None:
     checked, matches = [], TombstoneCollector._matches
     monkeypatch.setattr(TombstoneCollector, "_matches", lambda *given: checked.append(given[1]) or matches(*given))
-    world = World(3, tombstone_grace_seconds=120.0, repair_seconds=10.0, partitions=4)
-    world.settle()
+    world = settled_world(3, tombstone_grace_seconds=120.0, repair_seconds=10.0, partitions=4)
     write_expired(world, 100)
     for name in world.names:
         world.processes[name].clock.jump_ms(3_600_000)
@@ -294,8 +291,7 @@ def test_collection_keeps_up_with_continuous_writes(bottleneck: str, monkeypatch
 
 @pytest.mark.parametrize(("lag", "lowest", "highest"), [(300, 0.1, 0.3), (900, 0.95, 1.2)])
 def test_only_a_long_backlog_claims_the_largest_share(lag, lowest, highest, monkeypatch) -> None:
-    world = World(1, tombstone_grace_seconds=60.0, partitions=4)
-    world.settle()
+    world = settled_world(1, tombstone_grace_seconds=60.0, partitions=4)
     write_expired(world, 500)
     world.kill("n1")
     world.timeline.run(60 + lag)
@@ -307,8 +303,7 @@ def test_only_a_long_backlog_claims_the_largest_share(lag, lowest, highest, monk
 
 
 def test_persistent_lag_raises_the_share_but_leaves_most_time_to_clients(monkeypatch) -> None:
-    world = World(1, tombstone_grace_seconds=20.0, partitions=4)
-    world.settle()
+    world = settled_world(1, tombstone_grace_seconds=20.0, partitions=4)
     head, reported = world.processes["n1"].node.keyspaces["default"].engine_head(0), []
     monkeypatch.setattr(pacing.Pacer, "set_backlog", lambda *_, amount, lateness: reported.append(lateness))
     with monkeypatch.context() as patch:
@@ -360,8 +355,9 @@ def test_a_long_first_search_without_garbage_is_no_lag(monkeypatch: pytest.Monke
     monkeypatch.setattr(time_index, "_READ_RECORDS", 1)
     monkeypatch.setattr(expiry_spans, "_CHUNK_RECORDS", 1)
     storage = EngineSettings(memory_bytes=8 << 20, flush_age_s=600.0)
-    world = World(1, tombstone_grace_seconds=GRACE_SECONDS, partitions=1, repair_cpu_share=0.01, storage=storage)
-    world.settle()
+    world = settled_world(
+        1, tombstone_grace_seconds=GRACE_SECONDS, partitions=1, repair_cpu_share=0.01, storage=storage
+    )
     world.client().put_many(dict.fromkeys(KEYS, b""), raise_on_error=True)
     index = world.processes["n1"].node.modes["ap"].time_index
     index.reset()
@@ -397,8 +393,7 @@ def test_a_timeout_in_the_first_round_keeps_the_parts_that_were_agreed(monkeypat
     monkeypatch.setattr(tombstone_gc, "_PART_KEYS", 32)
     handle = TombstoneCollector.handle_request
     monkeypatch.setattr(TombstoneCollector, "handle_request", lambda *given: b"zzz" in given[3] or handle(*given))
-    world = World(3, tombstone_grace_seconds=GRACE_SECONDS, partitions=1)
-    world.settle()
+    world = settled_world(3, tombstone_grace_seconds=GRACE_SECONDS, partitions=1)
     write_expired(world, 200)
     write_expired(world, 1, b"zzz")
     world.timeline.run(4 * GRACE_SECONDS)

@@ -6,6 +6,7 @@ import pytest
 
 from kvbus.sim.disk import MemoryDisk
 from tests.sim.membership import missing, world_of, write
+from tests.sim.restarts import restart_with_backup
 
 
 def restart_with(world, name, disk):
@@ -22,10 +23,7 @@ def restart_with(world, name, disk):
 def test_a_backup_from_before_the_other_directories_is_rebuilt(emptied):
     world = world_of(3, 0)
     write(world, "n1", b"1")
-    world.kill("n1")
-    backup = deepcopy(world.processes["n1"].disk)
-    backup.stamped = "copy"
-    world.start("n1")
+    backup = restart_with_backup(world, "n1", "copy")
     world.settle()
     for name in emptied.split():
         restart_with(world, name, MemoryDisk())

@@ -1,12 +1,11 @@
 """A client learns about new members from every topology reply, including the replies that its caller requested."""
 
-from kvbus.sim.world import World
 from tests.sim.membership import end_moves
+from tests.sim.worlds import settled_world
 
 
 def test_client_reaches_a_member_that_only_the_callers_topology_request_named():
-    world = World(1, partitions=2, grows=True)
-    world.settle()
+    world = settled_world(1, partitions=2, grows=True)
     with world.client() as client:
         client.put(b"k", b"v")
         world.join("n2")

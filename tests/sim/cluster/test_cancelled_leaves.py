@@ -7,6 +7,7 @@ from kvbus.sim.world import World
 from tests.sim.node_requests import ask, refusal
 from tests.sim.old_members import run_old_version
 from tests.sim.rebalancing import VALUES, assert_replicas_have, cluster, finish, leave, roles, wait_for
+from tests.sim.worlds import settled_world
 
 
 def test_an_immediate_cancel_moves_nothing():
@@ -58,8 +59,7 @@ def test_a_leave_that_waits_for_a_member_that_is_down_can_be_cancelled():
 
 def test_cancel_is_refused_when_it_cannot_work(monkeypatch):
     run_old_version(monkeypatch, "n3")
-    world = World(5, seed=1, partitions=4)
-    world.settle()
+    world = settled_world(5, seed=1, partitions=4)
     leave(world, "n5")
     finish(world)
     world.kill("n4")

@@ -14,6 +14,7 @@ from kvbus.errors import ConfigError, NoQuorum
 from kvbus.sim.client import SimClient
 from kvbus.sim.world import World
 from kvbus.testing.harness.simulated import SimulatedCluster
+from tests.sim.worlds import settled_world
 
 EAST, WEST = ("n1", "n2"), ("n3", "n4")
 
@@ -23,13 +24,10 @@ def far_apart(mode: str, repair_far_bytes_s: int = 0, **settings: Any) -> World:
     sites = Sites.of(counts)
     copies = sum(sites.replicas.values())
     keyspace = Keyspace(name="default", mode=mode, n=copies, **settings)
-    world = World(
+    return settled_world(
         len(sites.dcs), sites=sites, keyspaces={"default": keyspace}, seed=7, repair_seconds=10.0,
-        repair_far_bytes_s=repair_far_bytes_s,
+        repair_far_bytes_s=repair_far_bytes_s, run_seconds=5.0,
     )  # fmt: skip
-    world.settle()
-    world.timeline.run(5.0)
-    return world
 
 
 @pytest.fixture

@@ -7,12 +7,12 @@ import pytest
 
 from kvbus.core.topology.document import decode_document
 from kvbus.core.topology.features import FEATURES, Feature
-from kvbus.sim.world import World
 from kvbus.wire.cbor import decode_map, dumps
 from kvbus.wire.peer_frames import HELLO, Hello, decode_hello
 from tests.sim.node_requests import ask, refusal
 from tests.sim.old_members import run_old_version
 from tests.sim.restarts import restart
+from tests.sim.worlds import settled_world
 
 JOIN = {"name": "n4", "client": "c", "peer": "p", "gossip": "g", "voter": "v"}
 
@@ -25,8 +25,7 @@ def old(monkeypatch):
 
 
 def cluster():
-    world = World(3, seed=1, partitions=4)
-    world.settle()
+    world = settled_world(3, seed=1, partitions=4)
     assert ask(world, "n1", "admin.keyspace", name="bank", mode="cp")["ok"]
     world.timeline.run(5)
     return world

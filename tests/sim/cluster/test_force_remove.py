@@ -1,7 +1,5 @@
 """Force-removal without ``force`` is accepted only if the remaining members have every acknowledged write."""
 
-from copy import deepcopy
-
 import pytest
 
 from kvbus.core.keyspace import Keyspace, space_of
@@ -12,18 +10,16 @@ from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.ap import frames
 from tests.sim.membership import KEYS, changed_before, end_moves, missing, write
 from tests.sim.node_requests import ask, order, refusal
+from tests.sim.restarts import restart_with_backup
+from tests.sim.worlds import settled_world
 
 
 def only_n2_and_n3_have_the_writes(mode: str, nodes: int = 3) -> tuple[World, MemoryDisk]:
     """Return a cluster in which n1, n2 and n3 are down, and a backup of n2 from before the writes."""
-    world = World(nodes, seed=1, keyspaces={"default": Keyspace(name="default", mode=mode)}, partitions=16)
-    world.settle()
+    world = settled_world(nodes, seed=1, keyspaces={"default": Keyspace(name="default", mode=mode)}, partitions=16)
     order(world, "n1", "keyspace", name="first", mode=mode)
     world.timeline.run(20)
-    world.kill("n2")
-    backup = deepcopy(world.processes["n2"].disk)
-    backup.stamped = "copy"
-    world.start("n2")
+    backup = restart_with_backup(world, "n2", "copy")
     world.settle()
     world.kill("n1")
     world.timeline.run(5)
@@ -98,8 +94,7 @@ def test_two_concurrent_removals_are_not_both_accepted_if_together_they_could_lo
 
 
 def test_a_force_removed_node_that_keeps_running_cannot_write_to_the_members():
-    world = World(4, seed=1, partitions=4, tombstone_grace_seconds=4.0)
-    world.settle()
+    world = settled_world(4, seed=1, partitions=4, tombstone_grace_seconds=4.0)
     client = world.client("n1")
     client.put("key", "old", w=3)
     removed = next(name for name in world.owners("default", b"key") if name != "n1")
@@ -141,8 +136,7 @@ def test_a_node_does_not_remove_itself_while_no_remaining_member_can_learn_of_it
 
 @pytest.mark.parametrize("via", ["n1", "n3"])
 def test_the_only_voter_is_not_removed_while_the_next_voter_knows_no_other_member(via):
-    world = World(2, seed=1, partitions=2)
-    world.settle()
+    world = settled_world(2, seed=1, partitions=2)
     order(world, "n1", "keyspace", name="first")
     world.kill("n2")
     world.join("n3")

@@ -9,6 +9,7 @@ import pytest
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology.features import FEATURES
 from kvbus.sim.world import World, address_of
+from tests.sim.worlds import settled_world
 
 
 def has_member(world: World, name: str) -> bool:
@@ -18,8 +19,7 @@ def has_member(world: World, name: str) -> bool:
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 def test_one_node_cluster_grows_beyond_its_replication_factor(mode: str) -> None:
     keyspace = Keyspace(name="default", mode=mode, n=3, r=2, w=2)
-    world = World(1, seed=3, partitions=8, replicas=3, grows=True, keyspaces={"default": keyspace})
-    world.settle()
+    world = settled_world(1, seed=3, partitions=8, replicas=3, grows=True, keyspaces={"default": keyspace})
     client = world.client()
     for copies, name in ((2, "n2"), (3, "n3"), (3, "n4")):
         world.join(name)
@@ -35,8 +35,7 @@ def test_one_node_cluster_grows_beyond_its_replication_factor(mode: str) -> None
 
 
 def world_whose_new_member_has_not_started() -> World:
-    world = World(1, seed=3, partitions=8, replicas=3, grows=True)
-    world.settle()
+    world = settled_world(1, seed=3, partitions=8, replicas=3, grows=True)
     fields = {"name": "n2", "client": address_of("n2"), "peer": "n2", "gossip": "n2", "voter": "2" * 32}
     world.change_members("admin.join", {**fields, "features": list(FEATURES)})
     world.timeline.run(5.0, until=partial(has_member, world, "n2"))

@@ -14,6 +14,7 @@ from kvbus.sim.world import World
 from tests.sim.membership import KEYS, SPACES, changed_before, end_moves, missing, world_of, write
 from tests.sim.node_requests import ask, order, refusal
 from tests.sim.raft_logs import limit_logs
+from tests.sim.worlds import settled_world
 
 
 def assert_each_can_be_spared(world: World, value: bytes) -> None:
@@ -74,8 +75,7 @@ def test_node_that_dies_right_after_the_first_change_can_be_force_removed() -> N
 
 @pytest.mark.parametrize(("nodes", "seed"), [(5, 0), (5, 1), (6, 2)])
 def test_two_lost_nodes_of_an_unchanged_cluster_must_be_force_removed_together(nodes: int, seed: int) -> None:
-    world = World(nodes, seed=seed, keyspaces=SPACES, partitions=16, raft_groups=8)
-    world.settle()
+    world = settled_world(nodes, seed=seed, keyspaces=SPACES, partitions=16, raft_groups=8)
     write(world, "n1", b"1")
     world.settle()
     lost = next(world.owners("agreed", key) for key in KEYS if "n1" not in world.owners("agreed", key))[:2]
@@ -114,9 +114,7 @@ def test_lost_data_centre_is_force_removed_and_rebuilt() -> None:
 def with_a_witness(copies: int = 2) -> World:
     spaces = {name: Keyspace(name=name, mode=each.mode, n=2 * copies) for name, each in SPACES.items()}
     sites = Sites.of({"east": copies, "west": copies, "north": "witness"})
-    world = World(2 * copies + 1, seed=1, keyspaces=spaces, sites=sites)
-    world.settle()
-    return world
+    return settled_world(2 * copies + 1, seed=1, keyspaces=spaces, sites=sites)
 
 
 def test_larger_data_centre_can_be_force_removed() -> None:
@@ -171,8 +169,7 @@ def test_data_centre_keeps_at_least_as_many_nodes_as_replicas() -> None:
 
 
 def test_source_of_a_moving_sole_replica_cannot_be_force_removed() -> None:
-    world = World(3, seed=1, replicas=1, partitions=8)
-    world.settle()
+    world = settled_world(3, seed=1, replicas=1, partitions=8)
     order(world, "n1", "leave", name="n3")
     world.timeline.run(60, until=lambda: bool(world.topology.state.moves))
     world.kill("n3")
@@ -181,8 +178,7 @@ def test_source_of_a_moving_sole_replica_cannot_be_force_removed() -> None:
 
 
 def test_target_of_a_rebuilding_source_counts_only_after_syncing_with_all_owners() -> None:
-    world = World(5, seed=1, partitions=8)
-    world.settle()
+    world = settled_world(5, seed=1, partitions=8)
     order(world, "n1", "weigh", name="n1", weight=1.001)
     end_moves(world)
     keys = [b"%d" % each for each in range(200) if {*world.owners("default", b"%d" % each)} >= {"n1", "n2"}]
@@ -231,8 +227,9 @@ def test_repair_waits_for_no_node_that_has_left() -> None:
 
 
 def test_one_node_grows_to_three_under_a_read_only_load() -> None:
-    world = World(1, seed=1, keyspaces={"default": Keyspace(name="default", mode="cp")}, partitions=8, grows=True)
-    world.settle()
+    world = settled_world(
+        1, seed=1, keyspaces={"default": Keyspace(name="default", mode="cp")}, partitions=8, grows=True
+    )
     client = world.open_plain_client("n1")
 
     def read(reply: object = None) -> None:

@@ -1,18 +1,17 @@
 """A member whose vote every topology change needs can return with an empty or a restored data directory."""
 
-from copy import deepcopy
 from dataclasses import replace
 
 import pytest
 
-from kvbus.sim.world import World
 from tests.sim.membership import SPACES, end_moves, missing, write
 from tests.sim.node_requests import ask, order, refusal
+from tests.sim.restarts import restart_with_backup
+from tests.sim.worlds import settled_world
 
 
 def two_nodes(founders):
-    world = World(founders, seed=1, keyspaces=SPACES, partitions=8, grows=True)
-    world.settle()
+    world = settled_world(founders, seed=1, keyspaces=SPACES, partitions=8, grows=True)
     if founders == 1:
         world.join("n2")
         world.timeline.run(10)
@@ -56,13 +55,9 @@ def test_the_only_voter_waits_for_a_member_that_may_have_a_newer_topology():
 
 def with_an_old_backup_of_the_only_voter():
     """Return two nodes that have the keyspace "second". n1 is down, and its directory predates that keyspace."""
-    world = World(2, seed=1, partitions=2)
-    world.settle()
+    world = settled_world(2, seed=1, partitions=2)
     order(world, "n1", "keyspace", name="first")
-    world.kill("n1")
-    backup = deepcopy(world.processes["n1"].disk)
-    backup.stamped = "copy"
-    world.start("n1")
+    backup = restart_with_backup(world, "n1", "copy")
     order(world, "n1", "keyspace", name="second")
     world.timeline.run(1)
     world.kill("n1")
@@ -110,8 +105,7 @@ def test_the_restored_only_voter_admits_a_member_that_has_lost_its_directory():
 
 def with_a_member_that_missed_a_join():
     """Return three nodes. n1 is down, and n2 has been down since before n3 joined."""
-    world = World(2, seed=1, partitions=2, grows=True)
-    world.settle()
+    world = settled_world(2, seed=1, partitions=2, grows=True)
     order(world, "n1", "keyspace", name="first")
     world.timeline.run(1)
     world.kill("n2")
@@ -149,8 +143,7 @@ def test_a_member_ignores_an_offered_topology_that_does_not_continue_its_own(fla
 
 def removal_of_the_only_voter():
     """Return two nodes, a function that asks n1 to force-remove itself, and the list that receives the replies."""
-    world = World(2, seed=1, partitions=2)
-    world.settle()
+    world = settled_world(2, seed=1, partitions=2)
     order(world, "n1", "keyspace", name="first")
     client, replies = world.open_plain_client("n1"), []
     world.timeline.run(1)
@@ -199,8 +192,7 @@ def test_an_unconfirmed_removal_of_the_only_voter_times_out_also_when_it_is_repe
 
 @pytest.mark.parametrize(("nodes", "emptied"), [(3, ["n2", "n3"]), (5, ["n3", "n4", "n5"])])
 def test_a_majority_of_the_voters_rejoins_with_empty_directories(nodes, emptied):
-    world = World(nodes, seed=1, partitions=8)
-    world.settle()
+    world = settled_world(nodes, seed=1, partitions=8)
     order(world, "n1", "keyspace", name="first")
     world.timeline.run(1)
     for name in emptied:

@@ -9,12 +9,12 @@ import pytest
 
 from kvbus.consensus import log
 from kvbus.core.keyspace import Keyspace
-from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
 from kvbus_modes.ap.repair import merkle_trees
 from kvbus_modes.ap.replica import tree_changes
 from kvbus_modes.cp.raft import snapshots
 from kvbus_modes.cp.rebalancing.target import TransferTarget
+from tests.sim.worlds import settled_world
 
 
 @pytest.fixture(autouse=True)
@@ -26,8 +26,9 @@ def few_keys_take_long(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def join_under_writes(mode: str, nodes: int) -> None:
     spaces = {"default": Keyspace(name="default", mode=mode, n=nodes)}
-    world = World(nodes, seed=1, replicas=nodes, keyspaces=spaces, partitions=2, raft_groups=2, repair_cpu_share=0.1)
-    world.settle()
+    world = settled_world(
+        nodes, seed=1, replicas=nodes, keyspaces=spaces, partitions=2, raft_groups=2, repair_cpu_share=0.1
+    )
     client, values = world.client("n1"), {b"%d" % number: b"" for number in range(300)}
     client.put_many(values)
     world.timeline.run(1)
@@ -66,8 +67,9 @@ def test_cp_target_requests_data_again_that_its_full_disk_rejected(
     monkeypatch: pytest.MonkeyPatch, by_snapshot: bool
 ) -> None:
     monkeypatch.setattr(log, "_MIN_TRIM_ENTRIES", 1 if by_snapshot else 1000)
-    world = World(3, seed=1, keyspaces={"default": Keyspace(name="default", mode="cp")}, partitions=2, raft_groups=2)
-    world.settle()
+    world = settled_world(
+        3, seed=1, keyspaces={"default": Keyspace(name="default", mode="cp")}, partitions=2, raft_groups=2
+    )
     world.client("n1").put_many({b"%d" % number: bytes(100) for number in range(300)})
     world.timeline.run(1)
     take, taken = TransferTarget.handle_response, count()

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from copy import deepcopy
-
 import pytest
 
 from kvbus.cluster.paxos import DOCUMENT
@@ -14,6 +12,7 @@ from kvbus_modes.ap.repair.rebalancing import Rebalancer
 from tests.sim.membership import end_moves
 from tests.sim.node_requests import ask
 from tests.sim.rebuilds import KEYS, cluster, is_ready, replace_disk, wait_until_ready, write
+from tests.sim.restarts import restart_with_backup
 
 MODE_PAIRS = [("cp", "ap"), ("ap", "cp"), ("ap", "ap"), ("cp", "cp")]
 
@@ -25,10 +24,7 @@ def add_keyspace(world, mode, name="added", near="n1"):
 
 def backup(world, name):
     """Return a copy of a node's disk. The node restarts afterwards, so its peers know that the copy is outdated."""
-    world.kill(name)
-    disk = deepcopy(world.processes[name].disk)
-    disk.stamped = "restored"
-    world.start(name)
+    disk = restart_with_backup(world, name, "restored")
     world.settle()
     return disk
 

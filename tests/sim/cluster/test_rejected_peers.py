@@ -8,9 +8,9 @@ import pytest
 
 from kvbus.errors import ShuttingDown
 from kvbus.sim.disk import MemoryDisk
-from kvbus.sim.world import World
 from tests.sim.flushed import flushed
 from tests.sim.rebalancing import assert_readable, leave, wait_for, write
+from tests.sim.worlds import settled_world
 
 
 def test_isolated_node_serves_requests_only_if_a_peer_once_accepted_its_directory() -> None:
@@ -34,8 +34,7 @@ def test_isolated_node_serves_requests_only_if_a_peer_once_accepted_its_director
 
 @pytest.mark.parametrize("restarts_first", [False, True])
 def test_a_single_node_serves_clients_after_a_node_that_never_connected_is_force_removed(restarts_first):
-    world = World(1, seed=1, replicas=1)
-    world.settle()
+    world = settled_world(1, seed=1, replicas=1)
     write(world, {b"key": b"value"})
     world.join("n2", partial(world.kill, "n2"))
     wait_for(world, lambda: not world.pending_admin_commands)

@@ -5,14 +5,13 @@ from copy import deepcopy
 import pytest
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.sim.world import World
 from tests.sim.rebuilds import replace_disk, wait_until_ready, write
+from tests.sim.worlds import settled_world
 
 
 def rebuilt_during_an_outage(mode):
     """Return a cluster in which a node was rebuilt and restarted while a member without replicas was down."""
-    world = World(7, keyspaces={"default": Keyspace(name="default", mode=mode)}, partitions=2, raft_groups=1)
-    world.settle()
+    world = settled_world(7, keyspaces={"default": Keyspace(name="default", mode=mode)}, partitions=2, raft_groups=1)
     write(world, "default")
     owners = [world.name_of(node) for row in world.topology.owners for node in row]
     rebuilt, absent = owners[0], next(name for name in world.members() if name not in owners)
@@ -50,8 +49,7 @@ def test_backup_of_a_rebuilt_node_is_rebuilt_again():
 
 
 def test_rebuild_that_finishes_on_a_full_disk_is_not_repeated_after_a_crash():
-    world = World(3, partitions=2)
-    world.settle()
+    world = settled_world(3, partitions=2)
     write(world, "default")
     world.timeline.run(2)
     world.kill("n1")

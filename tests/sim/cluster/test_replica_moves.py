@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 
 from kvbus.sim.world import World
+from tests.sim.worlds import settled_world
 
 KEYS = 1200
 
 
 def with_keys(seed: int) -> World:
     """Return a cluster of three nodes that all store the same keys."""
-    world = World(3, seed=seed, partitions=16)
-    world.settle()
+    world = settled_world(3, seed=seed, partitions=16)
     client = world.open_plain_client("n1")
     world.timeline.run(1)
     replies: list[Any] = []

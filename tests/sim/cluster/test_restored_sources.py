@@ -18,6 +18,7 @@ from tests.sim.rebalancing import (
     wait_for,
     write,
 )
+from tests.sim.restarts import restart_with_backup
 
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])
@@ -51,10 +52,7 @@ def restored_former_sole_owner(mode):
     """Return a cluster whose isolated node was restored from the time when it had the only replica, and that node."""
     world = cluster(mode, 3, replicas=1, grows=True)
     (old,), _ = roles(world)
-    world.kill(old)
-    backup = deepcopy(world.processes[old].disk)
-    backup.stamped = "restored"
-    world.start(old)
+    backup = restart_with_backup(world, old, "restored")
     world.change_members("admin.weigh", {"name": old, "weight": 0.001})
     wait_for(world, lambda: old not in roles(world)[0])
     finish(world)

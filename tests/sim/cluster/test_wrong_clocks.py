@@ -6,9 +6,9 @@ from kvbus.core.faults.partition_spec import parse_directions
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.network import BadLine
-from kvbus.sim.world import World
 from tests.sim.node_requests import ask, refusal
 from tests.sim.old_members import run_old_version
+from tests.sim.worlds import settled_world
 
 HOUR_MS = 3_600_000
 YEAR_MS = 365 * 24 * HOUR_MS
@@ -23,10 +23,9 @@ def cluster(nodes=3, replicas=3, **options):
         "cp": Keyspace(name="cp", mode="cp", **quorums),
         "typed": Keyspace(name="typed", typed=True, **quorums),
     }
-    world = World(nodes, replicas=replicas, keyspaces=keyspaces, partitions=8, tombstone_grace_seconds=1, **options)
-    world.settle()
-    world.timeline.run(3)
-    return world
+    return settled_world(
+        nodes, replicas=replicas, keyspaces=keyspaces, partitions=8, tombstone_grace_seconds=1, run_seconds=3, **options
+    )
 
 
 def jump(world, names, by_ms):

@@ -11,25 +11,19 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus.plugins import mode_plugin
 from kvbus.sim.disk import MemoryDisk
-from kvbus.sim.world import World
 from kvbus.wire.peer_frames import HEAD_BYTES, unpack_head
 from kvbus.wire.raft_frames import unpack_message
 from kvbus_modes.cp.frames import RAFT
 from kvbus_modes.cp.raft import log_budget
-from tests.sim.bench import Bench
+from tests.sim.bench import Bench, cut_off
 from tests.sim.disk_faults import Damaged
+from tests.sim.worlds import settled_world
 
 
 def cluster(nodes: int = 3, **options: Any) -> Bench:
     world = Bench(nodes, plugin=mode_plugin("cp"), **options)
     world.time.run(5)
     return world
-
-
-def cut_off(world: Bench, node: int, is_up: bool) -> None:
-    for other in range(len(world.nodes)):
-        if other != node:
-            world.network.set_link(node, other, is_up)
 
 
 def test_write_through_one_node_is_readable_through_every_node() -> None:
@@ -184,8 +178,7 @@ def test_follower_with_corrupt_data_stays_within_the_log_budget(monkeypatch: pyt
 
 
 def test_node_that_may_have_lost_votes_is_a_learner_until_its_disk_has_space() -> None:
-    world = World(3, keyspaces={"default": Keyspace(name="default", mode="cp", n=3, r=2, w=2)})
-    world.settle()
+    world = settled_world(3, keyspaces={"default": Keyspace(name="default", mode="cp", n=3, r=2, w=2)})
     process = world.processes["n1"]
     process.disk.capacity_bytes = sum(len(file.data) for file in process.disk.files.values())
     process.arrivals.is_rebuilding = True
@@ -197,8 +190,7 @@ def test_node_that_may_have_lost_votes_is_a_learner_until_its_disk_has_space() -
 
 
 def test_modify_retries_after_a_concurrent_write() -> None:
-    world = World(3, keyspaces={"default": Keyspace(name="default", mode="cp", n=3, r=2, w=2)})
-    world.settle()
+    world = settled_world(3, keyspaces={"default": Keyspace(name="default", mode="cp", n=3, r=2, w=2)})
     mine, other = world.client("n1"), world.client("n2")
     seen: list[list[bytes]] = []
 

@@ -10,13 +10,11 @@ from kvbus.sim.client import SimClient
 from kvbus.sim.world import World
 from kvbus_modes.cp.raft import expiry, receipts
 from kvbus_modes.cp.raft.expiry import ExpiryCollector
+from tests.sim.worlds import settled_world
 
 
 def cluster() -> World:
-    world = World(3, keyspaces={"default": Keyspace(name="default", mode="cp")}, partitions=4)
-    world.settle()
-    world.timeline.run(2)
-    return world
+    return settled_world(3, keyspaces={"default": Keyspace(name="default", mode="cp")}, partitions=4, run_seconds=2)
 
 
 def test_value_expires_after_its_ttl() -> None:
@@ -93,9 +91,7 @@ def test_expired_values_are_removed_from_all_replicas_without_being_read() -> No
 
 
 def one_leader() -> World:
-    world = World(1, keyspaces={"default": Keyspace(name="default", mode="cp")}, partitions=4)
-    world.settle()
-    return world
+    return settled_world(1, keyspaces={"default": Keyspace(name="default", mode="cp")}, partitions=4)
 
 
 def stored(world: World) -> int:

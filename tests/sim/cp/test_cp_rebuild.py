@@ -12,15 +12,13 @@ from kvbus.errors import NoQuorum
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
 from tests.sim.raft_logs import limit_logs
+from tests.sim.worlds import settled_world
 
 SPACES = {"default": Keyspace(name="default", mode="cp"), "other": Keyspace(name="other", mode="cp")}
 
 
 def cluster(**options: Any) -> World:
-    world = World(3, keyspaces=SPACES, partitions=4, **options)
-    world.settle()
-    world.timeline.run(5)
-    return world
+    return settled_world(3, keyspaces=SPACES, partitions=4, run_seconds=5, **options)
 
 
 def replace_disk(world: World, name: str, disk: MemoryDisk) -> None:

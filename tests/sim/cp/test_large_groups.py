@@ -9,7 +9,6 @@ from kvbus.plugins import engine_plugin
 from kvbus.ports import range_removal
 from kvbus.ports.engine import EngineSettings
 from kvbus.sim import process
-from kvbus.sim.world import World
 from kvbus_modes.cp import replicas
 from kvbus_modes.cp.raft import expiry, group_store, snapshots
 from kvbus_modes.cp.requests import engine_reads
@@ -21,6 +20,7 @@ from kvbus_storage.memtable import Memtable
 from tests.sim.node_requests import ask
 from tests.sim.raft_logs import limit_logs
 from tests.sim.rebalancing import finish, leave, replicas_of, roles, wait_for
+from tests.sim.worlds import settled_world
 
 KEYS = [b"%05d" % number for number in range(4000)]
 MOST_PER_STEP = 1500
@@ -86,8 +86,9 @@ def meter(monkeypatch):
 def cluster(monkeypatch, meter, engine, nodes=3, **options):
     monkeypatch.setattr(process, "engine_plugin", lambda _: engine_plugin(engine))
     keyspaces = {"default": SPACE, "other": Keyspace(name="other", mode="cp")}
-    world = World(nodes, seed=1, partitions=1, keyspaces=keyspaces, storage=EngineSettings(memory_bytes=1 << 20))
-    world.settle()
+    world = settled_world(
+        nodes, seed=1, partitions=1, keyspaces=keyspaces, storage=EngineSettings(memory_bytes=1 << 20)
+    )
     write(world, "n1", b"v", **options)
     world.timeline.run(2)
     meter.most = 0

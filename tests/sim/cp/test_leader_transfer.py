@@ -5,13 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.sim.world import World
+from tests.sim.worlds import settled_world
 
 
 def test_leader_that_stops_under_writes_transfers_leadership_and_all_writes_succeed() -> None:
-    world = World(3, keyspaces={"default": Keyspace(name="default", mode="cp")}, partitions=1)
-    world.settle()
-    world.timeline.run(10)
+    world = settled_world(3, keyspaces={"default": Keyspace(name="default", mode="cp")}, partitions=1, run_seconds=10)
     modes: dict[str, Any] = {name: process.node.modes["cp"] for name, process in world.processes.items()}
     (leader,) = [name for name, mode in modes.items() if mode.groups[0].leader_state]
     clients = [world.open_plain_client(name) for name in world.names if name != leader]

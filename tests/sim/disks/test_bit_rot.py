@@ -9,6 +9,7 @@ import pytest
 from kvbus.errors import ClientError
 from kvbus.sim.world import World
 from tests.sim.flushed import damage
+from tests.sim.worlds import settled_world
 
 _KEYS = [b"a", b"b"]
 
@@ -51,8 +52,7 @@ def elements(values: list[bytes]) -> list[bytes]:
 @pytest.mark.parametrize("seed", range(12))
 def test_writes_acknowledged_by_two_nodes_survive_corruption_of_one(seed: int) -> None:
     rng = Random(seed)
-    world = World(3, seed=seed, partitions=4)
-    world.settle()
+    world = settled_world(3, seed=seed, partitions=4)
     sets = Sets(world, rng)
     for _ in range(10):
         lone = rng.choice(world.names)

@@ -6,10 +6,10 @@ from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import CorruptionError
 from kvbus.sim.disk import MemoryDisk, PowerCut
-from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
 from kvbus_storage.lsm.engine import LsmEngine
 from tests.sim.raft_logs import limit_logs
+from tests.sim.worlds import settled_world
 
 KEYSPACE = Keyspace(name="default", mode="cp")
 KEYS = [b"key-%03d" % number for number in range(600)]
@@ -18,8 +18,7 @@ TIMEOUT_SECONDS = 120
 
 
 def flushed(nodes=3):
-    world = World(nodes, seed=1, partitions=2, raft_groups=1, keyspaces={"default": KEYSPACE})
-    world.settle()
+    world = settled_world(nodes, seed=1, partitions=2, raft_groups=1, keyspaces={"default": KEYSPACE})
     with world.client().pipeline() as batch:
         for key in KEYS:
             batch.put(key, VALUE)
@@ -160,8 +159,7 @@ def test_a_rebuild_that_is_interrupted_while_it_drops_the_old_data_starts_again(
 def test_corrupt_leader_reports_that_the_intact_replica_is_too_far_behind(monkeypatch):
     limit_logs(monkeypatch, 1000)
     sites = Sites.read("east=2,north=witness")
-    world = World(3, seed=1, partitions=2, raft_groups=1, keyspaces={"default": KEYSPACE}, sites=sites)
-    world.settle()
+    world = settled_world(3, seed=1, partitions=2, raft_groups=1, keyspaces={"default": KEYSPACE}, sites=sites)
     world.client().put(b"early", VALUE)
     world.timeline.run(1)
     world.kill("n1")

@@ -3,9 +3,9 @@
 from contextlib import suppress
 
 from kvbus.errors import ClientError
-from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
 from kvbus_modes.ap.merkle import Tree
+from tests.sim.worlds import settled_world
 
 KEYS = [b"key-%d" % number for number in range(50)]
 
@@ -15,8 +15,7 @@ def stored(process):
 
 
 def test_rejected_tombstone_purge_leaves_the_merkle_tree_unchanged():
-    world = World(3, seed=1, partitions=1, tombstone_grace_seconds=4.0, repair_seconds=1.0)
-    world.settle()
+    world = settled_world(3, seed=1, partitions=1, tombstone_grace_seconds=4.0, repair_seconds=1.0)
     client, full = world.client("n2"), world.processes["n1"]
     for key in KEYS:
         client.put(key, b"value", w=3)

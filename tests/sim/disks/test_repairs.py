@@ -10,6 +10,7 @@ from kvbus.errors import ClientError, Corrupt
 from kvbus.sim.world import World
 from kvbus_modes.ap.versions.context import Context
 from tests.sim.flushed import KEYS, damage, flushed
+from tests.sim.worlds import settled_world
 
 KEY, OTHER = KEYS[0], KEYS[1]
 
@@ -203,8 +204,7 @@ def test_explain_names_the_corrupt_replica() -> None:
 
 
 def test_dot_of_a_write_rejected_by_a_full_disk_is_not_reused_after_a_clean_restart() -> None:
-    world = World(3, seed=1, partitions=4)
-    world.settle()
+    world = settled_world(3, seed=1, partitions=4)
     disk = world.processes["n1"].disk
     with world.client("n1") as client:
         seen = client.put(KEY, b"0", w=3).ctx

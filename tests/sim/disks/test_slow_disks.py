@@ -8,9 +8,9 @@ import pytest
 from kvbus.core.keyspace import Keyspace
 from kvbus.ports.engine import EngineSettings
 from kvbus.ports.mode import Limits
-from kvbus.sim.world import World
 from kvbus_modes.ap.mode import ApMode
 from tests.sim.disk_faults import CONNECT_SECONDS, ask, recover, stall
+from tests.sim.worlds import settled_world
 
 MODES = pytest.mark.parametrize("mode", ["ap", "cp"])
 
@@ -18,8 +18,7 @@ MODES = pytest.mark.parametrize("mode", ["ap", "cp"])
 def started(mode, nodes=3, **options):
     quorum = min(2, nodes)
     keyspace = Keyspace(name="default", mode=mode, n=nodes, r=quorum, w=quorum)
-    world = World(nodes, seed=1, partitions=4, keyspaces={"default": keyspace}, **options)
-    world.settle()
+    world = settled_world(nodes, seed=1, partitions=4, keyspaces={"default": keyspace}, **options)
     world.client().put(b"other", b"0")
     world.timeline.run(3)
     return world

@@ -5,15 +5,14 @@ from random import Random
 
 import pytest
 
-from kvbus.sim.world import World
+from tests.sim.worlds import settled_world
 
 LARGE = bytes(8000)
 
 
 @pytest.mark.parametrize("is_full", [False, True])
 def test_node_stops_while_a_write_waits_for_a_slow_fsync(is_full):
-    world = World(3, partitions=2)
-    world.settle()
+    world = settled_world(3, partitions=2)
     process, client = world.processes["n1"], world.client("n2")
     client.put("before", b"1", w=3)
     process.set_sync_seconds((60.0, 60.0))
@@ -37,8 +36,7 @@ def test_node_stops_while_a_write_waits_for_a_slow_fsync(is_full):
 
 @pytest.mark.parametrize("free_bytes", [0, 3000])
 def test_clean_stop_leaves_no_optional_file_in_the_reserve_and_the_node_starts(free_bytes):
-    world = World(2, partitions=2)
-    world.settle()
+    world = settled_world(2, partitions=2)
     world.client().put_many({b"%d" % number: Random(number).randbytes(200) for number in range(2000)})
     world.timeline.run(5)
     process = world.processes["n1"]

@@ -1,17 +1,16 @@
 """A power failure between the two log records of a CP delete leaves an empty record, which may reach a table."""
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
 from tests.sim.raft_logs import limit_logs
+from tests.sim.worlds import settled_world
 
 KEYSPACE = Keyspace(name="default", mode="cp")
 TORN_KEY = KEYSPACE.engine_head(0) + b"torn"
 
 
 def started(nodes):
-    world = World(nodes, seed=1, partitions=1, keyspaces={"default": KEYSPACE})
-    world.settle()
+    world = settled_world(nodes, seed=1, partitions=1, keyspaces={"default": KEYSPACE})
     world.client().put(b"kept", b"1")
     return world
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import socket
 from random import Random
-from time import monotonic, sleep
 
 import hiredis
 import pytest
 
 from kvbus.gateway.redis.commands.table import COMMANDS, unsupported
 from kvbus.gateway.redis.session_commands import SESSION_COMMANDS
+from tests.live.polling import wait_for
 from tests.live.redis_gateway import need, running
 from tests.sim.redis_gateway import Error, packed, simulated_cluster, simulated_gateway
 
@@ -60,10 +60,7 @@ def reference(tmp_path_factory):
         running(["redis-server", "--port", "0", "--unixsocket", str(path), "--save", ""], cwd=path.parent),
         socket.socket(socket.AF_UNIX) as connection,
     ):
-        give_up = monotonic() + 30
-        while connection.connect_ex(str(path)):
-            assert monotonic() < give_up
-            sleep(0.05)
+        wait_for(lambda: connection.connect_ex(str(path)) == 0, seconds=30, pause_seconds=0.05)
         reader = hiredis.Reader(replyError=Error, notEnoughData=...)
 
         def send(*commands) -> list:

@@ -7,12 +7,12 @@ import pytest
 
 from kvbus.core.keyspace import Keyspace, key_range, space_of
 from kvbus.errors import Conflict
-from kvbus.sim.world import World
 from kvbus_modes.cp.raft import snapshots
 from tests.sim.node_requests import ask, refusal
 from tests.sim.old_members import run_old_version
 from tests.sim.raft_logs import limit_logs
 from tests.sim.rebalancing import finish, flush, leave, replicas_of, wait_for
+from tests.sim.worlds import settled_world
 
 VALUES = {b"key-%d" % number: Random(number).randbytes(2000) for number in range(100)}
 MODES = pytest.mark.parametrize("mode", ["ap", "cp"])
@@ -21,8 +21,7 @@ MODES = pytest.mark.parametrize("mode", ["ap", "cp"])
 def cluster(mode, nodes=3, *, other="ap", partitions=2, **options):
     """Return a cluster whose first keyspace, ``old``, is to be dropped. Both of its keyspaces have ``VALUES``."""
     keyspaces = {"old": Keyspace(name="old", mode=mode), "default": Keyspace(name="default", mode=other)}
-    world = World(nodes, seed=1, partitions=partitions, keyspaces=keyspaces, **options)
-    world.settle()
+    world = settled_world(nodes, seed=1, partitions=partitions, keyspaces=keyspaces, **options)
     for name in keyspaces:
         write(world, name, VALUES)
     assert ask(world, "n1", "admin.weigh", name="n1", weight=1.01)["ok"]
@@ -292,8 +291,7 @@ def highest_revision_of_a_new_keyspace(world, writes, **settings):
 
 @pytest.mark.parametrize("placements", [("one", "tags"), ("one", "keys"), ("keys", "one"), ("keys", "keys")], ids=str)
 def test_revisions_keep_growing_if_a_name_is_reused_with_any_placement(placements):
-    world = World(1, seed=1, partitions=16)
-    world.settle()
+    world = settled_world(1, seed=1, partitions=16)
     before = highest_revision_of_a_new_keyspace(world, 20, placement=placements[0])
     after = highest_revision_of_a_new_keyspace(world, 1, placement=placements[1])
     assert after > before
@@ -301,8 +299,7 @@ def test_revisions_keep_growing_if_a_name_is_reused_with_any_placement(placement
 
 
 def test_a_name_with_a_placement_can_be_reused_while_a_member_is_down():
-    world = World(3, seed=1, partitions=4)
-    world.settle()
+    world = settled_world(3, seed=1, partitions=4)
     before = highest_revision_of_a_new_keyspace(world, 20, placement="one")
     world.kill("n3")
     assert highest_revision_of_a_new_keyspace(world, 1, placement="tags") > before

@@ -6,11 +6,11 @@ import pytest
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology.features import FEATURES
-from kvbus.sim.world import World
 from tests.sim.node_requests import ask, order, refusal
 from tests.sim.old_members import run_old_version
 from tests.sim.rebalancing import wait_for
 from tests.sim.switches import cluster, switch
+from tests.sim.worlds import settled_world
 
 OLD_FEATURES = tuple(name for name in FEATURES if name != "file_keyspaces")
 JOIN = {"name": "n9", "client": "c", "peer": "p", "gossip": "g", "voter": "v"}
@@ -24,8 +24,7 @@ def sections(**layouts):
 
 
 def founded(**layouts):
-    world = World(3, seed=1, partitions=2, keyspaces=sections(**layouts))
-    world.settle()
+    world = settled_world(3, seed=1, partitions=2, keyspaces=sections(**layouts))
     wait_for(world, lambda: all(each.node.is_ready() for each in world.processes.values()))
     return world
 

@@ -3,14 +3,13 @@
 import pytest
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.sim.world import World
 from tests.sim.membership import KEYS, end_moves
 from tests.sim.node_requests import ask, order, refusal
+from tests.sim.worlds import settled_world
 
 
 def without_n4(mode):
-    world = World(4, seed=1, keyspaces={"default": Keyspace(name="default", mode=mode)}, partitions=8)
-    world.settle()
+    world = settled_world(4, seed=1, keyspaces={"default": Keyspace(name="default", mode=mode)}, partitions=8)
     order(world, "n1", "keyspace", name="first")
     world.kill("n4")
     world.timeline.run(3)
@@ -37,8 +36,7 @@ def test_a_further_cp_keyspace_needs_only_a_majority():
 
 @pytest.mark.parametrize(("nodes", "dead"), [(4, ["n4"]), (5, ["n4", "n5"])])
 def test_groups_that_never_had_a_leader_form_after_a_force_removal(nodes, dead):
-    world = World(nodes, seed=1, partitions=16)
-    world.settle()
+    world = settled_world(nodes, seed=1, partitions=16)
     order(world, "n1", "keyspace", name="ledger", mode="cp")
     for name in dead:
         world.kill(name)
@@ -56,8 +54,7 @@ def test_groups_that_never_had_a_leader_form_after_a_force_removal(nodes, dead):
 @pytest.mark.parametrize(("leaving", "dead"), [(0, [2]), (1, [2]), (2, [0]), (0, [1, 2])])
 def test_a_group_that_never_had_a_leader_loses_one_owner_and_decommissions_another(leaving, dead):
     """The departing owner has nothing to hand over until the group has a leader, which needs all of its members."""
-    world = World(6, seed=1, partitions=8)
-    world.settle()
+    world = settled_world(6, seed=1, partitions=8)
     owners = [world.name_of(node) for node in world.topology.owners[0]]
     via = next(name for name in world.names if name not in owners)
     order(world, via, "keyspace", name="ledger", mode="cp")

@@ -6,9 +6,9 @@ from kvbus.client.machine.routing import RoutingTable
 from kvbus.core.keyspace import Keyspace, partition_of_key
 from kvbus.core.locator import Locator
 from kvbus.core.placement.tags import prefix_tag, tag_of
-from kvbus.sim.world import World
 from tests.sim.node_requests import ask, refusal
 from tests.sim.old_members import run_old_version
+from tests.sim.worlds import settled_world
 
 TAGS = {
     b"{anna}/cart": b"anna", b"cart/{anna}": b"anna", b"anna": b"anna", b"{}x": b"{}x", b"{}{a}": b"{}{a}",
@@ -26,8 +26,7 @@ def test_tags_follow_the_rule_of_redis():
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 @pytest.mark.parametrize("placement", ["tags", "one"])
 def test_client_and_node_compute_the_same_partition(mode, placement):
-    world = World(5, seed=1, partitions=8, raft_groups=8)
-    world.settle()
+    world = settled_world(5, seed=1, partitions=8, raft_groups=8)
     assert ask(world, "n1", "admin.keyspace", name="shop", mode=mode, placement=placement)["ok"]
     world.timeline.run(5)
     assert ask(world, "n2", "hello", v=1)["keyspaces"]["shop"]["placement"] == placement
@@ -45,8 +44,7 @@ def test_client_and_node_compute_the_same_partition(mode, placement):
 
 def test_placement_needs_every_member_and_is_permanent(monkeypatch):
     old = run_old_version(monkeypatch, "n3")
-    world = World(3, seed=1, partitions=4)
-    world.settle()
+    world = settled_world(3, seed=1, partitions=4)
     assert ask(world, "n1", "admin.keyspace", name="plain", placement="keys")["ok"]
     assert refusal(ask(world, "n1", "admin.keyspace", name="shop", placement="tags"))[1].endswith("upgrade kvbus on n3")
     world.kill("n3")

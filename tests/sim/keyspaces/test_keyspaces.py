@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.world import World
+from tests.sim.worlds import settled_world
 
 
 def opened(world: World, **fields: object) -> None:
@@ -14,8 +15,7 @@ def opened(world: World, **fields: object) -> None:
 
 
 def test_keyspace_with_a_new_mode_survives_restarts_and_is_served_by_new_nodes() -> None:
-    world = World(3, seed=2, partitions=8)
-    world.settle()
+    world = settled_world(3, seed=2, partitions=8)
     opened(world, name="bank", mode="cp")
     client = world.client(keyspace="bank")
     first = client.put(b"a", b"1").rev
@@ -34,8 +34,7 @@ def test_keyspace_with_a_new_mode_survives_restarts_and_is_served_by_new_nodes()
 
 
 def test_keyspace_settings_change_on_all_nodes_but_the_mode_cannot_change() -> None:
-    world = World(3, seed=3, partitions=8)
-    world.settle()
+    world = settled_world(3, seed=3, partitions=8)
     opened(world, name="default", w=3)
     assert all(process.node.keyspaces["default"].w == 3 for process in world.processes.values())
     world.kill("n3")

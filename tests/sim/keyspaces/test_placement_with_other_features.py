@@ -7,7 +7,6 @@ from kvbus.backup.manifest import Manifest
 from kvbus.backup.survey import survey_members
 from kvbus.backup.targets import Target, check_targets, prepare_targets
 from kvbus.core.keyspace import Keyspace
-from kvbus.sim.world import World
 from kvbus_modes.cp.export import PAUSE_SECONDS
 from kvbus_modes.cp.raft import group_store
 from kvbus_storage.lsm.engine import LsmEngine
@@ -16,6 +15,7 @@ from tests.sim.backups import NOW_MS, back_up, perform
 from tests.sim.node_requests import ask
 from tests.sim.transaction_cluster import cluster, leader
 from tests.sim.watchers import read, start
+from tests.sim.worlds import settled_world
 
 BASE = 1 << 50
 
@@ -88,9 +88,7 @@ def test_a_dropped_keyspace_can_return_with_another_placement():
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 def test_a_relayed_watch_uses_the_placement(mode):
     keyspaces = {"default": Keyspace(name="default", mode=mode, placement="tags")}
-    world = World(5, seed=1, partitions=8, keyspaces=keyspaces)
-    world.settle()
-    world.timeline.run(5)
+    world = settled_world(5, seed=1, partitions=8, keyspaces=keyspaces, run_seconds=5)
     client, shell = world.client(), world.open_shell("n1")
     keys = [b"{%d}k" % number for number in range(30)]
     client.put_many(dict.fromkeys(keys, b"v"), raise_on_error=True)

@@ -6,9 +6,9 @@ from kvbus.core.capabilities import BUILT_IN
 from kvbus.core.keyspace import Keyspace
 from kvbus.node import assembly
 from kvbus.plugins import capabilities_of, mode_plugin
-from kvbus.sim.world import World
 from tests.conformance import example_mode
 from tests.sim.node_requests import ask, refusal
+from tests.sim.worlds import settled_world
 
 
 def cluster(monkeypatch, first_kind, **options):
@@ -17,11 +17,9 @@ def cluster(monkeypatch, first_kind, **options):
     monkeypatch.setattr(example_mode, "REPLY", first_kind + 1)
     monkeypatch.setattr(example_mode.PrimaryPlugin, "frame_kinds", range(first_kind, first_kind + 2))
     monkeypatch.setattr(assembly, "installed_modes", lambda: {**BUILT_IN, "primary": capabilities_of(plugin)})
-    world = World(
+    return settled_world(
         3, seed=1, partitions=4, find_mode=lambda name: mode_plugin(name) if name in BUILT_IN else plugin, **options
     )
-    world.settle()
-    return world
 
 
 @pytest.mark.parametrize("first_kind", [0x2F, 0x38, 0x3E, 0x3F])

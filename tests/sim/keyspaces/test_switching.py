@@ -15,7 +15,6 @@ from kvbus.errors import BadRequest, ClientError, NoQuorum, Unauthorized, Unsupp
 from kvbus.gateway.http.operation import Call
 from kvbus.gateway.users import User
 from kvbus.node.switch.handler import FREEZE_SECONDS, LEASE_SECONDS
-from kvbus.sim.world import World
 from kvbus.switch.procedure import ModeSwitch, SiblingsFound, SwitchOptions
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
 from kvbus_modes.ap.repair.hinted_handoff import HintedHandoff
@@ -28,6 +27,7 @@ from tests.sim.redis_gateway import AwaitableClient
 from tests.sim.switches import OTHER, VALUES, Command, cluster, served, switch
 from tests.sim.watchers import read as read_watch
 from tests.sim.watchers import start as start_watch
+from tests.sim.worlds import settled_world
 
 MODES = pytest.mark.parametrize("mode", ["ap", "cp"])
 
@@ -237,9 +237,7 @@ def test_ids_with_long_receipts_count_once_across_a_switch_to_ap_and_back(moves,
     # A leader writes long receipts while it does not know the features of a member, such as one that is joining.
     monkeypatch.setattr(receipts, "SHORT_RECEIPTS", "unannounced")
     keyspaces = {"default": Keyspace(name="default", mode="cp", n=1, r=1, w=1, typed=True)}
-    world = World(2, seed=1, replicas=1, partitions=32, raft_groups=2, keyspaces=keyspaces)
-    world.settle()
-    world.timeline.run(3)
+    world = settled_world(2, seed=1, replicas=1, partitions=32, raft_groups=2, keyspaces=keyspaces, run_seconds=3)
     assert count() == ({1}, False)
     monkeypatch.undo()
     switch(world)

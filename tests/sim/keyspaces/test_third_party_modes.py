@@ -11,10 +11,10 @@ from kvbus.core.topology.changes import decommission
 from kvbus.errors import Unsupported
 from kvbus.node import assembly
 from kvbus.plugins import capabilities_of, mode_plugin
-from kvbus.sim.world import World
 from tests.conformance.example_mode import PrimaryPlugin
 from tests.sim.node_requests import ask, refusal
 from tests.sim.restarts import restart
+from tests.sim.worlds import settled_world
 
 
 @pytest.fixture
@@ -26,11 +26,9 @@ def installed(monkeypatch):
 
 
 def cluster(nodes=3):
-    world = World(
+    return settled_world(
         nodes, seed=1, partitions=4, find_mode=lambda name: mode_plugin(name) if name in BUILT_IN else PrimaryPlugin()
     )
-    world.settle()
-    return world
 
 
 def add(world, near="n1", name="new", mode="primary"):

@@ -20,7 +20,6 @@ from kvbus.errors import BadRequest, TooLarge
 from kvbus.gateway.http import keys
 from kvbus.gateway.http.operation import Call
 from kvbus.gateway.users import User
-from kvbus.sim.world import World
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
 from kvbus.transfer.dump_info import Dumps, with_dump_info
 from kvbus.transfer.records import Record
@@ -31,14 +30,14 @@ from tests.sim.backups import perform
 from tests.sim.node_requests import ask, refusal
 from tests.sim.old_members import run_old_version
 from tests.sim.redis_gateway import AwaitableClient
+from tests.sim.worlds import settled_world
 
 MIB = 1 << 20
 MODES = pytest.mark.parametrize("mode", ["ap", "cp"])
 
 
 def cluster(nodes=3, **settings):
-    world = World(nodes, seed=1, partitions=4)
-    world.settle()
+    world = settled_world(nodes, seed=1, partitions=4)
     configure(world, **settings)
     return world
 

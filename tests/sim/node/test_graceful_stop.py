@@ -8,13 +8,13 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.errors import ClientError
 from kvbus.sim.world import World
 from tests.machine_steps import put
+from tests.sim.worlds import settled_world
 
 
 @pytest.mark.parametrize("routing", ["direct", "topology"])
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 def test_clients_that_write_once_during_a_stop_see_no_error(mode, routing):
-    world = World(keyspaces={"default": Keyspace(name="default", mode=mode)}, partitions=2)
-    world.settle()
+    world = settled_world(keyspaces={"default": Keyspace(name="default", mode=mode)}, partitions=2)
     shells = [world.open_shell(routing=routing) for _ in range(100)]
     world.timeline.run(0.5)
     for number, shell in enumerate(shells):

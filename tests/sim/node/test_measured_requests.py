@@ -11,10 +11,10 @@ from kvbus.core.diagnostics import hot_keys
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import BadRequest, ClientError, RequestTimeout
 from kvbus.sim.network import BadLine
-from kvbus.sim.world import World
 from kvbus.testing.recorder import Recorder
 from kvbus.torture.checks.counters import CounterCheck
 from kvbus.torture.workloads.script import Runner, ScriptOperation
+from tests.sim.worlds import settled_world
 
 both_modes = pytest.mark.parametrize("mode", ["ap", "cp"])
 ALL_LINKS = list(permutations(["n1", "n2", "n3"], 2))
@@ -23,10 +23,7 @@ NETWORK_SECONDS = 0.004
 
 
 def cluster(mode, **options):
-    world = World(3, keyspaces={"default": Keyspace(name="default", mode=mode)}, **options)
-    world.settle()
-    world.timeline.run(3)
-    return world
+    return settled_world(3, keyspaces={"default": Keyspace(name="default", mode=mode)}, run_seconds=3, **options)
 
 
 def delay(world, ways, seconds):

@@ -7,10 +7,10 @@ import pytest
 from kvbus.consensus import log
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.pacing import SLICE_SECONDS
-from kvbus.sim.world import World
 from kvbus_modes.ap.repair import merkle_trees, partition_streaming
 from kvbus_modes.cp.raft import snapshots
 from tests.sim.restarts import emptied
+from tests.sim.worlds import settled_world
 
 VALUES = {b"%d" % number: bytes(1100) for number in range(1600)}
 
@@ -27,8 +27,7 @@ def small_slices(monkeypatch):
 
 def loaded(mode, nodes, share):
     spaces = {"default": Keyspace(name="default", mode=mode, n=3)}
-    world = World(nodes, seed=1, keyspaces=spaces, partitions=1, raft_groups=1, repair_cpu_share=share)
-    world.settle()
+    world = settled_world(nodes, seed=1, keyspaces=spaces, partitions=1, raft_groups=1, repair_cpu_share=share)
     world.client("n1").put_many(VALUES, raise_on_error=True)
     world.timeline.run(8)
     return world

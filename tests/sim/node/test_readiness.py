@@ -7,18 +7,16 @@ import pytest
 from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.disk import MemoryDisk
-from kvbus.sim.world import World
 from tests.sim.raft_logs import limit_logs
 from tests.sim.rebuilds import is_ready, wait_until_ready
+from tests.sim.worlds import settled_world
 
 WITH_WITNESS = {"east": 1, "west": 1, "north": "witness"}
 
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 def test_emptying_directories_in_turn_loses_nothing_if_readiness_is_awaited(mode: str) -> None:
-    world = World(3, keyspaces={"default": Keyspace(name="default", mode=mode)}, partitions=4)
-    world.settle()
-    world.timeline.run(5)
+    world = settled_world(3, keyspaces={"default": Keyspace(name="default", mode=mode)}, partitions=4, run_seconds=5)
     values = {b"%03d" % number: b"v" * 100 for number in range(300)}
     with world.client("n3") as client:
         for key, value in values.items():
@@ -40,10 +38,9 @@ def test_emptying_directories_in_turn_loses_nothing_if_readiness_is_awaited(mode
 def cp_cluster(layout=None, nodes=3):
     sites = Sites.of(layout) if layout else None
     keyspace = Keyspace(name="default", mode="cp", n=2 if layout else min(nodes, 3))
-    world = World(nodes, sites=sites, keyspaces={"default": keyspace}, partitions=4, raft_groups=2)
-    world.settle()
-    world.timeline.run(5)
-    return world
+    return settled_world(
+        nodes, sites=sites, keyspaces={"default": keyspace}, partitions=4, raft_groups=2, run_seconds=5
+    )
 
 
 def groups(world, name):

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from kvbus.sim.world import World
 from tests.sim.bench import Bench
+from tests.sim.worlds import settled_world
 
 
 def test_restarted_node_reports_no_key_as_absent_before_its_links_are_up() -> None:
-    world = World(3)
-    world.settle()
+    world = settled_world(3)
     world.stop("n1")
     world.timeline.run(1)
     with world.client("n2") as beside:
@@ -20,8 +19,7 @@ def test_restarted_node_reports_no_key_as_absent_before_its_links_are_up() -> No
 
 
 def test_a_node_that_starts_alone_serves_after_two_seconds() -> None:
-    world = World(3)
-    world.settle()
+    world = settled_world(3)
     with world.client("n1") as client:
         client.put(b"k", b"1")
         for name in world.names:

@@ -4,13 +4,12 @@ import pytest
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import RequestTimeout
-from kvbus.sim.world import World
+from tests.sim.worlds import settled_world
 
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 def test_write_that_expires_during_startup_does_not_replace_a_later_one(mode):
-    world = World(3, seed=1, partitions=2, raft_groups=1, keyspaces={mode: Keyspace(name=mode, mode=mode)})
-    world.settle()
+    world = settled_world(3, seed=1, partitions=2, raft_groups=1, keyspaces={mode: Keyspace(name=mode, mode=mode)})
     world.kill("n1")
     world.kill("n3")
     world.timeline.run(5)

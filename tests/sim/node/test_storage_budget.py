@@ -6,9 +6,9 @@ import pytest
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.disk import MemoryDisk
-from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
 from kvbus_storage import LsmEngine
+from tests.sim.worlds import settled_world
 
 KEYS = {"ap": 1000, "cp": 400}
 """Each partition needs several acknowledgements. An AP stream waits for fewer of them than a Raft snapshot."""
@@ -17,8 +17,7 @@ KEYS = {"ap": 1000, "cp": 400}
 def transfer_seconds(monkeypatch, mode, event, rest_seconds):
     """Return the time from the start of the receiver to the end of the transfer."""
     spaces = {"default": Keyspace(name="default", mode=mode)}
-    world = World(3 if event == "rebuild" else 2, seed=1, keyspaces=spaces, partitions=2, raft_groups=2)
-    world.settle()
+    world = settled_world(3 if event == "rebuild" else 2, seed=1, keyspaces=spaces, partitions=2, raft_groups=2)
     client, random = world.client("n1"), Random(1)
     for first in range(0, KEYS[mode], 20):
         client.put_many({b"%d" % (first + at): random.randbytes(8000) for at in range(20)}, raise_on_error=True)
@@ -50,8 +49,7 @@ def test_transfer_waits_for_a_throttled_receiver_without_timing_out(monkeypatch,
 
 def write_seconds(monkeypatch, mode, behind, rest_seconds):
     """Return the time for 2 MB of writes through n1 while the engines of the nodes ``behind`` have a backlog."""
-    world = World(3, seed=1, keyspaces={"default": Keyspace(name="default", mode=mode)})
-    world.settle()
+    world = settled_world(3, seed=1, keyspaces={"default": Keyspace(name="default", mode=mode)})
     slow = [world.processes[name].engine for name in behind]
     monkeypatch.setattr(LsmEngine, "rest_seconds", property(lambda engine: rest_seconds * (engine in slow)))
     client = world.client("n1")

@@ -7,9 +7,9 @@ import pytest
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.node.machine import Node
-from kvbus.sim.world import World
 from kvbus_modes.ap.mode import ApMode
 from tests.sim.node_requests import ask
+from tests.sim.worlds import settled_world
 
 AP = {"default": Keyspace(name="default", n=2, r=1, w=2)}
 BOTH = {**AP, "cp": Keyspace(name="cp", mode="cp", n=2)}
@@ -38,9 +38,7 @@ def test_step_leaves_its_input_unchanged(monkeypatch, keyspaces):
 
     monkeypatch.setattr(Node, "step", step_node)
     monkeypatch.setattr(ApMode, "step", step_mode)
-    world = World(3, replicas=2, keyspaces=keyspaces, partitions=4)
-    world.settle()
-    world.timeline.run(3)
+    world = settled_world(3, replicas=2, keyspaces=keyspaces, partitions=4, run_seconds=3)
     keys = [b"%d" % number for number in range(20)]
     # The node owns only some of these keys, so it forwards the others.
     assert ask(world, "n1", "mput", keys=keys, values=keys)["ok"]

@@ -10,12 +10,12 @@ from kvbus.errors import RequestTimeout
 from kvbus.sim.client import SimClient
 from kvbus.sim.world import World
 from tests.sim.bench import Bench
+from tests.sim.worlds import settled_world
 
 
 def waiting(deadline_ms: int = 5000) -> tuple[World, SimClient]:
     """Return a cluster without periodic jobs in which n2 and n3 are paused, and a client that is connected to n1."""
-    world = World(3, seed=1, gossip_seconds=1000, repair_seconds=1000)
-    world.settle()
+    world = settled_world(3, seed=1, gossip_seconds=1000, repair_seconds=1000)
     client = world.client("n1", deadline_ms=deadline_ms)
     client.get(b"another key")
     for name in ("n2", "n3"):

@@ -15,11 +15,11 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.tick import Effects, Tick
 from kvbus.node.group_commit import GroupCommit
 from kvbus.node.machine import Node
-from kvbus.sim.world import World
 from kvbus.wire.client_replies import encode_reply
 from kvbus.wire.client_requests import RequestParser
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.ap.frames import NO_FAILURES, WRITE_ACK
+from tests.sim.worlds import settled_world
 
 # The entry points of the code that a real node shares with a simulated one.
 ENTRY_POINTS = {
@@ -58,9 +58,9 @@ def calls_during(action):
 
 def typical_calls(op):
     """Return the calls of the median operation, which no periodic job has interrupted."""
-    world = World(3, keyspaces={"default": Keyspace(name="default", n=3, r=2, w=2)}, repair_seconds=600)
-    world.settle()
-    world.timeline.run(3)
+    world = settled_world(
+        3, keyspaces={"default": Keyspace(name="default", n=3, r=2, w=2)}, repair_seconds=600, run_seconds=3
+    )
     client = world.client("n1")
     for _ in range(2):
         client.put(b"key", b"value")
@@ -87,9 +87,7 @@ def test_lone_operation_makes_few_calls_and_visits_no_idle_component(op, max_cal
 
 def test_idle_mode_is_skipped_and_keeps_its_timer():
     keyspaces = {"default": Keyspace(name="default", n=3, r=2, w=2), "cp": Keyspace(name="cp", mode="cp", n=3)}
-    world = World(3, keyspaces=keyspaces, repair_seconds=600)
-    world.settle()
-    world.timeline.run(3)
+    world = settled_world(3, keyspaces=keyspaces, repair_seconds=600, run_seconds=3)
     node = world.processes["n1"].node
     now, wall_ms = world.processes["n1"].clock.read()
     due_at, steps = now + 1e-6, []

@@ -4,12 +4,12 @@ import pytest
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.disk import MemoryDisk
-from kvbus.sim.world import World
 from kvbus.testing.harness.simulated import SimulatedCluster
 from tests.sim.membership import end_moves
 from tests.sim.old_members import run_old_version
 from tests.sim.raft_logs import limit_logs
 from tests.sim.rebuilds import wait_until_ready
+from tests.sim.worlds import settled_world
 
 KEYSPACES = {"default": Keyspace(name="default", mode="cp")}
 HOUR_MS = 3_600_000
@@ -56,10 +56,7 @@ def test_the_receipt_of_an_expired_counter_is_removed_after_two_hours():
 
 
 def three_nodes(**settings):
-    world = World(3, seed=1, keyspaces=KEYSPACES, partitions=4, raft_groups=1, **settings)
-    world.settle()
-    world.timeline.run(5)
-    return world
+    return settled_world(3, seed=1, keyspaces=KEYSPACES, partitions=4, raft_groups=1, run_seconds=5, **settings)
 
 
 def count(world, *ids, near="n1"):

@@ -7,7 +7,6 @@ import pytest
 
 from kvbus.core.keyspace import AFTER_KEYS, Keyspace
 from kvbus.errors import BadRequest, ConfigError
-from kvbus.sim.world import World
 from kvbus.torture.workloads.watcher import Watcher
 from kvbus.transfer.dump_info import Dumps, with_dump_info
 from kvbus.transfer.records import Record
@@ -16,6 +15,7 @@ from kvbus_modes.cp.requests import engine_reads
 from kvbus_storage.lsm.engine import LsmEngine
 from tests.sim.node_requests import ask, refusal
 from tests.sim.raft_logs import limit_logs
+from tests.sim.worlds import settled_world
 
 MODES = pytest.mark.parametrize("mode", ["ap", "cp"])
 ORDERS = [b"{anna}/order/%03d" % number for number in range(40)]
@@ -24,10 +24,7 @@ OTHERS = [b"{anna}/cart", b"{anna}/profile", b"{andy}/order/001", b"{bob}/order/
 
 def cluster(mode, placement, nodes=3):
     keyspaces = {"default": Keyspace(name="default", mode=mode, placement=placement), "plain": Keyspace(name="plain")}
-    world = World(nodes, seed=1, partitions=8, keyspaces=keyspaces)
-    world.settle()
-    world.timeline.run(5)
-    return world
+    return settled_world(nodes, seed=1, partitions=8, keyspaces=keyspaces, run_seconds=5)
 
 
 def keys_of(entries):

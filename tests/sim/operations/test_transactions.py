@@ -14,13 +14,13 @@ from kvbus.cli.data import txn as txn_command
 from kvbus.cli.demo.transfer import transfer_twice
 from kvbus.cli.main import app
 from kvbus.core.keyspace import Keyspace
-from kvbus.sim.world import World
 from kvbus.testing.harness.simulated import SimulatedCluster
 from tests.sim.node_requests import concurrently
 from tests.sim.old_members import run_old_version
 from tests.sim.touch_cluster import restart
 from tests.sim.transaction_cluster import KEYSPACES, cluster, leader
 from tests.sim.watchers import Watcher
+from tests.sim.worlds import settled_world
 
 
 @pytest.fixture(scope="module")
@@ -265,9 +265,7 @@ def test_keep_ttl_waits_for_an_older_member_even_while_it_is_down(monkeypatch):
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_transactions_that_a_full_disk_rejected_are_invisible_to_later_ones(nodes):
     keyspace = Keyspace(name="default", mode="cp", n=nodes, r=1, w=1)
-    world = World(nodes, seed=1, partitions=4, raft_groups=1, keyspaces={"default": keyspace})
-    world.settle()
-    world.timeline.run(4)
+    world = settled_world(nodes, seed=1, partitions=4, raft_groups=1, keyspaces={"default": keyspace}, run_seconds=4)
     client = world.client(leader(world))
     for capacity_bytes in (0, 0, None):
         for process in world.processes.values():

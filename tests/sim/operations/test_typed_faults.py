@@ -8,20 +8,18 @@ from kvbus import NoQuorum, RequestTimeout, TooLarge, TypedValue
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.process import Process
-from kvbus.sim.world import World
 from kvbus_modes.ap import frames
 from kvbus_modes.ap.versions.record import decode_record
 from tests.sim.node_requests import ask, refusal
 from tests.sim.old_members import run_old_version
 from tests.sim.tombstones import GRACE_SECONDS, stored
+from tests.sim.worlds import settled_world
 
 KEYSPACES = {"default": Keyspace(name="default", typed=True)}
 
 
 def started(nodes=3, **options):
-    world = World(nodes, seed=1, partitions=4, keyspaces=KEYSPACES, **options)
-    world.settle()
-    return world
+    return settled_world(nodes, seed=1, partitions=4, keyspaces=KEYSPACES, **options)
 
 
 def split(world):
@@ -162,8 +160,7 @@ def test_replica_that_rejects_a_key_counts_for_no_operation_on_that_key(monkeypa
 
 def test_typed_needs_every_member_and_is_permanent(monkeypatch):
     old = run_old_version(monkeypatch, "n3")
-    world = World(3, seed=1, partitions=4)
-    world.settle()
+    world = settled_world(3, seed=1, partitions=4)
 
     def change(**fields):
         return ask(world, "n1", "admin.keyspace", **fields)

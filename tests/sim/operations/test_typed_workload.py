@@ -13,6 +13,7 @@ from kvbus.torture.checks.typed import check_typed
 from kvbus.torture.plan import BOTH_MODES, SWARM, Fault, Plan
 from kvbus.torture.run import run_plan
 from kvbus.torture.workloads.typed import TypedOperations
+from tests.sim.worlds import settled_world
 from tests.typed_calls import perform
 
 
@@ -42,8 +43,7 @@ def test_removals_hold_while_replicas_lag(faults):
 
 
 def test_concurrent_increment_does_not_restore_deleted_increments():
-    world = World(3, seed=1, partitions=4, keyspaces={"default": Keyspace(name="default", typed=True)})
-    world.settle()
+    world = settled_world(3, seed=1, partitions=4, keyspaces={"default": Keyspace(name="default", typed=True)})
     lone, majority = (world.client(name) for name in ("n1", "n2"))
     lone.incr("visits", 5)
     world.timeline.run(1)
@@ -73,9 +73,9 @@ def test_the_cart_of_the_demo_merges():
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 def test_the_calls_of_the_blocking_client_pass_the_checker(mode):
-    world = World(3, seed=1, partitions=4, keyspaces={"default": Keyspace(name="default", mode=mode, typed=True)})
-    world.settle()
-    world.timeline.run(3)
+    world = settled_world(
+        3, seed=1, partitions=4, keyspaces={"default": Keyspace(name="default", mode=mode, typed=True)}, run_seconds=3
+    )
     client, source = world.client(), TypedOperations(Random(1), mode)
     for operation in [each for _ in range(100) for each in source.draw()] + source.final_reads():
         world.timeline.run(0.01)

@@ -5,10 +5,10 @@ import subprocess
 import sys
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.sim.world import World
 from kvbus.torture.nemesis import draw_plan
 from kvbus.torture.run import run_plan
 from kvbus.torture.workloads.watcher import Watcher
+from tests.sim.worlds import settled_world
 from tests.tidy.tree import CHECKOUT
 
 
@@ -23,8 +23,9 @@ class TracedWatcher(Watcher):
 
 def missed_deletes():
     """Delete many keys while the node that serves a watch is down, and return the trace hash."""
-    world = World(3, seed=1, partitions=4, raft_groups=1, keyspaces={"default": Keyspace(name="default", mode="cp")})
-    world.settle()
+    world = settled_world(
+        3, seed=1, partitions=4, raft_groups=1, keyspaces={"default": Keyspace(name="default", mode="cp")}
+    )
     keys = [b"key-%d" % number for number in range(20)]
     with world.client().pipeline() as batch:
         for key in keys:

@@ -8,20 +8,10 @@ from kvbus.errors import BadRequest, TooManySiblings
 from kvbus_modes.ap.versions.context import EMPTY, ENTRY, VECTOR_OF_ONE, Context, Dot, join_all
 from kvbus_modes.ap.versions.record import Sibling, decode_record, encode_record, spans
 from kvbus_modes.ap.versions.siblings import EpochLease, EpochsExhausted, coordinate, merge, read
+from tests.unit.ap.versions import CAP, context_of, put
 
-CAP = 100
 NOW_MS = 1_000
 SX, SY = 1, 2
-
-
-def put(
-    current: bytes | None, lease: EpochLease, context: bytes | None = b"", value: bytes | None = b"v", cap: int = CAP
-) -> tuple[bytes, bytes]:
-    return coordinate(current, context, value, None, 5, lease, cap)
-
-
-def context_of(*dots: Dot) -> bytes:
-    return join_all((), dots).to_bytes()
 
 
 def dots_in(record: bytes) -> list[Dot]:

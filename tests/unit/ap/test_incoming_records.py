@@ -11,19 +11,13 @@ from kvbus_modes.ap.versions.incoming import accept, all_valid, check
 from kvbus_modes.ap.versions.overwrites import can_replace, overwrite
 from kvbus_modes.ap.versions.record import decode_record
 from kvbus_modes.ap.versions.siblings import EpochLease, coordinate, read
+from tests.unit.ap.versions import CAP, copy_of
 
 BLOCK = 1 << 20
-CAP = 100
 
 
 def lease_of(server: int) -> EpochLease:
     return EpochLease(server, (server + 1) * BLOCK, (server + 2) * BLOCK - 1)
-
-
-def twin(lease: EpochLease) -> EpochLease:
-    other = EpochLease(lease.server, lease.next_epoch, lease.last_epoch)
-    other.floor = lease.floor
-    return other
 
 
 class History:
@@ -46,7 +40,7 @@ class History:
         context = read(here, 0)[1] if here and random.random() < 0.7 else random.choice([*self.seen, None])
         value = None if random.random() < 0.1 else bytes(random.randrange(4))
         expiry_ms = 10 if value is not None and random.random() < 0.1 else None
-        before, arguments = twin(self.leases[at]), (here, context, value, expiry_ms, len(self.records))
+        before, arguments = copy_of(self.leases[at]), (here, context, value, expiry_ms, len(self.records))
         records, tokens, others = overwrite([here], [context], [value], expiry_ms, len(self.records), before)
         record, token = coordinate(*arguments, self.leases[at], CAP)
         if not others:
@@ -128,7 +122,7 @@ def test_overwrite_uses_the_fast_path_for_any_kind_of_old_record() -> None:
             for value, expiry_ms in ((b"", None), (b"d", None), (b"e", 7), (None, None), (b"f", 9)):
                 records, tokens, others = overwrite([record], [context], [value], expiry_ms, 3, lease)
                 assert not others
-                assert (records[0], tokens[0]) == coordinate(record, context, value, expiry_ms, 3, twin(lease), CAP)
+                assert (records[0], tokens[0]) == coordinate(record, context, value, expiry_ms, 3, copy_of(lease), CAP)
                 assert can_replace(records[0], record)
                 assert can_replace(records[0], None)
                 record, context = records[0], tokens[0]

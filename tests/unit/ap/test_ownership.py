@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvbus.core.topology import Member, Topology
+from kvbus.core.topology import Topology
 from kvbus.core.topology.changes import (
     add_member,
     finish_moves,
@@ -12,12 +12,9 @@ from kvbus.core.topology.changes import (
 )
 from kvbus.core.types import NodeIndex
 from kvbus_modes.ap.replica.ownership import Ownership
+from tests.unit.core.members import member
 
 N4 = NodeIndex(3)
-
-
-def member(name: str) -> Member:
-    return Member(name=name, client=name, peer=name, gossip=name)
 
 
 def grown() -> Topology:

@@ -14,8 +14,8 @@ from kvbus_modes.ap.versions import siblings
 from kvbus_modes.ap.versions.context import ENTRY, VECTOR_OF_ONE, Context, Dot, join_all
 from kvbus_modes.ap.versions.record import Sibling, decode_record, encode_record, spans
 from kvbus_modes.ap.versions.siblings import LOGICAL_BITS, EpochLease, coordinate, merge, read, read_column
+from tests.unit.ap.versions import CAP, context_of, copy_of, put
 
-CAP = 100
 NOW_MS = 1_000
 SX, SY, SZ = 1, 2, 3
 
@@ -38,12 +38,6 @@ KINDS += ["send", "new lease"]
 histories = st.lists(st.tuples(st.sampled_from(KINDS), st.integers(0, 2), st.integers(0, 999)), max_size=25)
 
 
-def put(
-    current: bytes | None, lease: EpochLease, context: bytes | None = b"", value: bytes | None = b"v"
-) -> tuple[bytes, bytes]:
-    return coordinate(current, context, value, None, 5, lease, CAP)
-
-
 def supersedes(new: bytes, old: bytes) -> bool:
     return merge(new, old) == new
 
@@ -54,16 +48,6 @@ def clock(record: bytes) -> dict[int, int]:
 
 def dots_of(context: Context) -> frozenset[Dot]:
     return frozenset((actor, n) for actor, first, last in context.dots() for n in range(first, last + 1))
-
-
-def context_of(*dots: Dot) -> bytes:
-    return join_all((), dots).to_bytes()
-
-
-def copy_of(lease: EpochLease) -> EpochLease:
-    copy = EpochLease(lease.server, lease.next_epoch, lease.last_epoch)
-    copy.floor = lease.floor
-    return copy
 
 
 # ── a naive model: the design's rules, implemented with Python sets ──

@@ -9,12 +9,11 @@ from typer.testing import CliRunner
 
 from kvbus.cli.cluster import keyspace
 from kvbus.cli.data import scan
-from kvbus.sim.world import World
+from tests.sim.worlds import settled_world
 
 
 def test_a_tagged_keyspace_is_added_and_scanned_in_reverse(monkeypatch):
-    world = World(1, partitions=4)
-    world.settle()
+    world = settled_world(1, partitions=4)
 
     def connected(options, name):
         client = world.client(keyspace=name)

@@ -9,15 +9,14 @@ from kvbus.cli.cluster import keyspace, members
 from kvbus.cli.connection import ClusterConnection
 from kvbus.cli.status.survey import NodeReport, Survey
 from kvbus.core.keyspace import Keyspace
-from kvbus.sim.world import World
+from tests.sim.worlds import settled_world
 from tests.unit.cli.invocation import kvbus
 
 
 @pytest.fixture
 def world(monkeypatch):
     keyspaces = {"default": Keyspace(name="default", mode="cp"), "old": Keyspace(name="old", mode="cp")}
-    world = World(4, seed=1, partitions=4, keyspaces=keyspaces)
-    world.settle()
+    world = settled_world(4, seed=1, partitions=4, keyspaces=keyspaces)
 
     @contextmanager
     def connected(options, name):

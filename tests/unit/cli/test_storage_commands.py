@@ -12,6 +12,7 @@ from typer.testing import CliRunner, Result
 from kvbus.cli.main import app
 from kvbus.errors import ConfigError
 from kvbus.runtime.disk.os_disk import OfflineFolder, OsDisk
+from tests.unit.storage.lsm_files import flip_file_byte
 from tests.unit.storage.storage_directory import Files, stored_files
 
 LOG, MANIFEST, TABLE = "log-00000004", "manifest-00000001", "table-00000006"
@@ -28,12 +29,6 @@ def written(folder: Path, files: Files) -> Path:
     for name, data in {**files.contents, "node.json": b"{}", "LOCK": b""}.items():
         (folder / name).write_bytes(data)
     return folder
-
-
-def flip(path: Path, offset: int) -> None:
-    data = bytearray(path.read_bytes())
-    data[offset] ^= 0xFF
-    path.write_bytes(data)
 
 
 def kvbus(*arguments: str | Path) -> Result:
@@ -110,7 +105,7 @@ def test_several_files_are_listed_in_order(data_dir: Path) -> None:
     result = kvbus("inspect", data_dir / TABLE, data_dir / MANIFEST)
     heads = [line for line in lines(result) if ", version 1, " in line]
     assert [head.partition(":")[0] for head in heads] == [TABLE, MANIFEST]
-    flip(data_dir / TABLE, 100)
+    flip_file_byte(data_dir / TABLE, 100)
     assert kvbus("inspect", data_dir / TABLE, data_dir / MANIFEST).exit_code == 1
 
 
@@ -127,14 +122,14 @@ def test_limited_listing_shows_the_total_count(data_dir: Path) -> None:
 
 @pytest.mark.parametrize("name", [LOG, MANIFEST, TABLE, "table-00000005"])
 def test_nothing_is_wider_than_the_terminal(data_dir: Path, name: str) -> None:
-    flip(data_dir / name, 50)
+    flip_file_byte(data_dir / name, 50)
     for result in (kvbus("inspect", data_dir / name, "--keys"), kvbus("verify", data_dir)):
         assert result.exit_code == 1
         assert max(map(len, result.stdout.splitlines())) <= 80
 
 
 def test_corruption_does_not_hide_the_rest_of_a_file(data_dir: Path) -> None:
-    flip(data_dir / LOG, 160)
+    flip_file_byte(data_dir / LOG, 160)
     result = kvbus("inspect", data_dir / LOG)
     assert result.exit_code == 1
     said = lines(result)
@@ -145,11 +140,11 @@ def test_corruption_does_not_hide_the_rest_of_a_file(data_dir: Path) -> None:
     assert as_json("inspect", data_dir / LOG)["damage"] == [
         {"offset": 157, "what": "the record fails its check, and the one at byte 279 says it was durable"}
     ]
-    flip(data_dir / TABLE, 0)
+    flip_file_byte(data_dir / TABLE, 0)
     (blocks,) = as_json("inspect", data_dir / TABLE)["listings"]
     assert [row["as"] for row in blocks["rows"]].count("damaged") == 1
     assert blocks["total"] == 8
-    flip(data_dir / MANIFEST, 60)
+    flip_file_byte(data_dir / MANIFEST, 60)
     _, after, _ = as_json("inspect", data_dir / MANIFEST)["listings"]
     assert (after["of"], after["total"]) == ("changes after the damage", 7)
 
@@ -160,7 +155,7 @@ def test_file_type_is_detected_by_either_name_or_magic(data_dir: Path, name: str
     renamed.write_bytes((data_dir / name).read_bytes())
     assert as_json("inspect", renamed)["damage"] == []
     kind = as_json("inspect", renamed)["kind"]
-    flip(data_dir / name, 0 if name != TABLE else (data_dir / name).stat().st_size - 72)
+    flip_file_byte(data_dir / name, 0 if name != TABLE else (data_dir / name).stat().st_size - 72)
     found = as_json("inspect", data_dir / name)
     assert found["kind"] == kind
     assert found["damage"][0]["offset"] in (0, (data_dir / name).stat().st_size - 72)
@@ -199,7 +194,7 @@ def test_intact_directory_passes_and_is_not_modified(data_dir: Path) -> None:
 
 
 def test_corruption_is_reported_with_its_offset_and_the_fix(data_dir: Path) -> None:
-    flip(data_dir / TABLE, 0)
+    flip_file_byte(data_dir / TABLE, 0)
     (data_dir / "table-00000099").write_bytes(b"half")
     result = kvbus("verify", data_dir)
     assert result.exit_code == 1

@@ -25,12 +25,12 @@ from kvbus.cli.output import Output
 from kvbus.cli.transfer import dump, load
 from kvbus.core.keyspace import Keyspace
 from kvbus.ports.mode import Limits
-from kvbus.sim.world import World
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
 from kvbus_modes.ap.versions.siblings import merge
 from tests.sim.backups import NOW_MS, perform
 from tests.sim.node_requests import ask, refusal
 from tests.sim.watchers import start
+from tests.sim.worlds import settled_world
 from tests.unit.ap.typed_replica import Replica, add
 
 STORED = {
@@ -46,9 +46,9 @@ STORED = {
 @pytest.fixture(scope="module")
 def cluster():
     typed = {mode: Keyspace(name=mode, mode=mode, typed=True) for mode in ("ap", "cp")}
-    world = World(4, seed=1, partitions=4, keyspaces={"default": Keyspace(name="default"), **typed})
-    world.settle()
-    world.timeline.run(3)
+    world = settled_world(
+        4, seed=1, partitions=4, keyspaces={"default": Keyspace(name="default"), **typed}, run_seconds=3
+    )
     for mode in typed:
         world.client(keyspace=mode).put_many(STORED, raise_on_error=True)
         world.client(keyspace=mode).touch("d/set", 3_600_000)
@@ -244,9 +244,7 @@ def test_watch_delivers_every_type_also_through_a_relay(world, mode, capsys):
 @pytest.fixture(scope="module")
 def split_cluster():
     typed = {"default": Keyspace(name="default"), "ap": Keyspace(name="ap", typed=True)}
-    world = World(3, seed=1, partitions=4, keyspaces=typed)
-    world.settle()
-    world.timeline.run(3)
+    world = settled_world(3, seed=1, partitions=4, keyspaces=typed, run_seconds=3)
     world.partition("n1 | n2,n3")
     world.timeline.run(10)
     return world

@@ -10,17 +10,14 @@ from random import Random
 import pytest
 
 from kvbus.cluster.paxos import DOCUMENT, Change, Paxos, PaxosState
-from kvbus.core.topology import Member, Topology
+from kvbus.core.topology import Topology
 from kvbus.core.topology.changes import add_member, force_remove_members, set_weight
 from kvbus.core.topology.document import Document, decode_document
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ClientError, NoQuorum
+from tests.unit.core.members import member
 
 Outcome = list[Document | ClientError]
-
-
-def member(name: str) -> Member:
-    return Member(name=name, client=name, peer=name, gossip=name)
 
 
 def first(nodes: int) -> Document:

@@ -8,7 +8,7 @@ from math import ceil, floor
 
 import pytest
 
-from kvbus.core.topology import Member, Topology
+from kvbus.core.topology import Topology
 from kvbus.core.topology.changes import (
     add_member,
     decommission,
@@ -25,12 +25,9 @@ from kvbus.core.topology.changes import (
 from kvbus.core.topology.document import Document, Move
 from kvbus.core.types import NodeIndex
 from kvbus.errors import BadRequest
+from tests.unit.core.members import member
 
 N4 = NodeIndex(3)
-
-
-def member(name: str, weight: float = 1.0) -> Member:
-    return Member(name=name, client=name, peer=name, gossip=name, weight=weight)
 
 
 def first(nodes: int, partitions: int = 64) -> Document:

@@ -9,17 +9,14 @@ from functools import partial
 import pytest
 
 from kvbus.cluster.paxos import PaxosState
-from kvbus.core.topology import Member, Topology
+from kvbus.core.topology import Topology
 from kvbus.core.topology.changes import add_member, force_remove_members, partitions_to_copy, transfer_ownership
 from kvbus.core.topology.document import FIRST_EPOCH, Document, decode_document
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError
 from kvbus.node.topology_file import TopologyFile
 from kvbus.sim.disk import MemoryDisk
-
-
-def member(name: str) -> Member:
-    return Member(name=name, client=name, peer=name, gossip=name)
+from tests.unit.core.members import member
 
 
 def known(nodes: int) -> Document:

@@ -2,65 +2,19 @@
 
 from __future__ import annotations
 
-from random import Random
 from typing import Any
 
 import pytest
 
-from kvbus.cluster.gossip import Gossip
-from kvbus.core.keyspace import Keyspace
-from kvbus.core.links import Links
-from kvbus.core.metrics import Metrics
 from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus.core.request import DEFAULT_OPTIONS, Call, ClientOrigin, NodeRequest, RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
-from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex
-from kvbus.node.admin import NodeInfo
-from kvbus.node.machine import ClusterProtocols, ModeTable, Node
-from kvbus.plugins import capabilities_of, engine_plugin
-from kvbus.ports.engine import EngineSettings
-from kvbus.ports.mode import DataState, Limits, Mode, ModeContext, data_state_of
-from kvbus.sim.disk import MemoryDisk
-from kvbus.wire.gossip_frames import DigestCodec
-from kvbus_modes.ap import MODE
-from tests.conformance.example_mode import PrimaryPlugin
-from tests.workers import NO_WORKER
+from kvbus.node.machine import Node
+from kvbus.ports.mode import DataState, data_state_of
+from tests.unit.node.bare_node import node
 
-ORIGIN, CODEC = ClientOrigin(b"client", False), DigestCodec("c", "")
-
-
-def node(*plugin_names: str) -> Node:
-    plugins = [plugin for plugin in (MODE, PrimaryPlugin()) if plugin.name in plugin_names]
-    keyspaces = {plugin.name: Keyspace(name=plugin.name, mode=plugin.name, n=1) for plugin in plugins}
-    members = [Member(name="n1", client="", peer="", gossip=""), Member(name="n2", client="", peer="", gossip="")]
-    topology = Topology.first(members=members, partitions=4, replicas=1)
-    engine = engine_plugin("memory")(MemoryDisk(), EngineSettings(), worker=NO_WORKER, clock=float)
-    links, metrics, limits = Links(NodeIndex(0), 2), Metrics(), Limits()
-    context = ModeContext(
-        me=NodeIndex(0), topology=topology, keyspaces=keyspaces, engine=engine, links=links, limits=limits,
-        metrics=metrics, incarnation=1, hold_floor=None,
-    )  # fmt: skip
-    modes: dict[str, Mode] = {plugin.name: plugin.create(context) for plugin in plugins}
-    return Node(
-        info=NodeInfo(me=NodeIndex(0), name="n1", cluster="c", version="1.2"),
-        context=context,
-        mode_table=ModeTable(
-            modes=modes,
-            frame_modes={kind: plugin.name for plugin in plugins for kind in plugin.frame_kinds},
-            operations={plugin.name: plugin.operations for plugin in plugins},
-            capabilities={plugin.name: capabilities_of(plugin) for plugin in plugins},
-        ),
-        protocols=ClusterProtocols(
-            gossip=Gossip(
-                me=NodeIndex(0),
-                incarnation=1,
-                rng=Random(0),
-                encode=lambda digest, to: CODEC.encode(digest),
-                decode=CODEC.decode,
-            )
-        ),
-    )
+ORIGIN = ClientOrigin(b"client", False)
 
 
 def stepped(machine: Node, tick: Tick) -> list[Call]:

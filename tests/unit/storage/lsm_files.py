@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import EngineOptions
 from tests.unit.storage.lsm_workload import State, opened, settle, state_of
@@ -49,3 +51,9 @@ def disk_of(files: Contents) -> MemoryDisk:
         disk.sync(name)
     disk.sync_folder()
     return disk
+
+
+def flip_file_byte(path: Path, offset: int) -> None:
+    data = bytearray(path.read_bytes())
+    data[offset] ^= 0xFF
+    path.write_bytes(data)

@@ -277,3 +277,13 @@ class Witness:
         assert engine.multi_get(keys) == [expected.get(key) for key in keys]
         engine.close()
         assert state_of(opened(image, self._workload.options)[0]) == expected
+
+
+class ManualClock:
+    """A manually advanced clock."""
+
+    def __init__(self) -> None:
+        self.now_s = 100.0
+
+    def __call__(self) -> float:
+        return self.now_s

@@ -15,6 +15,7 @@ from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import MEMORY, MemoryEngine, open_engine
 from kvbus_storage.memtable import Memtable
 from kvbus_storage.options import EngineOptions, SyncPolicy
+from tests.unit.storage.lsm_workload import ManualClock
 from tests.workers import NO_WORKER
 
 LOWEST, HIGHEST = b"", b"\xff" * 40
@@ -28,16 +29,6 @@ def state_of(engine: MemoryEngine) -> State:
 
 def recovered(disk: MemoryDisk, options: EngineOptions | None = None) -> State:
     return state_of(open_engine(disk, options or EngineOptions()))
-
-
-class Clock:
-    """A manually advanced clock."""
-
-    def __init__(self) -> None:
-        self.now_s = 100.0
-
-    def __call__(self) -> float:
-        return self.now_s
 
 
 def test_commit_is_one_write_and_one_sync() -> None:
@@ -70,7 +61,7 @@ def test_sync_none_acknowledges_writes_without_fsync() -> None:
 
 
 def test_interval_syncs_when_it_is_due_even_when_idle() -> None:
-    clock = Clock()
+    clock = ManualClock()
     engine = open_engine(MemoryDisk(), EngineOptions(sync="interval", interval_ms=500), clock=clock)
     engine.apply([b"k"], [b"1"])
     assert engine.commit() == 1
@@ -173,7 +164,7 @@ def test_full_disk_is_fatal_if_the_log_cannot_be_truncated() -> None:
 
 
 def test_flush_due_seals_a_full_or_old_segment() -> None:
-    disk, clock = MemoryDisk(), Clock()
+    disk, clock = MemoryDisk(), ManualClock()
     engine = open_engine(disk, EngineOptions(segment_bytes=4096, segment_age_s=60), clock=clock)
     assert not engine.flush_due()
     engine.apply([b"k"], [bytes(5000)])
@@ -287,7 +278,7 @@ def test_rewrite_on_a_full_disk_changes_nothing(room: int) -> None:
 @pytest.mark.parametrize("sync", ["batch", "interval", "none"])
 def test_every_crash_image_holds_a_prefix_with_all_acknowledged_writes(seed: int, sync: SyncPolicy) -> None:
     random = Random(seed)
-    clock = Clock()
+    clock = ManualClock()
     options = EngineOptions(sync=sync, interval_ms=50, segment_bytes=4096, rewrite_ratio=2)
     disk = MemoryDisk()
     states: list[State] = [{}]

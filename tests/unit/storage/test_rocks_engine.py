@@ -9,6 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.unit.storage.lsm_files import flip_file_byte
+from tests.unit.storage.lsm_workload import ManualClock
+
 pytest.importorskip("rocksdict")
 
 from kvbus.errors import ConfigError, CorruptionError
@@ -29,16 +32,6 @@ LOWEST, HIGHEST = b"", b"\xff" * 40
 PLAIN = EngineOptions(memory_bytes=1 << 20, compression="none")
 
 
-class Clock:
-    """A manually advanced clock."""
-
-    def __init__(self) -> None:
-        self.now_s = 100.0
-
-    def __call__(self) -> float:
-        return self.now_s
-
-
 @pytest.fixture
 def disk(tmp_path: Path) -> OsFolder:
     return OsFolder(tmp_path)
@@ -48,12 +41,6 @@ def files(disk: OsFolder, suffix: str) -> list[Path]:
     """Return RocksDB's files of one kind, the largest last."""
     found = (Path(disk.root) / "rocks").glob(f"*{suffix}")
     return sorted(found, key=lambda path: path.stat().st_size)
-
-
-def flip(path: Path, offset: int) -> None:
-    data = bytearray(path.read_bytes())
-    data[offset] ^= 0xFF
-    path.write_bytes(data)
 
 
 def filled(disk: OsFolder) -> RocksEngine:
@@ -104,7 +91,7 @@ def test_corrupt_block_is_never_served_or_treated_as_the_end_of_data(disk: OsFol
     engine = open_rocks(disk, PLAIN)  # Opening moves the log's records to a table.
     engine.close()
     table = files(disk, ".sst")[-1]
-    flip(table, table.stat().st_size // 2)
+    flip_file_byte(table, table.stat().st_size // 2)
     engine = open_rocks(disk, PLAIN)
     places: list[tuple[str, bool]] = []
     for number in range(100):
@@ -129,7 +116,7 @@ def test_corrupt_block_is_never_served_or_treated_as_the_end_of_data(disk: OsFol
 def test_log_with_corruption_before_its_end_is_not_truncated(disk: OsFolder, share: float) -> None:
     filled(disk).close()
     log = files(disk, ".log")[-1]
-    flip(log, int(log.stat().st_size * share))
+    flip_file_byte(log, int(log.stat().st_size * share))
     with pytest.raises(CorruptionError, match=r"rocks at byte .* Start the node with an empty data directory"):
         open_rocks(disk, PLAIN)
 
@@ -165,8 +152,8 @@ def test_a_last_record_that_lacks_a_sector_is_dropped(disk: OsFolder) -> None:
 def test_two_corrupt_records_at_the_end_are_not_a_torn_tail(disk: OsFolder) -> None:
     filled(disk).close()
     log = files(disk, ".log")[-1]
-    flip(log, log.stat().st_size - 300)
-    flip(log, log.stat().st_size - 10)
+    flip_file_byte(log, log.stat().st_size - 300)
+    flip_file_byte(log, log.stat().st_size - 10)
     with pytest.raises(CorruptionError, match="Start the node with an empty data directory"):
         open_rocks(disk, PLAIN)
 
@@ -187,7 +174,7 @@ def test_the_error_for_a_corrupt_raft_table_names_the_fix(disk: OsFolder) -> Non
     database.close()
     open_rocks(disk, PLAIN).close()  # Opening moves the log's records to a table.
     table = files(disk, ".sst")[-1]
-    flip(table, table.stat().st_size // 2)
+    flip_file_byte(table, table.stat().st_size // 2)
     with pytest.raises(CorruptionError, match="empty data directory") as caught:
         open_rocks(disk, PLAIN)
     assert caught.value.path == str(table)
@@ -221,7 +208,7 @@ def test_failed_write_stops_the_engine_permanently(disk: OsFolder) -> None:
 
 
 def test_interval_syncs_when_it_is_due_even_when_idle(disk: OsFolder) -> None:
-    clock, durations = Clock(), list[float]()
+    clock, durations = ManualClock(), list[float]()
     options = EngineOptions(sync="interval", interval_ms=500)
     engine = open_rocks(disk, options, clock=clock, on_sync=durations.append)
     engine.apply([b"k"], [b"1"])
@@ -273,7 +260,7 @@ def test_manual_flush_or_compaction_shows_in_stats_until_done(disk: OsFolder, or
 
 
 def test_space_of_many_purged_keys_is_reclaimed_within_about_a_minute(disk: OsFolder) -> None:
-    clock = Clock()
+    clock = ManualClock()
     engine = open_rocks(disk, PLAIN, clock=clock)
     keys = [b"%04d" % number for number in range(2000)]
     engine.apply(keys, [bytes(200)] * len(keys))

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from threading import Event
-from time import monotonic, sleep
 
 from kvbus.system.dns import Resolver, resolve
+from tests.live.polling import wait_for
 
 
 def answer_of(names: Resolver, host: str, unlike: Sequence[str] = ()) -> Sequence[str]:
-    give_up = monotonic() + 10.0
-    while (found := names.addresses(host)) == unlike:
-        assert monotonic() < give_up
-        sleep(0.001)
-    return found
+    wait_for(lambda: names.addresses(host) != unlike, seconds=10, pause_seconds=0.001)
+    return names.addresses(host)
 
 
 def test_hanging_lookup_does_not_block_other_lookups() -> None:

@@ -1,0 +1,12 @@
+"""The start of a simulated cluster."""
+
+from kvbus.sim.world import World
+
+
+def settled_world(*arguments, run_seconds=None, **options) -> World:
+    """Return a ``World`` whose nodes are connected, and which has then run for ``run_seconds``."""
+    world = World(*arguments, **options)
+    world.settle()
+    if run_seconds is not None:
+        world.timeline.run(run_seconds)
+    return world
