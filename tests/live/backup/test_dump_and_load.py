@@ -15,14 +15,20 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import typer
 
+from kvbus.cli.cluster_options import ClusterOptions
 from kvbus.cli.transfer.load import load
 from kvbus.transfer.export import open_output
-from tests.live.cluster_commands import as_json
+from tests.live.cluster_commands import run_on
 from tests.live.command_server import environment
 from tests.live.local_cluster import LocalCluster, local_cluster, run_kvbus
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
+
+
+def as_json(cluster: LocalCluster, *arguments: str, code: int = 0) -> Any:
+    """Return a command's parsed output. A load may also write notices to standard error."""
+    return json.loads(run_on(cluster, *arguments, "-o", "json", code=code).stdout)
 
 
 def values_of(cluster: LocalCluster, prefix: str) -> dict[str, list[str]]:
@@ -212,7 +218,7 @@ def test_interrupted_load_reports_its_progress(
     lines = b"".join(b'{"key": "cut-%d", "value": ""}\n' % n for n in range(5000))
     monkeypatch.setattr("sys.stdin", TextIOWrapper(BufferedReader(InterruptedInput(lines))))
     with pytest.raises(typer.Exit) as left:
-        load("-", folder=unharmed_cluster.folder)
+        load("-", ClusterOptions(folder=unharmed_cluster.folder))
     assert left.value.exit_code == 130
     out, err = capsys.readouterr()
     assert out.startswith("4,096 keys loaded")
