@@ -23,7 +23,9 @@ def main() -> int:
     parser.add_argument("--value-bytes", type=int, default=100, help="the size of a value in the cluster")
     parser.add_argument("--down-seconds", type=int, default=300, help="how long one node of the cluster is down")
     parser.add_argument(
-        "--transfers", action="store_true", help="load the cluster in key order, and measure only a rebuild and a join"
+        "--transfers",
+        action="store_true",
+        help="write the keys in order, which is much faster; in a cluster, measure only a rebuild and a join",
     )
     chosen = parser.parse_args()
     tempfile.tempdir = chosen.folder
@@ -39,7 +41,9 @@ def main() -> int:
         )
     else:
         with tempfile.TemporaryDirectory() as folder:
-            bounds = engine.run(Path(folder) / "data", chosen.keys, chosen.gets, chosen.budget_mib << 20)
+            bounds = engine.run(
+                Path(folder) / "data", chosen.keys, chosen.gets, chosen.budget_mib << 20, as_transfer=chosen.transfers
+            )
     print(f"violated: {', '.join(bounds.violations)}" if bounds.violations else "all bounds hold")
     return 1 if bounds.violations else 0
 

@@ -9,16 +9,21 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from random import Random
 from struct import Struct
-from time import monotonic
+from tempfile import TemporaryFile
+from time import monotonic, sleep
 
 import mmh3
 
 from benchmarks.big_data.bounds import BEYOND_BUDGET_MIB, Bounds, PeakMemory
 from benchmarks.storage.engine import EngineStore
 from benchmarks.storage.workload import BATCH_KEYS, Values, Workload
+from kvbus.core.columns import pack_full_column
+from kvbus.ports.sorted_load import Loader, SortedLoad, unpack_page
 
 _NUMBER = Struct("<Q")
 _PREFIX = Struct(">IH")
@@ -28,6 +33,7 @@ _ZIPF = 0.99
 _FALSE_POSITIVE_THEORY = 0.0082
 _RESTART_SECONDS = 5.0
 _PROGRESS_KEYS = 1_000_000
+_PAGE_KEYS, _POLL_SECONDS = 512, 0.002
 
 
 def key_of(number: int) -> bytes:
@@ -63,15 +69,20 @@ class Zipf:
             yield mmh3.hash64(_NUMBER.pack(rank), signed=False)[0] % self._count
 
 
-def run(folder: Path, keys: int, gets: int, budget_bytes: int) -> Bounds:
-    """Print the measurements and check their bounds."""
+def run(folder: Path, keys: int, gets: int, budget_bytes: int, *, as_transfer: bool) -> Bounds:
+    """Print the measurements and check their bounds. ``as_transfer`` stores the keys as a rebuild does."""
     bounds = Bounds()
     workload = Workload(value_bytes=100, keys=keys, gets=gets, synced=False, quiet_seconds=1.0)
     folder.mkdir()
     store = EngineStore(folder, workload, memory_bytes=budget_bytes)
     memory = PeakMemory(lambda: [os.getpid()])
     print(f"{keys:,} keys, {workload.user_bytes / 1e9:.2f} GB, memory budget {budget_bytes // _MIB} MiB")
-    _load(store, workload)
+    started_at = monotonic()
+    if as_transfer:
+        _load_sorted(store, workload, folder.parent)
+    else:
+        _put_randomly(store, workload)
+    _settle(store, workload, monotonic() - started_at)
     _read(store, keys, gets, bounds)
     _read_by_zipf(store, keys, gets, bounds)
     bounds.check("memory with the worker, MiB", memory.stop(), budget_bytes / _MIB + BEYOND_BUDGET_MIB)
@@ -84,7 +95,7 @@ def run(folder: Path, keys: int, gets: int, budget_bytes: int) -> Bounds:
     return bounds
 
 
-def _load(store: EngineStore, workload: Workload) -> None:
+def _put_randomly(store: EngineStore, workload: Workload) -> None:
     values = Values(workload.value_bytes)
     started_at, longest = monotonic(), 0.0
     for first in range(0, workload.keys, BATCH_KEYS):
@@ -95,14 +106,52 @@ def _load(store: EngineStore, workload: Workload) -> None:
         longest = max(longest, monotonic() - at)
         if first // _PROGRESS_KEYS != (first + count) // _PROGRESS_KEYS:
             print(f"  {first + count:,} keys after {monotonic() - started_at:.0f} s", flush=True)
-    loaded = monotonic() - started_at
-    store.settle()
+    print(f"longest put {longest * 1000:.0f} ms")
+
+
+def _load_sorted(store: EngineStore, workload: Workload, scratch: Path) -> None:
+    values = Values(workload.value_bytes)
+    prefixes = [_PREFIX.pack(_SPACE, partition) for partition in range(_PARTITIONS)]
+    for keys in _sorted_groups(workload.keys, scratch):
+        loader = Loader(store.engine)
+        load = SortedLoad(loader, is_open=lambda: True, prefixes=lambda: prefixes, on_loaded=lambda _: None)
+        at = 0
+        while not load.is_done:
+            if load.leftovers:
+                store.put(*unpack_page(load.leftovers.popleft()))
+            elif at < len(keys) and not load.is_full:
+                page, at = keys[at : at + _PAGE_KEYS], at + _PAGE_KEYS
+                load.add(
+                    [pack_full_column(page) + pack_full_column(values.batch(at, len(page)))], is_last=at >= len(keys)
+                )
+            else:
+                sleep(_POLL_SECONDS)
+                store.run_maintenance()
+                load.poll()
+
+
+def _sorted_groups(count: int, scratch: Path) -> Iterator[list[bytes]]:
+    """Yield the keys in sorted groups that do not overlap. The groups wait in files, to keep the memory usage low."""
+    with ExitStack() as stack:
+        files = [stack.enter_context(TemporaryFile(dir=scratch)) for _ in range(256)]
+        for key in map(key_of, range(count)):
+            files[key[_PREFIX.size]].write(key)
+        for file in files:
+            file.seek(0)
+            if keys := sorted(iter(partial(file.read, len(key_of(0))), b"")):
+                yield keys
+
+
+def _settle(store: EngineStore, workload: Workload, loaded: float) -> None:
+    started_at = monotonic()
+    # The backlog of compactions grows with the amount of data.
+    store.settle(extra_seconds=loaded)
     stats = store.engine.stats()
-    written = store.own_written_bytes() or 0
-    sizes = ", ".join(f"L{level} {stats[f'level{level}_bytes'] // _MIB}" for level in range(4))
+    written = (store.own_written_bytes() or 0) + stats["loaded_bytes"]
+    sizes = ", ".join(f"L{level} {stats[f'level{level}_bytes'] // _MIB}" for level in range(5))
     print(
-        f"loaded {workload.keys / loaded:,.0f} keys/s, longest put {longest * 1000:.0f} ms, settled after "
-        f"{monotonic() - started_at - loaded:.0f} s; MiB: {sizes}; tables {stats['tables']}, "
+        f"loaded {workload.keys / loaded:,.0f} keys/s, settled after "
+        f"{monotonic() - started_at:.0f} s; MiB: {sizes}; tables {stats['tables']}, "
         f"write amplification {written / workload.user_bytes:.2f}",
         flush=True,
     )

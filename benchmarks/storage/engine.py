@@ -65,10 +65,10 @@ class EngineStore:
     def scan(self) -> int:
         return sum(1 for _ in self.engine.scan(b"", _LAST_KEY))
 
-    def settle(self) -> None:
+    def settle(self, extra_seconds: float = 0.0) -> None:
         """Flush, and wait until no compaction is due."""
         self.engine.flush()
-        wait_until_quiet(self._is_busy, self._quiet_seconds)
+        wait_until_quiet(self._is_busy, self._quiet_seconds, extra_seconds=extra_seconds)
 
     def compact(self) -> None:
         """Compact everything into one level."""

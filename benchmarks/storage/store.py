@@ -76,14 +76,18 @@ class System:
 
 
 def wait_until_quiet(
-    is_busy: Callable[[], bool], quiet_seconds: float, *, pause: Callable[[float], object] = sleep
+    is_busy: Callable[[], bool],
+    quiet_seconds: float,
+    *,
+    pause: Callable[[float], object] = sleep,
+    extra_seconds: float = 0.0,
 ) -> None:
-    """Poll ``is_busy`` until it has been false for ``quiet_seconds``.
+    """Poll ``is_busy`` until it has been false for ``quiet_seconds``. ``extra_seconds`` extends the time limit.
 
     Raises:
         TimeoutError: The store did not become idle in time.
     """
-    deadline = monotonic() + _SETTLE_SECONDS
+    deadline = monotonic() + _SETTLE_SECONDS + extra_seconds
     # Count polls rather than seconds, because on a loaded machine a single sleep may last for the whole quiet period.
     polls = ceil(quiet_seconds / _POLL_SECONDS)
     remaining_polls = polls
@@ -93,4 +97,4 @@ def wait_until_quiet(
         if is_busy():
             remaining_polls = polls
             if monotonic() > deadline:
-                raise TimeoutError(f"background work did not finish within {_SETTLE_SECONDS:.0f} s")
+                raise TimeoutError(f"background work did not finish within {_SETTLE_SECONDS + extra_seconds:.0f} s")
