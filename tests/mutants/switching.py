@@ -70,7 +70,7 @@ _TESTS = "tests/sim/keyspaces/test_switching.py::"
 MUTANTS = [
     Mutant(
         "switch-is-unconditional", "a late commit loses the writes after a freeze", commit_is_unconditional,
-        by=("switched",), theme=SWARM,
+        test=f"{_TESTS}test_commit_of_an_expired_freeze_is_refused_and_the_command_freezes_again",
     ),
     Mutant(
         "switch-majority-confirms", "a member that missed the freeze keeps serving", majority_confirms,
