@@ -28,6 +28,7 @@ FAMILIES = {
     "kvbus_gossip_status": "gauge",
     "kvbus_gossip_rounds": "counter",
     "kvbus_shed": "counter",
+    "kvbus_limited_requests": "counter",
     "kvbus_keyspace_operations": "counter",
     "kvbus_keyspace_refused": "counter",
     "kvbus_keyspace_received_bytes": "counter",
