@@ -34,7 +34,8 @@ def try_out(mutant: Mutant) -> Trial:
     command = [sys.executable, "-m", "tests.mutants.trial", mutant.name, str(SEEDS)]
     run = subprocess.run(command, capture_output=True, text=True, check=False)
     if run.returncode:
-        return Trial(None, run.stderr.strip().splitlines()[-1], monotonic() - begun)
+        reason = run.stderr.strip().rpartition("\n")[2] or f"the trial exited with status {run.returncode}"
+        return Trial(None, reason, monotonic() - begun)
     found = json.loads(run.stdout)
     by = found["reason"] if found["seed"] is None else ", ".join(found["checkers"])
     return Trial(found["seed"], by, monotonic() - begun)
@@ -52,7 +53,8 @@ def main() -> int:
         trials: list[Trial] = []
         for mutant, trial in zip(chosen, pool.map(try_out, chosen), strict=True):
             trials.append(trial)
-            print(f"{len(trials)} of {len(chosen)}: {mutant.name}", file=sys.stderr, flush=True)
+            outcome = f"NOT CAUGHT: {trial.by}" if trial.seed is None else "caught"
+            print(f"{len(trials)} of {len(chosen)}: {mutant.name} {outcome}", file=sys.stderr, flush=True)
     for mutant, trial in zip(chosen, trials, strict=True):
         word = "[red]NOT CAUGHT[/]" if trial.seed is None else "caught"
         table.add_row(mutant.name, mutant.what, word, str(trial.seed or ""), trial.by, f"{trial.seconds:.1f}")
