@@ -14,12 +14,14 @@ import socket
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from importlib import import_module
-from importlib.util import find_spec
 from multiprocessing import get_context
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import cast
+
+from kvbus.errors import ConfigError
 
 _COMMAND_SECONDS = 90.0
 _RUN = b"!"
@@ -103,10 +105,10 @@ def _run(request: int, out: int, err: int) -> None:
 def _load() -> None:
     for package in _PACKAGES:
         for module in pkgutil.walk_packages(import_module(package).__path__, f"{package}.", onerror=lambda name: None):
-            if not module.name.endswith(".__main__") and (
-                module.name != "kvbus_storage.rocks" or find_spec("rocksdict")
-            ):
-                import_module(module.name)
+            if not module.name.endswith(".__main__"):
+                # A module whose optional extra is not installed fails only in the commands that need it.
+                with suppress(ImportError, ConfigError):
+                    import_module(module.name)
     for name in _ALSO:
         import_module(name)
     # Garbage collection in a child would write to all pages shared with this process, and so copy them.
