@@ -204,8 +204,7 @@ def main() -> None:
     """Print the summary and write the plot."""
     parser = ArgumentParser(prog="python -m benchmarks.endurance_plot", description="Plot an endurance run.")
     parser.add_argument("result", type=Path, help="the file that python -m benchmarks.endurance wrote")
-    default = Path(__file__).resolve().parents[1] / "docs" / "images" / "endurance.svg"
-    parser.add_argument("--output", type=Path, default=default, help="the picture (default: docs/images/endurance.svg)")
+    parser.add_argument("--output", type=Path, default=Path("endurance.svg"), help="the picture (default: %(default)s)")
     arguments = parser.parse_args()
     try:
         report: Report = json.loads(arguments.result.read_text(encoding="utf-8"))
