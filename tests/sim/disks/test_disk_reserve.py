@@ -289,3 +289,19 @@ def test_full_replica_acknowledges_the_records_that_it_already_has():
     assert replica.merge_in([key], [record], write_payload([key], [record]), NO_DIGEST, Effects()) == (lsn, {})
     with pytest.raises(ReadOnly):
         replica.merge_in([key + b"new"], [record], write_payload([key + b"new"], [record]), NO_DIGEST, Effects())
+
+
+def test_leader_refuses_new_data_that_only_a_learner_could_store():
+    world = cluster("cp", ["n2"])
+    client = world.client("n1")
+    for number in range(600):
+        client.put(b"%d" % number, VALUE)
+        world.timeline.run(0.02)
+    assert full_nodes(world) == ["n2"]
+    world.kill("n3")
+    world.skip_directory_wait()
+    world.processes["n3"].disk = type(world.processes["n3"].disk)()
+    world.start("n3")
+    world.timeline.run(8.0)
+    with pytest.raises(ReadOnly, match="the disk is full on n2"):
+        client.put(b"new", VALUE)

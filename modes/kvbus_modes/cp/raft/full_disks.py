@@ -110,11 +110,18 @@ class FullDisks:
                 return at
         return len(entries)
 
-    def majority_error(self, group_id: int) -> ReadOnly | None:
-        """Return the error for new data if full disks leave a group without a majority that can store it."""
+    def majority_error(self, group_id: int, group: Group | None) -> ReadOnly | None:
+        """Return the error for new data if full disks leave a group without a majority that can store it.
+
+        Learners do not count, because they can commit an entry only together with all other members.
+        """
         voters = self._context.topology.raft_voters[group_id]
         reachable = mask_of(voters) & self._context.links.reachable()
-        if (reachable & ~self._members()).bit_count() <= len(voters) // 2 < reachable.bit_count():
+        if not (full := reachable & self._members()):
+            return None
+        followers = group.leader_state.progress if group is not None and group.leader_state is not None else {}
+        learners = mask_of([peer for peer, follower in followers.items() if follower.learner_generation])
+        if (reachable & ~full & ~learners).bit_count() <= len(voters) // 2 < reachable.bit_count():
             return ReadOnly(f"{self.describe(group_id)}: {FULL_DISK_ADVICE}")
         return None
 

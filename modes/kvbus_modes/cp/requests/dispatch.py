@@ -408,7 +408,8 @@ class Dispatcher:
 
         If this node is full and a majority is not, it transfers its leadership instead.
         """
-        reserve, error = self._full_disks.reserve, self._full_disks.majority_error(group_id)
+        reserve = self._full_disks.reserve
+        error = self._full_disks.majority_error(group_id, self._replicas.groups.get(group_id))
         if (
             not error
             and reserve.is_reached
@@ -524,7 +525,8 @@ class Dispatcher:
     def _abort(self, request: PendingRequest, cause: str, now: float, out: Effects) -> None:
         group_id = request.group_request.group
         # The members are reachable in this case, so the usual cause would mislead.
-        reason = self._full_disks.describe(group_id) if self._full_disks.majority_error(group_id) else cause
+        lacks_space = self._full_disks.majority_error(group_id, self._replicas.groups.get(group_id))
+        reason = self._full_disks.describe(group_id) if lacks_space else cause
         if request.is_write and request.phase is not Phase.WAITING:
             self._fail(request, _unknown_outcome(cause, reason), now, out)
             return
