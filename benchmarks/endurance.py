@@ -20,7 +20,7 @@ from typing import Annotated, cast
 import typer
 
 from benchmarks.endurance_checks import LEVEL_MINUTES, backlog_checks, checks
-from benchmarks.endurance_plot import Report, Sample, Spike, draw_or_explain, mean_of, summary
+from benchmarks.endurance_samples import Report, Sample, Spike, mean_of, summary
 from benchmarks.endurance_search import (
     SEARCH_SECONDS,
     SEARCH_TTL_MS,
@@ -38,6 +38,7 @@ from kvbus.core.tick import next_period
 from kvbus.local.launch import readiness
 from kvbus.local.temporary import TemporaryCluster
 from tests.live.polling import poll
+from tests.live.processes import memory_bytes
 
 _SETTINGS = {
     "KVBUS_REPAIR__TOMBSTONE_GRACE_S": "20",
@@ -70,12 +71,10 @@ def main(
     ] = None,
     spike: Annotated[bool, typer.Option("--spike", help="Add two minutes at 3 S, and check the recovery.")] = False,
     result: Annotated[Path, typer.Option("--json", help="The file for the samples.")] = Path("endurance.json"),
-    plot: Annotated[Path, typer.Option(help="The file for the plot.")] = Path("endurance.svg"),
 ) -> None:
     """Run mixed workloads on three nodes, with a rolling restart in the middle. Exit with 1 if a check fails."""
-    for path in (result, plot):
-        if path.is_dir() or not os.access(path.parent, os.W_OK):
-            raise typer.BadParameter(f"cannot write {path}; choose a file in an existing, writable directory")
+    if result.is_dir() or not os.access(result.parent, os.W_OK):
+        raise typer.BadParameter(f"cannot write {result}; choose a file in an existing, writable directory")
     os.environ.update(_SETTINGS)
     # Locks log each retry. The summary counts the calls that fail in the end.
     logging.getLogger("kvbus").setLevel(logging.ERROR)
@@ -96,7 +95,7 @@ def main(
         print(f"{'ok    ' if check.passed else 'FAILED'} {check.text}")
     if round(minutes) < LEVEL_MINUTES:
         print(f"disk usage, memory and backlog are checked for growth only with --minutes {LEVEL_MINUTES} or more")
-    print(f"the samples are in {result}; {draw_or_explain(report, plot)}")
+    print(f"the samples are in {result}")
     raise typer.Exit(0 if all(check.passed for check in outcomes) else 1)
 
 
@@ -249,7 +248,7 @@ async def _sample(cluster: TemporaryCluster, load: Load, seconds: float, cpu_per
         offered=interval.offered,
         refused=interval.refused,
         disk_mib={node.name: _disk_bytes(Path(node.data_dir)) / _MIB for node in nodes},
-        memory_mib={node.name: size / _MIB for node in nodes if (size := _memory_bytes(node.pid))},
+        memory_mib={node.name: size / _MIB for node in nodes if node.pid and (size := memory_bytes(node.pid, "VmRSS"))},
         lag_seconds={
             mode: max(each[f"{mode}_collection_lag_seconds"] for each in stats.values()) for mode in MODES if stats
         },
@@ -280,16 +279,6 @@ def _disk_bytes(folder: Path) -> int:
         with suppress(FileNotFoundError):
             size += file.stat().st_blocks * 512
     return size
-
-
-def _memory_bytes(pid: int | None) -> int:
-    """Return the resident memory of a process and its descendants, such as a node's storage worker."""
-    try:
-        pages = int(Path(f"/proc/{pid}/statm").read_text(encoding="ascii").split()[1])
-        lists = [each.read_text(encoding="ascii") for each in Path(f"/proc/{pid}/task").glob("*/children")]
-    except OSError:
-        return 0
-    return pages * os.sysconf("SC_PAGE_SIZE") + sum(_memory_bytes(int(child)) for child in " ".join(lists).split())
 
 
 if __name__ == "__main__":

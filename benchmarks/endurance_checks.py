@@ -7,7 +7,7 @@ from math import nan
 from statistics import fmean, median
 from typing import NamedTuple
 
-from benchmarks.endurance_plot import Report, Sample, Series, Spike, mean_of, steady_samples, thirds
+from benchmarks.endurance_samples import Report, Sample, Series, Spike, mean_of, steady_samples, thirds
 
 _MODES = ("ap", "cp")
 LEVEL_MINUTES = 15

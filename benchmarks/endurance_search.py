@@ -13,7 +13,7 @@ from http.client import HTTPConnection
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from benchmarks.endurance_plot import Sample
+from benchmarks.endurance_samples import Sample
 
 SEARCH_SECONDS = 300.0
 SEARCH_TTL_MS = 15_000

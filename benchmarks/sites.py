@@ -21,13 +21,13 @@ from typing import Annotated
 
 import typer
 
-from benchmarks.harness.machine import cpu_seconds
 from benchmarks.harness.measurement import VALUE_BYTES
 from benchmarks.loads.open_loop import Measurement, WrongResult, under_load
 from kvbus import AsyncClient, Client, GetReply
 from kvbus.config.data_centres import Sites
 from kvbus.local.temporary import TemporaryCluster
 from tests.live.polling import wait_for
+from tests.live.processes import cpu_seconds
 
 _EAST, _WEST = ("n1", "n2", "n3"), ("n4", "n5", "n6")
 _DELAY_MS = 80
@@ -75,9 +75,9 @@ def write_all(client: Client, keys: int, generation: int = 0) -> None:
 def _is_quiet(cluster: TemporaryCluster) -> bool:
     """Return whether the nodes have finished the background work that follows writes."""
     pids = [node.pid for node in cluster.nodes.values() if node.pid is not None]
-    before = cpu_seconds(pids) or 0.0
+    before = cpu_seconds(*pids)
     sleep(_QUIET_SECONDS)
-    return (cpu_seconds(pids) or 0.0) - before < _QUIET_SECONDS * _QUIET_SHARE * len(pids)
+    return cpu_seconds(*pids) - before < _QUIET_SECONDS * _QUIET_SHARE * len(pids)
 
 
 async def _request(keys: int, generation: int, client: AsyncClient) -> str:

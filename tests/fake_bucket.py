@@ -3,10 +3,8 @@
 import json
 import ssl
 import subprocess
-from contextlib import contextmanager
 from html import escape
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from threading import Thread
 from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
 
@@ -38,7 +36,7 @@ class FakeS3(ThreadingHTTPServer):
     ``refuse(request)`` may return an HTTP status, an error code and a message, which replace the normal response.
     """
 
-    def __init__(self, tls):
+    def __init__(self, tls=None):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"{'https' if tls else 'http'}://127.0.0.1:{self.server_port}"
         if tls:
@@ -115,18 +113,6 @@ class _Handler(BaseHTTPRequestHandler):
 
 def _xml(tag, *content):
     return f"<{tag}>{''.join(content)}</{tag}>"
-
-
-@contextmanager
-def fake_s3(tls=None):
-    with FakeS3(tls) as server:
-        thread = Thread(target=server.serve_forever, args=(0.01,))
-        thread.start()
-        try:
-            yield server
-        finally:
-            server.shutdown()
-            thread.join()
 
 
 def private_tls(folder):

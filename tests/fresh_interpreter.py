@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
+
+from tests.programs import output_of
 
 
 def run(statement: str) -> tuple[float, list[str]]:
@@ -17,6 +18,5 @@ def run(statement: str) -> tuple[float, list[str]]:
     )
     path = [entry for entry in sys.path if entry]
     code = f"import sys; sys.path[:] = {path!r}\n{code}"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    seconds, modules = json.loads(done.stdout)
+    seconds, modules = json.loads(output_of(sys.executable, "-c", code))
     return seconds, modules

@@ -34,6 +34,11 @@ class HandWorker:
         self.jobs.pop(0)()
         return True
 
+    def drain(self) -> None:
+        """Run all queued jobs and their follow-up jobs."""
+        while self.work():
+            pass
+
 
 def _do(job: Callable[[Argument], Result], argument: Argument, done: Callable[[Result | Exception], object]) -> None:
     outcome: Result | Exception

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from threading import Event, Thread
 
-from benchmarks.harness.machine import memory_bytes
+from tests.live.processes import memory_bytes
 
 BEYOND_BUDGET_MIB = 150
 _SAMPLE_SECONDS = 0.1

@@ -7,13 +7,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from time import sleep
 
-from benchmarks.harness.machine import cpu_seconds, least_disturbed, thread_usage
+from benchmarks.harness.machine import least_disturbed, thread_usage
 from benchmarks.harness.measurement import DiskResult, Sample, Scenario, System, SystemName, Work
 from benchmarks.harness.processes import Children
 from benchmarks.systems.etcd import Etcd
 from benchmarks.systems.kvbus_cluster import Kvbus, KvbusCp, KvbusRedis, KvbusSecured, KvbusTags
 from benchmarks.systems.redis import Redis
 from tests.live.polling import poll
+from tests.live.processes import cpu_seconds
 
 # A system is idle if all its servers together use at most this share of a core during one sample.
 _IDLE_CORES = 0.1
@@ -105,11 +106,9 @@ def _wait_until_idle(running: Sequence[System]) -> bool:
 
 def _idle_percent(running: Sequence[System]) -> dict[SystemName, float]:
     _wait_until_idle(running)
-    before = {system.name: cpu_seconds(system.process_ids()) for system in running}
+    before = {system.name: cpu_seconds(*system.process_ids()) for system in running}
     sleep(_IDLE_SECONDS)
-    shares: dict[SystemName, float] = {}
-    for system in running:
-        used, first = cpu_seconds(system.process_ids()), before[system.name]
-        if used is not None and first is not None:
-            shares[system.name] = round((used - first) / _IDLE_SECONDS * 100, 1)
-    return shares
+    return {
+        system.name: round((cpu_seconds(*system.process_ids()) - before[system.name]) / _IDLE_SECONDS * 100, 1)
+        for system in running
+    }

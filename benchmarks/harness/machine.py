@@ -49,28 +49,6 @@ def sync_us(folder: Path) -> float:
     return median(times_us)
 
 
-def cpu_seconds(process_ids: Sequence[int]) -> float | None:
-    """Return the total CPU time that the processes have used, or None if the system does not report it."""
-    ticks = 0
-    for pid in process_ids:
-        try:
-            fields = Path(f"/proc/{pid}/stat").read_text(encoding="ascii", errors="replace").rpartition(")")[2].split()
-        except OSError:
-            return None
-        ticks += int(fields[11]) + int(fields[12])
-    return ticks / os.sysconf("SC_CLK_TCK")
-
-
-def memory_bytes(process_id: int) -> int:
-    """Return the anonymous resident memory of a process and its children, or 0 if the process has exited."""
-    size = 0
-    with suppress(OSError, IndexError):
-        size = int(Path(f"/proc/{process_id}/status").read_bytes().partition(b"RssAnon:")[2].split()[0]) << 10
-        for children in Path(f"/proc/{process_id}/task").glob("*/children"):
-            size += sum(memory_bytes(int(child)) for child in children.read_bytes().split())
-    return size
-
-
 class Usage(NamedTuple):
     """The CPU time and the context switches of some threads since they started."""
 
@@ -81,7 +59,7 @@ class Usage(NamedTuple):
 def thread_usage(process_ids: Sequence[int]) -> Usage | None:
     """Return the usage of all threads and children of the processes, or None if the system does not report it.
 
-    The CPU time is exact, whereas :func:`cpu_seconds` counts clock ticks.
+    The CPU time is exact, whereas :func:`tests.live.processes.cpu_seconds` counts clock ticks.
     """
     if not Path("/proc/self/schedstat").exists():
         return None

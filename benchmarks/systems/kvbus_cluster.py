@@ -37,16 +37,17 @@ _LOADS: dict[Way, str] = {
 
 
 class Kvbus:
-    """A cluster and its load generators. ``folder_name`` names its directory."""
+    """A cluster and its load generators."""
 
     name: SystemName = "kvbus"
+    _folder_name = "kvbus"
     mode = "ap"
     _keyspace_settings = ""
     _is_secured = False
 
-    def __init__(self, children: Children, folder_name: str = "kvbus") -> None:
+    def __init__(self, children: Children) -> None:
         self._children = children
-        self._folder = children.folder / folder_name
+        self._folder = children.folder / self._folder_name
         self._cluster = LocalCluster(self._folder, self._run_kvbus)
         self._prefix: list[str] = []
         self._loads: dict[str, LoadProcess] = {}
@@ -128,9 +129,7 @@ class KvbusCp(Kvbus):
 
     name: SystemName = "kvbus CP"
     mode = "cp"
-
-    def __init__(self, children: Children) -> None:
-        super().__init__(children, "kvbus-cp")
+    _folder_name = "kvbus-cp"
 
 
 class KvbusRedis(Kvbus):
@@ -139,9 +138,7 @@ class KvbusRedis(Kvbus):
     name: SystemName = "kvbus --create"
     mode = "cp"
     _keyspace_settings = '[keyspaces.default]\nmode = "cp"\nplacement = "one"\ntyped = true\nvalue_bytes = 1048576\n'
-
-    def __init__(self, children: Children) -> None:
-        super().__init__(children, "kvbus-redis")
+    _folder_name = "kvbus-redis"
 
 
 class KvbusSecured(Kvbus):
@@ -149,9 +146,7 @@ class KvbusSecured(Kvbus):
 
     name: SystemName = "kvbus secured"
     _is_secured = True
-
-    def __init__(self, children: Children) -> None:
-        super().__init__(children, "kvbus-secured")
+    _folder_name = "kvbus-secured"
 
 
 class KvbusTags(Kvbus):
@@ -160,9 +155,7 @@ class KvbusTags(Kvbus):
     name: SystemName = "kvbus tags"
     mode = "cp"
     _keyspace_settings = '[keyspaces.default]\nmode = "cp"\nplacement = "tags"\n'
-
-    def __init__(self, children: Children) -> None:
-        super().__init__(children, "kvbus-tags")
+    _folder_name = "kvbus-tags"
 
     def start(self) -> None:
         """Start three nodes and write every key once."""

@@ -6,7 +6,6 @@ import asyncio
 import os
 import resource
 import signal
-import subprocess
 import sys
 from collections.abc import Callable, Generator
 from copy import deepcopy
@@ -21,6 +20,7 @@ from kvbus.runtime.disk.interrupt_affinity import disk_cpus
 from kvbus.runtime.process_worker import ProcessWorker
 from kvbus.sim.timeline import Timeline
 from kvbus.sim.worker import InlineWorker
+from tests.programs import run_program
 
 PATIENCE_SECONDS = 60.0
 Pass = Callable[[Callable[[], bool]], None]
@@ -209,7 +209,5 @@ def test_child_processes_of_a_killed_node_write_nothing_to_stderr(tmp_path: Path
     script.write_text(KILLED_NODE)
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
     # The call returns only when the last child process has exited and closed the output pipes.
-    done = subprocess.run(
-        [sys.executable, str(script)], env=environment, capture_output=True, text=True, timeout=60, check=False
-    )
+    done = run_program(sys.executable, str(script), env=environment, timeout=60)
     assert (done.returncode, done.stderr) == (-signal.SIGKILL, "")

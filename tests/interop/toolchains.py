@@ -10,6 +10,8 @@ from shutil import copyfile, which
 
 import pytest
 
+from tests.programs import output_of, run_program
+
 NODE_FOLDER = Path(__file__).parent / "node"
 _SOURCE = Path(__file__).parent / "c" / "client.c"
 _LIBRARIES = ("libzmq", "libcbor")
@@ -27,7 +29,7 @@ _WARNINGS = ("-std=c11", "-Wall", "-Wextra", "-Werror")
 def node_command(folder: Path = NODE_FOLDER, package: str = "zeromq") -> list[str]:
     """Install the Node.js client's locked packages and return its command. Skip the test if that fails."""
     _need("node", "nodejs")
-    version = subprocess.run(["node", "--version"], capture_output=True, text=True, check=True).stdout.strip()
+    version = output_of("node", "--version")
     found = re.match(r"v(\d+)\.", version)
     if found is None or int(found[1]) < _OLDEST_NODE:
         pytest.skip(f"node is {version}: install {_OLDEST_NODE} or newer")
@@ -53,9 +55,7 @@ def _install(folder: Path, package: str) -> None:
 def _complaint(command: Sequence[str], folder: Path) -> str | None:
     """Run a command and return its error output, or None if it succeeded."""
     try:
-        done = subprocess.run(
-            command, cwd=folder, capture_output=True, text=True, check=False, timeout=_INSTALL_TIMEOUT_SECONDS
-        )
+        done = run_program(*command, cwd=folder, timeout=_INSTALL_TIMEOUT_SECONDS)
     except subprocess.TimeoutExpired:
         return f"it took longer than {_INSTALL_TIMEOUT_SECONDS} s"
     return done.stderr[-2000:] if done.returncode else None
@@ -65,15 +65,12 @@ def c_command(folder: Path) -> list[str]:
     """Compile the C client into ``folder`` and return its command; skip where a compiler or a library is missing."""
     _need("cc", "gcc and libc6-dev")
     _need("pkg-config", "pkg-config")
-    flags = subprocess.run(
-        ["pkg-config", "--cflags", "--libs", *_LIBRARIES], capture_output=True, text=True, check=False
-    )
+    flags = run_program("pkg-config", "--cflags", "--libs", *_LIBRARIES)
     if flags.returncode:
         pytest.skip(f"install {' and '.join(_LIBRARIES)} (Debian: libzmq3-dev, libcbor-dev): {flags.stderr.strip()}")
     program = folder / "client"
     compile_it = ["cc", *_WARNINGS, "-O1", str(_SOURCE), *flags.stdout.split(), "-o", str(program)]
-    done = subprocess.run(compile_it, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+    output_of(*compile_it)
     return [str(program)]
 
 
@@ -84,8 +81,7 @@ def java_command(folder: Path) -> list[str]:
         pytest.skip("install Debian's libjeromq-java, libjackson2-databind-java and libjackson2-dataformat-cbor")
     class_path = ":".join(map(str, [folder, *_JARS]))
     compile_it = ["javac", "-cp", class_path, "-d", str(folder), *map(str, _JAVA_FOLDER.glob("*.java"))]
-    done = subprocess.run(compile_it, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+    output_of(*compile_it)
     return ["java", "-cp", class_path, "Driver"]
 
 

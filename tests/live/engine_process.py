@@ -11,8 +11,8 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,6 +21,7 @@ from kvbus.runtime.process_worker import ProcessWorker
 from kvbus_storage import EngineOptions, LsmEngine, open_lsm
 from tests.live.command_server import environment
 from tests.live.polling import wait_for
+from tests.live.processes import children, command_line, running_processes
 from tests.live.written_keys import WrittenKeys, last_number, write
 from tests.workers import HandWorker
 
@@ -94,8 +95,7 @@ class EngineProcess:
 
     def workers(self) -> list[int]:
         """Return the process ids of the writer's workers."""
-        children = Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text(encoding="ascii").split()
-        return [int(child) for child in children if _is_worker(int(child))]
+        return [child for child in children(self.pid) if b"spawn_main" in command_line(child)]
 
     def kill(self) -> Line:
         """Send SIGKILL to the writer, but not to its worker, and return the writer's last line."""
@@ -117,11 +117,32 @@ class EngineProcess:
             os.killpg(self.pid, signal.SIGKILL)
         self._process.wait()
         wait_for(
-            lambda: not _runs_in_group(self.pid),
+            lambda: all(each.group != self.pid for each in running_processes()),
             f"a part of {self.pid} still runs",
             seconds=_END_SECONDS,
             pause_seconds=_POLL_SECONDS,
         )
+
+
+@contextmanager
+def writing(folder: Path, output: Path, within: Sequence[str] = ()) -> Iterator[EngineProcess]:
+    """Run a writer process, and kill it and its worker afterwards."""
+    process = EngineProcess(folder, output, within)
+    try:
+        yield process
+    finally:
+        process.clear()
+
+
+def check_crashes(crashes: Iterable[tuple[Line, Path]]) -> None:
+    """Check the folder after each crash, given the writer's last line. The crashes must have met background work."""
+    keys, rounds, stored, flushes, compactions = WrittenKeys(), 0, 0, 0, 0
+    for line, folder in crashes:
+        rounds, flushes, compactions = rounds + 1, flushes + line.flushes, compactions + line.compactions
+        stored = check_folder(folder, keys, max(line.number, stored))
+    assert stored > 100 * rounds
+    assert flushes > rounds
+    assert compactions > rounds // 2
 
 
 def check_folder(folder: Path, keys: WrittenKeys, acknowledged: int) -> int:
@@ -143,22 +164,6 @@ def check_folder(folder: Path, keys: WrittenKeys, acknowledged: int) -> int:
     finally:
         disk.close()
     return stored
-
-
-def _runs_in_group(group: int) -> bool:
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(FileNotFoundError, ProcessLookupError):
-            state, _, its_group = stat.read_text(encoding="utf-8", errors="replace").rpartition(")")[2].split()[:3]
-            if int(its_group) == group and state not in "ZX":
-                return True
-    return False
-
-
-def _is_worker(pid: int) -> bool:
-    try:
-        return b"spawn_main" in Path(f"/proc/{pid}/cmdline").read_bytes()
-    except OSError:
-        return False
 
 
 async def _write_without_end(folder: str) -> None:

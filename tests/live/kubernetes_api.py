@@ -16,6 +16,7 @@ import pytest
 
 from tests.live.polling import wait_for
 from tests.live.ports import free_base_port
+from tests.programs import run_program
 from tests.tidy.tree import CHECKOUT
 
 _PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "openssl")
@@ -41,7 +42,7 @@ class ControlPlane:
         self.environment = {"PATH": os.environ["PATH"], "HOME": str(folder), "KUBECONFIG": str(folder / "kubeconfig")}
 
     def run(self, *command, check=True):
-        done = subprocess.run(command, env=self.environment, cwd=CHECKOUT, capture_output=True, text=True, check=False)
+        done = run_program(*command, env=self.environment, cwd=CHECKOUT)
         assert not (check and done.returncode), done.stderr
         return done
 

@@ -23,6 +23,7 @@ from kvbus.local.launch import readiness, start, wait_until_ready
 from tests.live.command_server import CommandServer
 from tests.live.polling import poll, wait_for
 from tests.live.ports import free_base_port
+from tests.live.processes import status_bytes
 from tests.live.wire_socket import WireSocket, code_of
 
 KEYS_VARIABLE = "KVBUS_TEST_KEYS"
@@ -233,15 +234,7 @@ class LocalCluster:
 
     def memory_kib(self, name: str) -> int:
         """Return the node's anonymous resident memory (RssAnon)."""
-        status = Path(f"/proc/{self.pid(name)}/status").read_text(encoding="ascii")
-        found = re.search(r"^RssAnon:\s+(\d+) kB$", status, re.MULTILINE)
-        assert found is not None
-        return int(found[1])
-
-    def processor_seconds(self, name: str) -> float:
-        """Return the CPU time that the node has used."""
-        fields = Path(f"/proc/{self.pid(name)}/stat").read_text(encoding="ascii").rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        return status_bytes(self.pid(name)) >> 10
 
     def largest_mappings(self, name: str) -> str:
         """Return the size in KiB and the name of the node's five largest mappings, by anonymous memory."""

@@ -21,6 +21,7 @@ from kvbus.cli.faults.lab.namespaces import check_machine
 from kvbus.errors import ConfigError
 from tests.live.local_cluster import DIE_WITH_PARENT
 from tests.live.polling import wait_for
+from tests.programs import output_of, run_program
 
 _PACKAGES = {
     "fallocate": "util-linux",
@@ -56,8 +57,7 @@ class PrivateMounts:
 
     def run(self, *command: str) -> None:
         """Run a command in the namespace, which must succeed."""
-        done = subprocess.run((*self.within, *command), capture_output=True, text=True, check=False)
-        assert done.returncode == 0, f"{' '.join(command)}: {done.stderr}"
+        output_of(*self.within, *command)
 
     def mount_memory(self, folder: Path, size_bytes: int) -> None:
         """Mount an empty tmpfs at ``folder``."""
@@ -133,7 +133,7 @@ def _skip_for(reason: str) -> None:
 @cache
 def _why_no_memory_mount() -> str:
     command = ["unshare", "--mount", "mount", "--types", "tmpfs", "kvbus-test", "/mnt"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    done = run_program(*command)
     return f"cannot mount in a namespace (in a container: --privileged): {done.stderr}" if done.returncode else ""
 
 
@@ -141,7 +141,7 @@ def _why_no_memory_mount() -> str:
 def _why_no_image_mount() -> str:
     script = 'set -e; image=$(mktemp); trap "rm $image" EXIT; truncate --size 4M "$image"; mkfs.ext4 -q -F "$image"; '
     command = ["unshare", "--mount", "sh", "-c", script + 'mount -o loop "$image" /mnt; umount /mnt']
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    done = run_program(*command)
     return f"cannot mount an ext4 image through a loop device: {done.stderr}" if done.returncode else ""
 
 

@@ -53,12 +53,6 @@ def need(program: str) -> None:
         pytest.skip(f"there is no {program}; install it")
 
 
-def output_of(*command: str, **options) -> str:
-    done = subprocess.run(command, capture_output=True, text=True, check=False, **options)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout.strip()
-
-
 def ioredis_command(gateway: RedisGateway) -> list[str]:
     return [*node_command(NODE_FOLDER, "ioredis"), str(gateway.port)]
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from socketserver import BaseServer
 from threading import Event, Thread
 from time import sleep
 
@@ -19,3 +20,13 @@ def in_threads(is_over: Event, works: Iterable[Callable[[], object]], *, apart_s
         is_over.set()
         for thread in threads:
             thread.join()
+
+
+@contextmanager
+def serving(server: BaseServer) -> Iterator[BaseServer]:
+    """Run a server in a thread, and close it after the block."""
+    with server, in_threads(Event(), [lambda: server.serve_forever(0.01)]):
+        try:
+            yield server
+        finally:
+            server.shutdown()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -15,6 +14,7 @@ from rich.table import Table
 
 from tests.mutants.catalogue import CATALOGUE
 from tests.mutants.planting import Mutant
+from tests.programs import run_program
 
 SEEDS = 200
 
@@ -32,7 +32,7 @@ def try_out(mutant: Mutant) -> Trial:
     """Run one trial in a separate process, because an injected bug cannot be removed."""
     begun = monotonic()
     command = [sys.executable, "-m", "tests.mutants.trial", mutant.name, str(SEEDS)]
-    run = subprocess.run(command, capture_output=True, text=True, check=False)
+    run = run_program(*command)
     if run.returncode:
         reason = run.stderr.strip().rpartition("\n")[2] or f"the trial exited with status {run.returncode}"
         return Trial(None, reason, monotonic() - begun)

@@ -18,10 +18,20 @@ def emptied(world: World, name: str) -> MemoryDisk:
     return own
 
 
-def restart(world, name):
-    world.kill(name)
+def start_with(world: World, name: str, disk: MemoryDisk | None) -> None:
+    """Start a stopped node. A ``disk`` replaces its own, and the peers accept the new directory without a wait."""
+    if disk is not None:
+        world.processes[name].disk = disk
+        world.skip_directory_wait()
     world.start(name)
-    world.timeline.run(5)
+
+
+def restart(world: World, name: str, disk: MemoryDisk | None = None, *, run_seconds: float = 5) -> None:
+    """Kill a node and start it again, as :func:`start_with` does."""
+    world.kill(name)
+    start_with(world, name, disk)
+    if run_seconds:
+        world.timeline.run(run_seconds)
 
 
 def restart_with_backup(world: World, name: str, stamp: str) -> MemoryDisk:

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvbus.testing import Operation
+from tests.programs import run_program
 from tests.tidy.tree import CHECKOUT
 
 _PAGE = (CHECKOUT / "docs/reference/histories.md").read_text(encoding="utf-8")
@@ -32,14 +33,7 @@ def test_an_example_prints_what_the_page_shows(code: str, command: str, printed:
     for name, content in _FILES.items():
         (tmp_path / name).write_text(content, encoding="utf-8")
     environment = {name: value for name, value in _ENVIRONMENT.items() if name != "COLUMNS"}
-    done = subprocess.run(
-        [sys.executable, "-m", "kvbus", *command.split()],
-        cwd=tmp_path,
-        env=environment,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    done = run_program(sys.executable, "-m", "kvbus", *command.split(), cwd=tmp_path, env=environment)
     assert [line.rstrip() for line in done.stdout.splitlines()] == printed.splitlines()
     assert (done.returncode, done.stderr) == (int(code), "")
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import sys
 
+from tests.programs import output_of
 from tests.tidy.tree import CHECKOUT
 
 TOO_HEAVY_FOR_A_CLIENT = (
@@ -21,10 +21,7 @@ def loaded_by(statement: str) -> list[str]:
     """Run ``statement`` in a fresh interpreter and return the names of all loaded modules."""
     code = f"{statement}\nimport json, sys\njson.dump(sorted(sys.modules), sys.stdout)"
     path = os.pathsep.join(str(CHECKOUT / package) for package in (".", "modes", "storage"))
-    run = subprocess.run(
-        [sys.executable, "-c", code], env={**os.environ, "PYTHONPATH": path}, capture_output=True, text=True, check=True
-    )
-    modules: list[str] = json.loads(run.stdout)
+    modules: list[str] = json.loads(output_of(sys.executable, "-c", code, env={**os.environ, "PYTHONPATH": path}))
     return modules
 
 

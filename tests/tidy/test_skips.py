@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.programs import run_program
 from tests.tidy.tree import CHECKOUT
 
 _PLANTED = {
@@ -40,7 +41,7 @@ def _run(folder: Path, planted: dict[str, str], ci: str) -> subprocess.Completed
         "--continue-on-collection-errors",
     ]
     environment = {**os.environ, "KVBUS_CI": ci, "COLUMNS": "200", "GITHUB_ACTIONS": "true"}
-    return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+    return run_program(*command, cwd=folder, env=environment)
 
 
 @pytest.fixture(scope="module")

@@ -18,6 +18,7 @@ from tests.live.command_server import environment
 from tests.live.local_cluster import run_kvbus
 from tests.live.polling import wait_for
 from tests.live.ports import free_base_port
+from tests.programs import run_program
 from tests.tidy.tree import CHECKOUT
 
 PAGE = CHECKOUT / "docs/operations/disaster-recovery.md"
@@ -32,7 +33,7 @@ def steps(folder, ports):
 
 
 def shell(command):
-    return subprocess.run(["bash", "-c", command], capture_output=True, text=True, check=False)
+    return run_program("bash", "-c", command)
 
 
 def interrupt(arguments, client):

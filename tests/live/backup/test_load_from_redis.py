@@ -14,7 +14,8 @@ from kvbus.transfer.redis_source import RedisSource, Target
 from tests.live.cluster_commands import run_on
 from tests.live.local_cluster import local_cluster
 from tests.live.ports import free_base_port
-from tests.live.redis_gateway import PATIENT, need, output_of, redis_gateway, running
+from tests.live.redis_gateway import PATIENT, need, redis_gateway, running
+from tests.programs import output_of
 
 PASSWORD = "s3cret-word"
 BINARY = b"\xff\x00\r\n"

@@ -15,7 +15,7 @@ from time import monotonic
 import pytest
 
 from tests.live import polling
-from tests.live.process_memory import is_alive
+from tests.live.processes import children, is_alive
 
 OWNER = """
 import json, os, sys, time
@@ -33,10 +33,6 @@ with TemporaryCluster(2) as cluster:
 """
 TORTURE = [sys.executable, "-m", "kvbus", "torture", "--seeds", "1-500", "--jobs", "2"]
 wait_for = partial(polling.wait_for, seconds=15, pause_seconds=0.05)
-
-
-def children(pid: int) -> list[int]:
-    return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text(encoding="ascii").split()]
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
 
 import pytest
 
 from tests.live.local_cluster import local_cluster
+from tests.programs import run_program
 
 
 def kvbus(*arguments):
     command = [sys.executable, "-m", "kvbus", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, errors="replace", check=False, timeout=60)
+    return run_program(*command, errors="replace", timeout=60)
 
 
 @pytest.mark.parametrize("host", ["a..b", "x" * 64])

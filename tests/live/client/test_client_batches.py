@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import copy
 import pickle
-import subprocess
 import sys
 import warnings
 from collections.abc import Callable, Generator
@@ -16,6 +15,7 @@ import pytest
 from kvbus import AsyncClient, Client, PutReply, Unreachable
 from kvbus.errors import BadRequest, ClientError
 from tests.fake_node import FakeNode, FakeStore
+from tests.programs import run_program
 
 ITEMS = [("a", "1"), ("", "2"), ("b", "3"), ("", "4")]
 KEYS = [key for key, _ in ITEMS]
@@ -106,8 +106,8 @@ def main():
 
 main()
 """
-    done = subprocess.run([sys.executable, "-c", code, address], timeout=60, check=True, capture_output=True, text=True)
-    assert (done.stdout, done.stderr) == ("key must not be empty\n", "")
+    done = run_program(sys.executable, "-c", code, address, timeout=60)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "key must not be empty\n", "")
 
 
 def use(address: str, batch: Callable[[Client], object], then: Callable[[Client], object]) -> None:

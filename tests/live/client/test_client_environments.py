@@ -20,6 +20,7 @@ import pytest
 from kvbus import AsyncClient, Client, Siblings
 from kvbus.errors import ClientError, ConfigError, NoQuorum, RequestTimeout
 from tests.fake_node import FakeNode, FakeStore
+from tests.programs import run_program
 
 
 @pytest.fixture
@@ -247,10 +248,8 @@ def beat():
 threading.Thread(target=beat, daemon=True).start()
 time.sleep(0.2)
 """
-    done = subprocess.run(
-        [sys.executable, "-c", code, node.address], timeout=60, check=True, capture_output=True, text=True
-    )
-    assert done.stderr == ""
+    done = run_program(sys.executable, "-c", code, node.address, timeout=60)
+    assert (done.returncode, done.stderr) == (0, "")
 
 
 @pytest.mark.parametrize("address", ["'127.0.0.1':7400", "${HOST}:7400", "*:7400", "a b:7400", "[::1:7400"])

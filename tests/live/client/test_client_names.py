@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import subprocess
 import sys
 from collections.abc import Callable, Generator
 from socket import AF_INET, SOCK_STREAM, gaierror
@@ -16,6 +15,7 @@ from kvbus import AsyncClient, Client
 from kvbus.client import Unreachable
 from kvbus.client.machine.state_machine import Routing
 from tests.fake_node import FakeNode, FakeStore
+from tests.programs import run_program
 
 Tell = Callable[..., None]
 
@@ -122,10 +122,8 @@ if child:
     assert os.waitpid(child, 0)[1] == 0
     print("both")
 """
-    done = subprocess.run(
-        [sys.executable, "-c", code, node.address], timeout=60, check=True, capture_output=True, text=True
-    )
-    assert (done.stdout, done.stderr) == ("both\n", "")
+    done = run_program(sys.executable, "-c", code, node.address, timeout=60)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "both\n", "")
 
 
 def test_name_is_resolved_when_no_thread_can_be_started(

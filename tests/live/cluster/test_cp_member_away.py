@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from pathlib import Path
 from random import Random
 from threading import Event, Thread
@@ -14,7 +13,7 @@ from kvbus.errors import ClientError
 from kvbus.local.launch import readiness
 from tests.live.local_cluster import LocalCluster, unstarted_cluster
 from tests.live.polling import wait_for
-from tests.live.process_memory import rss_anon_bytes
+from tests.live.processes import memory_bytes
 
 MEMORY_BYTES, MARGIN_BYTES = 64 << 20, 150_000_000
 WRITERS, KEYS, BATCH = 3, 700, 20
@@ -53,17 +52,6 @@ class Writer:
                 self.written |= items
 
 
-def memory_bytes(nodes: LocalCluster) -> int:
-    """Return the highest anonymous memory use of any node, including its worker."""
-    found = [0]
-    for node in nodes.nodes.values():
-        if node.pid and node.is_running():
-            with suppress(FileNotFoundError):
-                children = Path(f"/proc/{node.pid}/task/{node.pid}/children").read_text(encoding="ascii").split()
-                found.append(sum(map(rss_anon_bytes, [node.pid, *map(int, children)])))
-    return max(found)
-
-
 def wait_for_leaders(nodes: LocalCluster) -> None:
     """Wait until each node knows a leader for every partition and is no longer a learner in any."""
 
@@ -87,7 +75,7 @@ def test_down_member_causes_no_stall_or_memory_growth_and_catches_up(tmp_path: P
         writers = [Writer(nodes, number) for number in range(WRITERS)]
         begun, most = monotonic(), 0
         while monotonic() < begun + AWAY_SECONDS:
-            most = max(most, memory_bytes(nodes))
+            most = max(most, *(memory_bytes(nodes.pid(name)) for name in ("n1", "n2")))
             sleep(0.1)
         longest = max(writer.longest for writer in writers)
         nodes.start_within({"n3": ()})

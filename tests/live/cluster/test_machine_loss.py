@@ -20,6 +20,7 @@ from kvbus.errors import ClientError
 from tests.live.command_server import environment
 from tests.live.polling import wait_for
 from tests.live.private_mounts import need_lab
+from tests.programs import output_of
 from tests.tidy.tree import CHECKOUT
 
 ADDRESSES = ["10.0.0.1:7400", "10.0.0.2:7400", "10.0.0.3:7400"]
@@ -51,11 +52,7 @@ def test_losing_a_machine_loses_no_data_and_leaves_both_modes_available(tmp_path
     (tmp_path / "stage").mkdir()
     enter = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
     stage = [CHECKOUT / "tests/live/machines/stage.sh", tmp_path / "stage", tmp_path / "script.sh", sys.executable]
-    done = subprocess.run(
-        [*enter, *stage], cwd=tmp_path, env=environment(), capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    print(done.stdout.splitlines()[-1])
+    print(output_of(*enter, *stage, cwd=tmp_path, env=environment()).splitlines()[-1])
 
 
 def connect(**options):

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
 import sys
 from pathlib import Path
 
@@ -16,6 +15,7 @@ import pytest
 from tests.live.command_server import environment
 from tests.live.private_mounts import need_lab
 from tests.monitoring import need_promtool
+from tests.programs import output_of
 from tests.tidy.tree import CHECKOUT
 
 MACHINES = CHECKOUT / "tests/live/machines"
@@ -63,13 +63,17 @@ def test_documented_commands_install_upgrade_and_replace_machines(tmp_path: Path
     (tmp_path / "page.sh").write_text(script, encoding="utf-8")
     (tmp_path / "stage").mkdir()
     enter = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
-    done = subprocess.run(
-        [*enter, str(MACHINES / "stage.sh"), str(tmp_path / "stage"), str(tmp_path / "page.sh"), sys.executable],
-        cwd=tmp_path, env=environment(), capture_output=True, text=True, check=False,
-    )  # fmt: skip
-    assert done.returncode == 0, done.stdout + done.stderr
+    output = output_of(
+        *enter,
+        str(MACHINES / "stage.sh"),
+        str(tmp_path / "stage"),
+        str(tmp_path / "page.sh"),
+        sys.executable,
+        cwd=tmp_path,
+        env=environment(),
+    )
     assert '"10.0.0.4:7403"' in (tmp_path / "prod" / "monitoring" / "targets.yml").read_text(encoding="utf-8")
-    *_, seen = done.stdout.partition("beer\n5\n1\n4\n1\n1\n1\n")
+    *_, seen = output.partition("beer\n5\n1\n4\n1\n1\n1\n")
     assert [(node["name"], node["status"]) for node in json.loads(seen)["nodes"]] == [
         ("a", "up"), ("b", "up"), ("c", "up"),
-    ], done.stdout  # fmt: skip
+    ], output  # fmt: skip

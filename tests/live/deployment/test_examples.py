@@ -10,6 +10,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.live.local_cluster import local_cluster
+from tests.programs import run_program
 from tests.tidy.tree import CHECKOUT
 
 EXAMPLES = CHECKOUT / "examples"
@@ -32,9 +33,7 @@ def programs(tmp_path_factory):
 
 
 def run(*arguments, folder):
-    result = subprocess.run(
-        [sys.executable, *arguments], cwd=folder, capture_output=True, text=True, timeout=120, check=False
-    )
+    result = run_program(sys.executable, *arguments, cwd=folder, timeout=120)
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
 
@@ -75,7 +74,7 @@ def test_example_test_passes(programs, mode):
 @pytest.mark.parametrize("mode", ["real", "sim"])
 def test_wishlist_test_fails_only_for_the_lossy_version(programs, mode):
     command = [sys.executable, "-m", "pytest", "-q", "test_wishlist.py", "--kvbus-mode", mode]
-    output = subprocess.run(command, cwd=programs, capture_output=True, text=True, timeout=120, check=False).stdout
+    output = run_program(*command, cwd=programs, timeout=120).stdout
     assert "FAILED test_wishlist.py::test_no_wish_is_lost[LossyWishlist]" in output
     assert re.search(r"assert \['(bike|kite)'\] == \['bike', 'kite'\]", output)
     assert "1 failed, 1 passed" in output

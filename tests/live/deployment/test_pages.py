@@ -14,6 +14,7 @@ import pytest
 from kvbus.client import Client
 from kvbus.local.toml_writer import toml_text
 from tests.live.local_cluster import local_cluster
+from tests.programs import output_of, run_program
 from tests.tidy.tree import CHECKOUT
 
 RECIPES = "docs/guides/recipes.md"
@@ -76,13 +77,13 @@ def recipe(addresses: list[str], text: str) -> Iterator[IO[str]]:
 )
 def test_the_examples_run(addresses: list[str], page: str) -> None:
     program = "\n".join(block for block in examples(page, addresses) if block not in endless_recipes(addresses))
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+    output_of(sys.executable, "-c", program)
 
 
 def test_first_put_and_get_of_the_protocol_print_the_documented_replies(addresses: list[str]) -> None:
     (program,) = examples("kvbus/wire/PROTOCOL.md", addresses)
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
+    done = run_program(sys.executable, "-c", program, timeout=60)
+    assert done.returncode == 0, done.stderr
     replies = "".join(re.findall(r"^# (.*\n)", program, re.MULTILINE))
     assert re.fullmatch(re.escape(replies).replace(re.escape("'...'"), ".+"), done.stdout), done.stdout
 

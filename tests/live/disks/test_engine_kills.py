@@ -5,16 +5,15 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from random import Random
-from time import monotonic, sleep
+from time import sleep
 
 import pytest
 
-from tests.live.engine_process import EngineProcess, Line, check_folder
+from tests.live.engine_process import Line, check_crashes, check_folder, writing
 from tests.live.polling import wait_for
-from tests.live.process_memory import is_alive
+from tests.live.processes import is_alive
 from tests.live.written_keys import WrittenKeys
 
 SEED = 20_261_123
@@ -22,54 +21,29 @@ _MOST_FLUSHES = 4
 _GONE_SECONDS = 20.0
 
 
-@contextmanager
-def writing(folder: Path, output: Path) -> Iterator[EngineProcess]:
-    """Run a writer process, and kill it and its worker afterwards."""
-    process = EngineProcess(folder, output)
-    try:
-        yield process
-    finally:
-        process.clear()
-
-
-def _one_life(folder: Path, output: Path, random: Random) -> Line:
-    """Start a writer and kill it at a random moment, sometimes during recovery."""
-    with writing(folder, output) as process:
-        if random.random() < 0.8:
-            process.wait_until_written(random.randrange(_MOST_FLUSHES))
-            sleep(random.uniform(0.0, 0.05))
-        else:
-            sleep(random.uniform(0.05, 0.4))
-        return process.kill()
-
-
-def _run_rounds(tmp_path: Path, rounds: int) -> None:
-    random, begun = Random(SEED), monotonic()
-    folder, output = tmp_path / "data", tmp_path / "output"
-    keys = WrittenKeys()
-    stored = flushes = compactions = 0
+def _kills(place: Path, rounds: int) -> Iterator[tuple[Line, Path]]:
+    """Start writers and kill each at a random moment, sometimes during recovery."""
+    random = Random(SEED)
     for _ in range(rounds):
-        line = _one_life(folder, output, random)
-        flushes, compactions = flushes + line.flushes, compactions + line.compactions
-        stored = check_folder(folder, keys, max(line.number, stored))
-    print(
-        f"{rounds} rounds in {monotonic() - begun:.0f} s: {stored} numbers, {flushes} flushes, "
-        f"{compactions} compactions; seed {SEED}"
-    )
-    assert stored > 100 * rounds
-    assert flushes > rounds
-    assert compactions > rounds // 2
+        with writing(place / "data", place / "output") as process:
+            if random.random() < 0.8:
+                process.wait_until_written(random.randrange(_MOST_FLUSHES))
+                sleep(random.uniform(0.0, 0.05))
+            else:
+                sleep(random.uniform(0.05, 0.4))
+            line = process.kill()
+        yield line, place / "data"
 
 
 @pytest.mark.slow
 def test_acknowledged_writes_survive_twenty_kills(tmp_path: Path) -> None:
-    _run_rounds(tmp_path, 20)
+    check_crashes(_kills(tmp_path, 20))
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_acknowledged_writes_survive_two_hundred_kills(tmp_path: Path) -> None:
-    _run_rounds(tmp_path, 200)
+    check_crashes(_kills(tmp_path, 200))
 
 
 def test_flushes_continue_after_the_worker_is_killed(tmp_path: Path) -> None:

@@ -12,18 +12,18 @@ import signal
 import struct
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from random import Random
-from time import monotonic, sleep
+from time import sleep
 
 import pytest
 
 from kvbus.local.process import send_signal
 from tests.live.command_server import environment
-from tests.live.engine_process import EngineProcess, Line, check_folder
+from tests.live.engine_process import Line, check_crashes, writing
 from tests.live.polling import wait_for
 from tests.live.private_mounts import PrivateMounts, make_image, need_images
-from tests.live.written_keys import WrittenKeys
 
 SEED = 20_261_124
 _SHUTDOWN = 0x8004587D
@@ -73,55 +73,36 @@ def loop_devices(image: Path) -> list[str]:
     return [str(file) for file in backing if file.read_text(encoding="utf-8").strip() == str(image)]
 
 
-def _one_life(mounts: PrivateMounts, mounted: Path, output: Path, random: Random) -> Line:
-    """Run a writer on the mounted image, shut the file system down and return the writer's last line."""
-    process = EngineProcess(mounted / "data", output, mounts.within)
-    try:
-        process.wait_until_written(random.randrange(_MOST_FLUSHES))
-        sleep(random.uniform(0.0, 0.05))
-        shut_down(mounts.view(mounted))
-        code = process.wait(_EXIT_SECONDS)
-        assert code == 1, f"the writer ended with {code}: {process.errors}"
-        return process.line()
-    finally:
-        process.clear()
-
-
-def _run_rounds(place: Path, rounds: int) -> None:
-    random, begun = Random(SEED), monotonic()
-    image, mounted = place / "image", place / "mounted"
+def _shutdowns(place: Path, rounds: int) -> Iterator[tuple[Line, Path]]:
+    """Run writers on a mounted image, shut the file system down under each, and mount it again."""
+    random, image, mounted = Random(SEED), place / "image", place / "mounted"
     mounted.mkdir()
     make_image(image, _IMAGE_BYTES)
-    keys = WrittenKeys()
-    stored = flushes = compactions = 0
     for _ in range(rounds):
         with PrivateMounts() as mounts:
             mounts.mount_image(image, mounted)
-            line = _one_life(mounts, mounted, place / "output", random)
+            with writing(mounted / "data", place / "output", mounts.within) as process:
+                process.wait_until_written(random.randrange(_MOST_FLUSHES))
+                sleep(random.uniform(0.0, 0.05))
+                shut_down(mounts.view(mounted))
+                assert process.wait(_EXIT_SECONDS) == 1, process.errors
+                line = process.line()
             mounts.unmount(mounted)
             mounts.mount_image(image, mounted)
-            stored = check_folder(mounts.view(mounted) / "data", keys, max(line.number, stored))
+            yield line, mounts.view(mounted) / "data"
             mounts.unmount(mounted)
-        flushes, compactions = flushes + line.flushes, compactions + line.compactions
-    print(
-        f"{rounds} rounds in {monotonic() - begun:.0f} s: {stored} numbers, {flushes} flushes, "
-        f"{compactions} compactions; seed {SEED}"
-    )
     assert loop_devices(image) == []
-    assert stored > 100 * rounds
-    assert flushes > rounds
-    assert compactions > rounds // 2
 
 
 @pytest.mark.slow
 def test_acknowledged_writes_survive_five_file_system_shutdowns(tmp_path: Path) -> None:
-    _run_rounds(tmp_path, 5)
+    check_crashes(_shutdowns(tmp_path, 5))
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_acknowledged_writes_survive_a_hundred_file_system_shutdowns(tmp_path: Path) -> None:
-    _run_rounds(tmp_path, 100)
+    check_crashes(_shutdowns(tmp_path, 100))
 
 
 def test_shutdown_loses_unsynced_data(tmp_path: Path) -> None:

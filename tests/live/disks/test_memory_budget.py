@@ -15,7 +15,7 @@ import pytest
 from tests.live import loading_process
 from tests.live.command_server import environment
 from tests.live.loading_process import VALUE_BYTES, key_of
-from tests.live.process_memory import rss_anon_bytes
+from tests.live.processes import memory_bytes, status_bytes
 
 _MEMORY_BYTES = 64 << 20
 _MARGIN_BYTES = 150_000_000
@@ -36,11 +36,10 @@ class Sample(NamedTuple):
 
 
 def take_sample(pid: int, output: Path) -> Sample:
-    children = Path(f"/proc/{pid}/task/{pid}/children").read_text(encoding="ascii").split()
-    process, below = rss_anon_bytes(pid), sum(rss_anon_bytes(int(child)) for child in children)
+    total, process = memory_bytes(pid), status_bytes(pid)
     lines = output.read_text(encoding="ascii").splitlines()
     phase, _, engine_says = (lines[-1] if lines else "start 0").partition(" ")
-    return Sample(process + below, process, below, phase, int(engine_says or 0))
+    return Sample(total, process, total - process, phase, int(engine_says or 0))
 
 
 @pytest.mark.long

@@ -15,6 +15,7 @@ pytest.importorskip("rocksdict")
 from kvbus.client import Client
 from kvbus.errors import ClientError
 from tests.live.local_cluster import local_cluster
+from tests.programs import output_of
 
 _KEYS = [b"rocks-%03d" % number for number in range(200)]
 _ENTER = ("unshare", "--mount", "--map-root-user")
@@ -140,6 +141,5 @@ def enclosure(tmp_path: Path) -> Path:
 @pytest.mark.parametrize("then", [_MENDED, _KILLED], ids=["repaired", "killed"])
 def test_a_full_disk_refuses_writes_until_there_is_space_and_loses_nothing(enclosure: Path, then: str) -> None:
     command = [*_ENTER, sys.executable, "-c", f"import sys; sys.path[:0] = {sys.path!r}\n{_UNTIL_FULL}{then}"]
-    run = subprocess.run([*command, str(enclosure)], capture_output=True, text=True, check=False, timeout=100)
-    assert run.returncode == 0, run.stderr
+    output_of(*command, str(enclosure), timeout=100)
     assert os.listdir(enclosure) == []

@@ -27,6 +27,7 @@ from tests.live import polling
 from tests.live.http_fuzzer import fuzz
 from tests.live.http_gateway import Http, http_gateway
 from tests.live.local_cluster import local_cluster, run_kvbus
+from tests.programs import output_of
 from tests.tidy.tree import CHECKOUT
 
 KEYSPACES = """
@@ -287,9 +288,7 @@ def example(language, http):
 def run(*command):
     if shutil.which(command[0]) is None:
         pytest.skip(f"{command[0]} is not installed")
-    done = subprocess.run(command, capture_output=True, text=True, env={**os.environ, "no_proxy": "*"}, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout.strip()
+    return output_of(*command, env={**os.environ, "no_proxy": "*"})
 
 
 def test_curl_example_prints_its_transcript(http):

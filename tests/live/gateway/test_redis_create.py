@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.live.local_cluster import local_cluster, run_kvbus
-from tests.live.process_memory import GATEWAY_MIB, NODE_MIB, peak_mib
+from tests.live.processes import GATEWAY_MIB, NODE_MIB, peak_mib
 from tests.live.redis_gateway import PATIENT, redis_gateway
 
 

@@ -23,10 +23,10 @@ from tests.live.redis_gateway import (
     Visitor,
     express_server,
     ioredis_command,
-    output_of,
     redis_gateway,
     running,
 )
+from tests.programs import output_of
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 

@@ -15,15 +15,16 @@ import pytest
 import redis
 
 from tests.live.local_cluster import local_cluster, run_kvbus
+from tests.live.processes import status_bytes
 from tests.live.redis_gateway import (
     PATIENT,
     Visitor,
     express_server,
     ioredis_command,
     need,
-    output_of,
     redis_gateway,
 )
+from tests.programs import output_of
 
 KEYSPACES = '[keyspaces.default]\nmode = "cp"\nplacement = "one"\ntyped = true\n'
 
@@ -114,17 +115,13 @@ def test_go_example_holds_and_releases_a_lock(gateway, tmp_path):
 
 
 def test_client_that_never_reads_takes_bounded_memory_and_blocks_nobody(gateway):
-    def memory_mib() -> int:
-        status = Path(f"/proc/{gateway.process.pid}/status").read_text(encoding="ascii")
-        return int(re.search(r"RssAnon:\s+(\d+)", status)[1]) >> 10
-
     with gateway.client() as client, socket.create_connection(("127.0.0.1", gateway.port), timeout=1) as deaf:
         client.set("large", b"x" * 10_000)
-        before = memory_mib()
+        before = status_bytes(gateway.process.pid)
         with pytest.raises(TimeoutError):
             deaf.sendall(b"GET large\r\n" * 5_000_000)
         assert client.incr("others") == 1
-        assert memory_mib() - before < 100
+        assert status_bytes(gateway.process.pid) - before < 100 << 20
         # The connection continues as soon as its client reads.
         deaf.settimeout(30)
         with deaf.makefile("rb") as replies:

@@ -11,7 +11,7 @@ import redis
 
 from kvbus.local.toml_writer import toml_text
 from tests.live.local_cluster import local_cluster
-from tests.live.process_memory import GATEWAY_MIB, NODE_MIB, peak_mib
+from tests.live.processes import GATEWAY_MIB, NODE_MIB, peak_mib
 from tests.live.redis_gateway import PATIENT, SESSIONS, redis_gateway
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
 import sys
 from typing import cast
 
@@ -15,6 +14,7 @@ import kvbus
 from tests.live.local_cluster import LocalCluster
 from tests.live.private_mounts import need_tools
 from tests.monitoring import metrics_asked_for
+from tests.programs import run_program
 
 FAMILIES = {
     "kvbus_request_seconds": "histogram",
@@ -239,9 +239,7 @@ def test_every_metric_used_by_dashboards_and_alerts_is_exported(cluster: LocalCl
 def test_asterisk_listens_on_all_addresses() -> None:
     need_tools("unshare")
     bound = "from kvbus.runtime.http import listen_http; print(listen_http('*:7403').getsockname()[:2])"
-    done = subprocess.run(
-        ["unshare", "--net", sys.executable, "-c", bound], capture_output=True, text=True, check=False
-    )
+    done = run_program("unshare", "--net", sys.executable, "-c", bound)
     assert done.stdout == "('::', 7403)\n", done.stderr
 
 

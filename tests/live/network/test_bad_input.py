@@ -29,6 +29,7 @@ from tests.live.hostile_bodies import (
     wrong_types,
 )
 from tests.live.local_cluster import LocalCluster
+from tests.live.processes import cpu_seconds
 from tests.live.wire_socket import WireSocket, code_of
 
 SEED = 20_260_801
@@ -100,13 +101,13 @@ def _settled_memory_kib(cluster: LocalCluster) -> int:
 
     The node then still needs time to release memory, and its first attempt may come too early to free any.
     """
-    least, fell_at, worked = cluster.memory_kib(NODE), monotonic(), cluster.processor_seconds(NODE)
+    least, fell_at, worked = cluster.memory_kib(NODE), monotonic(), cpu_seconds(cluster.pid(NODE))
     while monotonic() - fell_at < 5.0:
         sleep(0.02)
         held = cluster.memory_kib(NODE)
-        is_busy = cluster.processor_seconds(NODE) - worked > 0.2
+        is_busy = cpu_seconds(cluster.pid(NODE)) - worked > 0.2
         if held < least or is_busy:
-            least, fell_at, worked = min(held, least), monotonic(), cluster.processor_seconds(NODE)
+            least, fell_at, worked = min(held, least), monotonic(), cpu_seconds(cluster.pid(NODE))
     return least
 
 

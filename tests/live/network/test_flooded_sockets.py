@@ -6,10 +6,11 @@ the next heartbeat fails an assertion and aborts the process.
 
 from __future__ import annotations
 
-import subprocess
 import sys
 
 import pytest
+
+from tests.programs import run_program
 
 _HEAD = """
 import time
@@ -54,7 +55,5 @@ flood_and_go(router, [name])
 
 @pytest.mark.parametrize("side", [_SERVER, _CLIENT], ids=["node", "client"])
 def test_process_survives_a_peer_that_floods_and_disconnects(side: str) -> None:
-    ended = subprocess.run(
-        [sys.executable, "-c", f"{_HEAD}{side}print('alive')"], capture_output=True, text=True, timeout=30, check=False
-    )
+    ended = run_program(sys.executable, "-c", f"{_HEAD}{side}print('alive')", timeout=30)
     assert (ended.returncode, ended.stdout.strip()) == (0, "alive"), ended.stderr

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import socket
-import subprocess
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
-from pathlib import Path
 from random import Random
 from select import select
 from time import monotonic, sleep
@@ -25,7 +24,10 @@ from kvbus.runtime.transport.zmq_transport import Addresses, ZmqTransport
 from kvbus.system.dns import Resolver
 from kvbus.wire.cbor import decode_map, dumps
 from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION, Hello, encode_welcome
+from tests.live.polling import poll
+from tests.live.processes import status_bytes
 from tests.live.transports import loopback_topology, open_transport
+from tests.programs import run_program
 from tests.tidy.tree import CHECKOUT
 
 # Some names are prefixes of others.
@@ -72,10 +74,7 @@ def _taken(transport: ZmqTransport) -> list[bytes]:
 
 def _arrived(transport: ZmqTransport, count: int) -> list[bytes]:
     frames: list[bytes] = []
-    give_up = monotonic() + ARRIVAL_SECONDS
-    while len(frames) < count and monotonic() < give_up:
-        frames += _taken(transport)
-        sleep(0.005)
+    poll(lambda: frames.extend(_taken(transport)) or len(frames) >= count, seconds=ARRIVAL_SECONDS, pause_seconds=0.005)
     sleep(0.05)
     return frames + _taken(transport)
 
@@ -133,11 +132,6 @@ def test_publishing_to_an_unknown_topic_is_harmless(transports: Mapping[str, Zmq
     assert _arrived(transports["n2"], 1) == [b"still there"]
 
 
-def _memory_kib() -> int:
-    status = Path("/proc/self/status").read_text()
-    return int(status.partition("VmRSS:")[2].split()[0])
-
-
 def test_invalid_connections_to_the_gossip_port_leak_no_memory() -> None:
     """Regression test: a PUB socket that was never used leaked 16 KB per closed connection."""
     topology = loopback_topology(("n1",))
@@ -153,7 +147,7 @@ def test_invalid_connections_to_the_gossip_port_leak_no_memory() -> None:
                         stranger.sendall(random.randbytes(3000))
                 _taken(transport)
             sleep(0.3)
-            sizes_kib.append(_memory_kib())
+            sizes_kib.append(status_bytes(os.getpid(), "VmRSS") >> 10)
     finally:
         transport.close()
     assert sizes_kib[-1] - sizes_kib[0] < 16_000, "4,000 connections kept 60 MB"
@@ -246,16 +240,7 @@ open_transport(Topology.first(members=members, partitions=256, replicas=3), 0, M
 
 
 def test_node_opens_sockets_for_200_members_or_reports_the_file_limit() -> None:
-    ended = [
-        subprocess.run(
-            [sys.executable, "-c", _MANY, files],
-            capture_output=True,
-            text=True,
-            check=False,
-            cwd=CHECKOUT,
-        )
-        for files in ("4096", "512")
-    ]
+    ended = [run_program(sys.executable, "-c", _MANY, files, cwd=CHECKOUT) for files in ("4096", "512")]
     assert ended[0].returncode == 0, ended[0].stderr
     assert "may not open enough files for links to 199 members; allow more (ulimit -n" in ended[1].stderr
 

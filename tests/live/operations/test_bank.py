@@ -1,10 +1,8 @@
 """Bank transfers on real processes through kills, network partitions, rebalancing and an emptied data directory."""
 
-import shutil
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import count
-from pathlib import Path
 from random import Random
 from threading import Event
 from time import monotonic, sleep
@@ -16,7 +14,9 @@ from kvbus.errors import ClientError
 from kvbus.local.launch import readiness
 from kvbus.torture.checks.bank import Audit, Transfer, check_bank
 from tests.live import polling
-from tests.live.local_cluster import local_cluster, run_kvbus
+from tests.live.bulk_data import empty_directory
+from tests.live.cluster_commands import run_on
+from tests.live.local_cluster import local_cluster
 
 SETTINGS = """
 [keyspaces.tags]
@@ -96,10 +96,6 @@ def inject_faults(cluster, banks, is_short):
         before = [bank.committed() for bank in banks]
         wait_for(lambda: all(bank.committed() >= had + 10 for bank, had in zip(banks, before, strict=True)), when)
 
-    def kvbus(*arguments):
-        done = run_kvbus(*arguments, "--dir", str(cluster.folder))
-        assert done.returncode == 0, done.stdout + done.stderr
-
     progress("the first transfers")
     # Each node is the victim once, so every leader is killed and isolated.
     for name in cluster.names:
@@ -110,14 +106,13 @@ def inject_faults(cluster, banks, is_short):
         return
     restarted_at = monotonic()
     for name in cluster.names:
-        kvbus("partition", name)
+        run_on(cluster, "partition", name)
         progress(f"transfers while {name} is isolated")
-        kvbus("heal")
+        run_on(cluster, "heal")
         progress(f"transfers after {name} has returned")
     sleep(max(0, restarted_at + BETWEEN_STARTS_SECONDS - monotonic()))
     cluster.kill("n2")
-    shutil.rmtree(cluster.node("n2").data_dir)
-    Path(cluster.node("n2").data_dir).mkdir()
+    empty_directory(cluster, "n2")
     cluster.start("n2")
     wait_for(lambda: readiness(cluster.node("n2").http).get("ready"), "the rebuild of n2")
     cluster.kill("n3")
@@ -125,7 +120,7 @@ def inject_faults(cluster, banks, is_short):
     cluster.start("n3")
     # After these changes, n4 has received a replica of every partition.
     for arguments in (("cluster", "add"), ("leave", "n1")):
-        kvbus(*arguments)
+        run_on(cluster, *arguments)
         progress(f"transfers after {' '.join(arguments)}")
     for name in cluster.names:
         cluster.kill(name)

@@ -21,6 +21,8 @@ from tests.live.command_server import environment
 from tests.live.local_cluster import run_kvbus
 from tests.live.polling import wait_for
 from tests.live.private_mounts import need_lab
+from tests.live.processes import children, running_processes
+from tests.programs import output_of, run_program
 
 _GONE_SECONDS = 20.0
 _TOOLS = ("ip", "mount", "nft", "nsenter", "setpriv", "unshare")
@@ -79,28 +81,10 @@ def host() -> Host:
     return Host(
         namespaces=sorted(os.listdir(named)) if named.exists() else [],
         devices=sorted(os.listdir("/sys/class/net")),
-        tables=subprocess.run(["nft", "list", "tables"], capture_output=True, text=True, check=True).stdout,
+        tables=output_of("nft", "list", "tables"),
         mounts=[line for line in mounts if "kvbus" in line],
         folders=[str(path) for place in ("/dev/shm", tempfile.gettempdir()) for path in Path(place).glob("kvbus-lab*")],
     )
-
-
-def parents() -> dict[int, int]:
-    """Return the parent of each running process, excluding zombies."""
-    found: dict[int, int] = {}
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        try:
-            state, parent = stat.read_text(encoding="utf-8", errors="replace").rpartition(")")[2].split()[:2]
-        except (FileNotFoundError, ProcessLookupError):
-            continue
-        if state not in "ZX":
-            found[int(stat.parent.name)] = int(parent)
-    return found
-
-
-def children(pid: int) -> list[int]:
-    """Return the running children of ``pid``, including adopted ones."""
-    return [child for child, parent in parents().items() if parent == pid]
 
 
 def family(pid: int) -> list[int]:
@@ -110,7 +94,7 @@ def family(pid: int) -> list[int]:
 
 def wait_until_gone(pids: list[int]) -> None:
     wait_for(
-        lambda: parents().keys().isdisjoint(pids), f"one of {pids} runs", seconds=_GONE_SECONDS, pause_seconds=0.02
+        lambda: all(each.pid not in pids for each in running_processes()), f"one of {pids} runs", seconds=_GONE_SECONDS
     )
 
 
@@ -200,10 +184,9 @@ def test_lab_does_not_start_if_its_parent_command_has_died(held: bool) -> None:
         text = (
             f"from kvbus.cli.faults.lab.namespaces import check_enclosed; check_enclosed({lifeline}); print('begins')"
         )
-        done = subprocess.run(
-            ["unshare", "--pid", "--fork", sys.executable, "-c", text],
-            env=environment(), pass_fds=[lifeline], capture_output=True, text=True, check=False,
-        )  # fmt: skip
+        done = run_program(
+            "unshare", "--pid", "--fork", sys.executable, "-c", text, env=environment(), pass_fds=[lifeline]
+        )
     finally:
         os.close(lifeline)
         if held:
@@ -213,10 +196,9 @@ def test_lab_does_not_start_if_its_parent_command_has_died(held: bool) -> None:
 
 @pytest.mark.usefixtures("machine")
 def test_the_inner_part_refuses_to_run_on_the_host() -> None:
-    done = subprocess.run(
-        [sys.executable, "-m", "kvbus.cli.faults.lab", "0", "3", "table"],
-        env=environment(), stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False,
-    )  # fmt: skip
+    done = run_program(
+        sys.executable, "-m", "kvbus.cli.faults.lab", "0", "3", "table", env=environment(), stdin=subprocess.DEVNULL
+    )
     assert done.returncode == 1
     assert "run kvbus lab instead" in done.stderr
 

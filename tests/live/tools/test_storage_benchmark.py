@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -13,6 +12,7 @@ from benchmarks.storage.store import System
 from benchmarks.storage.systems import SYSTEMS
 from benchmarks.storage.trial import batches, run, stored_bytes
 from benchmarks.storage.workload import Values, Workload, absent_keys, stored_keys
+from tests.programs import run_program
 
 WORKLOAD = Workload(value_bytes=100, keys=500, gets=200, synced=True, quiet_seconds=0.01)
 READERS = [system for system in SYSTEMS.values() if system.reads and system.missing() is None]
@@ -51,13 +51,10 @@ def test_trial_has_no_errors_and_an_amplification_of_at_least_one(system: System
 
 @pytest.mark.long
 def test_the_smoke_test_measures_what_is_installed_and_leaves_nothing(tmp_path: Path) -> None:
-    done = subprocess.run(
-        module("benchmarks.storage", "--quick", "-o", "json", "--dir", str(tmp_path)),
+    done = run_program(
+        *module("benchmarks.storage", "--quick", "-o", "json", "--dir", str(tmp_path)),
         cwd=CHECKOUT,
         env=environment(),
-        capture_output=True,
-        text=True,
-        check=False,
         timeout=100,
     )
     assert done.returncode == 0, done.stderr

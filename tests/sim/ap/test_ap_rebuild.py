@@ -11,7 +11,7 @@ import pytest
 
 from kvbus.errors import ClientError, NoQuorum, RequestTimeout, ShuttingDown
 from tests.sim.flushed import KEYS, flushed, value_of
-from tests.sim.restarts import emptied
+from tests.sim.restarts import emptied, restart
 from tests.sim.worlds import settled_world
 
 
@@ -46,9 +46,7 @@ def test_unfinished_rebuild_persists_across_restarts() -> None:
     emptied(world, "n1")
     world.timeline.run(5)
     assert world.processes["n1"].node.stats()["ap_filling"]
-    world.kill("n1")
-    world.start("n1")
-    world.timeline.run(5)
+    restart(world, "n1")
     assert world.processes["n1"].node.stats()["ap_filling"]
     world.kill("n3")
     world.timeline.run(3)

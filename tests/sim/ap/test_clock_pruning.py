@@ -15,6 +15,7 @@ from kvbus.sim.disk import MemoryDisk
 from kvbus_modes.ap.versions.context import EMPTY, ENTRY, Context
 from kvbus_modes.ap.versions.record import encode_one
 from tests.sim.old_members import run_old_version
+from tests.sim.restarts import start_with
 from tests.sim.worlds import settled_world
 
 KEY = b"key"
@@ -38,10 +39,7 @@ def pruned_actors(world):
 def restart(world, name, how="kill", disk=None):
     getattr(world, how)(name)
     world.timeline.run(10.0, until=lambda: not world.processes[name].is_up)
-    if disk is not None:
-        world.processes[name].disk = disk
-        world.skip_directory_wait()
-    world.start(name)
+    start_with(world, name, disk)
     world.settle()
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 from random import Random
 from typing import Any
@@ -13,6 +12,7 @@ import pytest
 from kvbus.ports.mode import Limits
 from kvbus_modes.ap import MODE
 from kvbus_modes.ap.mode import EPOCH_BITS
+from tests.programs import output_of
 from tests.sim.bench import Bench, Reply
 from tests.tidy.tree import CHECKOUT
 
@@ -138,8 +138,7 @@ def test_a_run_does_not_depend_on_the_hash_seed() -> None:
     digests: list[str] = []
     for hash_seed in ("1", "2"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": path}
-        run = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=True)
-        digests.append(run.stdout.strip())
+        digests.append(output_of(sys.executable, "-c", code, env=environment))
     assert digests == [script(Bench(5, seed=1))] * 2
 
 

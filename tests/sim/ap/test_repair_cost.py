@@ -20,6 +20,7 @@ from kvbus_modes.ap.versions.expiry import is_deleted
 from kvbus_storage.table.block import DataBlock
 from tests.sim.copies import version
 from tests.sim.old_members import run_old_version
+from tests.sim.restarts import restart, start_with
 from tests.sim.worlds import settled_world
 
 KEYS = [b"k%05d" % number for number in range(8000)]
@@ -86,9 +87,7 @@ def test_a_returning_node_is_repaired_without_reading_old_records(reads, crashed
     stop(world, "n3")
     put(world, KEYS[::200], b"missed")
     flush(world)
-    world.kill(crashed)
-    world.start(crashed)
-    world.timeline.run(40)
+    restart(world, crashed, run_seconds=40)
     reads.clear()
     world.start("n3")
     world.timeline.run(3)
@@ -255,9 +254,7 @@ def test_a_rebuild_receives_a_partition_once_although_clients_have_written_to_it
     monkeypatch.setattr(partition_streaming, "_FEW_KEYS", 2)
     world = loaded(KEYS[:2000])
     world.kill("n3")
-    world.processes["n3"].disk = MemoryDisk()
-    world.skip_directory_wait()
-    world.start("n3")
+    start_with(world, "n3", MemoryDisk())
     add_old_siblings(world, "n3", [b"a", b"b", b"c"])
     world.timeline.run(6)
     assert_equal(world)

@@ -17,6 +17,7 @@ from kvbus_modes.ap.repair.hinted_handoff import HintedHandoff
 from kvbus_modes.ap.repair.tombstone_gc import TombstoneCollector
 from tests.sim.node_requests import ask
 from tests.sim.rebalancing import flush
+from tests.sim.restarts import restart
 from tests.sim.tombstones import GRACE_SECONDS, stored
 from tests.sim.worlds import settled_world
 
@@ -344,9 +345,7 @@ def test_lag_of_a_blocked_collection_survives_a_restart(options, expected) -> No
     world.kill(third)
     assert "error" not in ask(world, first, "put", key=b"k", value=b"v", **options)
     world.timeline.run(30)
-    world.kill(first)
-    world.start(first)
-    world.timeline.run(4)
+    restart(world, first, run_seconds=4)
     assert expected - 2 <= lag_seconds(world, first) <= expected
     assert waits_for(world, first) == ([third] if expected else [])
 

@@ -11,6 +11,7 @@ from kvbus.core.backup.page import Page
 from kvbus.errors import Conflict, Corrupt, NoQuorum, Unsupported
 from kvbus.node.backup.handler import PIN_SECONDS
 from kvbus.node.backup.pins import PAGE_RECORDS
+from kvbus.sim.disk import MemoryDisk
 from kvbus.torture.swarm.backups import Backups, ChainWrite, TakenBackup, backup_violation
 from kvbus.torture.swarm.session import Session
 from kvbus_modes.cp.export import PAUSE_SECONDS
@@ -18,6 +19,7 @@ from tests.sim.backups import NOW_MS, back_up, cluster, fill, perform, pins, pre
 from tests.sim.flushed import KEYS, damage, flushed, value_of
 from tests.sim.node_requests import ask, refusal
 from tests.sim.old_members import run_old_version
+from tests.sim.restarts import restart
 
 
 def test_backup_has_live_values_with_siblings_and_absolute_expiry_but_no_receipts():
@@ -161,11 +163,7 @@ def test_rebuilding_owner_does_not_count():
     world = cluster()
     fill(world, "default")
     world.kill("n1")
-    world.kill("n2")
-    world.processes["n2"].disk = type(world.processes["n2"].disk)()
-    world.skip_directory_wait()
-    world.start("n2")
-    world.timeline.run(5)
+    restart(world, "n2", MemoryDisk())
     assert world.processes["n2"].node.stats()["ap_filling"]
     with pytest.raises(NoQuorum, match="only on n1, n2"):
         back_up(world, keyspaces=["default"])
@@ -254,9 +252,7 @@ def test_revision_from_before_the_restore_conflicts_on_every_node_and_new_ones_w
     entry = back_up(lost)[0]["bank"]
     world = cluster()
     prepare(world, entry)
-    world.kill("n3")
-    world.start("n3")
-    world.timeline.run(5)
+    restart(world, "n3")
     with world.client(keyspace="bank") as client:
         revision = client.put(b"lock", b"bert").rev
     assert revision > stale + REVISION_GAP

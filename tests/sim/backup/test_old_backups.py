@@ -6,15 +6,11 @@ import pytest
 
 from kvbus.sim.disk import MemoryDisk
 from tests.sim.membership import missing, world_of, write
-from tests.sim.restarts import restart_with_backup
+from tests.sim.restarts import restart, restart_with_backup
 
 
 def restart_with(world, name, disk):
-    world.kill(name)
-    world.skip_directory_wait()
-    world.processes[name].disk = disk
-    world.start(name)
-    world.timeline.run(20)
+    restart(world, name, disk, run_seconds=20)
     assert world.is_linked()
     assert world.processes[name].node.is_ready()
 

@@ -11,6 +11,7 @@ from kvbus.errors import NoQuorum, Unsupported, error_from_map
 from kvbus.sim.disk import MemoryDisk
 from tests.sim.backups import back_up, cluster, fill, pins, prepare
 from tests.sim.node_requests import ask
+from tests.sim.restarts import start_with
 
 
 def salvage(world, **options):
@@ -25,10 +26,7 @@ def destroy(world, *names):
 def restart(world, name, disk=None):
     if world.processes[name].is_up:
         world.lose_power(name)
-    if disk is not None:
-        world.processes[name].disk = disk
-        world.skip_directory_wait()
-    world.start(name)
+    start_with(world, name, disk)
 
 
 def write_until_destroyed(world, victim, through):

@@ -10,6 +10,7 @@ from kvbus.core.keyspace import Keyspace, space_of
 from kvbus.sim.world import World
 from tests.sim.membership import KEYS, world_of
 from tests.sim.node_requests import ask, order, refusal
+from tests.sim.restarts import restart
 
 
 def isolated_n3() -> World:
@@ -120,7 +121,5 @@ def test_the_recorded_mode_of_a_keyspace_that_no_longer_exists_does_not_apply_to
     directory = world.processes["n1"].directory
     directory.record_modes({"former": "cp"}, lambda name: False)
     order(world, "n1", "keyspace", name="former", mode="ap")
-    world.kill("n1")
-    world.start("n1")
-    world.timeline.run(5)
+    restart(world, "n1")
     assert served(world, "former") == {Keyspace(name="former", mode="ap")}

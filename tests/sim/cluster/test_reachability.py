@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.rebuilds import cluster, is_ready, wait_until_ready
+from tests.sim.restarts import restart
 
 
 def misdirect(patch, world, peers, name):
@@ -13,18 +14,13 @@ def misdirect(patch, world, peers, name):
         patch.setattr(world.processes[peer].peers[world.processes[name].index], "greet", lambda: False)
 
 
-def restart(world, name):
-    world.kill(name)
-    world.start(name)
-
-
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 @pytest.mark.parametrize("peers", [["n1"], ["n1", "n2"]])
 def test_a_restarted_node_is_not_ready_until_its_peers_reach_it(monkeypatch, mode, peers):
     world = cluster(mode)
     with monkeypatch.context() as patch:
         misdirect(patch, world, peers, "n3")
-        restart(world, "n3")
+        restart(world, "n3", run_seconds=0)
         world.timeline.run(30, until=lambda: is_ready(world, "n3"))
         assert [is_ready(world, name) for name in world.names] == [True, True, False]
         assert ", ".join(peers) in world.processes["n3"].node.unready_reasons()["not_reached"]
@@ -36,7 +32,7 @@ def test_a_restarted_node_is_not_ready_until_its_peers_reach_it(monkeypatch, mod
 def test_peer_that_cannot_connect_delays_readiness_by_a_minute_if_another_peer_can(monkeypatch, peers, becomes_ready):
     world = cluster("ap")
     misdirect(monkeypatch, world, peers, "n3")
-    restart(world, "n3")
+    restart(world, "n3", run_seconds=0)
     world.timeline.run(65)
     assert is_ready(world, "n3") == becomes_ready
 
@@ -45,7 +41,7 @@ def test_a_node_whose_own_links_come_up_late_is_not_ready_until_its_peers_reach_
     world = cluster("ap")
     misdirect(monkeypatch, world, ["n1", "n2"], "n3")
     world.partition("n3 | n1,n2")
-    restart(world, "n3")
+    restart(world, "n3", run_seconds=0)
     world.timeline.run(5)
     world.heal()
     world.timeline.run(2)
@@ -64,7 +60,7 @@ def test_unavailable_members_do_not_make_a_node_unready(mode, absent, is_partiti
             world.kill(name)
     world.timeline.run(10, until=lambda: not is_ready(world, "n3"))
     assert is_ready(world, "n3")
-    restart(world, "n3")
+    restart(world, "n3", run_seconds=0)
     world.timeline.run(3)
     # After a restart, a CP replica must catch up, which needs a leader that it can reach.
     is_cut_off = mode == "cp" and (is_partitioned or len(absent) == 2)

@@ -20,6 +20,7 @@ from kvbus_storage.memtable import Memtable
 from tests.sim.node_requests import ask
 from tests.sim.raft_logs import limit_logs
 from tests.sim.rebalancing import finish, leave, replicas_of, roles, wait_for
+from tests.sim.restarts import restart
 from tests.sim.worlds import settled_world
 
 KEYS = [b"%05d" % number for number in range(4000)]
@@ -139,9 +140,7 @@ def test_a_snapshot_replaces_the_data_of_a_follower_that_restarts_halfway(monkey
         world,
         lambda: any(each.position.part > 15 for each in replicas_of(world, follower).snapshots._incoming.values()),
     )
-    world.kill(follower)
-    world.start(follower)
-    world.timeline.run(1)
+    restart(world, follower, run_seconds=1)
     wait_for(world, lambda: replicas_of(world, follower).is_voter(0))
     assert stored(world, follower) == KEYS[:-1]
     assert meter.most <= MOST_PER_STEP

@@ -3,9 +3,11 @@
 import pytest
 
 from kvbus.errors import ClientError
+from kvbus.sim.disk import MemoryDisk
 from kvbus.switch.procedure import SiblingsFound
 from tests.sim.node_requests import ask, order, refusal
 from tests.sim.rebalancing import finish, wait_for
+from tests.sim.restarts import start_with
 from tests.sim.switches import Command, cluster, served, switch
 
 
@@ -23,9 +25,7 @@ def after_failed_switch(nodes=3):
 
 def empty(world, name):
     world.kill(name)
-    world.skip_directory_wait()
-    world.processes[name].disk = type(world.processes[name].disk)()
-    world.start(name)
+    start_with(world, name, MemoryDisk())
     wait_for(world, world.processes[name].node.is_ready)
 
 

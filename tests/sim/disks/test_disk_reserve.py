@@ -10,9 +10,11 @@ import pytest
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.tick import Effects
 from kvbus.errors import ClientError, ReadOnly
+from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
 from kvbus_modes.ap.frames import NO_DIGEST, write_payload
 from tests.sim import full_disk_matrix
+from tests.sim.restarts import restart
 
 DISK_BYTES = 1_300_000
 VALUE = Random(1).randbytes(10_000)
@@ -244,9 +246,7 @@ def test_follower_keeps_its_data_while_the_snapshot_would_not_fit():
         world.timeline.run(1)
         assert process.disk.used_bytes() > DISK_BYTES // 2
     assert process.engine.reserve.shortfall_bytes > 400_000
-    world.kill("n3")
-    world.start("n3")
-    world.timeline.run(5)
+    restart(world, "n3")
     assert "disk has no room" in process.node.unready_reasons()["catching_up"]
 
     process.disk.size_bytes *= 3
@@ -298,10 +298,6 @@ def test_leader_refuses_new_data_that_only_a_learner_could_store():
         client.put(b"%d" % number, VALUE)
         world.timeline.run(0.02)
     assert full_nodes(world) == ["n2"]
-    world.kill("n3")
-    world.skip_directory_wait()
-    world.processes["n3"].disk = type(world.processes["n3"].disk)()
-    world.start("n3")
-    world.timeline.run(8.0)
+    restart(world, "n3", MemoryDisk(), run_seconds=8.0)
     with pytest.raises(ReadOnly, match="the disk is full on n2"):
         client.put(b"new", VALUE)

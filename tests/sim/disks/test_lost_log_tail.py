@@ -21,6 +21,7 @@ from tests.sim.rebalancing import (
     wait_for,
     write,
 )
+from tests.sim.restarts import restart
 
 NEWER = {key: value[::-1] for key, value in list(VALUES.items())[:50]}
 
@@ -98,7 +99,5 @@ def test_a_target_that_lost_its_votes_does_not_take_over_the_vote_of_its_source_
         world.kill(name)
     lose_tail(world, target, 0)
     world.timeline.run(1)
-    world.kill(target)
-    world.start(target)
-    world.timeline.run(5)
+    restart(world, target)
     assert replicas_of(world, target).groups[0].log.learner_generation

@@ -3,6 +3,7 @@
 from kvbus.core.keyspace import Keyspace
 from kvbus.testing.convergence import digests_converged
 from tests.sim.raft_logs import limit_logs
+from tests.sim.restarts import restart
 from tests.sim.worlds import settled_world
 
 KEYSPACE = Keyspace(name="default", mode="cp")
@@ -32,9 +33,7 @@ def leader(world):
 def test_a_leader_starts_with_an_empty_record_in_a_table_and_removes_it():
     world = started(1)
     tear(world, "n1")
-    world.kill("n1")
-    world.start("n1")
-    world.timeline.run(10)
+    restart(world, "n1", run_seconds=10)
     assert world.processes["n1"].engine.get(TORN_KEY) is None
     assert [entry.key for entry in world.client().scan()] == [b"kept"]
 

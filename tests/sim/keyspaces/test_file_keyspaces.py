@@ -6,9 +6,11 @@ import pytest
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology.features import FEATURES
+from kvbus.sim.disk import MemoryDisk
 from tests.sim.node_requests import ask, order, refusal
 from tests.sim.old_members import run_old_version
 from tests.sim.rebalancing import wait_for
+from tests.sim.restarts import start_with
 from tests.sim.switches import cluster, switch
 from tests.sim.worlds import settled_world
 
@@ -33,10 +35,7 @@ def restart(world, name, layouts, *, is_emptied=False):
     world.kill(name)
     process = world.processes[name]
     process.config = replace(process.config, keyspaces=sections(**layouts))
-    if is_emptied:
-        world.skip_directory_wait()
-        process.disk = type(process.disk)()
-    world.start(name)
+    start_with(world, name, MemoryDisk() if is_emptied else None)
     return process.node
 
 

@@ -15,6 +15,7 @@ from kvbus.errors import BadRequest, ClientError, NoQuorum, Unauthorized, Unsupp
 from kvbus.gateway.http.operation import Call
 from kvbus.gateway.users import User
 from kvbus.node.switch.handler import FREEZE_SECONDS, LEASE_SECONDS
+from kvbus.sim.disk import MemoryDisk
 from kvbus.switch.procedure import ModeSwitch, SiblingsFound, SwitchOptions
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
 from kvbus_modes.ap.repair.hinted_handoff import HintedHandoff
@@ -24,6 +25,7 @@ from tests.sim.node_requests import ask, refusal
 from tests.sim.old_members import run_old_version
 from tests.sim.rebalancing import finish, leave, wait_for
 from tests.sim.redis_gateway import AwaitableClient
+from tests.sim.restarts import restart, start_with
 from tests.sim.switches import OTHER, VALUES, Command, cluster, served, switch
 from tests.sim.watchers import read as read_watch
 from tests.sim.watchers import start as start_watch
@@ -399,10 +401,7 @@ def test_file_may_name_either_mode_after_a_switch_and_only_the_old_one_causes_a_
     world.kill("n3")
     process = world.processes["n3"]
     process.config = replace(process.config, keyspaces={"default": Keyspace(name="default", mode=in_file)})
-    if directory == "emptied":
-        world.skip_directory_wait()
-        process.disk = type(process.disk)()
-    world.start("n3")
+    start_with(world, "n3", MemoryDisk() if directory == "emptied" else None)
     wait_for(world, lambda: process.node.is_ready() and world.is_linked())
     assert (served(world, "n3").mode, read(world, "n3")) == ("cp", VALUES)
     warnings = process.directory.check_settings(process.config)
@@ -481,9 +480,7 @@ def test_read_with_which_an_earlier_clients_watch_resolves_an_unknown_version_is
     assert refusal(ask(cluster("cp"), "n1", "mget", **reread))[0] == "unsupported"
     world = cluster("ap")
     switch(world)
-    world.kill("n2")
-    world.start("n2")
-    world.timeline.run(5)
+    restart(world, "n2")
     for node in ("n1", "n2"):
         assert ask(world, node, "mget", **reread) == ask(world, node, "mget", keys=[b"key-1"], with_ttl=True)
         for other in ({"with_ttl": False}, {"cl": "one"}, {"r": 3}):

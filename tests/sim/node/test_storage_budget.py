@@ -8,6 +8,7 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.sim.disk import MemoryDisk
 from kvbus.testing.convergence import digests_converged
 from kvbus_storage import LsmEngine
+from tests.sim.restarts import start_with
 from tests.sim.worlds import settled_world
 
 KEYS = {"ap": 1000, "cp": 400}
@@ -26,9 +27,7 @@ def transfer_seconds(monkeypatch, mode, event, rest_seconds):
     monkeypatch.setattr(LsmEngine, "rest_seconds", rest_seconds)
     if event == "rebuild":
         world.kill("n3")
-        world.processes["n3"].disk = MemoryDisk()
-        world.skip_directory_wait()
-        world.start("n3")
+        start_with(world, "n3", MemoryDisk())
     else:
         world.join("n3")
     world.timeline.run(10, until=lambda: "n3" in world.processes and world.processes["n3"].is_up)

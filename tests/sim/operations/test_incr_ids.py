@@ -9,6 +9,7 @@ from tests.sim.membership import end_moves
 from tests.sim.old_members import run_old_version
 from tests.sim.raft_logs import limit_logs
 from tests.sim.rebuilds import wait_until_ready
+from tests.sim.restarts import start_with
 from tests.sim.worlds import settled_world
 
 KEYSPACES = {"default": Keyspace(name="default", mode="cp")}
@@ -68,10 +69,7 @@ def count(world, *ids, near="n1"):
 
 def restart(world, name, *, is_emptied=False):
     world.kill(name)
-    if is_emptied:
-        world.processes[name].disk = MemoryDisk()
-        world.skip_directory_wait()
-    world.start(name)
+    start_with(world, name, MemoryDisk() if is_emptied else None)
     wait_until_ready(world, name)
     world.timeline.run(5)
 

@@ -12,6 +12,7 @@ from kvbus_modes.ap import frames
 from kvbus_modes.ap.versions.record import decode_record
 from tests.sim.node_requests import ask, refusal
 from tests.sim.old_members import run_old_version
+from tests.sim.restarts import restart, start_with
 from tests.sim.tombstones import GRACE_SECONDS, stored
 from tests.sim.worlds import settled_world
 
@@ -177,9 +178,7 @@ def test_typed_needs_every_member_and_is_permanent(monkeypatch):
     assert "omit conflicts" in refusal(change(name="shop", conflicts="newest"))[1]
     assert "true or false" in refusal(change(name="other", typed=1))[1]
     world.client("n1", keyspace="shop").add("cart", "beer", w=3)
-    world.kill("n2")
-    world.start("n2")
-    world.timeline.run(5)
+    restart(world, "n2")
     assert ask(world, "n2", "hello", v=1)["keyspaces"]["shop"]["typed"] is True
     assert world.client("n2", keyspace="shop").members("cart", r=1) == {b"beer"}
 
@@ -193,9 +192,7 @@ def test_rebuilding_replica_does_not_count_towards_the_quorum_of_a_removal(coord
     world.kill("n3")
     world.kill("n1")
     world.heal()
-    world.processes["n1"].disk = MemoryDisk()
-    world.skip_directory_wait()
-    world.start("n1")
+    start_with(world, "n1", MemoryDisk())
     world.timeline.run(5)
     client = world.client(coordinator)
     with pytest.raises(RequestTimeout):

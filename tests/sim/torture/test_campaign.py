@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import sys
 from dataclasses import replace
 from typing import cast
@@ -16,6 +15,7 @@ from kvbus.testing.verdict import Verdict
 from kvbus.torture.nemesis import THEMES, draw_plan
 from kvbus.torture.plan import Fault, Plan
 from kvbus.torture.run import Result, run_plan
+from tests.programs import output_of
 from tests.tidy.tree import CHECKOUT
 
 
@@ -40,8 +40,7 @@ def test_trace_hash_does_not_depend_on_the_python_hash_seed() -> None:
     found: list[list[str]] = []
     for hash_seed in ("1", "2"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": path}
-        done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=True)
-        found.append(json.loads(done.stdout))
+        found.append(json.loads(output_of(sys.executable, "-c", code, env=environment)))
     assert found[0] == found[1]
     assert len(set(found[0])) == len(found[0]) > 5
 

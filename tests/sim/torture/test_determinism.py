@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import sys
 from typing import Any
 
 import pytest
 
+from tests.programs import output_of
 from tests.tidy.tree import CHECKOUT
 
 SEEDS = 200
@@ -21,10 +21,7 @@ def campaign(hash_seed: str) -> dict[str, Any]:
     path = os.pathsep.join(entry for entry in (str(CHECKOUT), *sys.path) if entry)
     command = [sys.executable, "-m", "kvbus", "torture", "--seeds", f"1-{SEEDS}", "--seconds", SECONDS, "-o", "json"]
     environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": path}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-2000:]
-    found: dict[str, Any] = json.loads(done.stdout)
-    return found
+    return json.loads(output_of(*command, env=environment))
 
 
 @pytest.mark.long

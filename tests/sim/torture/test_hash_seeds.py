@@ -1,13 +1,13 @@
 """A seed reproduces its run in any process: nothing depends on Python's randomized hashing of strings and bytes."""
 
 import os
-import subprocess
 import sys
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.torture.nemesis import draw_plan
 from kvbus.torture.run import run_plan
 from kvbus.torture.workloads.watcher import Watcher
+from tests.programs import output_of
 from tests.sim.worlds import settled_world
 from tests.tidy.tree import CHECKOUT
 
@@ -55,9 +55,7 @@ def trace_hashes(hash_seed):
     path = os.pathsep.join(entry for entry in (str(CHECKOUT), *sys.path) if entry)
     code = "from tests.sim.torture.test_hash_seeds import print_trace_hashes; print_trace_hashes()"
     environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": path}
-    done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout.split()
+    return output_of(sys.executable, "-c", code, env=environment).split()
 
 
 def test_runs_with_watches_are_identical_under_two_hash_seeds():

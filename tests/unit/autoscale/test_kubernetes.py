@@ -8,8 +8,9 @@ import pytest
 
 from kvbus.autoscale.providers.kubernetes import KubernetesError, KubernetesProvider
 from kvbus.autoscale.view import Member, View
-from tests.fake_kubernetes import FakeKubernetes, fake_kubernetes
+from tests.fake_kubernetes import FakeKubernetes
 from tests.kubernetes_packages import need_kubernetes
+from tests.live.threads import serving
 from tests.unit.autoscale.fake_cluster import seen
 
 
@@ -24,7 +25,7 @@ def provider(server: FakeKubernetes, name: str = "kvbus") -> KubernetesProvider:
 
 @pytest.fixture
 def server() -> Iterator[FakeKubernetes]:
-    with fake_kubernetes(replicas=4) as found:
+    with serving(FakeKubernetes(replicas=4)) as found:
         yield found
 
 

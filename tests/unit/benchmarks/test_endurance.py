@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.endurance_checks import checks
-from benchmarks.endurance_plot import Report, Sample, summary
+from benchmarks.endurance_samples import Report, Sample, summary
 from benchmarks.endurance_search import SEARCH_SECONDS, START_RATE, next_rate, sustainable_rate
 
 

@@ -16,7 +16,8 @@ from kvbus.backup.steps import Store, single
 from kvbus.backup.stores import open_store
 from kvbus.cli.backup.create import apply_keep
 from kvbus.errors import ConfigError
-from tests.fake_bucket import fake_s3, private_tls
+from tests.fake_bucket import FakeS3, private_tls
+from tests.live.threads import serving
 from tests.unit.cli.stored_backups import store as store_backup
 
 URL = "s3://bucket/kv"
@@ -49,7 +50,7 @@ def connect(monkeypatch):
 
 @pytest.fixture
 def s3():
-    with fake_s3() as server:
+    with serving(FakeS3()) as server:
         yield server
 
 
@@ -57,7 +58,7 @@ def s3():
 def tls_s3(tmp_path):
     if which("openssl") is None:
         pytest.skip("there is no openssl: install it (Debian: openssl)")
-    with fake_s3(private_tls(tmp_path)) as server:
+    with serving(FakeS3(private_tls(tmp_path))) as server:
         yield server
 
 
@@ -193,7 +194,7 @@ def test_a_refusal_names_its_remedy(s3, connect, refusal, advice):
 
 
 def test_an_error_names_the_endpoint_that_was_used(s3, connect):
-    with fake_s3() as specific, pytest.raises(ConfigError, match=f"at {specific.url}: .*NoSuchBucket"):
+    with serving(FakeS3()) as specific, pytest.raises(ConfigError, match=f"at {specific.url}: .*NoSuchBucket"):
         names(connect(s3, "s3://other", AWS_ENDPOINT_URL_S3=specific.url))
     assert s3.requests == []
 

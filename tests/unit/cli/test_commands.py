@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import subprocess
 import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,6 +16,7 @@ from kvbus.cli.error_handling import one_line_for_each_error
 from kvbus.cli.main import app
 from kvbus.errors import ConfigError
 from kvbus.security.new_keys import add_client, make_cluster
+from tests.programs import output_of
 
 
 def shown(*arguments: str) -> str:
@@ -80,7 +80,7 @@ def test_bash_completes_commands_and_options() -> None:
     script = f"""eval "$({kvbus} --show-completion bash)"
         COMP_WORDS=(kvbus stat) COMP_CWORD=1; _kvbus_completion {kvbus}; echo "${{COMPREPLY[@]}}"
         COMP_WORDS=(kvbus status --dead) COMP_CWORD=2; _kvbus_completion {kvbus}; echo "${{COMPREPLY[@]}}\""""
-    output = subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=True).stdout
+    output = output_of("bash", "-c", script)
     assert output.splitlines() == ["status", "--deadline-ms"]
 
 

@@ -11,7 +11,7 @@ from kvbus.ports.disk_reserve import SpaceRequest, space_shortages
 from kvbus.sim.disk import MemoryDisk
 from kvbus_modes.cp.raft.entries import make_record
 from kvbus_storage import EngineOptions
-from tests.unit.storage.lsm_workload import drain, opened
+from tests.unit.storage.lsm_workload import opened
 
 NAMES, OWNERS, MOVING = ["a", "b", "c"], [[0, 1], [0, 1]], [(0, 0, 2), (1, None, 2)]
 SOURCES = {"a": {"engine_table_bytes": 900 << 20}, "b": {"engine_table_bytes": 100 << 20}}
@@ -50,5 +50,5 @@ def test_restore_estimates_the_size_of_tables_and_not_of_the_backup():
     engine, worker = opened(MemoryDisk(), EngineOptions())
     engine.apply(list(rows), [make_record(at, value, 0) for at, value in enumerate(rows.values())])
     engine.flush()
-    drain(worker)
+    worker.drain()
     assert _table_bytes(list(rows.items()), "cp") == pytest.approx(engine.stats()["table_bytes"], rel=0.2)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 from pathlib import Path
 from shutil import rmtree, which
 
@@ -12,6 +11,7 @@ from kvbus.config.loader import NodeConfig, load_config
 from kvbus.config.warnings import config_warnings
 from kvbus.security.key_files import client_grants, cluster_keys
 from kvbus.security.new_keys import add_client
+from tests.programs import run_program
 from tests.unit.cli.invocation import THREE, files, init
 
 
@@ -154,9 +154,7 @@ def test_systemd_finds_nothing_wrong_with_the_unit(tmp_path: Path) -> None:
     assert "ExecStart=/opt/kvbus/bin/kvbus node" in unit
     # systemd-analyze requires the executable to exist.
     (tmp_path / "kvbus.service").write_text(unit.replace("/opt/kvbus/bin/kvbus", "/bin/true"), encoding="utf-8")
-    done = subprocess.run(
-        [analyze, "verify", str(tmp_path / "kvbus.service")], capture_output=True, text=True, check=False
-    )
+    done = run_program(analyze, "verify", str(tmp_path / "kvbus.service"))
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 

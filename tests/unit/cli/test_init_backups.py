@@ -9,6 +9,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from tests.kubernetes_packages import VERSIONS, validator
+from tests.programs import run_program
 from tests.unit.cli.invocation import THREE, files, init, run
 
 BUCKET, ODD_PATH = "s3://backups/kv", "/mnt/50% of $(HOME) ${USER}/é"
@@ -104,7 +105,7 @@ def test_systemd_accepts_the_timer_and_the_service(tmp_path, location):
     service, timer = sorted((tmp_path / "a").glob("kvbus-backup.*"))
     # systemd-analyze requires the executable to exist.
     service.write_bytes(service.read_bytes().replace(b"/opt/kvbus/bin/kvbus", b"/bin/true"))
-    done = subprocess.run(["systemd-analyze", "verify", service, timer], capture_output=True, text=True, check=False)
+    done = run_program("systemd-analyze", "verify", service, timer)
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 

@@ -16,7 +16,7 @@ from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import open_lsm
 from tests.unit.node.bare_node import node
 from tests.unit.storage.lsm_workload import Clock
-from tests.unit.storage.storage_directory import SMALL, put, work
+from tests.unit.storage.storage_directory import SMALL, put
 from tests.workers import NO_WORKER, HandWorker
 
 
@@ -40,7 +40,7 @@ def test_flush_starts_at_once_and_returns_the_earlier_stats() -> None:
     assert before["engine_memtable_bytes"] > 0
     assert {name.partition("_")[0] for name in before} == {"engine"}
     assert not is_flushed(before, asked(machine, "stats"))
-    work(worker)
+    worker.drain()
     now = asked(machine, "stats")
     assert is_flushed(before, now)
     assert now["engine_tables"] == 1
@@ -68,16 +68,16 @@ def test_compaction_completes_when_no_work_remains() -> None:
     machine = node(engine=engine)
     for _ in range(2):
         engine.compact()
-        work(worker)
+        worker.drain()
         put(engine, 0, 40)
         engine.flush()
-        work(worker)
+        worker.drain()
     before = asked(machine, "admin.compact")
     assert before["engine_level0_depth"] == 1
     now = asked(machine, "stats")
     assert not is_compacted(before, now)
     for _ in range(20):
-        work(worker)
+        worker.drain()
         engine.compact_due()
     now = asked(machine, "stats")
     assert is_compacted(before, now)

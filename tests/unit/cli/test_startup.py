@@ -1,7 +1,6 @@
 """Commands start quickly: each imports only what it needs, and parses its arguments exactly as Typer does."""
 
 import os
-import subprocess
 import sys
 from enum import StrEnum
 from pathlib import Path
@@ -15,6 +14,7 @@ from kvbus.cli.plain_values import convert_plain_values
 from tests.fake_node import FakeNode, FakeStore
 from tests.fresh_interpreter import run as run_python
 from tests.live.command_server import environment
+from tests.programs import run_program
 
 PROGRAM = """
 import atexit, sys
@@ -26,9 +26,7 @@ HEAVY = {"apscheduler", "asyncio", "kvbus_modes", "kvbus_storage", "pydantic", "
 
 
 def run(*arguments):
-    done = subprocess.run(
-        [sys.executable, "-c", PROGRAM, *arguments], capture_output=True, text=True, env=environment(), check=False
-    )
+    done = run_program(sys.executable, "-c", PROGRAM, *arguments, env=environment())
     assert done.returncode == 0, done.stderr
     return done.stdout, set(done.stderr.split())
 

@@ -1,7 +1,6 @@
 """``kvbus.ports`` exports all that a plug-in needs, and the earlier import paths lead to the same objects."""
 
 import ast
-import subprocess
 import sys
 from importlib import import_module
 from pathlib import Path
@@ -11,6 +10,7 @@ import pytest
 from kvbus import ports
 from kvbus.wire.cbor import decode_map, dumps
 from tests.conformance import example_mode
+from tests.programs import output_of
 
 EARLIER_PATHS = {
     "kvbus.core.capabilities": ["Capabilities"],
@@ -47,5 +47,4 @@ def test_example_mode_imports_only_ports_and_errors():
 
 def test_importing_the_package_loads_no_other_module_of_kvbus():
     code = "import sys, kvbus.ports; print(*sorted(name for name in sys.modules if name.startswith('kvbus')))"
-    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert result.stdout.split() == ["kvbus", "kvbus.ports"]
+    assert output_of(sys.executable, "-c", code).split() == ["kvbus", "kvbus.ports"]

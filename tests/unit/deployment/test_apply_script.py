@@ -1,10 +1,10 @@
 """``kubernetes/apply.sh`` stops at a pod that has become read-only. A shell script replaces kubectl."""
 
 import os
-import subprocess
 
 import pytest
 
+from tests.programs import run_program
 from tests.tidy.tree import CHECKOUT
 
 KUBECTL = """#!/bin/sh
@@ -28,13 +28,6 @@ def test_update_continues_only_past_writable_pods(tmp_path, read_only, status, r
     (tmp_path / "kubectl").write_text(KUBECTL, "utf-8")
     (tmp_path / "kubectl").chmod(0o755)
     environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "READ_ONLY": read_only}
-    done = subprocess.run(
-        [CHECKOUT / "kubernetes" / "apply.sh"],
-        cwd=tmp_path,
-        env=environment,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    done = run_program(CHECKOUT / "kubernetes" / "apply.sh", cwd=tmp_path, env=environment)
     assert (done.returncode, len(list(tmp_path.glob("kvbus-*")))) == (status, replaced)
     assert ("is read-only" in done.stderr) == bool(status)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -12,13 +11,13 @@ from ruamel.yaml import YAML
 
 from grafana import dashboards
 from tests.monitoring import ALERTS, FOLDER, RULES, need_promtool, panel_expressions
+from tests.programs import output_of
 from tests.tidy.tree import CHECKOUT
 
 
 def promtool(*arguments: str) -> None:
     """Run promtool, or skip the test if it is not installed."""
-    done = subprocess.run([need_promtool(), *arguments], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    output_of(need_promtool(), *arguments)
 
 
 def test_dashboards_match_their_generator() -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import subprocess
 import sys
 from importlib import import_module
 from pathlib import Path
@@ -15,6 +14,7 @@ import pytest
 
 from kvbus.config.loader import load_config
 from tests.kubernetes_packages import VERSIONS, validator
+from tests.programs import output_of, run_program
 from tests.tidy.tree import CHECKOUT
 
 FOLDER = CHECKOUT / "kubernetes"
@@ -67,13 +67,11 @@ def test_each_pod_has_valid_node_settings(pod: str, members: int, join: int) -> 
         "members = config.members\n"
         "print(json.dumps([config.name, len(members), len(config.join), members[0].client, config.rejoin]))"
     )
-    done = subprocess.run(
-        [*container["command"], f'{begin}exec "$PYTHON" -c "$PROGRAM"'],
+    done = run_program(
+        *container["command"],
+        f'{begin}exec "$PYTHON" -c "$PROGRAM"',
         env={**os.environ, **variables, "HOSTNAME": pod, "PYTHON": sys.executable, "PROGRAM": program},
         cwd=CHECKOUT,
-        capture_output=True,
-        text=True,
-        check=False,
     )
     assert done.returncode == 0, done.stderr
     first = pod if join else "kvbus-0"
@@ -89,14 +87,12 @@ def test_the_autoscaler_may_only_scale_its_statefulset_and_write_its_config_map(
 
 def test_controller_is_started_with_valid_options() -> None:
     container = of_kind("Deployment")["spec"]["template"]["spec"]["containers"][0]
-    result = subprocess.run(
-        [*container["command"], *container["args"], "--help"],
+    output_of(
+        *container["command"],
+        *container["args"],
+        "--help",
         env={**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.defpath}"},
-        capture_output=True,
-        text=True,
-        check=False,
     )
-    assert result.returncode == 0, result.stderr
 
 
 def test_every_port_listens_on_ipv4_and_ipv6() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import subprocess
 import sys
 
 import pytest
@@ -12,6 +11,7 @@ from kvbus.gateway.redis.scripts import sandbox
 from kvbus.gateway.redis.scripts.calls import Calls
 from kvbus.gateway.redis.scripts.messages import LimitExceeded, Request
 from kvbus.gateway.redis.view import KeyspaceInfo
+from tests.programs import output_of
 
 GLOBALS = (
     "ARGV KEYS _G _VERSION assert cjson collectgarbage coroutine error gcinfo getmetatable ipairs loadstring math next "
@@ -175,5 +175,5 @@ for attempt in (lambda: open(sys.executable, "rb"), socket.socket, lambda: bytea
     except (OSError, MemoryError) as error:
         print(errno.errorcode.get(getattr(error, "errno", 0), "memory"))
 """
-    output = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
+    output = output_of(sys.executable, "-c", program)
     assert output.split() == ["EMFILE", "EMFILE", "memory"]

@@ -11,7 +11,7 @@ from kvbus.runtime import cpu_yield
 from kvbus.runtime.cpu_yield import CpuYield
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import EngineOptions, open_lsm
-from tests.unit.storage.lsm_workload import LateWorker, drain, settle
+from tests.unit.storage.lsm_workload import LateWorker, settle
 
 _PARTS = 1000
 
@@ -93,7 +93,7 @@ def test_flush_and_compaction_yield_at_every_block() -> None:
             engine.apply([b"%d-%d" % (key, number)], [bytes(250)])
             engine.commit()
         engine.flush()
-        drain(worker)
+        worker.drain()
     settle(engine, worker)
     assert engine.stats()["compactions"] == 1
     # Each of the two flushes has 100 log records and 100 blocks, and the compaction has 200 blocks.

@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 from kvbus.runtime.open_files import MIN_OPEN_FILES
+from tests.programs import run_program
 
 RAISE = """
 import resource, sys
@@ -18,7 +19,7 @@ print(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
 
 def raised(soft: int, hard: int) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-c", RAISE, str(soft), str(hard)]
-    return subprocess.run(command, capture_output=True, text=True, check=False)
+    return run_program(*command)
 
 
 def test_soft_limit_is_raised_to_the_hard_limit() -> None:

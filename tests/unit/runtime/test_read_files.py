@@ -204,8 +204,7 @@ def test_snapshot_reads_a_table_after_drop_range_and_compaction(tmp_path: Path) 
     engine = open_lsm(disk, SMALL, worker)
     engine.apply(KEYS, KEYS)
     engine.flush()
-    while worker.work():
-        pass
+    worker.drain()
     snapshot = engine.snapshot()
     engine.drop_range(KEYS[10], KEYS[20])
     for _ in range(5):

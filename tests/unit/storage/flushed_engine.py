@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import EngineOptions, LsmEngine
-from tests.unit.storage.lsm_workload import LateWorker, drain, opened
+from tests.unit.storage.lsm_workload import LateWorker, opened
 
 PLAIN = EngineOptions(memory_bytes=1 << 20)
 
@@ -21,5 +21,5 @@ def flushed(*batches: tuple[bytes, ...], options: EngineOptions = PLAIN) -> tupl
     for number, keys in enumerate(batches):
         put(engine, *keys, record=b"%d" % number)
         engine.flush()
-        drain(worker)
+        worker.drain()
     return disk, engine, worker

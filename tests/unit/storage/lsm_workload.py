@@ -102,12 +102,6 @@ def state_of(engine: LsmEngine) -> State:
     return dict(engine.scan(LOWEST, HIGHEST))
 
 
-def drain(worker: HandWorker) -> None:
-    """Run all of the worker's queued jobs and their follow-up jobs."""
-    while worker.work():
-        pass
-
-
 def settle(engine: LsmEngine, worker: HandWorker) -> None:
     """Run flushes and compactions until none is due."""
     for _ in range(2000):

@@ -110,7 +110,7 @@ def flushed_files() -> Files:
     disk, worker = MemoryDisk(), HandWorker()
     engine = filled_engine(disk, worker)
     engine.flush()
-    work(worker)
+    worker.drain()
     return files_of(disk)
 
 
@@ -121,7 +121,7 @@ def filled_engine(disk: MemoryDisk, worker: HandWorker) -> LsmEngine:
         put(engine, begin, 20)
         engine.purge([engine_key(begin + 5)])
         engine.flush()
-        work(worker)
+        worker.drain()
     engine.drop_range(engine_key(3), engine_key(5))
     engine.purge([engine_key(7)])
     put(engine, 8, 3)
@@ -142,12 +142,6 @@ def put(engine: LsmEngine, begin: int, count: int) -> None:
 def engine_key(number: int) -> bytes:
     """Return a key of keyspace 1, partition 2."""
     return b"\0\0\0\1\0\2key %03d" % number
-
-
-def work(worker: HandWorker) -> None:
-    """Run all of the worker's queued jobs."""
-    while worker.work():
-        pass
 
 
 def files_of(disk: MemoryDisk) -> Files:

@@ -15,7 +15,7 @@ from kvbus_storage import EngineOptions, open_engine
 from kvbus_storage.lsm.catalog import Catalog
 from kvbus_storage.lsm.manifest import Manifest, write_manifest
 from kvbus_storage.lsm.manifest_format import VersionEdit
-from tests.unit.storage.lsm_workload import Clock, drain, opened, settle, state_of
+from tests.unit.storage.lsm_workload import Clock, opened, settle, state_of
 
 MIB = 1 << 20
 OPTIONS = EngineOptions()
@@ -137,7 +137,7 @@ def overlapping_runs(batches):
     for batch in batches:
         write(engine, state, batch)
         engine.flush()
-        drain(worker)
+        worker.drain()
     engine.close()
     disk.size_bytes = disk.used_bytes() + 80_000
     return disk, clock, *opened(disk, OPTIONS, clock), state
@@ -240,14 +240,14 @@ def test_flush_that_cannot_be_installed_pins_no_table_until_a_garbage_collection
     engine, worker = opened(disk, OPTIONS, clock)
     write(engine, {}, {b"key": b"old"})
     engine.flush()
-    drain(worker)
+    worker.drain()
     write(engine, {}, {b"key": b"new"})
     gc.disable()
     try:
         with monkeypatch.context() as patch:
             patch.setattr(Catalog, "_write", fail)
             engine.flush()
-            drain(worker)
+            worker.drain()
         engine.drop_range(b"a", b"z")
         maintain(engine, worker, clock, seconds=3)
         assert engine.stats()["maintenance_failures"] == 1
@@ -299,7 +299,7 @@ def test_torn_manifest_edit_that_cannot_be_truncated_starts_a_new_manifest(monke
     with monkeypatch.context() as patch:
         patch.setattr(Manifest, "write", torn)
         patch.setattr(Manifest, "truncate", truncate)
-        drain(worker)
+        worker.drain()
     assert state_of(opened(disk.kill(), OPTIONS)[0]) == state
     maintain(engine, worker, clock, 3)
     assert (engine.stats()["flushes"], engine.stats()["maintenance_failures"]) == (1, 1)
@@ -323,7 +323,7 @@ def test_estimate_of_live_bytes_leaves_out_garbage_and_other_ranges():
     for _ in range(2):
         write(engine, state, {b"%04d" % number: rng.randbytes(500) for number in range(2000)})
         engine.flush()
-        drain(worker)
+        worker.drain()
     engine.purge(list(state)[:500])
     write(engine, state, {b"0500+": rng.randbytes(50_000)})
     assert engine.live_bytes([(b"", b"1000")]) == pytest.approx(500 * 504 + 50_000, rel=0.1)

@@ -38,8 +38,7 @@ def test_corrupt_base_header_is_reported_and_the_segment_is_kept() -> None:
     engine = open_lsm(disk, EngineOptions(), worker)
     engine.apply([b"k"], [b"v"])
     engine.flush()
-    while worker.work():
-        pass
+    worker.drain()
     disk = disk.kill()
     disk.files[segment_name(2)].data[20] ^= 1
     for _ in range(2):

@@ -21,7 +21,7 @@ from kvbus_storage.table.output import OutputPlan
 from kvbus_storage.tombstone import TOMBSTONE
 from tests.unit.storage.flushed_engine import PLAIN as LSM
 from tests.unit.storage.flushed_engine import flushed, put
-from tests.unit.storage.lsm_workload import drain, opened, state_of
+from tests.unit.storage.lsm_workload import opened, state_of
 
 KEYS = [b"%d" % number for number in range(6)]
 PLAN = OutputPlan(first_number=1, lsn=9, guards=(), table_bytes=1 << 20, block_bytes=4096, compression="none")
@@ -127,7 +127,7 @@ def test_many_small_batches_are_flushed_before_replay_would_be_slow() -> None:
     disk, engine, worker = flushed(options=replace(LSM, segment_batches=5))
     for number in range(12):
         put(engine, b"a", record=b"%d" % number)
-        drain(worker)
+        worker.drain()
     assert engine.stats()["flushes"] == 2
     again, _ = opened(disk.kill(), LSM)
     assert again.stats()["applied_lsn"] == 12
@@ -139,7 +139,7 @@ def test_recovered_log_counts_towards_the_flush_threshold() -> None:
     for life in range(4):
         put(engine, b"a", record=b"%d" % life)
         put(engine, b"b", record=b"%d" % life)
-        drain(worker)
+        worker.drain()
         assert engine.stats()["flushes"] == (1 if life == 2 else 0)
         disk = disk.kill()
         engine, worker = opened(disk, replace(LSM, segment_batches=5))

@@ -9,7 +9,7 @@ from random import Random
 from kvbus.errors import CorruptionError
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import EngineOptions
-from tests.unit.storage.lsm_workload import Clock, drain, opened, settle, state_of
+from tests.unit.storage.lsm_workload import Clock, opened, settle, state_of
 
 OPTIONS = EngineOptions(memory_bytes=1 << 20)
 
@@ -57,7 +57,7 @@ def test_memtables_that_are_flushed_together_keep_the_order_of_their_changes():
     engine.drop_range(b"k", b"k002")
     engine.purge([b"k002"])
     freeze(engine, 1)
-    drain(worker)
+    worker.drain()
     assert (engine.stats()["flushes"], engine.stats()["frozen_memtables"]) == (4, 0)
     assert state_of(engine) == state_of(opened(disk.kill(), OPTIONS)[0]) == dict.fromkeys([b"a", b"k001", b"z"], b"1")
 
@@ -69,7 +69,7 @@ def test_no_memtable_is_lost_if_a_segment_of_a_joint_flush_is_corrupt():
     worker.work()
     worker.fail(CorruptionError("the record fails its check", "segment", 0))
     engine.flush_due()
-    drain(worker)
+    worker.drain()
     assert (len(state_of(engine)), engine.stats()["frozen_memtables"]) == (6, 0)
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from kvbus.sim.disk import MemoryDisk
 from tests.unit.storage.flushed_engine import PLAIN, flushed, put
-from tests.unit.storage.lsm_workload import drain, opened, settle, state_of
+from tests.unit.storage.lsm_workload import opened, settle, state_of
 
 
 def test_flushed_memtables_are_freed_however_small_they_are() -> None:
@@ -35,7 +35,7 @@ def test_memtable_is_freed_incrementally(scans: bool) -> None:
         put(engine, *(b"%d/%d" % (number, key) for key in range(2000)))
         assert not scans or len(state_of(engine)) == 2000 * (number + 1)
         engine.flush()
-    drain(worker)
+    worker.drain()
     entries = [sum(map(len, engine._memtables.to_free))]
     memory = engine.stats()["memory_bytes"]
     while entries[-1]:
@@ -52,11 +52,11 @@ def test_a_snapshot_keeps_the_memtables_that_it_reads() -> None:
     put(engine, *(b"a/%d" % key for key in range(2000)), record=b"old")
     engine.flush()
     snapshot = engine.snapshot()
-    drain(worker)
+    worker.drain()
     for number in range(6):
         put(engine, *(b"a/%d" % key for key in range(2000)), record=b"%d" % number)
         engine.flush()
-        drain(worker)
+        worker.drain()
         engine.commit()
     assert dict(snapshot.scan(b"a", b"b")) == {b"a/%d" % key: b"old" for key in range(2000)}
     assert snapshot.get(b"a/1999") == b"old"

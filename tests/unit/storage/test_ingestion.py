@@ -32,8 +32,7 @@ def records_of(letter: str, count: int = 200) -> dict[bytes, bytes]:
 def ingested(engine: LsmEngine, worker: HandWorker, *names: str) -> Exception | None:
     results: list[Exception | None] = []
     engine.ingest(names, results.append)
-    while worker.work():
-        pass
+    worker.drain()
     (outcome,) = results
     return outcome
 
@@ -56,8 +55,7 @@ def test_ingested_tables_are_readable_and_survive_a_restart(worker: HandWorker) 
     assert not [name for name in disk.list() if name.startswith("incoming")]
     engine.apply([b"a000"], [b"newer"])
     engine.flush()
-    while worker.work():
-        pass
+    worker.drain()
     assert open_lsm(disk.kill(), EngineOptions(), worker).get(b"a000") == b"newer"
 
 
@@ -110,8 +108,7 @@ def test_ingesting_no_files_does_nothing(worker: HandWorker) -> None:
     assert ingested(engine, worker) is None
     engine.apply([b"a"], [b"1"])
     engine.flush()
-    while worker.work():
-        pass
+    worker.drain()
     assert open_lsm(disk.kill(), EngineOptions(), worker).get(b"a") == b"1"
 
 
@@ -133,8 +130,7 @@ def test_input_files_are_removed_before_completion_is_reported(worker: HandWorke
     deliver(disk, "one", records_of("a"))
     results: list[bool] = []
     engine.ingest(["one"], lambda outcome: results.append(outcome is None and "one" not in disk.list()))
-    while worker.work():
-        pass
+    worker.drain()
     assert results == [True]
 
 
@@ -146,15 +142,13 @@ def test_earlier_tombstone_does_not_hide_ingested_data(worker: HandWorker, is_fl
     engine.purge([b"a007"])
     if is_flushed:
         engine.flush()
-        while worker.work():
-            pass
+        worker.drain()
     deliver(disk, "incoming", records_of("a"))
     assert ingested(engine, worker, "incoming") is None
     assert engine.get(b"a007") == b"7" * 9
     engine.apply([b"z"], [b"1"])
     engine.flush()
-    while worker.work():
-        pass
+    worker.drain()
     assert open_lsm(disk.kill(), EngineOptions(), worker).get(b"a007") == b"7" * 9
 
 
@@ -199,8 +193,7 @@ def test_range_dropped_during_ingestion_stays_dropped(worker: HandWorker) -> Non
     engine.ingest(["incoming"], results.append)
     engine.drop_range(b"a050", b"b")
     for _ in range(2):
-        while worker.work():
-            pass
+        worker.drain()
         assert results == [None]
         assert (
             len(list(engine.scan(LOWEST, HIGHEST)))
@@ -230,8 +223,7 @@ def test_corruption_in_the_ingested_range_is_reported(worker: HandWorker) -> Non
     engine = open_lsm(disk, EngineOptions(compression="none"), worker)
     engine.apply([b"a1"], [b"x" * 50])
     engine.flush()
-    while worker.work():
-        pass
+    worker.drain()
     (name,) = [name for name in disk.list() if name.startswith("table")]
     disk.files[name].data[30] ^= 0xFF
     engine.apply([b"z"], [b"1"])

@@ -11,7 +11,7 @@ from kvbus.runtime.disk.os_disk import OsFolder
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import EngineOptions, open_engine
 from kvbus_storage.table.format import table_name
-from tests.unit.storage.lsm_workload import drain, opened
+from tests.unit.storage.lsm_workload import opened
 
 OPTIONS = EngineOptions(memory_bytes=64 << 20)
 SPACES = [1, 5, 7, 0xFFFFFFFF]
@@ -44,7 +44,7 @@ def test_lsm_engine_divides_memtables_and_shared_tables():
     assert engine.keyspace_bytes(SPACES) == SIZES
     engine.flush()
     assert engine.keyspace_bytes(SPACES) == SIZES
-    drain(worker)
+    worker.drain()
     assert engine.stats()["memtable_bytes"] == 0
     assert engine.keyspace_bytes(SPACES) == pytest.approx(SIZES, rel=0.1)
     assert sum(engine.keyspace_bytes(SPACES)) <= engine.stats()["table_bytes"]
@@ -54,7 +54,7 @@ def test_unreadable_table_does_not_fail_the_estimate():
     engine, worker = opened(disk := MemoryDisk(), OPTIONS)
     fill(engine)
     engine.flush()
-    drain(worker)
+    worker.drain()
     numbers = [table.number for table in engine._catalog.levels.tables()]
     engine.close()
     for number in numbers:

@@ -10,7 +10,7 @@ from kvbus.errors import ConfigError, CorruptionError
 from kvbus.sim.disk import MemoryDisk, PowerCut
 from kvbus_storage import EngineOptions
 from tests.unit.storage.lsm_files import ABSENT, OPTIONS, Contents, contents, disk_of, small_directory
-from tests.unit.storage.lsm_workload import HIGHEST, LOWEST, State, drain, opened, settle, state_of
+from tests.unit.storage.lsm_workload import HIGHEST, LOWEST, State, opened, settle, state_of
 
 Seen = tuple[object, ...]
 
@@ -259,7 +259,7 @@ def test_explain_reports_an_unopenable_table_as_corruption() -> None:
     engine, worker = opened(disk, OPTIONS)
     engine.apply([b"a", b"c"], [b"1", b"2"])
     engine.flush()
-    drain(worker)
+    worker.drain()
     (name,) = table_names(disk)
     disk.files[name].data[-100] ^= 0xFF
     engine, _ = opened(disk.kill(), OPTIONS)
@@ -298,7 +298,7 @@ def test_many_corrupt_tables_do_not_stall_writes() -> None:
     for number in range(120):
         engine.apply([b"%03d" % key for key in range(100)], [b"%d" % number] * 100)
         engine.flush()
-        drain(worker)
+        worker.drain()
     tables = table_names(disk)
     assert len(tables) == 120
     for name in tables[5::10]:
@@ -318,7 +318,7 @@ def test_interrupted_start_with_a_corrupt_table_can_be_repeated() -> None:
     engine, worker = opened(disk, options)
     engine.apply([b"a", b"c"], [b"1", b"2"])
     engine.flush()
-    drain(worker)
+    worker.drain()
     for number in range(60):
         engine.apply([b"k%03d" % number], [bytes(8000)])
         engine.commit()
@@ -345,7 +345,7 @@ def test_corrupt_table_traceback_does_not_grow_with_each_read() -> None:
     engine, worker = opened(disk, OPTIONS)
     engine.apply([b"a"], [b"1"])
     engine.flush()
-    drain(worker)
+    worker.drain()
     engine.close()
     (name,) = [name for name in disk.list() if name.startswith("table-")]
     disk.files[name].data[-1] ^= 0xFF

@@ -17,7 +17,6 @@ from tests.unit.storage.lsm_workload import (
     LateWorker,
     State,
     check_tidy,
-    drain,
     opened,
     settle,
     state_of,
@@ -38,7 +37,7 @@ def filled(*, flushes: int) -> tuple[MemoryDisk, Clock, LsmEngine, LateWorker, S
         state |= batch
         engine.apply(list(batch), list(batch.values()))
         engine.flush()
-        drain(worker)
+        worker.drain()
     return disk, clock, engine, worker, state
 
 
@@ -279,7 +278,7 @@ def test_flush_without_space_lets_the_engine_remove_its_garbage_first(
     state = state_of(engine)
     fill(disk, 500_000)
     for _ in range(10):
-        drain(worker)
+        worker.drain()
         assert state_of(opened(disk.crash(rng), OPTIONS)[0]) == state
         clock.now_s += 2
         engine.flush_due()

@@ -22,7 +22,6 @@ from tests.unit.storage.lsm_workload import (
     Clock,
     LateWorker,
     blank_segments,
-    drain,
     opened,
     settle,
     state_of,
@@ -233,7 +232,7 @@ def test_log_bytes_are_those_on_disk_after_a_start_that_flushes() -> None:
     disk = two_memtables_in_the_log()
     engine, worker = opened(disk)
     engine.compact_due()
-    drain(worker)
+    worker.drain()
     sizes = [len(disk.files[name].data) for name in segments(disk)]
     assert engine.stats()["log_bytes"] == sum(sizes)
 
@@ -245,7 +244,7 @@ def test_compaction_pauses_to_stay_within_its_time_share() -> None:
     for _ in range(3):
         put(engine, b"a", b"b", record=bytes(2000))
         engine.flush()
-        drain(worker)
+        worker.drain()
     assert engine.stats()["compactions"] == 1
     assert not engine.compact_due()
     clock.now_s += 60
@@ -378,6 +377,6 @@ def test_failed_job_removes_its_output_despite_a_corrupt_table() -> None:
     put(engine, b"b", record=bytes(100_000))
     disk.capacity_bytes = used_bytes(disk) + 50_000
     engine.flush()
-    drain(worker)
+    worker.drain()
     assert engine.stats()["maintenance_failures"] > 0
     assert [name for name in disk.list() if name.startswith("table-")] == [name]

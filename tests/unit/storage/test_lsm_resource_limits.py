@@ -17,7 +17,7 @@ from kvbus_storage.log.recovery import recover_log
 from kvbus_storage.lsm.catalog import Catalog
 from kvbus_storage.lsm.manifest import Manifest
 from kvbus_storage.lsm.manifest_format import VersionEdit
-from tests.unit.storage.lsm_workload import Clock, LateWorker, check_tidy, drain, opened, settle, state_of, used_bytes
+from tests.unit.storage.lsm_workload import Clock, LateWorker, check_tidy, opened, settle, state_of, used_bytes
 
 OPTIONS = EngineOptions(memory_bytes=1 << 20, compression="none")
 
@@ -86,7 +86,7 @@ def test_an_engine_stops_when_the_end_of_its_manifest_is_unknown(monkeypatch: py
         patch.setattr(Manifest, "sync", not_synced)
         patch.setattr(Manifest, "truncate", not_cut)
         with pytest.raises(OSError, match="the end of the manifest is unknown") as caught:
-            drain(worker)
+            worker.drain()
     assert caught.value.errno == EIO
     with pytest.raises(OSError, match="restart the process"):
         engine.apply([b"b"], [b"2"])
@@ -106,7 +106,7 @@ def test_an_engine_without_descriptors_leaves_no_tables_behind(monkeypatch: pyte
         patch.setattr(Catalog, "install", no_more_files)
         patch.setattr(Catalog, "remove_leftovers", no_more_files)
         for _ in range(5):
-            drain(worker)
+            worker.drain()
             clock.now_s += 2
             engine.flush_due()
         assert sum(name.startswith("table-") for name in disk.list()) == 1
@@ -133,10 +133,10 @@ def test_edit_is_applied_even_without_space_for_its_guards(monkeypatch: pytest.M
         for number in range(1, 4):
             engine.apply(keys, [b"%d" % number * 50] * len(keys))
             engine.flush()
-            drain(worker)
+            worker.drain()
             clock.now_s += 2
             engine.compact_due()
-            drain(worker)
+            worker.drain()
             clock.now_s += 2
             assert engine.stats()["flushes"] == number
         assert engine.stats()["level1_bytes"] > 0
@@ -174,7 +174,7 @@ def test_writes_continue_in_a_new_segment_when_a_file_cannot_grow(monkeypatch: p
             refusals.append(str(refused))
             clock.now_s += 2
             engine.flush_due()
-            drain(worker)
+            worker.drain()
     assert 0 < len(refusals) < 20
     assert all("LimitFSIZE" in each for each in refusals)
     assert state_of(engine) == state_of(opened(disk.kill(), OPTIONS)[0]) == written

@@ -17,7 +17,7 @@ from kvbus.ports.disk import BLANK_NAME
 from kvbus.runtime.disk.os_disk import OsDisk
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import EngineOptions, LsmEngine, open_lsm
-from tests.unit.storage.lsm_workload import Clock, LateWorker, check_tidy, drain, opened, settle, state_of, used_bytes
+from tests.unit.storage.lsm_workload import Clock, LateWorker, check_tidy, opened, settle, state_of, used_bytes
 
 OPTIONS = EngineOptions(memory_bytes=1 << 20, compression="none")
 SPARE = "log-00000003"
@@ -29,7 +29,7 @@ def flushed(options: EngineOptions = OPTIONS) -> tuple[MemoryDisk, LsmEngine, La
     engine, worker = opened(disk, options)
     put(engine, b"a")
     engine.flush()
-    drain(worker)
+    worker.drain()
     return disk, engine, worker
 
 
@@ -48,7 +48,7 @@ def test_flushed_segment_is_zeroed_and_reused_as_the_next_one() -> None:
     assert disk.files[SPARE] is spare
     # The previous segment was synced by its commit, and the new name was synced earlier.
     assert disk.syncs == syncs + 1
-    drain(worker)
+    worker.drain()
     assert "log-00000004" in disk.files
     assert state_of(engine) == {b"a": b"a" * 50, b"b": b"b" * 50}
     check_tidy(disk, engine)
@@ -78,7 +78,7 @@ def test_crash_at_any_step_keeps_all_data_and_leaves_no_spare_file() -> None:
         acknowledged |= pending
         if number % 2:
             engine.flush()
-            drain(worker)
+            worker.drain()
     assert images > 300
 
 
@@ -165,7 +165,7 @@ def test_spare_is_removed_to_free_space_on_a_full_disk() -> None:
     engine, worker = opened(disk, OPTIONS, clock)
     engine.apply([b"a"], [b"a" * 3_000_000])
     engine.flush()
-    drain(worker)
+    worker.drain()
     assert SPARE in disk.files
     disk.capacity_bytes = used_bytes(disk)
     engine.apply([b"b"], [b"b" * 100])
@@ -192,7 +192,7 @@ def test_stale_records_after_new_ones_are_not_part_of_the_log() -> None:
         put(engine, key)
     old = bytes(disk.files["log-00000001"].data)
     engine.flush()
-    drain(worker)
+    worker.drain()
     put(engine, b"e")
     engine.flush()
     put(engine, b"f")
@@ -284,7 +284,7 @@ def test_disk_full_during_recycling_frees_the_spares_space(moment: str) -> None:
     engine.apply([b"b"], [b"b" * 100])
     with pytest.raises(ReadOnly):
         engine.commit()
-    drain(worker)
+    worker.drain()
     assert used_bytes(disk) < disk.capacity_bytes - 2_900_000
 
 
@@ -300,11 +300,11 @@ def test_one_large_commit_does_not_make_all_segments_large() -> None:
     engine, worker = opened(disk, OPTIONS)
     engine.apply([b"a"], [b"a" * 3_000_000])
     engine.flush()
-    drain(worker)
+    worker.drain()
     for key in (b"b", b"c", b"d"):
         put(engine, key)
         engine.flush()
-        drain(worker)
+        worker.drain()
     assert used_bytes(disk) < 3_020_000
 
 
@@ -357,7 +357,7 @@ def test_segments_of_similar_size_do_not_grow_their_files(tmp_path: Path) -> Non
             engine.commit()
             grown.append(path.stat().st_size - before)
             engine.flush()
-            drain(worker)
+            worker.drain()
         engine.close()
     # The third segment is the first to reuse a file.
     assert grown[0] > 600_000
@@ -377,7 +377,7 @@ def test_worker_that_is_far_behind_zeroes_no_spare(monkeypatch: pytest.MonkeyPat
     for _ in range(8):
         engine.apply([b"a"], [bytes(10_000)])
         engine.flush()
-        drain(worker)
+        worker.drain()
     # The rate limit holds compactions back until they become urgent, at a depth of 3.
     assert engine.stats()["compactions"] > 1
     assert max(depths) == 2

@@ -8,7 +8,7 @@ import pytest
 
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import EngineOptions, LsmEngine
-from tests.unit.storage.lsm_workload import Clock, LateWorker, drain, opened, settle, state_of
+from tests.unit.storage.lsm_workload import Clock, LateWorker, opened, settle, state_of
 
 PLAIN = EngineOptions(
     memory_bytes=1 << 24, table_bytes=1 << 17, level1_bytes=1 << 20, guard_bytes=1 << 18, compression="none"
@@ -25,7 +25,7 @@ def pass_time(engine: LsmEngine, worker: LateWorker, clock: Clock, seconds: int)
         clock.now_s += 1
         engine.flush_due()
         engine.compact_due()
-        drain(worker)
+        worker.drain()
 
 
 def write(engine: LsmEngine, numbers: range) -> None:

@@ -204,8 +204,7 @@ def test_group_created_before_the_first_segment_survives_its_removal() -> None:
     engine.flush()
     log.save_hard_state(7, HardState(1, 2))
     engine.commit()
-    while worker.work():
-        pass
+    worker.drain()
     log = open_lsm(disk.kill(), SMALL, worker).raft_log
     assert (log.last_index(7), log.hard_state(7)) == (2, HardState(1, 2))
 
@@ -221,8 +220,7 @@ def test_trimmed_entries_stay_discarded_when_their_segments_are_deleted() -> Non
     log.append(7, 4, [1], [b"stale"])
     log.trim(7, 3, 6)
     engine.commit()
-    while worker.work():
-        pass
+    worker.drain()
     log = open_lsm(disk.kill(), SMALL, worker).raft_log
     assert (log.last_index(7), log.term(7, 3)) == (3, 6)
 
@@ -250,8 +248,7 @@ def test_carried_over_raft_state_is_durable_before_the_old_segment_is_deleted(sy
     engine = open_lsm(disk, options, worker)
     engine.raft_log.append(7, 1, [1, 3], [b"a", b"b"])
     engine.flush()
-    while worker.work():
-        pass
+    worker.drain()
     for image in disk.images():
         assert open_lsm(image, options, HandWorker()).raft_log.last_index(7) == 2
 
@@ -266,8 +263,7 @@ def test_raft_logs_larger_than_a_segment_cause_no_flush_loop() -> None:
         engine.commit()
         engine.flush_due()
         engine.compact_due()
-        while worker.work():
-            pass
+        worker.drain()
     assert engine.stats()["flushes"] == 1
 
 

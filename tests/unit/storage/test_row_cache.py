@@ -13,7 +13,7 @@ from kvbus.errors import ReadOnly
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import EngineOptions, LsmEngine
 from tests.unit.storage.flushed_engine import PLAIN, flushed, put
-from tests.unit.storage.lsm_workload import Clock, drain, opened, settle, state_of, used_bytes
+from tests.unit.storage.lsm_workload import Clock, opened, settle, state_of, used_bytes
 
 ROOMY = replace(PLAIN, memory_bytes=8 << 20)
 
@@ -121,7 +121,7 @@ def test_write_rejected_by_a_full_disk_leaves_the_cache_unchanged() -> None:
     engine, worker = opened(disk, PLAIN, clock)
     put(engine, b"a", b"b")
     engine.flush()
-    drain(worker)
+    worker.drain()
     put(engine, b"b", record=b"newer")
     previous = engine.multi_get([b"a", b"b", b"c"])
     before = engine.stats()["memtable_bytes"]
@@ -144,7 +144,7 @@ def test_purged_dropped_and_overwritten_rows_do_not_reappear() -> None:
     engine.multi_get([b"d"])
     assert state_of(engine) == {b"c": b"new", b"d": b"0"}
     engine.flush()
-    drain(worker)
+    worker.drain()
     for found in (engine, opened(disk.kill(), PLAIN)[0]):
         assert found.multi_get([b"a", b"b", b"c", b"d"]) == [None, None, b"new", b"0"]
         assert state_of(found) == {b"c": b"new", b"d": b"0"}
@@ -158,7 +158,7 @@ def with_tables(count: int, record: bytes, options: EngineOptions) -> tuple[LsmE
     for key in keys:
         engine.apply([key], [record])
         engine.commit()
-        drain(worker)
+        worker.drain()
     engine.flush()
     settle(engine, worker)
     return opened(disk.kill(), options)[0], keys
@@ -222,11 +222,11 @@ def test_large_records_after_small_ones_stay_within_capacity() -> None:
         engine.apply([b"%06d" % number], [bytes(100)])
         if number % 100 == 0:
             engine.commit()
-            drain(worker)
+            worker.drain()
     for number in range(40):
         put(engine, *(b"%02d/%d" % (number, key) for key in range(256)), record=bytes(10_000))
         engine.flush_due()
-        drain(worker)
+        worker.drain()
         assert engine.stats()["memory_bytes"] < options.memory_bytes
 
 
@@ -236,7 +236,7 @@ def test_flushed_memtables_do_not_pile_up_behind_large_commits() -> None:
     for number in range(60):
         put(engine, *(b"%02d/%d" % (number, key) for key in range(2000)), record=bytes(1000))
         engine.flush_due()
-        drain(worker)
+        worker.drain()
         waiting.append(sum(each.memory_bytes for each in engine._memtables.to_free))
     assert max(waiting) < 2 * 2000 * 1200
 
@@ -267,7 +267,7 @@ def with_a_flushed_memtable(count: int, writes: int = 2) -> tuple[LsmEngine, lis
     for _ in range(writes):
         engine.apply(keys, [b"old"] * count)
     engine.flush()
-    drain(worker)
+    worker.drain()
     return engine, keys
 
 
@@ -302,7 +302,7 @@ def test_memtable_is_cached_if_one_key_in_sixteen_was_rewritten(again: int, is_h
     engine.apply(keys, [b"old"] * len(keys))
     engine.apply(keys[:again], [b"old"] * again)
     engine.flush()
-    drain(worker)
+    worker.drain()
     engine.commit()
     assert bool(list(engine._row_cache.items())) is is_handed_on
 

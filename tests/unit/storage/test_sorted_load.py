@@ -33,8 +33,7 @@ class Receiver:
         return load
 
     def work(self):
-        while self.worker.work():
-            pass
+        self.worker.drain()
 
     def finish(self, load):
         """Run the jobs, and return the pairs that need ordinary writes."""

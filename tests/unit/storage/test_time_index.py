@@ -12,7 +12,7 @@ from kvbus_storage.table.format import FOOTER_BYTES, decode_footer, table_number
 from kvbus_storage.table.table import Table
 from kvbus_storage.tools.table_inspection import inspect_table
 from tests.timed_records import HEADS, dead_keys, open_index, record, store, written_keys
-from tests.unit.storage.lsm_workload import drain, opened
+from tests.unit.storage.lsm_workload import opened
 
 HEAD, OPTIONS = HEADS[0], EngineOptions()
 KEYS = [HEAD + b"%05d" % number for number in range(3000)]
@@ -35,7 +35,7 @@ def flushed(records=RECORDS, *, is_indexed=True):
         open_index(engine)
     engine.apply(list(records), list(records.values()))
     engine.flush()
-    drain(worker)
+    worker.drain()
     engine.close()
     (name,) = (name for name in disk.list() if table_number(name))
     return disk, name
