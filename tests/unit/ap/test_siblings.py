@@ -80,7 +80,7 @@ def naive_dot(record: NaiveRecord, seen: frozenset[Dot], lease: EpochLease) -> D
 
 
 @dataclass
-class World:
+class Replicas:
     """Three replicas of one key that run alongside the naive model, with all records and contexts they produced."""
 
     records: list[bytes | None] = field(default_factory=lambda: [None, None, None])
@@ -91,7 +91,7 @@ class World:
     dead: set[Dot] = field(default_factory=set)
     written: int = 0
 
-    def play(self, steps: list[Step]) -> World:
+    def play(self, steps: list[Step]) -> Replicas:
         for kind, node, pick in steps:
             self.step(kind, node, pick)
         return self
@@ -145,7 +145,7 @@ class World:
 @settings(deadline=None)
 @given(histories)
 def test_the_byte_algebra_equals_the_naive_model_of_sets(steps: list[Step]) -> None:
-    World().play(steps)
+    Replicas().play(steps)
 
 
 # ── merge laws ──
@@ -154,7 +154,7 @@ def test_the_byte_algebra_equals_the_naive_model_of_sets(steps: list[Step]) -> N
 @settings(deadline=None)
 @given(histories, st.data())
 def test_merge_is_commutative_associative_and_idempotent(steps: list[Step], data: st.DataObject) -> None:
-    pool = World().play([("blind put", 0, 0), *steps]).pool
+    pool = Replicas().play([("blind put", 0, 0), *steps]).pool
     a, b, c = (data.draw(st.sampled_from(pool)) for _ in range(3))
     assert merge(a, b) == merge(b, a)
     assert merge(merge(a, b), c) == merge(a, merge(b, c))
@@ -165,14 +165,14 @@ def test_merge_is_commutative_associative_and_idempotent(steps: list[Step], data
 @settings(deadline=None)
 @given(histories)
 def test_merge_gives_canonical_bytes(steps: list[Step]) -> None:
-    for record in World().play(steps).pool:
+    for record in Replicas().play(steps).pool:
         assert encode_record(decode_record(record)) == record
 
 
 @settings(deadline=None)
 @given(histories, st.data())
 def test_fast_merge_supersede_and_read_equal_the_general_path(steps: list[Step], data: st.DataObject) -> None:
-    pool = World().play([("blind put", 0, 0), *steps]).pool
+    pool = Replicas().play([("blind put", 0, 0), *steps]).pool
     a, b = data.draw(st.sampled_from(pool)), data.draw(st.sampled_from(pool))
     assert merge(a, b) == siblings._merge_any(a, b)
     assert supersedes(a, b) == (siblings._merge_any(a, b) == a)

@@ -38,7 +38,7 @@ class Process:
     state: str = "up"
 
 
-class World:
+class FakeCluster:
     """A fake cluster whose nodes take time to join and leave.
 
     The controller may be killed just before or after each action.
@@ -106,13 +106,13 @@ class World:
             raise Killed
 
 
-def by_command(world: World, patch: pytest.MonkeyPatch) -> Callable[[], Provider]:
-    acts = {"add": world.start, "remove": world.end}
-    patch.setattr(command, "_run", lambda words, name, view: world.deed(partial(acts[words[1]], name)))
+def by_command(cluster: FakeCluster, patch: pytest.MonkeyPatch) -> Callable[[], Provider]:
+    acts = {"add": cluster.start, "remove": cluster.end}
+    patch.setattr(command, "_run", lambda words, name, view: cluster.deed(partial(acts[words[1]], name)))
     return lambda: CommandProvider("true add", "true remove")
 
 
-def by_kubernetes(world: World, patch: pytest.MonkeyPatch) -> Callable[[], Provider]:
+def by_kubernetes(cluster: FakeCluster, patch: pytest.MonkeyPatch) -> Callable[[], Provider]:
     kept: dict[str, Any] = {"replicas": 3, "annotations": {}}
 
     def read(name: str, namespace: str, _request_timeout: int) -> object:
@@ -125,35 +125,40 @@ def by_kubernetes(world: World, patch: pytest.MonkeyPatch) -> Callable[[], Provi
         def take() -> None:
             pods = range(max(replicas, kept["replicas"]))[min(replicas, kept["replicas"]) :]
             for number in pods:
-                (world.start if replicas > kept["replicas"] else world.end)(f"n-{number}")
+                (cluster.start if replicas > kept["replicas"] else cluster.end)(f"n-{number}")
             kept.update(replicas=replicas, annotations=annotations)
 
-        world.deed(take)
+        cluster.deed(take)
 
     apps = SimpleNamespace(read_namespaced_stateful_set=read, patch_namespaced_stateful_set=change)
     return lambda: KubernetesProvider("n", "data", apps)
 
 
-def by_folder(world: World, patch: pytest.MonkeyPatch) -> Callable[[], Provider]:
-    had = set(world.running)
+def by_folder(cluster: FakeCluster, patch: pytest.MonkeyPatch) -> Callable[[], Provider]:
+    had = set(cluster.running)
 
     def begin(place: object, name: str) -> None:
         had.add(name)
-        world.deed(partial(world.start, name))
+        cluster.deed(partial(cluster.start, name))
 
     patch.setattr(local, "next_name", lambda place, names: f"n-{len(had)}")
     patch.setattr(local, "add_node_nowait", begin)
-    patch.setattr(local, "start_stopped", lambda place, name: world.deed(partial(world.start, name)))
-    patch.setattr(local, "remove_node", lambda place, name: world.deed(partial(world.end, name)))
-    place = SimpleNamespace(nodes=lambda: list(world.running.values()))
+    patch.setattr(local, "start_stopped", lambda place, name: cluster.deed(partial(cluster.start, name)))
+    patch.setattr(local, "remove_node", lambda place, name: cluster.deed(partial(cluster.end, name)))
+    place = SimpleNamespace(nodes=lambda: list(cluster.running.values()))
     return lambda: LocalProvider(cast("ClusterFolder", place))
 
 
 def controller(
-    world: World, provider: Provider, said: list[str] | None = None, *, is_dry: bool = False, rules: Rules = RULES
+    cluster: FakeCluster,
+    provider: Provider,
+    said: list[str] | None = None,
+    *,
+    is_dry: bool = False,
+    rules: Rules = RULES,
 ) -> Controller:
     messages = list[str]() if said is None else said
-    return Controller(rules, world, provider, clock=lambda: world.now, report=messages.append, is_dry=is_dry)
+    return Controller(rules, cluster, provider, clock=lambda: cluster.now, report=messages.append, is_dry=is_dry)
 
 
 PROVIDERS = pytest.mark.parametrize("make", [by_command, by_kubernetes, by_folder])

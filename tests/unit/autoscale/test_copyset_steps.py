@@ -10,41 +10,41 @@ import pytest
 
 from kvbus.core.placement.copysets import place_copysets
 from kvbus.core.placement.table import PlacedNode
-from tests.unit.autoscale.fake_cluster import PROVIDERS, RULES, World, by_command, controller
+from tests.unit.autoscale.fake_cluster import PROVIDERS, RULES, FakeCluster, by_command, controller
 
 
-class CopysetWorld(World):
+class CopysetWorld(FakeCluster):
     def observe(self):
         return replace(super().observe(), copysets=True)
 
 
-def resting_sizes(world, steps, traffic):
+def resting_sizes(cluster, steps, traffic):
     """Run under steady traffic, and return the initial size and the sizes at which no resize was in progress."""
-    world.traffic, sizes = traffic, [len(world.current)]
+    cluster.traffic, sizes = traffic, [len(cluster.current)]
     for _ in range(200):
         if steps.reconcile().cause in ("pause", "on target", "at min", "at max"):
-            sizes.append(len(world.current))
-        world.go_on()
+            sizes.append(len(cluster.current))
+        cluster.go_on()
     return [size for size, _ in groupby(sizes)]
 
 
 @PROVIDERS
 def test_the_cluster_rests_only_at_multiples_of_the_replication_factor(make, monkeypatch):
-    world = CopysetWorld()
-    steps = controller(world, make(world, monkeypatch)(), rules=replace(RULES, max=12))
-    assert resting_sizes(world, steps, 1.9) == [3, 6]
+    cluster = CopysetWorld()
+    steps = controller(cluster, make(cluster, monkeypatch)(), rules=replace(RULES, max=12))
+    assert resting_sizes(cluster, steps, 1.9) == [3, 6]
     # Four nodes would be enough for this traffic, but three would not.
-    assert resting_sizes(world, steps, 1.6) == [6]
-    assert resting_sizes(world, steps, 3.7) == [6, 9]
-    assert resting_sizes(world, steps, 1.0) == [9, 6, 3]
+    assert resting_sizes(cluster, steps, 1.6) == [6]
+    assert resting_sizes(cluster, steps, 3.7) == [6, 9]
+    assert resting_sizes(cluster, steps, 1.0) == [9, 6, 3]
 
 
 def test_min_and_max_limit_a_resize(monkeypatch):
-    world = CopysetWorld()
-    steps = controller(world, by_command(world, monkeypatch)(), rules=replace(RULES, min=4, max=8))
-    assert resting_sizes(world, steps, 1.0) == [3, 4]
-    assert resting_sizes(world, steps, 9.0) == [4, 6, 8]
-    assert resting_sizes(world, steps, 1.0) == [8, 6, 4]
+    cluster = CopysetWorld()
+    steps = controller(cluster, by_command(cluster, monkeypatch)(), rules=replace(RULES, min=4, max=8))
+    assert resting_sizes(cluster, steps, 1.0) == [3, 4]
+    assert resting_sizes(cluster, steps, 9.0) == [4, 6, 8]
+    assert resting_sizes(cluster, steps, 1.0) == [8, 6, 4]
 
 
 @pytest.mark.parametrize("racks", [1, 3])
