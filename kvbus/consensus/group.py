@@ -283,7 +283,7 @@ class Group:
 
     def accepts_proposals(self, now: float) -> bool:
         """Return whether this replica is the leader and no leader transfer is in progress."""
-        return self.leader_state is not None and now >= self.leader_state.transfer_deadline
+        return self.leader_state is not None and not self.leader_state.is_transferring(now)
 
     def has_follower_needing_snapshot(self, peers: NodeMask) -> bool:
         """Return whether this replica is the leader and a follower in ``peers`` needs a snapshot."""
@@ -312,6 +312,7 @@ class Group:
         if leader_state is None or not self.accepts_proposals(now) or not leader_state.is_nearly_caught_up(target):
             return False
         leader_state.transfer_deadline, leader_state.transfer_target = now + self._timing.election_seconds, target
+        leader_state.successor = None
         self._maybe_send_timeout_now(leader_state, output)
         return True
 
@@ -319,7 +320,7 @@ class Group:
         target = leader_state.transfer_target
         if target is not None and leader_state.progress[target].match_index >= self.log.last_index:
             self._send(output, target, TimeoutNow(leader_state.term))
-            leader_state.transfer_target = None
+            leader_state.transfer_target, leader_state.successor = None, target
 
     # ── messages ──
 

@@ -131,6 +131,8 @@ class LeaderState:
         # During a leader transfer the leader accepts no proposals, so that the target can catch up.
         self.transfer_deadline = now
         self.transfer_target: NodeIndex | None = None
+        # The target of the last transfer, once it has been sent TimeoutNow.
+        self.successor: NodeIndex | None = None
         # The pending reads, each with the heartbeat round that must confirm it. New reads need a new round.
         self._pending_reads: deque[tuple[int, object]] = deque()
         self.has_new_reads = False
@@ -141,6 +143,13 @@ class LeaderState:
         self.progress = {peer: previous.get(peer) or Progress(self._log.last_index + 1, now) for peer in peers}
         if self.transfer_target not in self.progress:
             self.transfer_target = None
+
+    def is_transferring(self, now: float) -> bool:
+        """Return whether a leader transfer is in progress.
+
+        Congestion can delay the successor's election, which would overwrite the entries proposed in the meantime.
+        """
+        return now < self.transfer_deadline + (0.0 if self.successor is None else self._delays.get(self.successor, 0.0))
 
     def queue_read(self, token: object) -> None:
         """Queue a read until a quorum acknowledges a heartbeat round that starts after this call."""

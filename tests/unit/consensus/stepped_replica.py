@@ -7,7 +7,7 @@ from random import Random
 from kvbus.consensus.group import Group
 from kvbus.consensus.leader import Timing
 from kvbus.consensus.log import GroupLog
-from kvbus.consensus.messages import Message, Outgoing, Output, VoteResponse
+from kvbus.consensus.messages import AppendResponse, Message, Outgoing, Output, VoteResponse
 from kvbus.core.types import NodeIndex
 from kvbus.plugins import engine_plugin
 from kvbus.ports.engine import EngineSettings
@@ -83,3 +83,12 @@ class Replica:
         durable = self.engine.durable_lsn
         self._held = [each for each in waiting if each.after_lsn > durable]
         return [(each.peer, each.message) for each in waiting if each.after_lsn <= durable]
+
+
+def leader_with_commit() -> tuple[Replica, int]:
+    """Return a leader whose first entry is committed and applied, and its term."""
+    replica = Replica()
+    term = replica.leader_state()
+    replica.hear(1, AppendResponse(term, 1, True))
+    replica.engine.raft_log.apply(GROUP, 1, [], [])
+    return replica, term

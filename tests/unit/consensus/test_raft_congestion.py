@@ -2,7 +2,7 @@
 
 from kvbus.consensus.group import Role
 from kvbus.consensus.messages import Heartbeat, RequestVote
-from tests.unit.consensus.stepped_replica import Replica
+from tests.unit.consensus.stepped_replica import Replica, leader_with_commit
 
 
 def congested_follower():
@@ -34,3 +34,20 @@ def test_leader_steps_down_only_when_the_delay_has_passed():
     assert replica.group.role is Role.LEADER
     replica.wait(1.0)
     assert replica.group.role is Role.FOLLOWER
+
+
+def test_leader_accepts_no_write_while_its_successor_is_delayed():
+    """The successor's election would overwrite such a write."""
+    replica, _ = leader_with_commit()
+    assert replica.group.transfer_leadership(1, replica.now, replica.out)
+    replica.delays[1] = 6.0
+    assert not replica.group.accepts_proposals(replica.now + 6.5)
+    assert replica.group.accepts_proposals(replica.now + 7.0)
+
+
+def test_transfer_to_a_follower_that_cannot_catch_up_is_not_extended():
+    replica, _ = leader_with_commit()
+    replica.group.propose([b"entry"], replica.out)
+    replica.delays[1] = 6.0
+    assert replica.group.transfer_leadership(1, replica.now, replica.out)
+    assert replica.group.accepts_proposals(replica.now + 1.0)

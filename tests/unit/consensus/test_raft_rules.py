@@ -26,7 +26,7 @@ from kvbus.consensus.messages import (
 )
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ReadOnly
-from tests.unit.consensus.stepped_replica import GROUP, Replica, Sent
+from tests.unit.consensus.stepped_replica import GROUP, Replica, Sent, leader_with_commit
 
 
 def only(sent: Sent) -> Any:
@@ -189,14 +189,6 @@ def test_fully_replicated_large_entries_are_trimmed_at_the_next_heartbeat() -> N
 
 
 # ── reads ──
-
-
-def leader_with_commit() -> tuple[Replica, int]:
-    replica = Replica()
-    term = replica.leader_state()
-    replica.hear(1, AppendResponse(term, 1, True))
-    replica.engine.raft_log.apply(GROUP, 1, [], [])
-    return replica, term
 
 
 def rounds(sent: Sent) -> set[int]:
