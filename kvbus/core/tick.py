@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
-from operator import attrgetter
 from typing import Any
 
 from kvbus.core.request import Call, DirectGet, NodeRequest, RequestColumns, ScanRequest
@@ -22,7 +21,8 @@ REPAIR_NOW = "repair now"
 
 def _alias(name: str) -> property:
     """Return a property that keeps the earlier name of the attribute ``name`` working for plug-ins."""
-    return property(attrgetter(name), lambda self, value: setattr(self, name, value))
+    # A slotted dataclass inspects the code of each getter on newer Pythons, so the getter must be a Python function.
+    return property(lambda self: getattr(self, name), lambda self, value: setattr(self, name, value))
 
 
 # Every step creates a tick, and copying an empty list is cheaper than calling ``list``.
