@@ -31,6 +31,7 @@ class MemoryDisk:
         fail_sync: Whether fsyncs fail.
         fail_write: Whether writes fail.
         on_step: Called after every change, so that a test can take crash images.
+        on_sync: Called at every fsync.
     """
 
     def __init__(self) -> None:
@@ -46,6 +47,7 @@ class MemoryDisk:
         self.syncs = 0
         self.writes = 0
         self.on_step: Callable[[], None] = lambda: None
+        self.on_sync: Callable[[], None] = lambda: None
 
     def stamp(self) -> str:
         """Return ``stamped``, the identifier by which a node detects a copied directory. A crash does not change it."""
@@ -230,6 +232,7 @@ class MemoryDisk:
         return self.files[path]
 
     def _make_names_durable(self, *paths: str) -> None:
+        self.on_sync()
         for path in paths:
             if path in self.files:
                 self._durable_files[path] = self.files[path]

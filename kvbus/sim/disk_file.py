@@ -24,6 +24,10 @@ class FileHost(Protocol):
         """Report that the disk has changed."""
         ...
 
+    def on_sync(self) -> None:
+        """Report an fsync."""
+        ...
+
     def check(self, fails: bool) -> None:
         """Raise an I/O error if ``fails`` is true."""
         ...
@@ -78,6 +82,7 @@ class MemoryFile:
         self._disk.check(self._disk.fail_sync)
         self.synced = len(self.data)
         self._disk.syncs += 1
+        self._disk.on_sync()
         self._disk.on_step()
 
     def cut_back(self, offset: int) -> None:

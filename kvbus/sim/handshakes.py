@@ -23,6 +23,9 @@ class PeerHandshakes:
         Return True if both messages were accepted. Otherwise the network retries the connection.
         """
         initiator, acceptor = self._processes[initiator_index], self._processes[acceptor_index]
+        if initiator.is_hung or acceptor.is_hung:
+            # The event loop performs the handshake.
+            return False
         if initiator_index >= len(acceptor.topology.members) and initiator.config.name in acceptor.topology.index:
             # The receiver does not know the sender yet. A real receiver would mistake the sender for an earlier member
             # of the same name, and would close the link when the first frame arrived.

@@ -8,7 +8,8 @@ heals earlier, the held messages arrive late, as after a TCP retransmission.
 When a process is killed, its kernel closes its connections. When a machine loses power, its peers are not notified. The
 initiator of a lost connection keeps reconnecting while both endpoints exist.
 
-*Rules* add faults that TCP would hide: lost, duplicated and reordered messages.
+*Rules* add faults that TCP would hide: lost, duplicated and reordered messages. A *firewall* refuses the
+connections that one node opens to another. A *bandwidth limit* makes the messages of a connection queue at the sender.
 
 Endpoints are integers, and a *direction* is an ordered pair of endpoints. A client can be *colocated* with a node,
 which puts it on that node's side of every network partition.
@@ -16,9 +17,11 @@ which puts it on that node's side of every network partition.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from random import Random
 from typing import TypeVar
 
@@ -69,6 +72,7 @@ class SimConnection:
 
     __slots__ = (
         "acceptor",
+        "backlog",
         "greet",
         "heartbeat_timeout",
         "held",
@@ -98,6 +102,8 @@ class SimConnection:
         self.heartbeat_timeout: object | None = None
         self.last_arrival_at = [0.0, 0.0]
         self.held: list[tuple[bool, Callable[[], object]]] = []
+        # The initiator's messages that wait for bandwidth, with their sizes. The first one is being transmitted.
+        self.backlog: deque[tuple[int, Callable[[], object]]] = deque()
 
 
 Connection = SimConnection
@@ -115,6 +121,8 @@ class Network:
         self._paused: dict[int, None] = {}
         self._colocated_with: dict[int, int | None] = {}
         self._blocked: dict[Direction, None] = {}
+        self._firewalled: dict[Direction, None] = {}
+        self._bandwidths: dict[Direction, float] = {}
         self._rules: dict[Direction, BadLine] = {}
         self._latencies: dict[Direction, float] = {}
         self.lost_messages = 0
@@ -167,6 +175,15 @@ class Network:
         self._timeline.at(at, partial(self._arrive, connection, session, is_forward, arrive))
         return True
 
+    def send_sized(self, connection: SimConnection, size_bytes: int, arrive: Callable[[], object]) -> None:
+        """Send a message from the initiator to the acceptor, subject to the bandwidth limit of that direction."""
+        if not connection.backlog and (connection.initiator, connection.acceptor) not in self._bandwidths:
+            self.send(connection, True, arrive)
+        elif connection.is_up:
+            connection.backlog.append((size_bytes, arrive))
+            if len(connection.backlog) == 1:
+                self._transmit(connection)
+
     def attach(self, end: int) -> None:
         """Register a new process at the endpoint ``end``.
 
@@ -214,8 +231,21 @@ class Network:
             if self._is_blocked(connection):
                 self._start_heartbeat_timeout(connection)
 
+    def firewall(self, directions: Iterable[Direction]) -> None:
+        """Reset and refuse the connections that are opened along ``directions``. The opposite ones keep working."""
+        for direction in directions:
+            self._firewalled[direction] = None
+            if direction in self._connections:
+                self._lose_soon(self._connections[direction], _CLOSE_SECONDS)
+
+    def limit_bandwidth(self, directions: Iterable[Direction], bytes_per_second: float) -> None:
+        """Limit the bandwidth of each of ``directions``."""
+        self._bandwidths.update(dict.fromkeys(directions, bytes_per_second))
+
     def heal(self) -> None:
-        """Remove all network partitions and message faults."""
+        """Remove all network partitions, firewalls, bandwidth limits and message faults."""
+        self._firewalled.clear()
+        self._bandwidths.clear()
         self._blocked.clear()
         self._rules.clear()
         self._recover(list(self._connections.values()))
@@ -241,7 +271,21 @@ class Network:
 
     def _is_broken(self, connection: SimConnection) -> bool:
         ends = (connection.initiator, connection.acceptor)
-        return any(end not in self._attached or end in self._paused for end in ends) or self._is_blocked(connection)
+        is_absent = any(end not in self._attached or end in self._paused for end in ends)
+        return is_absent or ends in self._firewalled or self._is_blocked(connection)
+
+    def _transmit(self, connection: SimConnection) -> None:
+        """Send the first message of the backlog when its last byte has passed the link, and then start the next."""
+        backlog = connection.backlog
+
+        def finish() -> None:
+            if connection.backlog is backlog:
+                self.send(connection, True, backlog.popleft()[1])
+                self._transmit(connection)
+
+        if backlog:
+            bandwidth = self._bandwidths.get((connection.initiator, connection.acceptor), inf)
+            self._timeline.at(self._timeline.now + backlog[0][0] / bandwidth, finish)
 
     def _send_with_faults(
         self, connection: SimConnection, is_forward: bool, arrive: Callable[[], object], delay: float, rule: BadLine
@@ -292,6 +336,7 @@ class Network:
             return
         connection.is_up, connection.session, connection.heartbeat_timeout = True, object(), None
         connection.session_number += 1
+        connection.backlog = deque()
         connection.held.clear()
         connection.on_change(True)
 

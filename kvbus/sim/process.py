@@ -47,6 +47,8 @@ from kvbus.sim.worker import InlineWorker
 from kvbus.wire.client_replies import encode_reply
 
 _SYNC_SECONDS = (0.0001, 0.0006)
+STALLED_SYNC_SECONDS = (1e9, 1e9)
+"""The duration of an fsync on a stalled disk."""
 _UPTIME_SECONDS = (10.0, 1e6)
 _DRAIN_SECONDS = 5.0
 _DRAIN_STEP_SECONDS = 0.01
@@ -111,6 +113,11 @@ class Process:
         """Whether the process exists, even if it is paused."""
         return self._run_token is not None
 
+    @property
+    def is_hung(self) -> bool:
+        """Whether the event loop is paused, or is waiting for a stalled disk."""
+        return self.is_paused or (self.sync_seconds == STALLED_SYNC_SECONDS and self.is_up and self._is_busy)
+
     def start(self) -> None:
         """Start the node from its disk.
 
@@ -167,6 +174,12 @@ class Process:
         # Actions that are deferred while a blocking commit is in progress or the process is paused.
         self._deferred: list[Callable[[], object]] = []
         self._pending_crash: Callable[[], None] | None = None
+        # While the event loop waits for a stalled disk, this holds the rest of the interrupted steps.
+        self._blocked_steps: list[Callable[[], object]] | None = None
+        # With a bound method, a deep copy of the disk would include the whole process.
+        disk.on_sync = lambda: self._block_if_stalled()  # noqa: PLW0108
+        self._worker.set_stalled(self.sync_seconds == STALLED_SYNC_SECONDS)
+        self._block_if_stalled()
         for job in self.assembly.jobs:
             self._schedule_job(job, run_token)
         for name, every in self.assembly.step_jobs.items():
@@ -234,6 +247,7 @@ class Process:
         if self._run_token is not None:
             for callback in self._disk_waits:
                 self._schedule_sync_end(callback)
+            self._worker.set_stalled(seconds == STALLED_SYNC_SECONDS)
 
     def slow_worker_down(self, factor: float) -> None:
         """Multiply the duration of flushes and compactions by ``factor``, until the next call or restart."""
@@ -356,6 +370,9 @@ class Process:
     def _finish_step(self, tick: Tick, out: Effects) -> bool:
         """Perform the effects and start the commit. Return whether the result of a commit needs another step."""
         group_commit = self._group_commit
+        if self._blocked_steps is not None:
+            self._blocked_steps.append(partial(self._finish_late, tick, out))
+            return False
         self._perform(out)
         if self._run_token is None:
             return False
@@ -366,6 +383,24 @@ class Process:
         if out.commit or tick.persisted is not None:
             group_commit.begin(is_requested=out.commit)
         return group_commit.has_result()
+
+    def _finish_late(self, tick: Tick, out: Effects) -> None:
+        if self._finish_step(tick, out):
+            self._on_sync_end()
+
+    def _block_if_stalled(self) -> None:
+        """Block the event loop, which has called fsync, if the disk is stalled.
+
+        The caller's code runs to its end, but its effects are withheld until the disk recovers.
+        """
+        if self.sync_seconds == STALLED_SYNC_SECONDS and not self._is_busy:
+            self._is_busy, self._blocked_steps = True, []
+            self._after_sync(self._unblock)
+
+    def _unblock(self) -> None:
+        self._deferred[:0] = self._blocked_steps or ()
+        self._is_busy, self._blocked_steps = False, None
+        self._run_deferred()
 
     def _after_sync(self, callback: Callable[[], None]) -> None:
         """Run ``callback`` after the duration of one fsync. If :meth:`crash_in_commit` was called, crash instead."""

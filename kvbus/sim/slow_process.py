@@ -38,10 +38,9 @@ class SlowProcess(Process):
         self._after(seconds, partial(self._end_step, tick, out))
 
     def _end_step(self, tick: Tick, out: Effects) -> None:
-        self._is_busy = False
+        self._is_busy = self._blocked_steps is not None
         try:
-            if self._finish_step(tick, out):
-                self._on_sync_end()
+            self._finish_late(tick, out)
         except OSError as error:
             self._fail(error)
         self._run_deferred()

@@ -36,6 +36,8 @@ class InlineWorker:
         self._run_token = object()
         self._jobs: deque[Callable[[], object]] = deque()
         self._closed = False
+        # While the disk is stalled, this holds the jobs whose completion is overdue.
+        self._stalled_jobs: list[Callable[[], object]] | None = None
 
     @property
     def give_way(self) -> Callable[[], object]:
@@ -49,6 +51,13 @@ class InlineWorker:
         self._free_at = max(self._free_at, self._timeline.now) + self._rng.uniform(*_JOB_SECONDS) * self.slowdown
         self._jobs.append(lambda: done(job(argument)))
         self._timeline.at(self._free_at, partial(self._run, self._run_token, job, argument, done))
+
+    def set_stalled(self, is_stalled: bool) -> None:
+        """Stop or resume the completion of jobs, each of which needs an fsync."""
+        overdue = self._stalled_jobs or []
+        self._stalled_jobs = overdue if is_stalled else None
+        for run in () if is_stalled else overdue:
+            run()
 
     def kill(self) -> None:
         """Kill the worker. Unfinished jobs are lost, and their callbacks receive ``WorkerDied``."""
@@ -72,6 +81,9 @@ class InlineWorker:
         done: Callable[[Result | Exception], object],
     ) -> None:
         if self._closed:
+            return
+        if self._stalled_jobs is not None:
+            self._stalled_jobs.append(partial(self._run, run_token, job, argument, done))
             return
         if run_token is self._run_token:
             self._jobs.popleft()

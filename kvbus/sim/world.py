@@ -31,7 +31,7 @@ from kvbus.sim.client import ClientShell, SimClient
 from kvbus.sim.handshakes import PeerHandshakes
 from kvbus.sim.network import BadLine, Network
 from kvbus.sim.plain_client import PlainClient
-from kvbus.sim.process import Process
+from kvbus.sim.process import STALLED_SYNC_SECONDS, Process
 from kvbus.sim.slow_process import SlowProcess
 from kvbus.sim.timeline import Timeline
 from kvbus.sim.trace import Trace
@@ -321,8 +321,39 @@ class World:
             process.pause()
             self.network.pause(process.index)
 
+    def hang(self, name: str) -> None:
+        """Block a node's event loop until :meth:`resume`.
+
+        Its connections stay up, because ZeroMQ's own thread answers the heartbeats. New peers cannot connect.
+
+        Args:
+            name: The node that hangs.
+        """
+        self.log_event(name, "hung")
+        self.processes[name].pause()
+
+    def stall_disk(self, name: str) -> None:
+        """Prevent a node's fsyncs from finishing until :meth:`unstall_disk`.
+
+        The node keeps running behind a background fsync. It hangs as soon as its event loop waits for the disk.
+
+        Args:
+            name: The node whose disk stalls.
+        """
+        self.log_event(name, "disk stalled")
+        self.processes[name].set_sync_seconds(STALLED_SYNC_SECONDS)
+
+    def unstall_disk(self, name: str) -> None:
+        """Let a node's fsyncs finish at their usual speed.
+
+        Args:
+            name: The node whose disk works again.
+        """
+        self.log_event(name, "disk recovered")
+        self.processes[name].set_sync_seconds(self.processes[name].usual_sync_seconds)
+
     def resume(self, name: str) -> None:
-        """Resume a paused node.
+        """Resume a node after :meth:`pause` or :meth:`hang`.
 
         Args:
             name: The node to resume.
@@ -363,8 +394,27 @@ class World:
         self.log_event("network", f"{rule} on {ways}")
         self.network.rule(self._ends(ways), rule)
 
+    def firewall(self, ways: Sequence[LinkDirection]) -> None:
+        """Refuse the connections that some nodes open to others. Unlike :meth:`cut`, this spares the opposite links.
+
+        Args:
+            ways: The refused connections, as pairs of sender and receiver names.
+        """
+        self.log_event("network", f"firewall on {ways}")
+        self.network.firewall(self._ends(ways))
+
+    def limit_bandwidth(self, ways: Sequence[LinkDirection], bytes_per_second: float) -> None:
+        """Limit the bandwidth of peer links, so that their frames queue at the sender.
+
+        Args:
+            ways: The affected directions, as pairs of sender and receiver names.
+            bytes_per_second: The bandwidth of each direction.
+        """
+        self.log_event("network", f"{bytes_per_second} bytes/s on {ways}")
+        self.network.limit_bandwidth(self._ends(ways), bytes_per_second)
+
     def heal(self) -> None:
-        """Remove all network partitions and message faults."""
+        """Remove all network partitions, firewalls, bandwidth limits and message faults."""
         self.log_event("network", "healed")
         self.network.heal()
 
@@ -540,9 +590,10 @@ class World:
         sender, receiver = self._process_of[me], self._process_of.get(peer)
         if receiver is not None and (connection := sender.peers.get(peer)) is not None:
             if sender.topology.member_mask >> me & 1:
-                self.network.send(connection, True, partial(receiver.receive_frames, me, frames))
+                arrive = partial(receiver.receive_frames, me, frames)
             else:
-                self.network.send(connection, True, partial(_deliver_after_leaving, sender, receiver, frames))
+                arrive = partial(_deliver_after_leaving, sender, receiver, frames)
+            self.network.send_sized(connection, sum(map(len, frames)), arrive)
 
     def _publish(self, me: NodeIndex, topic: bytes, frame: bytes) -> None:
         """Send gossip over the peer connection, so that it suffers the same faults as other messages."""
