@@ -24,7 +24,7 @@ _DOWN = (
     'avg by (job, member) (kvbus_gossip_status{status="down"}) > 0.5'
     ' or min by (job, member) (kvbus_member_state{state="down"}) == 1'
 )
-_STEPS = 'sum(increase(kvbus_autoscale_decisions_total{{step="{}"}}[rate])) or vector(0)'
+_STEPS = 'sum by (job) (increase(kvbus_autoscale_decisions_total{{step="{}"}}[rate])) or on () vector(0)'
 _GOSSIP_STATUS = 'kvbus_gossip_status{status="suspect"} + ignoring(status) 2 * kvbus_gossip_status{status="down"}'
 
 
@@ -97,7 +97,7 @@ def overview() -> Dashboard:
             "Event loop utilization. A node is saturated at 100%. The target line comes from kvbus autoscale.",
             {
                 "{{instance}}": "sum by (instance) (rate(kvbus_loop_busy_seconds_total[rate]))",
-                "target": "max(kvbus_autoscale_target) or vector(1)",
+                "target {{job}}": "max by (job) (kvbus_autoscale_target) or on () vector(1)",
             },
             unit="percentunit",
         ),
@@ -105,9 +105,9 @@ def overview() -> Dashboard:
             "Nodes and scaling steps",
             "The number of members, and the nodes that kvbus autoscale added or decommissioned.",
             {
-                "nodes": "max(kvbus_autoscale_nodes) or count(kvbus_build_info)",
-                "added": _STEPS.format("out"),
-                "decommissioned": _STEPS.format("in"),
+                "nodes {{job}}": "max by (job) (kvbus_autoscale_nodes) or on () count(kvbus_build_info)",
+                "added {{job}}": _STEPS.format("out"),
+                "decommissioned {{job}}": _STEPS.format("in"),
             },
         ),
     )

@@ -17,7 +17,8 @@ _DATA_SOURCE = model.VariableOption(selected=True, text="kvbus", value="kvbus")
 # Without a namespace label, the variable is empty, which matches the missing label.
 _IN_NAMESPACE = 'job=~"$job", namespace=~"$namespace"'
 _CHOSEN = f'{_IN_NAMESPACE}, instance=~"$instance"'
-# kvbus autoscale is not a node, so its metrics are selected by their cluster label.
+# kvbus autoscale is not a node, so its metrics are selected by their cluster label. It may have its own job, so
+# the panels show one series for each job.
 _OF_AUTOSCALE = 'namespace=~"$namespace|", cluster="$cluster"'
 _NEUTRAL = "text"
 _METRIC = re.compile(r"\b(kvbus_\w+)(?:\{([^}]*)\})?")
@@ -59,7 +60,8 @@ def graph(
         timeseries.Panel()
         .line_width(1)
         .fill_opacity(40 if stacked else 0)
-        .show_points(looks.VisibilityMode.NEVER)
+        # A short burst is a single point in a long time range. With "never", Grafana would not draw it.
+        .show_points(looks.VisibilityMode.AUTO)
         .stacking(common.StackingConfig().mode(looks.StackingMode.NORMAL if stacked else looks.StackingMode.NONE))
         .legend(
             common.VizLegendOptions()
@@ -164,8 +166,9 @@ def board(
         .with_variable(
             dashboard.DatasourceVariable("datasource").label("Data source").type("prometheus").current(_DATA_SOURCE)
         )
-        .with_variable(_choice("job", "Job", "label_values(kvbus_build_info, job)").all_value(".*"))
         # Sums and member names are meaningful only within one cluster, so "All" selects the instances of one cluster.
+        # Grafana selects the first job. If several jobs scrape one cluster, the user can add the others.
+        .with_variable(_variable("job", "Job", "label_values(kvbus_build_info, job)").multi(True))
         .with_variable(_variable("namespace", "Namespace", 'label_values(kvbus_build_info{job=~"$job"}, namespace)'))
         .with_variable(_variable("cluster", "Cluster", f"label_values(kvbus_build_info{{{_IN_NAMESPACE}}}, cluster)"))
         .with_variable(

@@ -312,6 +312,58 @@ tests:
         expr: sum by (alertname, namespace, cluster) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="KvbusNoNodeAnswers", namespace="prod", cluster="kvbus"}', value: 1 }]
 
+  - name: next to a live cluster, the pod of another is replaced after a gap, never starts, and is removed
+    interval: 1m
+    input_series:
+      - { series: 'kvbus_build_info{job="kv", instance="blue1", cluster="blue"}', values: "1x50" }
+      - { series: 'up{job="kv", instance="blue1"}', values: "1x50" }
+      - { series: 'kvbus_build_info{job="kv", instance="blue2", cluster="blue"}', values: "1 1 stale" }
+      - { series: 'up{job="kv", instance="blue2"}', values: "1 1 0x48" }
+      - { series: 'kvbus_build_info{job="kv", instance="old", cluster="green"}', values: "1 1 stale" }
+      - { series: 'up{job="kv", instance="old"}', values: "1 1 stale" }
+      - { series: 'up{job="kv", instance="new"}', values: "_x20 0x20 stale" }
+      - { series: 'kvbus_build_info{job="kv", namespace="deleted", instance="n1", cluster="green"}', values: "1 1 stale" }
+    promql_expr_test:
+      - eval_time: 35m
+        expr: sum by (alertname, namespace, cluster) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvbusNoNodeAnswers", cluster="green"}', value: 1 }]
+      - { eval_time: 45m, expr: ALERTS }
+
+  - name: one of two clusters dies while Prometheus is not running
+    interval: 1m
+    input_series:
+      - { series: 'kvbus_build_info{job="kv", instance="blue1", cluster="blue"}', values: "1 1 _x20 1x20" }
+      - { series: 'up{job="kv", instance="blue1"}', values: "1 1 _x20 1x20" }
+      - { series: 'kvbus_build_info{job="kv", instance="green1", cluster="green"}', values: "1 1" }
+      - { series: 'up{job="kv", instance="green1"}', values: "1 1 _x20 0x20" }
+    promql_expr_test:
+      - eval_time: 35m
+        expr: sum by (alertname, cluster) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvbusNoNodeAnswers", cluster="green"}', value: 1 }]
+
+  - name: summaries show small figures without a prefix or a minus sign
+    interval: 1m
+    input_series:
+      - { series: 'kvbus_shed_total{instance="n1"}', values: "0+1x20" }
+      - { series: 'kvbus_disk_free_bytes{instance="n1"}', values: "10x20" }
+      - { series: 'kvbus_disk_reserve_bytes{instance="n1"}', values: "20x20" }
+      - { series: 'kvbus_log_bytes{instance="n1"}', values: "90x20" }
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: KvbusOverloaded
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: n1 }
+            exp_annotations:
+              summary: n1 is overloaded and rejects 0.02 operations per second.
+              runbook: docs/operations/runbooks.md#kvbusoverloaded
+      - eval_time: 15m
+        alertname: KvbusDiskFilling
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: n1 }
+            exp_annotations:
+              summary: The disk of n1 has room for only 0B of new data.
+              runbook: docs/operations/runbooks.md#kvbusdiskfilling
+
   - name: puts are slow and refused in one namespace, and a busier namespace has one slow request
     interval: 1m
     input_series:

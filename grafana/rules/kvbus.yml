@@ -11,6 +11,13 @@ groups:
         expr: >-
           topk by (job, namespace, instance) (1, kvbus_build_info)
           or on (job, namespace, instance) (instance:kvbus_cluster:last and on (job, namespace, instance) up == 0)
+      # The clusters that should respond. A target that is down has no known cluster if its address is new, or if
+      # Prometheus was stopped. Such a target may belong to any cluster that its job and namespace had in the last day.
+      - record: job:kvbus_cluster:expected
+        expr: >-
+          group by (job, namespace, cluster) (instance:kvbus_cluster:last
+          or (last_over_time(job:kvbus_cluster:expected[1d])
+          and on (job, namespace) (up == 0 unless on (job, namespace, instance) instance:kvbus_cluster:last)))
       - record: job_op_outcome:kvbus_requests:rate5m
         expr: >-
           sum by (job, namespace, cluster, op, outcome) (rate(kvbus_request_seconds_count[5m])
@@ -36,8 +43,7 @@ groups:
 
       - alert: KvbusNoNodeAnswers
         expr: >-
-          group by (job, namespace, cluster) (instance:kvbus_cluster:last)
-          unless on (job, namespace, cluster) kvbus_build_info
+          job:kvbus_cluster:expected unless on (job, namespace, cluster) kvbus_build_info
           or on () absent(kvbus_build_info)
         for: 2m
         labels: { severity: critical }
@@ -91,7 +97,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} is overloaded and rejects {{ $value | humanize }} operations per second."
+          summary: '{{ $labels.instance }} is overloaded and rejects {{ if lt $value 0.01 }}fewer than 0.01{{ else }}{{ printf "%.2f" $value }}{{ end }} operations per second.'
           runbook: docs/operations/runbooks.md#kvbusoverloaded
 
       - alert: KvbusSlowRequests
@@ -113,8 +119,8 @@ groups:
       # The data takes more than 80% of the space that it can use. The memory engine has no tables.
       - alert: KvbusDiskFilling
         expr: >-
-          kvbus_disk_free_bytes - kvbus_disk_reserve_bytes
-          < (kvbus_log_bytes + sum without (level) (kvbus_sstable_bytes) or kvbus_log_bytes) / 4
+          clamp_min(kvbus_disk_free_bytes - kvbus_disk_reserve_bytes
+          < (kvbus_log_bytes + sum without (level) (kvbus_sstable_bytes) or kvbus_log_bytes) / 4, 0)
           unless kvbus_read_only == 1
         for: 5m
         labels: { severity: warning }

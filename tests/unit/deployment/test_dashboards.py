@@ -39,12 +39,29 @@ def test_states_are_shown_by_their_names() -> None:
 def test_a_dashboard_shows_one_cluster() -> None:
     for text in dashboards.files().values():
         choices = {each["name"]: each for each in json.loads(text)["templating"]["list"]}
+        assert not choices["job"]["includeAll"]
         for name in ("namespace", "cluster"):
             assert not choices[name]["multi"]
             assert not choices[name]["includeAll"]
         assert 'namespace=~"$namespace", cluster="$cluster"' in choices["instance"]["query"]
         # Without a custom value, "All" expands to the results of the query.
         assert "allValue" not in choices["instance"]
+
+
+def test_autoscalers_of_different_jobs_are_not_merged() -> None:
+    queries = [each for each in panel_expressions("5m") if "kvbus_autoscale_" in each]
+    assert queries
+    assert [each for each in queries if "by (job)" not in each] == []
+
+
+def test_graphs_draw_a_point_that_has_no_neighbour() -> None:
+    panels = [panel for text in dashboards.files().values() for panel in json.loads(text)["panels"]]
+    looks = [panel["fieldConfig"]["defaults"]["custom"] for panel in panels if panel["type"] == "timeseries"]
+    assert {look["showPoints"] for look in looks} == {"auto"}
+
+
+def test_no_summary_writes_a_fraction_with_the_prefix_milli() -> None:
+    assert not re.findall(r".*\bhumanize\b.*", RULES.read_text(encoding="utf-8"))
 
 
 def test_every_aggregation_and_join_of_the_rules_keeps_namespaces_apart() -> None:
