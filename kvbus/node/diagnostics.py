@@ -38,7 +38,7 @@ class Diagnostics:
             }
             for entry in self._metrics.slow_log.entries()
         ]
-        return {"entries": entries}
+        return {"entries": entries, "now_ms": tick.wall_ms}
 
     def hot_keys(self, request: NodeRequest, tick: Tick, out: Effects) -> dict[str, object]:
         """Start a sample if the request has ``ms``. Otherwise, end the sample and return its result."""

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from secrets import randbits
-from time import sleep
+from time import sleep, time
 from typing import Annotated, Any, NamedTuple, cast
 
 import typer
@@ -47,6 +47,7 @@ def slowlog(
         int | None,
         typer.Option(min=1, help=f"Number of requests to list. Defaults to {_TABLE_ROWS}, or to all in JSON."),
     ] = None,
+    seconds: Annotated[int, typer.Option(min=1, help="Recent period that the summary below the list covers.")] = 30,
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
@@ -67,7 +68,7 @@ def slowlog(
         print_json({"requests": listed, "failed": failures(results)})
     elif requests:
         _print_requests(requests[: limit or _TABLE_ROWS])
-        _print_counts(requests, nodes)
+        _print_counts(requests, [each for each in results if each.node in nodes], seconds)
     else:
         say(f"no request has taken {SLOW_SECONDS * 1000:.0f} ms or timed out on {', '.join(nodes)}")
     _exit_if_incomplete(results, output)
@@ -99,21 +100,24 @@ def _print_requests(requests: Sequence[_SlowRequest]) -> None:
         headings = ["UTC", "node", "op", "keyspace", "key", "queue ms", "quorum ms", "waited for", "client"]
         table(headings, rows, cut=("keyspace", "key", "client"))
         return
-    for time, node, op, keyspace, key, queue_ms, quorum_ms, waited_for, client in rows:
-        say(f"{time} UTC  {node}  {op}  {keyspace}  {key}")
+    for at, node, op, keyspace, key, queue_ms, quorum_ms, waited_for, client in rows:
+        say(f"{at} UTC  {node}  {op}  {keyspace}  {key}")
         say(f"  queue {queue_ms} ms, quorum {quorum_ms} ms{waited_for and ', waited for '}{waited_for}; {client}")
 
 
-def _print_counts(requests: Sequence[_SlowRequest], nodes: Sequence[str]) -> None:
-    """Print how many slow requests each node has, and how often they have waited for each replica."""
+def _print_counts(requests: Sequence[_SlowRequest], results: Sequence[NodeResult], seconds: int) -> None:
+    """Print how many recent slow requests each node has, and how often they have waited for each replica."""
     rows: list[list[str]] = []
-    for node in nodes:
-        own = [each for each in requests if each.node == node]
-        awaited = Counter(name for each in own for name in each.waited_for)
+    for result in results:
+        own = [each for each in requests if each.node == result.node]
+        # The node's clock may differ from this machine's, but earlier versions do not report it.
+        since_ms = cast("float", result.reply.get("now_ms", time() * 1000)) - seconds * 1000
+        recent = [each for each in own if each.at_ms >= since_ms]
+        awaited = Counter(name for each in recent for name in each.waited_for)
         waited_for = ", ".join(f"{name} ({count})" for name, count in sorted(awaited.items()))
-        rows.append([node, str(len(own)), _time_text(own[0].at_ms) if own else "", waited_for])
+        rows.append([result.node, _time_text(own[0].at_ms) if own else "", str(len(recent)), waited_for])
     say("")
-    table(["node", "slow requests", "newest", "waited for"], rows, wrapped=("waited for",))
+    table(["node", "newest", f"slow in the last {seconds} s", "waited for"], rows, wrapped=("waited for",))
 
 
 def hotkeys(

@@ -57,7 +57,9 @@ def total(world, histograms, op):
 
 
 def slow_log(world, name):
-    return world.client(name).admin("slowlog")["entries"]
+    reply = world.client(name).admin("slowlog")
+    assert all(0 <= reply["now_ms"] - entry["at_ms"] < 600_000 for entry in reply["entries"])
+    return reply["entries"]
 
 
 @both_modes
