@@ -6,7 +6,7 @@ from struct import Struct
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.ports.engine import RecordTimes
-from kvbus.ports.time_index import TimeIndex
+from kvbus.store.time_index import TimeIndex
 
 SPACE = Keyspace(name="timed")
 HEADS = [SPACE.engine_head(partition) for partition in range(2)]

@@ -23,7 +23,7 @@ from benchmarks.big_data.bounds import BEYOND_BUDGET_MIB, Bounds, PeakMemory
 from benchmarks.storage.engine import EngineStore
 from benchmarks.storage.workload import BATCH_KEYS, Values, Workload
 from kvbus.core.columns import pack_full_column
-from kvbus.ports.sorted_load import Loader, SortedLoad, unpack_page
+from kvbus.store.sorted_load import Loader, SortedLoad, unpack_page
 
 _NUMBER = Struct("<Q")
 _PREFIX = Struct(">IH")

@@ -13,7 +13,7 @@ from kvbus.client import Client
 from kvbus.client.api.member_id import ANY_MEMBER, Expected, MemberId
 from kvbus.core.metrics import by_keyspace
 from kvbus.errors import ClientError
-from kvbus.ports.disk_reserve import disk_usage
+from kvbus.store.disk_reserve import disk_usage
 
 _DEADLINE_MS = 3000
 

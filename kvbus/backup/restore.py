@@ -27,8 +27,8 @@ from kvbus.core.keyspace import MAX_VALUE_BYTES
 from kvbus.core.typed.values import decode_value
 from kvbus.core.typed.writes import MAX_ENCODED_BYTES, max_put_bytes
 from kvbus.errors import BadRequest, ClientError, ConfigError, NoQuorum, ReadOnly, TooLarge
-from kvbus.ports.disk_reserve import SpaceRequest, space_shortages
 from kvbus.ports.mode import Limits
+from kvbus.store.disk_reserve import SpaceRequest, space_shortages
 from kvbus.system.byte_text import readable
 
 _PAGES_IN_FLIGHT = 3

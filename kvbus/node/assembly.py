@@ -38,8 +38,8 @@ from kvbus.node.watch.handler import WatchHandler
 from kvbus.node.watch.relay import RELAY_FRAME_KINDS, WatchRelay
 from kvbus.plugins import installed_modes, mode_plugin
 from kvbus.ports.engine import Engine
-from kvbus.ports.engine_ranges import iterate
 from kvbus.ports.mode import Mode, ModeContext, ModePlugin
+from kvbus.store.engine_ranges import iterate
 from kvbus.wire.client_requests import RequestParser
 from kvbus.wire.gossip_frames import DigestCodec
 from kvbus.wire.handshake import Handshake

@@ -13,8 +13,8 @@ from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.engine import Engine
-from kvbus.ports.engine_ranges import iterate
-from kvbus.ports.range_removal import RangeRemoval, has_slow_range_deletions, prepare_range_drop
+from kvbus.store.engine_ranges import iterate
+from kvbus.store.range_removal import RangeRemoval, has_slow_range_deletions, prepare_range_drop
 
 _CHECK_SECONDS = 10.0
 _RETRY_SECONDS = 0.02

@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from kvbus.core.tick import Tick
 from kvbus.errors import ReadOnly
 from kvbus.ports.background_sync import BackgroundSync, Rollback, Syncer
-from kvbus.ports.disk_reserve import reserve_of
 from kvbus.ports.engine import Engine
 from kvbus.ports.mode import Mode
+from kvbus.store.disk_reserve import reserve_of
 
 
 class GroupCommit:

@@ -47,8 +47,8 @@ from kvbus.node.switch.gate import SwitchGate
 from kvbus.node.switch.handler import SwitchHandler
 from kvbus.node.watch.handler import WatchHandler
 from kvbus.node.watch.relay import RELAY_FRAME_KINDS, WatchRelay
-from kvbus.ports.disk_reserve import FULL_DISK_REMEDIES, reserve_of
 from kvbus.ports.mode import DataState, Mode, ModeContext, data_state_of
+from kvbus.store.disk_reserve import FULL_DISK_REMEDIES, reserve_of
 from kvbus.wire.client_requests import ServedKeyspace
 from kvbus.wire.peer_fragments import CONGESTION, decode_congestion
 

@@ -15,8 +15,8 @@ from zlib import crc32
 from kvbus.core.columns import pack_full_column, unpack_full_column
 from kvbus.node.identity import NodeIdentity
 from kvbus.ports.disk import Disk
-from kvbus.ports.disk_reserve import reserve_of
 from kvbus.ports.engine import Engine
+from kvbus.store.disk_reserve import reserve_of
 
 _PATH = "shutdown.state"
 _PARTIAL_PATH = f"{_PATH}.tmp"

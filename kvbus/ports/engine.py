@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Literal, NamedTuple, Protocol, TypeAlias, TypedDict
+from typing import Literal, NamedTuple, Protocol, TypeAlias, TypedDict, runtime_checkable
 
 from kvbus.core.types import Lsn
 from kvbus.ports.disk import Disk
@@ -369,6 +369,24 @@ class MeasuringEngine(Protocol):
         ...
 
 
+@runtime_checkable
+class SizedEngine(Protocol):
+    """An optional extension of :class:`Engine`, with which a node can tell beforehand that a copy will not fit."""
+
+    def range_bytes(self, start: bytes, end: bytes) -> int:
+        """Return the size of the tables whose keys all lie between ``start``, inclusive, and ``end``, exclusive."""
+        ...
+
+
+@runtime_checkable
+class SampledEngine(Protocol):
+    """An optional extension of :class:`Engine`, with which a follower checks whether a snapshot will fit."""
+
+    def live_bytes(self, ranges: Sequence[tuple[bytes, bytes]]) -> int:
+        """Estimate the disk space that the current records in these half-open key ranges need, without garbage."""
+        ...
+
+
 class RecordTimes(NamedTuple):
     """A mode's pure functions that return one Unix time in milliseconds for each of several records.
 
@@ -408,7 +426,7 @@ Search: TypeAlias = Iterator[SearchStep]
 class IndexingEngine(Protocol):
     """An optional extension of :class:`Engine` that indexes the records on disk by time.
 
-    Modes use it through :class:`kvbus.ports.time_index.TimeIndex`, which also works without it. Every current record
+    Modes use it through :class:`kvbus.store.time_index.TimeIndex`, which also works without it. Every current record
     belongs either to :meth:`iterate_unindexed` or to exactly one search. Searches cover only user keys.
     """
 

@@ -13,7 +13,7 @@ from typing import cast
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.types import Lsn
 from kvbus.ports.engine import Engine, IndexingEngine, RecordTimes, Search
-from kvbus.ports.engine_ranges import iterate
+from kvbus.store.engine_ranges import iterate
 
 TICK_COST = 8
 """The limit on the client operations in a tick. It is scaled down, so that a tick stays far below the timeouts."""

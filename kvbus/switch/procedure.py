@@ -31,7 +31,7 @@ from kvbus.errors import (
     Unauthorized,
     Unsupported,
 )
-from kvbus.ports.disk_reserve import SpaceRequest, space_shortages
+from kvbus.store.disk_reserve import SpaceRequest, space_shortages
 from kvbus.switch.copier import PARTITION_BYTES, Copier, Route, gather, outcome_of
 
 Phase = Literal["copy", "freeze", "done"]

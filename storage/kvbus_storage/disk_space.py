@@ -6,7 +6,7 @@ from contextlib import suppress
 from errno import EDQUOT, EFBIG, EMFILE, ENFILE, ENOSPC
 
 from kvbus.ports.disk import Disk, MeasuredDisk
-from kvbus.ports.disk_reserve import DiskReserve, reserve_bytes_for
+from kvbus.store.disk_reserve import DiskReserve, reserve_bytes_for
 from kvbus_storage.options import EngineOptions
 
 _FULL = (ENOSPC, EDQUOT, EFBIG)

@@ -15,7 +15,7 @@ from types import TracebackType
 from kvbus.core.types import Lsn
 from kvbus.errors import ReadOnly, ShuttingDown
 from kvbus.ports.disk import Disk, MeasuredDisk
-from kvbus.ports.disk_reserve import DiskReserve
+from kvbus.store.disk_reserve import DiskReserve
 from kvbus_storage.disk_space import is_disk_full, is_out_of_space, space_error_message
 from kvbus_storage.options import EngineOptions
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Generic, TypeVar
 
 from kvbus.core.types import Lsn
-from kvbus.ports.disk_reserve import DiskReserve
+from kvbus.store.disk_reserve import DiskReserve
 from kvbus_storage.engine_state import EngineState
 from kvbus_storage.raft_log import SegmentRaftLog
 

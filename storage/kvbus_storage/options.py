@@ -7,8 +7,8 @@ from functools import cached_property
 from typing import Literal
 
 from kvbus.errors import ConfigError
-from kvbus.ports.disk_reserve import MAX_RESERVE_BYTES
 from kvbus.ports.engine import EngineSettings
+from kvbus.store.disk_reserve import MAX_RESERVE_BYTES
 from kvbus_storage.table.compression import Compression
 
 SyncPolicy = Literal["batch", "interval", "none"]

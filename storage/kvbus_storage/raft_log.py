@@ -20,8 +20,8 @@ from functools import partial
 from typing import Protocol
 
 from kvbus.core.types import Lsn
-from kvbus.ports.disk_reserve import DiskReserve
 from kvbus.ports.raft_log import HardState
+from kvbus.store.disk_reserve import DiskReserve
 from kvbus_storage.log.format import Kind, LogRecord
 from kvbus_storage.log.payload import (
     RaftState,

@@ -13,7 +13,7 @@ from tests.timed_records import HEADS, dead_keys, open_index, record, store, wri
 
 
 class TimeIndexSuite(EngineBench):
-    """The tests of :class:`~kvbus.ports.time_index.TimeIndex` on the engine under test."""
+    """The tests of :class:`~kvbus.store.time_index.TimeIndex` on the engine under test."""
 
     def test_dead_record_is_found_until_it_is_purged_or_overwritten(self) -> None:
         engine, head = self.open(), HEADS[0]
@@ -43,7 +43,7 @@ class TimeIndexSuite(EngineBench):
         engine.close()
 
     def test_time_index_agrees_with_a_scan_through_flushes_and_crashes(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr("kvbus.ports.time_index._READ_RECORDS", 60)
+        monkeypatch.setattr("kvbus.store.time_index._READ_RECORDS", 60)
         random, engine = Random(1), self.open()
         index = open_index(engine)
         keys = [head + b"%d" % number for head in HEADS for number in range(200)]

@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from kvbus.ports.disk_reserve import DiskReserve
+from kvbus.store.disk_reserve import DiskReserve
 from kvbus_modes.ap.repair.hinted_handoff import HintedHandoff
 from kvbus_modes.ap.versions import expiry
 from kvbus_modes.cp.raft.full_disks import FullDisks

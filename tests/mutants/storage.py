@@ -7,8 +7,8 @@ from dataclasses import replace
 from math import inf
 from typing import Any
 
-from kvbus.ports.expiry_spans import ExpirySpans
 from kvbus.sim.disk import MemoryDisk
+from kvbus.store.expiry_spans import ExpirySpans
 from kvbus.torture.plan import SWARM
 from kvbus_storage.lsm import compaction, flush
 from kvbus_storage.lsm.catalog import Catalog

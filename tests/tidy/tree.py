@@ -14,7 +14,15 @@ from pathlib import Path
 CHECKOUT = Path(__file__).resolve().parents[2]
 SHIPPED = ("kvbus", "modes", "storage")
 ROOMS = (*SHIPPED, "tests", "benchmarks")
-PURE_PACKAGES = ("kvbus/core", "kvbus/cluster", "kvbus/consensus", "kvbus/node", "kvbus/sim", "modes/kvbus_modes")
+PURE_PACKAGES = (
+    "kvbus/core",
+    "kvbus/cluster",
+    "kvbus/consensus",
+    "kvbus/node",
+    "kvbus/sim",
+    "kvbus/store",
+    "modes/kvbus_modes",
+)
 IMPURE_MODULES = ("kvbus/node/data_directory.py", "kvbus/node/identity.py", "kvbus/node/topology_file.py")
 """The exceptions in ``PURE_PACKAGES``. They generate random ids unless the caller passes a generator."""
 _LEFT_OUT = ("node_modules", "dist", "build", "__pycache__")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from kvbus.ports.disk_reserve import SpaceRequest, room_mib_of, space_shortages
+from kvbus.store.disk_reserve import SpaceRequest, room_mib_of, space_shortages
 
 Stats = Mapping[str, int]
 

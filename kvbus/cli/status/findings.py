@@ -12,7 +12,7 @@ from kvbus.cluster.clock import TOLERANCE_MS
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.quorum import ReplicaSet, Requirement, mask_of, target_clauses
 from kvbus.core.types import NodeIndex
-from kvbus.ports.disk_reserve import disk_usage, room_mib_of
+from kvbus.store.disk_reserve import disk_usage, room_mib_of
 
 _MAX_NAMES = 5
 _MAX_COLLECTION_LAG_SECONDS = 900

@@ -20,9 +20,9 @@ from kvbus.core.request import Call, NodeRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.errors import BadRequest, Corrupt, CorruptionError, Overloaded, StaleEpoch, UnknownKeyspace, Unsupported
 from kvbus.node.backup.pins import PageReader, Pin
-from kvbus.ports.disk_reserve import reserve_of
 from kvbus.ports.export import Exporter, PinRequest, Prepared, Salvager
 from kvbus.ports.mode import Mode, ModeContext
+from kvbus.store.disk_reserve import reserve_of
 
 BACKUP_OPERATIONS = frozenset(in_scope("backup"))
 PIN_SECONDS = 60.0

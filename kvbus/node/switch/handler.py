@@ -25,10 +25,11 @@ from kvbus.core.topology import switch as changes
 from kvbus.core.topology.document import Document, Switch
 from kvbus.errors import BadRequest, ClientError, Corrupt, CorruptionError, NoQuorum, ReadOnly, StaleEpoch
 from kvbus.node.switch.gate import SwitchGate
-from kvbus.ports.disk_reserve import SizedEngine, reserve_of
-from kvbus.ports.engine_ranges import iterate
+from kvbus.ports.engine import SizedEngine
 from kvbus.ports.mode import Mode, ModeContext
 from kvbus.ports.switch import Row
+from kvbus.store.disk_reserve import reserve_of
+from kvbus.store.engine_ranges import iterate
 
 SWITCH_OPERATIONS = tuple(op for op in in_scope("node") if op.startswith("admin.switch_"))
 FREEZE_SECONDS = 3.0

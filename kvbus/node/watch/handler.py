@@ -33,8 +33,8 @@ from kvbus.errors import (
     Unsupported,
 )
 from kvbus.node.watch.waiting import PartitionPrefixes, WaitingWatches, Watch, partition_mask
-from kvbus.ports.disk_reserve import WriteKind, reserve_of
 from kvbus.ports.engine import Engine
+from kvbus.store.disk_reserve import WriteKind, reserve_of
 
 _MOVED = "this node has no replica of some of these partitions; refresh the topology and try an owner"
 _NO_LEADER = "this node knows no leader for some partitions and may miss changes; try another node"

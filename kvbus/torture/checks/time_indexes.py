@@ -8,8 +8,8 @@ from random import Random
 from typing import Protocol, cast
 
 from kvbus.errors import CorruptionError
-from kvbus.ports.time_index import TimeIndex
 from kvbus.sim.world import World
+from kvbus.store.time_index import TimeIndex
 
 _POLL_SECONDS = 0.25
 

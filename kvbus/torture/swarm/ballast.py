@@ -6,9 +6,9 @@ from functools import partial
 from random import Random
 from typing import cast
 
-from kvbus.ports.disk_reserve import reserve_of
 from kvbus.sim.plain_client import Fields, PlainClient
 from kvbus.sim.world import World
+from kvbus.store.disk_reserve import reserve_of
 from kvbus.torture.plan import Fault, Plan
 from kvbus.torture.swarm.session import Session, outcome_of
 

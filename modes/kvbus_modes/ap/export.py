@@ -21,9 +21,9 @@ from kvbus.core.topology.document import FIRST_EPOCH
 from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.core.types import Epoch, NodeIndex, NodeMask
 from kvbus.errors import CorruptionError, Unsupported
-from kvbus.ports.engine_ranges import iterate
 from kvbus.ports.export import PinRequest, Prepared
 from kvbus.ports.mode import ModeContext
+from kvbus.store.engine_ranges import iterate
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
 from kvbus_modes.ap.repair.background import BackgroundTasks, PeerCannotServe, PeerCorrupt, Work
 from kvbus_modes.ap.replica.ownership import Ownership

@@ -31,7 +31,7 @@ from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import ClientError, Overloaded, PeerProtocolError
 from kvbus.ports.direct_reader import DirectReader
 from kvbus.ports.mode import DataState, Limits, Mode, ModeContext, ReplicaState
-from kvbus.ports.time_index import TimeIndex
+from kvbus.store.time_index import TimeIndex
 from kvbus.wire.peer_frames import HEAD_BYTES, unpack_head
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.export import CpExporter

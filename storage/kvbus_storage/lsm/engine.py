@@ -18,7 +18,7 @@ from kvbus.core.types import Lsn
 from kvbus.ports.background_sync import Rollback, Syncer
 from kvbus.ports.disk import Disk
 from kvbus.ports.engine import ReadPath, RecordTimes, Search
-from kvbus.ports.sorted_load import Batch
+from kvbus.ports.loading_engine import Batch
 from kvbus.ports.worker import Worker
 from kvbus_storage.log.commit_log import CommitLog
 from kvbus_storage.log.format import Kind
@@ -370,7 +370,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
         return self._maintenance.load_bytes
 
     def load_sorted(self, batch: Batch) -> None:
-        """Store a batch as tables behind the local entries. See :mod:`kvbus.ports.sorted_load`."""
+        """Store a batch as tables behind the local entries. See :mod:`kvbus.store.sorted_load`."""
         self._maintenance.load(batch)
 
     def when_full(self, act: Callable[[], object]) -> None:

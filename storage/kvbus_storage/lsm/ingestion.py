@@ -1,7 +1,7 @@
 """The jobs that write tables whose records have not passed through the log.
 
 An *ingestion* verifies every block of external table files and rewrites them as engine tables. A *sorted load* writes
-the pages of a transfer as tables. See :mod:`kvbus.ports.sorted_load` for its contract.
+the pages of a transfer as tables. See :mod:`kvbus.store.sorted_load` for its contract.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from operator import lt
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES, after_partition
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.ports.disk import Disk
-from kvbus.ports.sorted_load import Summarize, unpack_page
+from kvbus.ports.loading_engine import Summarize
+from kvbus.store.sorted_load import unpack_page
 from kvbus_storage.lsm.compaction import table_chunks
 from kvbus_storage.lsm.levels import LEVELS, Levels
 from kvbus_storage.memtable import Memtable
@@ -127,7 +128,7 @@ def _chunks(disk: Disk, names: Sequence[str]) -> Iterator[Chunk]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadTask:
-    """The arguments of a load job. See :class:`~kvbus.ports.sorted_load.Batch`."""
+    """The arguments of a load job. See :class:`~kvbus.ports.loading_engine.Batch`."""
 
     disk: Disk
     pages: Sequence[bytes]

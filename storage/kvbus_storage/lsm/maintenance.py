@@ -34,7 +34,7 @@ from math import inf
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.disk import Disk
 from kvbus.ports.engine import Pairs, RecordTimes
-from kvbus.ports.sorted_load import Batch, Loaded
+from kvbus.ports.loading_engine import Batch, Loaded
 from kvbus.ports.worker import Argument, Result, Worker, keep_on
 from kvbus_storage.disk_space import is_out_of_space
 from kvbus_storage.log.commit_log import CommitLog

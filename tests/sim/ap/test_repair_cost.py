@@ -7,9 +7,9 @@ import pytest
 from kvbus.core.keyspace import AFTER_ALL, Keyspace
 from kvbus.core.tick import Effects
 from kvbus.core.topology.features import FEATURES, RANGE_REPAIR
-from kvbus.ports.disk_reserve import DiskReserve
 from kvbus.ports.engine import EngineSettings
 from kvbus.sim.disk import MemoryDisk
+from kvbus.store.disk_reserve import DiskReserve
 from kvbus_modes.ap.frames import write_payload
 from kvbus_modes.ap.repair import hinted_handoff, partition_streaming, reconciliation
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy

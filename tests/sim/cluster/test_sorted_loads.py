@@ -9,8 +9,8 @@ from kvbus.consensus import log
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import CorruptionError
 from kvbus.ports.engine import EngineSettings
-from kvbus.ports.sorted_load import SortedLoad
 from kvbus.sim.world import World
+from kvbus.store.sorted_load import SortedLoad
 from kvbus.torture.run import run_plan
 from kvbus.torture.swarm.draw import draw_swarm_plan
 from kvbus_modes.ap.repair import partition_streaming

@@ -123,8 +123,8 @@ def test_receipts_are_removed_while_keys_keep_expiring(monkeypatch: pytest.Monke
 
 
 def test_lag_reports_expired_records_that_wait_for_their_removal(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvbus.ports.expiry_spans._CHUNK_RECORDS", 1)
-    monkeypatch.setattr("kvbus.ports.time_index._READ_RECORDS", 1)
+    monkeypatch.setattr("kvbus.store.expiry_spans._CHUNK_RECORDS", 1)
+    monkeypatch.setattr("kvbus.store.time_index._READ_RECORDS", 1)
     monkeypatch.setattr(expiry, "_MAX_READS", 1)
     monkeypatch.setattr("kvbus.core.pacing.SLICE_SECONDS", 0.03)
     monkeypatch.setattr("kvbus.core.pacing._MIN_SLICE_SECONDS", 0.02)

@@ -77,7 +77,7 @@ def meter(monkeypatch):
     monkeypatch.setattr(snapshots, "_FAST_PART_SCALE", 1)
     monkeypatch.setattr(dropped_data, "_PURGED_KEYS", 200)
     monkeypatch.setattr(expiry, "_MAX_READS", 1)
-    monkeypatch.setattr("kvbus.ports.time_index._READ_RECORDS", 200)
+    monkeypatch.setattr("kvbus.store.time_index._READ_RECORDS", 200)
     monkeypatch.setattr(engine_reads, "MAX_EXPIRED_KEYS", 200)
     monkeypatch.setattr(group_store, "MANY_KEYS", 1000)
     monkeypatch.setattr(sorted_keys, "_PAGE_KEYS", 64)

@@ -3,7 +3,7 @@
 import pytest
 
 from kvbus.core.metrics import Metrics
-from kvbus.ports.engine_ranges import SLICE_BYTES
+from kvbus.store.engine_ranges import SLICE_BYTES
 from kvbus_modes.ap.frames import ack_payload
 from kvbus_modes.ap.repair.partition_streaming import send_partition
 from tests.sim.copies import version

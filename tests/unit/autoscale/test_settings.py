@@ -18,7 +18,7 @@ from kvbus.autoscale.settings import autoscale_settings
 from kvbus.autoscale.view import Member, UtilisationTracker, View, read_members
 from kvbus.errors import ConfigError
 from kvbus.local.folder import ClusterFolder, planned_node
-from kvbus.ports.disk_reserve import disk_usage
+from kvbus.store.disk_reserve import disk_usage
 from tests.monitoring import metrics_asked_for
 
 LOCAL: dict[str, Any] = {"provider": "local", "max": 5}

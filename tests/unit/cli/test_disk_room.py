@@ -7,8 +7,8 @@ import pytest
 
 from kvbus.backup.restore import _table_bytes
 from kvbus.cli.cluster.disk_room import shortages
-from kvbus.ports.disk_reserve import SpaceRequest, space_shortages
 from kvbus.sim.disk import MemoryDisk
+from kvbus.store.disk_reserve import SpaceRequest, space_shortages
 from kvbus_modes.cp.raft.entries import make_record
 from kvbus_storage import EngineOptions
 from tests.unit.storage.lsm_workload import opened

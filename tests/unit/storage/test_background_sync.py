@@ -7,9 +7,9 @@ import pytest
 from kvbus.core.tick import Tick
 from kvbus.node.group_commit import GroupCommit
 from kvbus.ports.raft_log import HardState
-from kvbus.ports.range_removal import prepare_range_drop
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.syncer import VirtualSyncer
+from kvbus.store.range_removal import prepare_range_drop
 from kvbus_storage import EngineOptions
 from tests.unit.storage.lsm_workload import KEYS, TINY, opened, state_of, used_bytes
 

@@ -7,10 +7,10 @@ from random import Random
 import pytest
 
 from kvbus.errors import ReadOnly
-from kvbus.ports.disk_reserve import DiskReserve, WriteKind
 from kvbus.ports.raft_log import HardState
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.disk_file import MemoryFile
+from kvbus.store.disk_reserve import DiskReserve, WriteKind
 from kvbus_storage import EngineOptions, open_engine
 from kvbus_storage.lsm.catalog import Catalog
 from kvbus_storage.lsm.manifest import Manifest, write_manifest

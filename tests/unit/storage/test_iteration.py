@@ -9,9 +9,9 @@ import pytest
 
 pytest.importorskip("rocksdict")
 
-from kvbus.ports.engine_ranges import iterate
 from kvbus.runtime.disk.os_disk import OsFolder
 from kvbus.sim.disk import MemoryDisk
+from kvbus.store.engine_ranges import iterate
 from kvbus_storage import open_engine, open_lsm
 from kvbus_storage.options import EngineOptions
 from kvbus_storage.rocks.opening import open_rocks

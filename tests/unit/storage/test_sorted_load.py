@@ -5,8 +5,8 @@ from random import Random
 import pytest
 
 from kvbus.errors import CorruptionError
-from kvbus.ports.sorted_load import Loader, SortedLoad, pack_page, unpack_page
 from kvbus.sim.disk import MemoryDisk
+from kvbus.store.sorted_load import Loader, SortedLoad, pack_page, unpack_page
 from kvbus_storage import EngineOptions, open_engine, open_lsm
 from kvbus_storage.lsm.manifest_format import AddedTable, VersionEdit
 from tests.workers import HandWorker

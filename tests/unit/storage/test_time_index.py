@@ -116,8 +116,8 @@ def test_record_is_found_again_after_its_purge_was_rolled_back():
 
 
 def test_number_of_spans_grows_far_slower_than_the_records(monkeypatch):
-    monkeypatch.setattr("kvbus.ports.expiry_spans._CHUNK_RECORDS", 2)
-    monkeypatch.setattr("kvbus.ports.expiry_spans._SPAN_DIVISOR", 8)
+    monkeypatch.setattr("kvbus.store.expiry_spans._CHUNK_RECORDS", 2)
+    monkeypatch.setattr("kvbus.store.expiry_spans._SPAN_DIVISOR", 8)
     engine, index = restarted(MemoryDisk())
     store(engine, index, RECORDS)
     assert dead_keys(index, HEAD, 10) == DEAD

@@ -14,7 +14,7 @@ from kvbus.cli.status.findings import IS_READ_ONLY, absence, names
 from kvbus.cli.status.rates import WINDOW_SECONDS, StatsWindow
 from kvbus.cli.status.survey import lost_links
 from kvbus.cli.status.top.load import refusal_note
-from kvbus.ports.disk_reserve import disk_usage
+from kvbus.store.disk_reserve import disk_usage
 
 _SENT = "ap_repaired_keys_total"
 _BAD, _BUSY, _GOOD = "bold red", "yellow", "green"

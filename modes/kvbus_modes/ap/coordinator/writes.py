@@ -21,7 +21,7 @@ from kvbus.core.request import RequestColumns
 from kvbus.core.tick import Effects
 from kvbus.core.types import BatchId, NodeIndex, NodeMask
 from kvbus.errors import Corrupt, CorruptionError, ReadOnly, RequestTimeout
-from kvbus.ports.disk_reserve import WriteKind
+from kvbus.store.disk_reserve import WriteKind
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.ap.batch import QuorumState
 from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData

@@ -18,9 +18,9 @@ from kvbus.core.tick import Effects, Tick
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.engine import Pairs
-from kvbus.ports.engine_ranges import take_slice, unzip
 from kvbus.ports.mode import ModeContext
-from kvbus.ports.range_removal import MANY_KEYS
+from kvbus.store.engine_ranges import take_slice, unzip
+from kvbus.store.range_removal import MANY_KEYS
 from kvbus_modes.ap.frames import fitting_prefix
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
 from kvbus_modes.ap.repair.background import (

@@ -14,8 +14,8 @@ from contextlib import suppress
 from kvbus.core.keyspace import space_of_key
 from kvbus.errors import CorruptionError
 from kvbus.ports.engine import Pairs
-from kvbus.ports.engine_ranges import take_slice
 from kvbus.ports.mode import PRUNABLE_ACTORS
+from kvbus.store.engine_ranges import take_slice
 from kvbus_modes.ap.merkle import Tree
 from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.replica.tree_changes import TrackedTree

@@ -1,6 +1,6 @@
 """Partition streaming: an owner sends all records of a partition to a node that lacks it, without a comparison.
 
-The receiver fetches pages and stores them with a sorted load (:mod:`kvbus.ports.sorted_load`). An owner that is corrupt
+The receiver fetches pages and stores them with a sorted load (:mod:`kvbus.store.sorted_load`). An owner that is corrupt
 or too old for that pushes the records as WRITEs instead.
 
 Concurrent writes to either replica are merged, as for any WRITE. The receiver must compare the replicas afterwards
@@ -16,8 +16,8 @@ from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES, Keyspace
 from kvbus.core.metrics import Metrics
 from kvbus.core.tick import Effects
 from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly
-from kvbus.ports.engine_ranges import SLICE_BYTES, take_slice
-from kvbus.ports.sorted_load import pack_page
+from kvbus.store.engine_ranges import SLICE_BYTES, take_slice
+from kvbus.store.sorted_load import pack_page
 from kvbus_modes.ap.frames import NO_DIGEST, decode_keys_and_records
 from kvbus_modes.ap.merkle import Tree
 from kvbus_modes.ap.repair import anti_entropy_frames as frames

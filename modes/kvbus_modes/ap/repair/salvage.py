@@ -9,7 +9,7 @@ from kvbus.core.keyspace import AFTER_ALL
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError
 from kvbus.ports.engine import Pairs
-from kvbus.ports.engine_ranges import take_slice
+from kvbus.store.engine_ranges import take_slice
 from kvbus_modes.ap.repair.background import PeerRequest
 from kvbus_modes.ap.repair.sending import BATCH_KEYS, fitting_pairs, write_to
 from kvbus_modes.ap.replica.store import Replica

@@ -6,7 +6,7 @@ from collections.abc import Generator, Sequence
 
 from kvbus.core.types import NodeIndex
 from kvbus.ports.engine import Pairs
-from kvbus.ports.engine_ranges import unzip
+from kvbus.store.engine_ranges import unzip
 from kvbus_modes.ap.frames import NO_DIGEST, WRITE, fitting_prefix, write_payload
 from kvbus_modes.ap.repair.background import PeerCannotServe, PeerRequest
 

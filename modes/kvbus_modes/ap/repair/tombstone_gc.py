@@ -26,8 +26,8 @@ from kvbus.core.tick import Effects, Tick
 from kvbus.core.types import BatchId
 from kvbus.errors import CorruptionError
 from kvbus.ports.engine import Pairs
-from kvbus.ports.engine_ranges import SLICE_BYTES
 from kvbus.ports.mode import ModeContext
+from kvbus.store.engine_ranges import SLICE_BYTES
 from kvbus_modes.ap.merkle import fingerprint
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
 from kvbus_modes.ap.repair.background import BackgroundTasks, Work

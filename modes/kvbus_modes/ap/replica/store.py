@@ -14,12 +14,13 @@ from kvbus.core.metrics import Metrics
 from kvbus.core.tick import Effects
 from kvbus.core.types import Lsn, NodeMask
 from kvbus.errors import CorruptionError
-from kvbus.ports.disk_reserve import WriteKind, reserve_of
 from kvbus.ports.engine import Engine, Pairs
-from kvbus.ports.engine_ranges import SLICE_BYTES, iterate, take_slice
-from kvbus.ports.range_removal import has_slow_range_deletions, prepare_range_drop
-from kvbus.ports.sorted_load import Loaded, Loader, SortedLoad
-from kvbus.ports.time_index import TimeIndex
+from kvbus.ports.loading_engine import Loaded
+from kvbus.store.disk_reserve import WriteKind, reserve_of
+from kvbus.store.engine_ranges import SLICE_BYTES, iterate, take_slice
+from kvbus.store.range_removal import has_slow_range_deletions, prepare_range_drop
+from kvbus.store.sorted_load import Loader, SortedLoad
+from kvbus.store.time_index import TimeIndex
 from kvbus_modes.ap.batch import REBUILDING
 from kvbus_modes.ap.frames import NO_DIGEST, UNREADABLE, write_digest, write_payload
 from kvbus_modes.ap.merkle import Tree, replace_records

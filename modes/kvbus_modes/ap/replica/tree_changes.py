@@ -16,8 +16,8 @@ from operator import itemgetter
 
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES
 from kvbus.ports.engine import Pairs
-from kvbus.ports.engine_ranges import unzip
 from kvbus.ports.mode import PRUNABLE_ACTORS
+from kvbus.store.engine_ranges import unzip
 from kvbus_modes.ap.merkle import Tree, replace_records
 from kvbus_modes.ap.versions.pruning import SHORT_CONTEXTS, context_length_field, keys_to_prune
 

@@ -27,9 +27,9 @@ from kvbus.core.quorum import mask_of
 from kvbus.core.tick import Effects
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, ReadOnly
-from kvbus.ports.engine_ranges import read_slice
 from kvbus.ports.mode import ModeContext
-from kvbus.ports.range_removal import prepare_range_drop
+from kvbus.store.engine_ranges import read_slice
+from kvbus.store.range_removal import prepare_range_drop
 from kvbus.wire.peer_frames import Head, pack_head
 from kvbus_modes.cp import frames
 

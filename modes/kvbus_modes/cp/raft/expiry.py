@@ -13,7 +13,7 @@ from math import inf
 from kvbus.consensus.group import Group
 from kvbus.core.keyspace import ENGINE_HEAD_BYTES
 from kvbus.errors import CorruptionError
-from kvbus.ports.time_index import TimeIndex
+from kvbus.store.time_index import TimeIndex
 from kvbus_modes.cp.raft.entries import death_times
 
 _MAX_READS, _MAX_STEP_KEYS, _MAX_STEP_BYTES = 8, 1200, 4 << 20

@@ -15,9 +15,9 @@ from kvbus.consensus.messages import AppendEntries
 from kvbus.core.quorum import mask_of
 from kvbus.core.types import NodeMask
 from kvbus.errors import CorruptionError, ReadOnly
-from kvbus.ports.disk_reserve import FULL_DISK_ADVICE, WriteKind, reserve_of
 from kvbus.ports.engine import Engine
 from kvbus.ports.mode import ModeContext
+from kvbus.store.disk_reserve import FULL_DISK_ADVICE, WriteKind, reserve_of
 from kvbus_modes.cp.raft.entries import decode
 from kvbus_modes.cp.raft.receipts import ReceiptKeys
 

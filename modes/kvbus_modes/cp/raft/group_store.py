@@ -12,12 +12,12 @@ from kvbus.core.pacing import REMOVED_KEYS_PER_SLICE, Pacer, WorkKind
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly
-from kvbus.ports.disk_reserve import SampledEngine, WriteKind, reserve_of
-from kvbus.ports.engine import Engine
-from kvbus.ports.engine_ranges import iterate
-from kvbus.ports.range_removal import MANY_KEYS, SLICE_KEYS, RangeRemoval, prepare_range_drop
-from kvbus.ports.sorted_load import Loader, SortedLoad, unpack_page
-from kvbus.ports.time_index import TimeIndex
+from kvbus.ports.engine import Engine, SampledEngine
+from kvbus.store.disk_reserve import WriteKind, reserve_of
+from kvbus.store.engine_ranges import iterate
+from kvbus.store.range_removal import MANY_KEYS, SLICE_KEYS, RangeRemoval, prepare_range_drop
+from kvbus.store.sorted_load import Loader, SortedLoad, unpack_page
+from kvbus.store.time_index import TimeIndex
 from kvbus_modes.cp.raft.entries import RECORD_TIMES
 from kvbus_modes.cp.raft.receipts import ReceiptKeys
 

@@ -10,8 +10,8 @@ from kvbus.consensus.messages import Heartbeat, HeartbeatResponse, Message, Outg
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.types import Epoch, Lsn, NodeIndex
-from kvbus.ports.disk_reserve import reserve_of
 from kvbus.ports.engine import Engine
+from kvbus.store.disk_reserve import reserve_of
 from kvbus.wire.peer_frames import pack_head
 from kvbus.wire.raft_frames import pack_heartbeat_responses, pack_heartbeats, pack_message
 from kvbus_modes.cp import frames

@@ -26,7 +26,7 @@ from kvbus.core.topology.features import SHORT_RECEIPTS
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError
 from kvbus.ports.engine import Engine
-from kvbus.ports.engine_ranges import iterate
+from kvbus.store.engine_ranges import iterate
 
 _HOUR_MS = 3_600_000
 _REMOVAL_BATCH_KEYS = 500

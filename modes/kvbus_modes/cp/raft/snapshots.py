@@ -2,7 +2,7 @@
 
 A snapshot holds a group's records as of one applied index. The leader reads the records from a point-in-time view of
 the engine and sends them in parts. It sends each part when the follower has acknowledged the previous one. The
-follower stores the parts with a sorted load (:mod:`kvbus.ports.sorted_load`), and sends keep-alives while it waits.
+follower stores the parts with a sorted load (:mod:`kvbus.store.sorted_load`), and sends keep-alives while it waits.
 
 The first part states the snapshot's size, and a follower without room for it declines. Otherwise the follower
 first drops its data and resets its log to end at the snapshot's last entry. Until all data has arrived,
@@ -35,10 +35,10 @@ from kvbus.core.topology import Topology
 from kvbus.core.topology.features import SORTED_LOADS
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly
-from kvbus.ports.disk_reserve import WriteKind, reserve_of
 from kvbus.ports.engine import Engine, Snapshot
-from kvbus.ports.engine_ranges import take_slice
-from kvbus.ports.sorted_load import SortedLoad, pack_page
+from kvbus.store.disk_reserve import WriteKind, reserve_of
+from kvbus.store.engine_ranges import take_slice
+from kvbus.store.sorted_load import SortedLoad, pack_page
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.raft.group_store import DISK_FULL_SECONDS, GroupStore

@@ -28,9 +28,9 @@ from kvbus.core.tick import Effects
 from kvbus.core.topology.features import SORTED_LOADS
 from kvbus.core.types import Epoch, Lsn, NodeIndex, NodeMask
 from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly
-from kvbus.ports.disk_reserve import WriteKind
 from kvbus.ports.engine import Engine
-from kvbus.ports.sorted_load import SortedLoad
+from kvbus.store.disk_reserve import WriteKind
+from kvbus.store.sorted_load import SortedLoad
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.raft.full_disks import fitting_count

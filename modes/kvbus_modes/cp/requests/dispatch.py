@@ -31,7 +31,7 @@ from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import ClientError, Corrupt, CorruptionError, NoQuorum, ReadOnly, RequestTimeout
-from kvbus.ports.disk_reserve import WriteKind
+from kvbus.store.disk_reserve import WriteKind
 from kvbus.wire.peer_frames import Head, pack_head
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.frames import GroupRequest, NotLeader, OperationResult

@@ -8,7 +8,7 @@ from struct import pack
 from kvbus.core.keyspace import AFTER_ALL, AFTER_KEYS, ENGINE_HEAD_BYTES, after_partition
 from kvbus.errors import Corrupt, CorruptionError, TooLarge
 from kvbus.ports.engine import Engine
-from kvbus.ports.engine_ranges import iterate
+from kvbus.store.engine_ranges import iterate
 from kvbus_modes.cp.frames import MAX_SCAN_PARTITIONS, WITH_TTL, GroupRequest, OperationResult, Success
 from kvbus_modes.cp.raft.entries import expiry_of, read_record
 
