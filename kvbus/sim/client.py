@@ -52,8 +52,11 @@ class ClientShell:
         routing: Routing = "direct",
         beside: int | None = None,
         first_home: int = 0,
+        packing: bool = True,
     ) -> None:
-        self.machine = ClientMachine(addresses, routing=routing, client_name="kvbus-python/sim", node_offset=first_home)
+        self.machine = ClientMachine(
+            addresses, routing=routing, packing=packing, client_name="kvbus-python/sim", node_offset=first_home
+        )
         self.end = end
         self.timeline = timeline
         self._network = network
@@ -67,6 +70,11 @@ class ClientShell:
     def submit(self, operation: Operation) -> None:
         """Submit an operation. Operations that are submitted at the same instant are batched into shared frames."""
         self.machine.submit(operation)
+        self._schedule()
+
+    def wake(self) -> None:
+        """Act on the operations and watches that the caller has passed directly to ``machine``."""
+        self._sync_connections()
         self._schedule()
 
     def deliver_reply(self, address: str, session_number: int, body: bytes) -> None:
@@ -182,12 +190,12 @@ class SimClient(BlockingOperations):
         return self._shell.machine.degraded_writes
 
     def watch(self, *arguments: object, **options: object) -> NoReturn:
-        """Raise :class:`kvbus.errors.ConfigError`, because only a real client has watches."""
-        raise ConfigError("a simulated client has no watches; run pytest with --kvbus-mode real")
+        """Raise :class:`kvbus.errors.ConfigError`, because the test would block while it waits for a change."""
+        raise ConfigError("a simulated Client has no watches; use AsyncClient, or run pytest with --kvbus-mode real")
 
     def lock(self, *arguments: object, **options: object) -> NoReturn:
         """Raise :class:`kvbus.errors.ConfigError`, because a lock needs a thread to renew it."""
-        raise ConfigError("a simulated client has no locks; run pytest with --kvbus-mode real")
+        raise ConfigError("a simulated Client has no locks; use AsyncClient, or run pytest with --kvbus-mode real")
 
     def _sleep(self, seconds: float) -> None:
         timeline = self._shell.timeline

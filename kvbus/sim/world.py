@@ -433,7 +433,9 @@ class World:
         modes = [process.node.modes.get("cp") for process in self.processes.values()]
         return any(mode is not None and mode.status()["learners"] for mode in modes)
 
-    def open_shell(self, *nodes: str, routing: Routing = "direct", beside: str | None = None) -> ClientShell:
+    def open_shell(
+        self, *nodes: str, routing: Routing = "direct", beside: str | None = None, packing: bool = True
+    ) -> ClientShell:
         """Open a non-blocking client.
 
         Args:
@@ -441,6 +443,7 @@ class World:
             routing: How the client chooses the node for a request.
             beside: During a network partition, the client is on the same side as this node. If it is None, network
                 partitions do not affect the client.
+            packing: Whether operations may share a request.
 
         Returns:
             The client's transport, which accepts operations without waiting for their replies.
@@ -449,7 +452,7 @@ class World:
         shell = ClientShell(
             end, [address_of(name) for name in nodes or self.names], self.timeline, self.network, self,
             routing=routing, beside=None if beside is None else self.topology.index[beside],
-            first_home=self.rng.getrandbits(16),
+            first_home=self.rng.getrandbits(16), packing=packing,
         )  # fmt: skip
         self._clients[end] = shell
         return shell
