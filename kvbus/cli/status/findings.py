@@ -50,6 +50,7 @@ def findings(survey: Survey) -> list[Finding]:
         *_absences(survey),
         *_refusals(survey),
         *_lost_links(survey),
+        *_blocked_rebuilds(survey),
         *_missing_replicas(survey),
         *wrong_clocks(survey),
         *_collection_backlogs(survey),
@@ -196,6 +197,20 @@ def replica_set(row: Sequence[int], nodes: Sequence[Mapping[str, object]]) -> Re
         dc = str(nodes[owner]["dc"])
         by_dc[dc] = by_dc.get(dc, 0) | 1 << owner
     return ReplicaSet(owners, mask_of(owners), by_dc)
+
+
+def _blocked_rebuilds(survey: Survey) -> Iterator[Finding]:
+    """Yield the remedy for each rebuild that a corrupt peer blocks, once that peer has nothing more to give."""
+    for name, report in survey.reports.items():
+        peer = next((each for each in survey.reports if report.stats.get(f"ap_rebuild_blocked_by_{each}")), None)
+        if peer and not report.stats.get("cp_learners"):
+            yield Finding(
+                "copies",
+                name,
+                f"{name} has copied all readable data, but cannot finish its rebuild because {peer} has corrupt "
+                f"tables; restart {peer} with an empty data directory, which loses any write that is left only in "
+                'its corrupt key ranges (see "Corrupt data" in docs/operations/recovery.md)',
+            )
 
 
 def _missing_replicas(survey: Survey) -> Iterator[Finding]:

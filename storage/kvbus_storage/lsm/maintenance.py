@@ -179,10 +179,9 @@ class Maintenance:
 
     @property
     def corrupt_table_count(self) -> int:
-        """The number of tables that compaction skips because they are unreadable."""
-        if not self._corrupt_tables:
-            return 0
-        return sum(table.number in self._corrupt_tables for table in self._catalog.levels.tables())
+        """The number of tables in which a read has failed, or that compaction skips because they are unreadable."""
+        tables = self._catalog.levels.tables()
+        return sum(1 for table in tables if table.corrupt_offsets or table.number in self._corrupt_tables)
 
     def resume_after_sync(self) -> None:
         """Continue the work that waited for background fsyncs. Call this only when no fsync is in flight."""

@@ -62,6 +62,8 @@ class Table:
 
     ``directory`` lists the sections of the time index, and is None if the table has no such index. ``deaths`` has the
     earliest death in each block, for the partitions in which a search has found a block that is due.
+
+    ``corrupt_offsets`` has the offsets at which reads of data blocks have failed. All views of a table share it.
     """
 
     __slots__ = (
@@ -74,6 +76,7 @@ class Table:
         "_has_corrupt_times",
         "_separators",
         "bloom",
+        "corrupt_offsets",
         "deaths",
         "deleted_ranges",
         "file",
@@ -103,6 +106,7 @@ class Table:
         self.memory_bytes = bloom.size_bytes + _SEPARATOR_BYTES * blocks + (len(directory.data) if directory else 0)
         self._directory, self._has_corrupt_times = directory, False
         self.deaths: dict[bytes, array[float]] = {}
+        self.corrupt_offsets: set[int] = set()
         self.file = file
         self._encoded_index = index
         self._separators: list[bytes] = []
@@ -267,12 +271,25 @@ class Table:
         """Return the entries of blocks ``first`` to ``last - 1``. Only a single-block read uses the cache."""
         if last - first == 1:
             return self.entries(first)
-        return read_entries(self.file, self._bounds, first, last, table_name(self.number))
+        try:
+            return read_entries(self.file, self._bounds, first, last, table_name(self.number))
+        except CorruptionError as error:
+            self._record_corruption(error)
+            raise
 
     def _read_block(self, index: int) -> DataBlock:
         bounds = self._bounds
         begin = bounds[index]
-        return _decoded(self.file.read(begin, bounds[index + 1] - begin), table_name(self.number), begin)
+        try:
+            return _decoded(self.file.read(begin, bounds[index + 1] - begin), table_name(self.number), begin)
+        except CorruptionError as error:
+            self._record_corruption(error)
+            raise
+
+    def _record_corruption(self, error: CorruptionError) -> None:
+        if not self.corrupt_offsets:
+            logger.error("a table has a corrupt block: %s", str(error))
+        self.corrupt_offsets.add(error.offset)
 
 
 class CorruptTable(Table):

@@ -41,7 +41,7 @@ from kvbus_modes.ap.repair.durability import until_durable
 from kvbus_modes.ap.repair.merkle_trees import CORRUPT_ROOT, MerkleTrees
 from kvbus_modes.ap.repair.partition_streaming import send_partition
 from kvbus_modes.ap.repair.rebuild import Rebuild
-from kvbus_modes.ap.repair.reconciliation import Reconciler
+from kvbus_modes.ap.repair.reconciliation import Reconciler, Step
 from kvbus_modes.ap.replica.hints import Hints
 from kvbus_modes.ap.replica.store import Replica
 
@@ -180,6 +180,10 @@ class AntiEntropy:
         if self._rebuild.is_complete() and all(move.source != self._me for move in self._topology.state.moves.values()):
             self._replica.is_rebuilding = False
 
+    def rebuild_blockers(self) -> Sequence[str]:
+        """Return the names of the corrupt peers whose unreadable records are all that the rebuild still lacks."""
+        return self._topology.names(self._rebuild.blocked_by)
+
     def exchange(self, peer: NodeIndex, out: Effects, *, kind: WorkKind) -> None:
         """Start an exchange with ``peer``, unless it is unreachable or an exchange is already running.
 
@@ -282,12 +286,14 @@ class AntiEntropy:
     # ── initiator ──
 
     def _exchange(self, peer: NodeIndex, reconcile_all: bool) -> Work:
-        is_complete, compared, rollbacks = True, list[bytes](), self._replica.rollbacks
+        if self._replica.is_rebuilding:
+            yield from self._rebuild_from(peer)
+            if self._replica.is_rebuilding and peer in self._to_repeat:
+                # The new topology may have replicas that must be streamed before they are compared.
+                return b""
+        is_complete, rollbacks = True, self._replica.rollbacks
         started_ms = self._replica.wall_ms
         for keyspace in list(self._keyspaces.values()):
-            if self._replica.is_rebuilding:
-                yield from self._rebuild.stream_from(peer, keyspace)
-                compared += self._rebuild.comparable_prefixes(peer, keyspace)
             differing = yield from self.differing(keyspace, peer)
             if reconcile_all and self._replica.unreconciled_peers >> peer & 1 and not self._replica.is_rebuilding:
                 for partition in differing:
@@ -307,12 +313,28 @@ class AntiEntropy:
         self.reconciler.outage_ms.pop(peer, None)
         if is_complete:
             yield from until_durable(self._replica, rollbacks)
-            self._rebuild.compared(peer, compared)
             self._replica.unreconciled_peers &= ~(1 << peer)
             self.reconciler.reconciled_ms[peer] = started_ms
             has_time = self._peer_supports(peer, RANGE_REPAIR)
             yield PeerRequest(frames.EQUAL, 0, frames.numbers([started_ms] if has_time else []))
         return b""
+
+    def _rebuild_from(self, peer: NodeIndex) -> Step:
+        """Fetch the records that the rebuild needs from ``peer``, without sending any."""
+        rebuild, keyspaces = self._rebuild, list(self._keyspaces.values())
+        yield from rebuild.stream_from(peer, keyspaces)
+        for keyspace in keyspaces:
+            if peer in self._to_repeat or not (partitions := rebuild.partitions_to_compare(peer, keyspace)):
+                continue
+            rollbacks = self._replica.rollbacks
+            differing = set((yield from self.differing(keyspace, peer)))
+            yield from until_durable(self._replica, rollbacks)
+            for partition in partitions:
+                if partition in differing:
+                    with suppress(CorruptionError, PeerCannotServe):
+                        yield from rebuild.fetch_differences(peer, keyspace, partition)
+                else:
+                    rebuild.record_compared(peer, keyspace.engine_head(partition))
 
     def complete_at_peer(self, keyspace: Keyspace) -> Generator[PeerRequest | None, bytes, Sequence[int]]:
         """Return the partitions that the peer owns and has completely, with no rebuild or incoming move in progress."""
