@@ -9,6 +9,7 @@ import heapq
 from collections.abc import Callable
 
 Act = Callable[[], object]
+_POLL_SECONDS = 0.5
 
 
 class Timeline:
@@ -43,3 +44,17 @@ class Timeline:
                 return
             self.now, _, act = pop(events)
             act()
+
+    def poll(self, seconds: float, is_done: Callable[[], bool]) -> bool:
+        """Advance virtual time until a costly predicate is true, and return whether it became true.
+
+        Args:
+            seconds: The maximum time to advance.
+            is_done: The predicate, which is evaluated after every half second.
+        """
+        end = self.now + seconds
+        while self.now < end:
+            self.run(_POLL_SECONDS)
+            if is_done():
+                return True
+        return False

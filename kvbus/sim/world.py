@@ -495,7 +495,7 @@ class World:
             keyspace: The keyspace of the key.
             key: The key to look up.
         """
-        settings = self._keyspace(keyspace)
+        settings = self.keyspace(keyspace)
         owners = self.topology.owners_in(settings, capabilities_of(self._find_mode(settings.mode)))
         row = owners[self.partition_of(keyspace, key)]
         return list(map(self.name_of, row))
@@ -516,9 +516,14 @@ class World:
             keyspace: The keyspace of the key.
             key: The key to look up.
         """
-        return key_partition(keyspace, self._keyspace(keyspace).placement, key, self.topology.shift)
+        return key_partition(keyspace, self.keyspace(keyspace).placement, key, self.topology.shift)
 
-    def _keyspace(self, name: str) -> Keyspace:
+    def keyspace(self, name: str) -> Keyspace:
+        """Return the settings of a keyspace in the newest topology.
+
+        Args:
+            name: The name of the keyspace.
+        """
         return self.topology.state.keyspaces_with(self._keyspaces)[name]
 
     def digests(self, keyspace: str) -> dict[str, dict[int, str]]:

@@ -18,9 +18,10 @@ from typing import cast
 
 from kvbus.errors import ConfigError
 from kvbus.system.child_process import exit_with_parent
+from kvbus.torture.liveness.draw import draw_liveness_plan
 from kvbus.torture.nemesis import draw_plan
 from kvbus.torture.overload_scenario import draw_overload_plan
-from kvbus.torture.plan import OVERLOAD, SWARM, Plan
+from kvbus.torture.plan import LIVENESS, OVERLOAD, SWARM_THEMES, Plan
 from kvbus.torture.run import Result, run_plan
 from kvbus.torture.swarm.draw import draw_swarm_plan
 
@@ -50,10 +51,12 @@ class Campaign:
     @property
     def is_swarm(self) -> bool:
         """True if each seed generates its own modes and cluster size. ``mode`` and ``nodes`` are then ignored."""
-        return self.theme == SWARM
+        return self.theme in SWARM_THEMES
 
     def plan(self, seed: int) -> Plan:
         """Return one seed's plan, which describes the cluster, the workload and the fault schedule."""
+        if self.theme == LIVENESS:
+            return draw_liveness_plan(seed, self.seconds)
         if self.is_swarm:
             return draw_swarm_plan(seed, self.seconds)
         if self.theme == OVERLOAD:
@@ -105,8 +108,8 @@ def run_campaign(
 
 
 def prepare() -> None:
-    """Tune the garbage collector for simulations, and silence the log messages about simulated disk failures."""
-    for name in ("kvbus_storage", "kvbus.identity"):
+    """Tune the garbage collector for simulations, and silence the log messages about simulated failures."""
+    for name in ("kvbus_storage", "kvbus.identity", "kvbus.client"):
         logging.getLogger(name).setLevel(logging.CRITICAL + 1)
     gc.set_threshold(_YOUNG_OBJECTS)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from copy import deepcopy
-from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
@@ -60,16 +59,9 @@ class FaultInjector:
         now, params = self._world.timeline.now, fault.params
         if fault.kind == "partition":
             self._partition(str(params["sides"]))
-        elif fault.kind == "rule":
+        elif "ways" in params:
             self._has_link_faults, self._link_faults_changed_at = True, now
-            settings = {name: value for name, value in params.items() if name != "ways"}
-            rule = replace(BadLine(), **cast("dict[str, Any]", settings))
-            self._world.rule(self._between_known_nodes(parse_directions(str(params["ways"]), self._names)), rule)
-        elif fault.kind == "clog":
-            self._has_link_faults, self._link_faults_changed_at = True, now
-            self._world.rule(
-                self._between_known_nodes(parse_directions(str(params["ways"]), self._names)), BadLine(clog=True)
-            )
+            self._apply_to_links(fault)
         elif fault.kind == "heal":
             self._heal()
         else:
@@ -211,6 +203,16 @@ class FaultInjector:
         self._blocked.clear()
         self._world.heal()
 
+    def _apply_to_links(self, fault: Fault) -> None:
+        settings: dict[str, Any] = dict(fault.params)
+        ways = self._between_known_nodes(parse_directions(settings.pop("ways"), self._names))
+        if fault.kind == "firewall":
+            self._world.firewall(ways)
+        elif fault.kind == "limit_bandwidth":
+            self._world.limit_bandwidth(ways, **settings)
+        else:
+            self._world.rule(ways, BadLine(clog=fault.kind == "clog", **settings))
+
     def _apply_to_node(self, kind: str, name: str, fault: Fault) -> None:
         world = self._world
         process = world.processes.get(name)
@@ -253,7 +255,7 @@ class FaultInjector:
         else:
             {
                 "kill": world.kill, "lose_power": world.lose_power, "stop": world.stop,
-                "pause": world.pause, "resume": world.resume,
+                "pause": world.pause, "hang": world.hang, "resume": world.resume, "stall_disk": world.stall_disk,
             }[kind](name)  # fmt: skip
 
     def _join(self, name: str) -> None:

@@ -22,6 +22,15 @@ SWARM = "swarm"
 """The theme (named group of faults) in which each seed generates its own cluster, workloads and faults."""
 OVERLOAD = "overload"
 """The theme in which steps take virtual time, and the clients offer more load than the cluster can serve."""
+LIVENESS = "liveness"
+"""The theme in which one member fails permanently, and the other members must keep serving."""
+SWARM_THEMES = (SWARM, LIVENESS)
+"""The themes in which each seed generates its own cluster, and whose plans may contain admin commands."""
+PERMANENT_FAULTS = (
+    "kill", "lose_power", "pause", "hang", "stall_disk", "slow_disk", "fill_disk", "corrupt_table", "isolated",
+    "one_way", "partly_connected", "no_inbound", "no_outbound", "slow_link", "narrow_link",
+)  # fmt: skip
+REMEDIES = ("replace", "force_remove")
 BOTH_MODES = "both"
 """The ``mode`` of a swarm plan whose cluster starts with one AP keyspace and one CP keyspace."""
 WORKLOADS = ("deletes", "ttls", "sets", "registers", "counters", "watches", "touches", "bank", "typed", "direct_gets")
@@ -56,6 +65,8 @@ FAULT_FIELDS: Mapping[str, Mapping[str, type]] = {
     "partition": {"sides": str},
     "rule": {"ways": str, "loss": float, "duplicate": float, "overtake": float, "delay": float, "jitter": float},
     "clog": {"ways": str},
+    "firewall": {"ways": str},
+    "limit_bandwidth": {"ways": str, "bytes_per_second": int},
     "heal": {},
     "kill": {"node": str},
     "lose_power": {"node": str},
@@ -63,6 +74,7 @@ FAULT_FIELDS: Mapping[str, Mapping[str, type]] = {
     "stop": {"node": str},
     "start": {"node": str},
     "pause": {"node": str},
+    "hang": {"node": str},
     "resume": {"node": str},
     "run_clock": {"node": str, "rate": float},
     "jump_clock": {"node": str, "by_ms": int},
@@ -74,6 +86,7 @@ FAULT_FIELDS: Mapping[str, Mapping[str, type]] = {
     "restore_disk": {"node": str},
     "break_disk": {"node": str},
     "slow_disk": {"node": str, "seconds": float},
+    "stall_disk": {"node": str},
     "flush": {"node": str},
     "compact": {"node": str},
     "kill_worker": {"node": str},
@@ -93,6 +106,7 @@ FAULT_FIELDS: Mapping[str, Mapping[str, type]] = {
     "backup": {},
     "switch": {"step": str, "event": str, "node": str},
     "lose_log_tail": {"node": str, "bytes": int},
+    "fail_permanently": {"node": str, "how": str, "remedy": str},
 }
 """The fault kinds and their parameters, apart from the time. Source: docs/internals/simulation.md, "Plans"."""
 
@@ -168,7 +182,7 @@ class Plan:
 
     def to_json(self) -> str:
         """Return the plan as a JSON document."""
-        omitted = ("faults",) if self.theme == SWARM else ("faults", *_SWARM_FIELDS)
+        omitted = ("faults",) if self.theme in SWARM_THEMES else ("faults", *_SWARM_FIELDS)
         plain = {name: value for name, value in asdict(self).items() if name not in omitted}
         plain["faults"] = [fault.as_map() for fault in self.faults]
         return json.dumps({"kvbus_plan": PLAN_FORMAT, **plain}, indent=1)
@@ -255,7 +269,7 @@ def _validate(plan: Plan) -> None:
             if params.get(name, names[0]) not in names:
                 raise ConfigError(f"{location}: no node {params[name]!r}; there are: {', '.join(names)}")
         choices = {"mode": ("ap", "cp"), "r": LEVELS, "w": LEVELS, "step": SWITCH_STEPS, "event": SWITCH_EVENTS}
-        for name, known in choices.items():
+        for name, known in {**choices, "how": PERMANENT_FAULTS, "remedy": REMEDIES}.items():
             if name in params and params[name] not in known:
                 raise ConfigError(f"{location}: {name} must be one of {', '.join(known)}, not {params[name]!r}")
         if not 0.0 <= cast("float", params.get("position", 0.0)) <= 1.0:
@@ -264,17 +278,24 @@ def _validate(plan: Plan) -> None:
             if not 0.0 <= cast("float", params.get(name, 0.0)) <= 1.0:
                 label = descriptive_names([name], PARAMETER_ALIASES)
                 raise ConfigError(f"{location}: {label} must be a probability from 0 to 1, not {params[name]}")
+        if params.get("bytes_per_second") == 0:
+            raise ConfigError(f"{location}: bytes_per_second must be above 0; use hold_messages to stop a link")
         if not 0.01 <= cast("float", params.get("rate", 1.0)) <= 100.0:
             raise ConfigError(f"{location}: a clock's rate must be from 0.01 to 100, not {params['rate']}")
 
 
 def _check_swarm(plan: Plan) -> None:
-    """Check the parts of a plan that only the swarm theme supports.
+    """Check the parts of a plan that only the swarm and liveness themes support.
 
     Raises:
         ConfigError: Another theme uses one of them, or one of them is invalid.
     """
-    if plan.theme != SWARM:
+    failures = sum(fault.kind == "fail_permanently" for fault in plan.faults)
+    if failures != (plan.theme == LIVENESS):
+        raise ConfigError(f'a plan must have one fail_permanently if its theme is "{LIVENESS}", and none otherwise')
+    if failures and (plan.nodes < _MIN_NODES_WITH_SITES or any(each.kind == "fill_with_data" for each in plan.faults)):
+        raise ConfigError(f"a liveness plan needs at least {_MIN_NODES_WITH_SITES} nodes and cannot use fill_with_data")
+    if plan.theme not in SWARM_THEMES:
         used = [name for name in _SWARM_FIELDS if getattr(plan, name)]
         used += [fault.kind for fault in plan.faults if fault.kind in _SWARM_FAULTS]
         used += ["via" for fault in plan.faults if "via" in fault.params]

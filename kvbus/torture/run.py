@@ -23,8 +23,9 @@ from kvbus.torture.checks.counters import CounterCheck
 from kvbus.torture.checks.ledger import Ledger
 from kvbus.torture.cp_scenario import CpScenario
 from kvbus.torture.fault_injector import FaultInjector
+from kvbus.torture.liveness.scenario import LivenessScenario
 from kvbus.torture.overload_scenario import OVERLOAD_GRACE_SECONDS, OverloadScenario
-from kvbus.torture.plan import OVERLOAD, SWARM, Plan
+from kvbus.torture.plan import LIVENESS, OVERLOAD, SWARM, SWARM_THEMES, Plan
 from kvbus.torture.swarm.scenario import SwarmScenario, swarm_keyspaces
 from kvbus.torture.workloads.script import Runner, Script
 from kvbus.torture.workloads.sets import DEADLINE_MS, SetClient, SetSettings
@@ -81,7 +82,7 @@ class Result:
 
 def run_plan(plan: Plan, *, watch: Callable[[World], object] = lambda world: None) -> Result:
     """Run a plan and check the result. ``watch`` receives the simulated cluster before the run starts."""
-    is_swarm, is_overload = plan.theme == SWARM, plan.theme == OVERLOAD
+    is_swarm, is_overload = plan.theme in SWARM_THEMES, plan.theme == OVERLOAD
     world = World(
         plan.nodes, seed=plan.seed, replicas=plan.replicas, partitions=plan.partitions,
         raft_groups=min(plan.raft_groups, plan.partitions), grows=is_swarm, copysets=plan.copysets,
@@ -106,7 +107,11 @@ def run_plan(plan: Plan, *, watch: Callable[[World], object] = lambda world: Non
     )  # fmt: skip
 
 
-def _scenario(plan: Plan, world: World) -> SwarmScenario | OverloadScenario | CpScenario | _ApScenario:
+def _scenario(
+    plan: Plan, world: World
+) -> SwarmScenario | LivenessScenario | OverloadScenario | CpScenario | _ApScenario:
+    if plan.theme == LIVENESS:
+        return LivenessScenario(plan, world)
     if plan.theme == SWARM:
         return SwarmScenario(plan, world)
     if plan.theme == OVERLOAD:

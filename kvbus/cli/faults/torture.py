@@ -45,7 +45,8 @@ def torture(
         typer.Option(
             help='Inject only this group of faults, such as "partitions", "crashes", "lossy network" or '
             '"rebalancing". "overload" sends a spike of load to slow nodes. '
-            '"swarm" combines faults from all groups with admin commands.'
+            '"swarm" combines faults from all groups with admin commands. '
+            '"liveness" makes one member fail permanently.'
         ),
     ] = None,
     minutes: Annotated[float | None, typer.Option(min=0.0, help="Start no new seeds after this many minutes.")] = None,
@@ -85,15 +86,15 @@ def torture(
         from kvbus.torture.aliases import THEME_ALIASES, descriptive_names
         from kvbus.torture.campaign import Campaign, parse_seeds
         from kvbus.torture.nemesis import ONLY_CP, THEMES
-        from kvbus.torture.plan import OVERLOAD, SWARM
+        from kvbus.torture.plan import OVERLOAD, SWARM_THEMES
 
-        if theme == SWARM and (mode is not None or nodes is not None):
-            raise ConfigError("each swarm seed chooses its own modes and cluster size; omit --mode and --nodes")
+        if theme in SWARM_THEMES and (mode is not None or nodes is not None):
+            raise ConfigError(f"each {theme} seed chooses its own modes and cluster size; omit --mode and --nodes")
         mode, nodes = "ap" if mode is None else mode_name(mode), nodes or 5
         mode_plugin(mode)
         given_theme, theme = theme, theme and THEME_ALIASES.get(theme, theme)
-        if theme not in (None, *THEMES, OVERLOAD, SWARM):
-            themes = descriptive_names([*THEMES, OVERLOAD, SWARM], THEME_ALIASES)
+        if theme not in (None, *THEMES, OVERLOAD, *SWARM_THEMES):
+            themes = descriptive_names([*THEMES, OVERLOAD, *SWARM_THEMES], THEME_ALIASES)
             raise ConfigError(f"unknown theme {theme!r}; the themes are {themes}")
         if theme in ONLY_CP and mode != "cp":
             raise ConfigError(

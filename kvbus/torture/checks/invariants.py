@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from kvbus.core.topology.changes import pending_moves
 from kvbus.sim.world import World
 from kvbus.testing.history import Operation
 from kvbus.testing.verdict import Verdict
@@ -29,6 +30,21 @@ def settled(world: World) -> Verdict:
     violations = [f"{name} still has {count} operations in flight" for name, count in in_flight.items() if count]
     reason = "; ".join(violations) or "no node has operations left in flight"
     return Verdict(checker="settled", ok=not violations, reason=reason, judged=len(in_flight))
+
+
+def unfinished_change(world: World) -> str:
+    """Describe a start or a topology change that has not finished. Return an empty string if there is none."""
+    if down := [name for name in world.members() if name not in world.processes or not world.processes[name].is_up]:
+        return f"{', '.join(down)} did not start"
+    if world.pending_admin_commands:
+        return f"{world.pending_admin_commands} admin commands were neither applied nor refused"
+    if world.topology.state.switch is not None:
+        return "a switch of modes was neither committed nor cancelled"
+    if moves := pending_moves(world.topology.state):
+        return f"rebalancing did not finish: {len(moves)} replicas have not moved"
+    if leaving := world.leaving():
+        return f"{', '.join(leaving)} did not finish leaving"
+    return "" if world.is_agreed() else "the members have different topologies"
 
 
 def expected_errors(operations: Sequence[Operation], errors: Collection[str]) -> Verdict:

@@ -59,6 +59,9 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
         at = rounded(rng.uniform(0.0, seconds / 8))
         first = {"node": f"n{rng.randint(1, nodes)}"} if rng.random() < 1 / 2 else {}
         faults.append(Fault(at, "fill_with_data", params | first))
+    rng = Random(f"partial failures {seed}")
+    nemesis = SwarmNemesis(rng, plan)
+    faults += [fault for draw in (nemesis.hangs, nemesis.impaired_links) if rng.random() < 1 / 6 for fault in draw()]
     faults += _draw_backups(seed, seconds, faults)
     faults += _draw_switches(plan, faults)
     faults = _draw_file_edits(plan, faults) + faults
@@ -157,6 +160,27 @@ class SwarmNemesis(Nemesis):
         else:
             yield Fault(begin, "partition", {"sides": name})
             yield Fault(rounded(end + self._end / 4), "heal")
+
+    def hangs(self) -> Iterator[Fault]:
+        """Block the event loops of nodes or stall their disks, while their connections stay up."""
+        for begin, end in self._fault_periods(0.5, 8.0):
+            node = {"node": self._rng.choice(self._names)}
+            if self._rng.random() < 0.5:
+                yield from (Fault(begin, "hang", node), Fault(end, "resume", node))
+            else:
+                yield from (Fault(begin, "stall_disk", node), Fault(end, "slow_disk", {**node, "seconds": 0.0}))
+
+    def impaired_links(self) -> Iterator[Fault]:
+        """Put a firewall or a bandwidth limit on one direction of some links."""
+        rng = self._rng
+        for begin, end in self._fault_periods(1.0, 8.0):
+            one, other = rng.sample(self._names, 2)
+            ways = {"ways": rng.choice((f"{one} -> {other}", f"{one} -> *", f"* -> {one}"))}
+            if rng.random() < 0.5:
+                yield Fault(begin, "firewall", ways)
+            else:
+                yield Fault(begin, "limit_bandwidth", {**ways, "bytes_per_second": rng.choice((1000, 4000, 20_000))})
+            yield Fault(end, "heal")
 
     def wrong_clocks(self) -> Iterator[Fault]:
         """Shift the wall clocks of a minority by hours or a year. A node may restart with such a clock."""

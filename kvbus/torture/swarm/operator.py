@@ -133,6 +133,10 @@ class Operator:
         ]:
             self._install(name, None)
 
+    def rebuild(self, name: str) -> None:
+        """Restart a member with an empty data directory, whatever the state of the other members."""
+        self._install(name, None)
+
     def restart_all(self) -> None:
         """Cut the power of every member and start them again."""
         for name in self._world.members():

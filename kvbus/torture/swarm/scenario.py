@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from random import Random
 
 from kvbus.config.node_config import replication_factor
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
-from kvbus.core.topology.changes import pending_moves
 from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.sim.plain_client import PlainClient
 from kvbus.sim.world import World
@@ -22,7 +21,7 @@ from kvbus.testing.verdict import Verdict
 from kvbus.torture.checks import invariants
 from kvbus.torture.checks.raft_invariants import assert_replica_invariants
 from kvbus.torture.checks.time_indexes import assert_time_indexes
-from kvbus.torture.plan import Plan
+from kvbus.torture.plan import LIVENESS, Plan
 from kvbus.torture.swarm.backups import Backups
 from kvbus.torture.swarm.ballast import BALLAST_FAULT, Ballast
 from kvbus.torture.swarm.bank import BANK_KEYSPACE, Bank
@@ -50,12 +49,15 @@ _EXPECTED_ERRORS = (
 
 
 def swarm_keyspaces(plan: Plan) -> dict[str, Keyspace]:
-    """Return the keyspaces in the configuration files of a swarm plan."""
+    """Return the keyspaces in the configuration files of a plan. Half of the liveness plans have strict quorums."""
     quorum = plan.replicas // 2 + 1
-    return {
+    keyspaces = {
         name: Keyspace(name=name, mode=mode, n=plan.replicas, r=quorum, w=quorum)
         for name, mode in plan.keyspaces().items()
     }
+    if plan.theme == LIVENESS and plan.mode != "cp" and plan.seed % 2:
+        keyspaces[DEFAULT_KEYSPACE] = replace(keyspaces[DEFAULT_KEYSPACE], availability="quorum")
+    return keyspaces
 
 
 class _Workload:
@@ -224,11 +226,11 @@ class SwarmScenario:
             return
         self._connect()
         timeline.run(_ELECTION_SECONDS)
-        self._wait(_CONVERGENCE_SECONDS, self._has_converged)
+        self._world.timeline.poll(_CONVERGENCE_SECONDS, self._has_converged)
         if self._has_backups:
-            self._wait(_RECOVERY_SECONDS, lambda: not self._backups.running)
+            self._world.timeline.poll(_RECOVERY_SECONDS, lambda: not self._backups.running)
             self._backups.take()
-            self._wait(_RECOVERY_SECONDS, lambda: not self._backups.running)
+            self._world.timeline.poll(_RECOVERY_SECONDS, lambda: not self._backups.running)
         for workload in self._workloads:
             workload.read_all()
         for typed in self._typed:
@@ -324,14 +326,6 @@ class SwarmScenario:
         self._workloads.append(workload)
         workload.start(self._end)
 
-    def _wait(self, seconds: float, is_done: Callable[[], bool]) -> None:
-        timeline = self._world.timeline
-        end = timeline.now + seconds
-        while timeline.now < end:
-            timeline.run(_POLL_SECONDS)
-            if is_done():
-                return
-
     def _stop_when_quiet(self) -> None:
         """Run until no node has an operation in flight and the replicas are equal, or until the time is up.
 
@@ -349,7 +343,7 @@ class SwarmScenario:
 
     def _recover(self, when: str) -> bool:
         """Wait until the cluster is stable, and return whether it became stable in time."""
-        self._wait(
+        self._world.timeline.poll(
             _RECOVERY_SECONDS, lambda: not self._instability() or bool(self._operator.injector.recovery_failures)
         )
         if unfinished := self._instability():
@@ -358,24 +352,13 @@ class SwarmScenario:
 
     def _instability(self) -> str:
         """Describe why the cluster is not stable yet. Return an empty string if it is stable."""
-        world = self._world
-        topology, members = world.topology, world.members()
-        processes = {name: world.processes.get(name) for name in members}
-        if down := [name for name, process in processes.items() if process is None or not process.is_up]:
-            return f"{', '.join(down)} did not start"
-        if world.pending_admin_commands:
-            return f"{world.pending_admin_commands} admin commands were neither applied nor refused"
+        if change := invariants.unfinished_change(self._world):
+            return change
         if self._ballast is not None and (full := self._ballast.full_members()):
             return f"the disk of {', '.join(full)} stayed full"
-        if topology.state.switch is not None or (self._switching is not None and self._switching.running):
-            return "a switch of modes was neither committed nor cancelled"
-        if moves := pending_moves(topology.state):
-            return f"rebalancing did not finish: {len(moves)} replicas have not moved"
-        if leaving := world.leaving():
-            return f"{', '.join(leaving)} did not finish leaving"
-        if not world.is_agreed():
-            return "the members have different topologies"
-        if unready := [name for name in members if not self._is_as_ready_as_expected(name)]:
+        if self._switching is not None and self._switching.running:
+            return "a command that switches modes did not end"
+        if unready := [name for name in self._world.members() if not self._is_as_ready_as_expected(name)]:
             return f"{', '.join(unready)} did not become ready"
         return ""
 

@@ -8,6 +8,7 @@ import pytest
 
 from kvbus.errors import ConfigError
 from kvbus.torture.campaign import parse_seeds
+from kvbus.torture.liveness.draw import draw_liveness_plan
 from kvbus.torture.nemesis import THEMES, draw_plan
 from kvbus.torture.plan import FAULT_FIELDS, Fault, Plan, read_plan
 from kvbus.torture.shrink import shrink
@@ -24,6 +25,7 @@ def test_plan_round_trips(seed: int) -> None:
 def test_every_fault_kind_except_job_specific_ones_is_drawn_by_some_seed() -> None:
     drawn = {fault.kind for seed in range(200) for mode in ("ap", "cp") for fault in draw_plan(seed, mode=mode).faults}
     drawn |= {fault.kind for seed in range(200) for fault in draw_swarm_plan(seed).faults}
+    drawn |= {fault.kind for fault in draw_liveness_plan(1).faults}
     assert drawn == set(FAULT_FIELDS)
 
 
@@ -33,6 +35,11 @@ def test_swarm_plans_read_back_equal_and_cover_every_cluster_shape():
     assert {plan.mode for plan in plans} == {"ap", "cp", "both"}
     assert {1, 2, 10} <= {plan.nodes for plan in plans}
     assert any("witness" in plan.layout for plan in plans)
+
+
+def test_liveness_plans_read_back_equal():
+    plans = [draw_liveness_plan(seed, seconds=1.0) for seed in range(100)]
+    assert [read_plan(plan.to_json()) for plan in plans] == plans
 
 
 def test_schedules_leave_the_last_second_without_new_faults() -> None:
@@ -56,6 +63,8 @@ def test_schedules_leave_the_last_second_without_new_faults() -> None:
         ({"faults": [{"at": 1}]}, 'needs a "kind"'),
         ({"theme": "swarm", "faults": [{"at": 1, "kind": "add_keyspace", "keyspace": "a", "mode": "zz"}]}, "ap, cp"),
         ({"theme": "overload", "keys": 1000}, "at most 16 in an overload plan"),
+        ({"theme": "liveness"}, "must have one fail_permanently"),
+        ({"faults": [{"at": 1, "kind": "limit_bandwidth", "ways": "* -> *", "bytes_per_second": 0}]}, "above 0"),
         ({"spare_nodes": 1}, 'spare_nodes needs "theme": "swarm"'),
         ({"theme": "swarm", "workloads": ["casino"]}, "workloads"),
         ({"theme": "swarm", "mode": "other"}, "mode of a swarm plan"),

@@ -1,0 +1,234 @@
+"""One liveness run: the permanent fault, the requests while it lasts, the remedy and the final reads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from random import Random
+
+from kvbus.backup.manifest import KeyspaceBackup
+from kvbus.backup.procedure import Backup, BackupOptions
+from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.errors import ClientError
+from kvbus.sim.network import BadLine
+from kvbus.sim.world import World
+from kvbus.switch.procedure import ModeSwitch, SwitchOptions
+from kvbus.testing.history import History
+from kvbus.testing.lost_writes import lost_writes
+from kvbus.testing.verdict import Verdict
+from kvbus.torture.checks import invariants
+from kvbus.torture.checks.raft_invariants import assert_replica_invariants
+from kvbus.torture.liveness.clients import DEADLINE_MS, PREFIX, Attempt, Clients
+from kvbus.torture.liveness.draw import GRACE_SECONDS
+from kvbus.torture.liveness.limits import KnownLimits
+from kvbus.torture.plan import Fault, Plan
+from kvbus.torture.swarm.backup_driver import SimulatedDriver
+from kvbus.torture.swarm.operator import Operator
+from kvbus.torture.swarm.scratch import SCRATCH_FAULTS, Scratch
+from kvbus.torture.swarm.switching import InterruptibleDriver
+
+_PROMPT_SECONDS, _POLL_SECONDS, _BACKUP_SECONDS, _REMEDY_SECONDS = 1.0, 0.5, 90.0, 90.0
+_REMOVAL_ATTEMPTS = 3
+
+
+class LivenessScenario:
+    """One run of a liveness plan. The *victim* is the member that fails."""
+
+    def __init__(self, plan: Plan, world: World) -> None:
+        self._plan, self._world, self._timeline = plan, world, world.timeline
+        self._rng = Random(f"liveness run {plan.seed}")
+        self._clients = Clients(plan, world, self._healthy)
+        self._operator = Operator(plan, world, self._clients.start)
+        self._limits = KnownLimits(plan, world, self._operator.losses, self._clients.written_at)
+        self._failure = next((fault.params for fault in plan.faults if fault.kind == "fail_permanently"), None)
+        self._victim = ""
+        self._verdicts: list[Verdict] = []
+
+    def history(self) -> History:
+        """Return the puts and the final reads. Each keyspace is recorded as the set of its keys."""
+        return self._clients.recorder.history()
+
+    def verdicts(self) -> tuple[Verdict, ...]:
+        """Return the results of the checks."""
+        return (invariants.started(self._world, self._operator.injector), *self._verdicts)
+
+    def run(self) -> None:
+        """Run the plan, apply the remedy and read all keys."""
+        plan, timeline = self._plan, self._timeline
+        assert_replica_invariants(self._world)
+        for keyspace, mode in plan.keyspaces().items():
+            self._clients.start(keyspace, mode)
+        actions: dict[str, Callable[[Fault], object]] = {
+            "fail_permanently": lambda fault: self._fail(),
+            "backup": lambda fault: self._back_up(lambda attempt: None),
+            "switch": self._switch,
+            **dict.fromkeys(SCRATCH_FAULTS, Scratch(plan, self._world, {}).apply),
+        }
+        for fault in plan.faults:
+            timeline.at(fault.at, partial(actions.get(fault.kind, self._operator.apply), fault))
+        timeline.run(max([0.0, *(fault.at for fault in plan.faults)]) + GRACE_SECONDS)
+        if self._failure is not None:
+            self._check_service()
+            problem = self._apply_remedy(str(self._failure["remedy"]))
+            self._report("remedy", 1, [problem] if problem else [])
+            if not problem:
+                self._check_writes()
+
+    def _healthy(self) -> list[str]:
+        """Return the running members, except for the victim and those that are leaving."""
+        world, excluded = self._world, (self._victim, *self._world.leaving())
+        names = [name for name in world.members() if name in world.processes and name not in excluded]
+        return [name for name in names if world.processes[name].is_up]
+
+    def _fail(self) -> None:
+        """End all other faults, and give the victim its permanent one."""
+        if self._victim or self._failure is None:
+            return
+        world, injector, how = self._world, self._operator.injector, str(self._failure["how"])
+        members = [name for name in world.members() if name in world.processes]
+        injector.apply(Fault(0.0, "heal"))
+        for name in members:
+            injector.repair_machine(name)
+            injector.apply(Fault(0.0, "start", {"node": name}))
+        self._victim = str(self._failure["node"]) if self._failure["node"] in members else members[-1]
+        self._limits.record_failure(self._victim, how)
+        world.log_event(self._victim, f"fails permanently: {how}")
+        self._inject(how, [world.processes[name].index for name in members if name != self._victim])
+
+    def _inject(self, how: str, peers: list[int]) -> None:
+        network, rng, me = self._world.network, self._rng, self._world.processes[self._victim].index
+        if how == "partly_connected":
+            peers = rng.sample(peers, rng.randint(1, len(peers) - 1))
+        else:
+            # The fault also affects the links to the nodes that join later.
+            peers = [peer for peer in range(2 * len(self._plan.names())) if peer != me]
+        outbound, inbound = [(me, peer) for peer in peers], [(peer, me) for peer in peers]
+
+        def apply(kind: str, **params: object) -> None:
+            self._operator.apply(Fault(0.0, kind, {"node": self._victim, **params}))
+
+        if how in ("isolated", "partly_connected"):
+            network.cut(outbound + inbound)
+        elif how in ("no_inbound", "no_outbound"):
+            network.firewall(inbound if how == "no_inbound" else outbound)
+        elif how == "one_way":
+            network.cut(rng.choice((outbound, inbound)))
+        elif how == "slow_link":
+            network.rule(outbound + inbound, BadLine(delay=rng.choice((0.2, 0.4, 0.6))))
+        elif how == "narrow_link":
+            network.limit_bandwidth(outbound + inbound, rng.choice((500, 5000)))
+        elif how == "slow_disk":
+            apply(how, seconds=rng.choice((0.3, 0.8, 2.0)))
+        elif how == "corrupt_table":
+            for _ in range(8):
+                apply(how, position=rng.random())
+            # A restart empties the caches.
+            apply("kill")
+            apply("start")
+        else:
+            apply(how)
+
+    def _switch(self, fault: Fault) -> None:
+        """Switch the default keyspace to the other mode. The victim fails when the command reaches the fault's step."""
+        mode = "ap" if self._plan.mode == "cp" else "cp"
+        options = SwitchOptions(run_id="1", keyspace=DEFAULT_KEYSPACE, generation=0, mode=mode, keeps_newest=True)
+        driver = InterruptibleDriver(self._world, self._rng)
+        driver.before_step = lambda step: self._fail() if step == fault.params["step"] else None
+        procedure = ModeSwitch(options, lambda phase, done, total: None).run()
+        driver.run(procedure, lambda error: self._world.log_event("operator", f"switch to {mode}: {error or 'done'}"))
+
+    def _back_up(self, then: Callable[[Attempt], object], keyspace: str = "") -> None:
+        """Back up one keyspace or all. The backup must contain every write that has been acknowledged."""
+        driver, start = SimulatedDriver(self._world, self._rng), self._timeline.now
+        expected = set(self._clients.written_at.get(keyspace, ()))
+
+        def finish(result: dict[str, KeyspaceBackup] | ClientError) -> None:
+            if isinstance(result, ClientError):
+                error = str(result)
+            else:
+                missing = expected.difference(*(page.keys for each in result.values() for page in driver.pages(each)))
+                error = f"it lacks {min(missing)!r}" if missing else ""
+            then(Attempt("backups", keyspace, b"", start, start, error, "backup"))
+
+        options = BackupOptions(run_id=self._rng.randbytes(8), keyspaces=[keyspace] if keyspace else [])
+        driver.run(Backup(options, lambda done, total: None).run(), finish)
+
+    def _check_service(self) -> None:
+        """Check the requests, the backups and the readiness from now until the workload ends."""
+        timeline, clients, limits, start = self._timeline, self._clients, self._limits, self._timeline.now
+        backups, keyspaces, unready = list[Attempt](), list(clients.written_at), list[str]()
+        for keyspace in keyspaces:
+            self._back_up(backups.append, keyspace)
+        while timeline.now < self._plan.seconds:
+            limits.observe()
+            unready += self._unready([name for name in self._healthy() if not limits.excuses_unready(name)])
+            timeline.run(_POLL_SECONDS)
+        self._report("ready", len(self._healthy()), unready)
+        timeline.poll(2 * DEADLINE_MS / 1000, lambda: not clients.in_flight)
+        timeline.run(_PROMPT_SECONDS)
+        if not timeline.poll(_BACKUP_SECONDS, lambda: len(backups) == len(keyspaces)):
+            finished = [each.keyspace for each in backups]
+            backups += [
+                Attempt("backups", keyspace, b"", start, start, "it did not finish", "backup")
+                for keyspace in keyspaces
+                if keyspace not in finished
+            ]
+        attempts = [each for each in clients.attempts() + backups if each.start >= start and not limits.excuses(each)]
+        for checker in ("members", "clients", "scans", "watches", "locks", "backups"):
+            checked = [each for each in attempts if each.checker == checker]
+            failed = [each for each in checked if each.error or each.end - each.start > _PROMPT_SECONDS]
+            self._report(checker, len(checked), [each.describe() for each in failed])
+
+    def _apply_remedy(self, remedy: str) -> str:
+        """Replace or force-remove the victim. Return the reason if the cluster does not become stable."""
+        world, victim = self._world, self._victim
+        world.log_event("operator", f"remedy: {remedy}")
+        if victim in world.members():
+            if remedy == "replace" or self._limits.forbids_removal():
+                world.kill(victim)
+                world.heal()
+                self._operator.injector.repair_machine(victim)
+                self._operator.rebuild(victim)
+            elif refusal := self._force_remove():
+                return f"{victim} was not force-removed: {refusal}"
+
+        def instability() -> str:
+            return invariants.unfinished_change(world) or "; ".join(self._unready(world.members()))
+
+        self._timeline.poll(_REMEDY_SECONDS, lambda: not instability())
+        if victim not in world.members():
+            world.kill(victim)
+        return instability()
+
+    def _force_remove(self) -> str:
+        """Force-remove the victim, which keeps its fault. Return the last error if that fails."""
+        refusal = ""
+        for _ in range(_REMOVAL_ATTEMPTS):
+            try:
+                client = self._world.client(self._rng.choice(self._healthy()))
+                client.admin("leave", {"name": self._victim, "lost": True})
+            except ClientError as error:
+                refusal = str(error)
+            if self._victim not in self._world.members():
+                return ""
+        return refusal
+
+    def _unready(self, names: list[str]) -> list[str]:
+        reasons = {name: ", ".join(self._world.processes[name].node.unready_reasons()) for name in names}
+        return [f"{name} is not ready at {self._timeline.now:.3f} s: {text}" for name, text in reasons.items() if text]
+
+    def _check_writes(self) -> None:
+        world, recorder = self._world, self._clients.recorder
+        for keyspace in self._clients.written_at:
+            client = world.client(world.owners(keyspace, b"")[0], keyspace=keyspace)
+            number = recorder.begin(self._timeline.now, 0, "read", keyspace, final=True)
+            keys = [entry.key.decode() for entry in client.scan(PREFIX)]
+            recorder.end(number, self._timeline.now, "ok", found=keys)
+        kept = tuple(each for each in self.history().operations if not self._limits.may_lose_writes(each.key))
+        if kept:
+            self._verdicts.append(replace(lost_writes(History(kept)), checker="durable"))
+
+    def _report(self, checker: str, count: int, problems: list[str]) -> None:
+        reason, details = problems[0] if problems else "nothing failed", tuple(problems[1:])
+        self._verdicts.append(Verdict(checker=checker, ok=not problems, reason=reason, judged=count, details=details))
