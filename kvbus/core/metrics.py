@@ -82,6 +82,40 @@ class Load:
     histograms: dict[str, tuple[Histogram, Histogram]] = field(default_factory=dict[str, tuple[Histogram, Histogram]])
 
 
+class KeyspaceLoads(dict[str, Load]):
+    """The load of each keyspace. A request never adds an entry, so clients cannot create time series."""
+
+    def __init__(self) -> None:
+        super().__init__({UNKNOWN_KEYSPACE: Load()})
+
+    def set_keyspaces(self, names: Iterable[str]) -> None:
+        """Start counting for new keyspaces, and discard the counters of dropped ones."""
+        loads = {name: self.get(name) or Load() for name in (*names, UNKNOWN_KEYSPACE)}
+        self.clear()
+        self.update(loads)
+
+    def record_refusal(self, keyspace: str | None, operations: int, request_bytes: int) -> None:
+        """Count the refused operations of a request, and its size."""
+        if keyspace is not None:
+            load = self.get(keyspace) or self[UNKNOWN_KEYSPACE]
+            load.refused += operations
+            load.received_bytes += request_bytes
+
+    # Plug-ins may use the following earlier forms.
+    by_name = property(lambda self: self)
+
+    def record_reply(self, call: Call, sent_bytes: int) -> None:
+        """Count a completed call without measuring its latency."""
+        if call.keyspace is not None:
+            errors = [error for _, error in call.errors] if call.error is None else [call.error] * len(call.tokens)
+            refused = sum(isinstance(error, Overloaded) for error in errors)
+            self.record_refusal(call.keyspace, refused, call.request_bytes)
+            load = self.get(call.keyspace) or self[UNKNOWN_KEYSPACE]
+            load.sent_bytes += sent_bytes
+            if call.kind in load.operations:
+                load.operations[call.kind] += len(call.tokens) - refused
+
+
 def stat_name(keyspace: str, figure: str) -> str:
     """Return the name under which the reply to ``stats`` has a figure of a keyspace."""
     return f"keyspace_{keyspace}_{figure}"
@@ -103,7 +137,6 @@ class Metrics:
     ``resources`` is a function that returns the current resource statistics of the node's host.
 
     Attributes:
-        keyspaces: The load of each keyspace. A request never adds an entry, so clients cannot create time series.
         samples: The samples of the traffic that are being taken.
     """
 
@@ -112,8 +145,8 @@ class Metrics:
         self.request_seconds: dict[tuple[str, str, str], Histogram] = {}
         self.quorum_seconds: dict[tuple[str, str], Histogram] = {}
         self.quorum_failures = dict.fromkeys(_QUORUM_FAILURES, 0)
-        self._unknown_keyspace = Load()
-        self.keyspaces = {UNKNOWN_KEYSPACE: self._unknown_keyspace}
+        self.keyspaces = KeyspaceLoads()
+        self._load_of, self._unknown_keyspace = self.keyspaces.get, self.keyspaces[UNKNOWN_KEYSPACE]
         self.slow_log = SlowLog()
         self.samples: list[TrafficSample] = []
         # The operations that ``request_seconds`` omits, by error code.
@@ -147,7 +180,7 @@ class Metrics:
             modes: The mode of each keyspace.
             kinds: The kinds of operations that each keyspace serves.
         """
-        self.keyspaces = {name: self.keyspaces.get(name) or Load() for name in (*modes, UNKNOWN_KEYSPACE)}
+        self.keyspaces.set_keyspaces(modes)
         for name, mode in modes.items():
             load = self.keyspaces[name]
             load.mode, load.histograms = mode, {}
@@ -161,7 +194,7 @@ class Metrics:
         """Measure a call whose reply has just been sent, unless it is about the node and not about a keyspace."""
         if call.keyspace is None:
             return
-        load, kind = self.keyspaces.get(call.keyspace, self._unknown_keyspace), call.kind
+        load, kind = self._load_of(call.keyspace, self._unknown_keyspace), call.kind
         load.received_bytes += call.request_bytes
         load.sent_bytes += sent_bytes
         count, quorum_seconds = len(call.tokens), now - call.started_at
@@ -224,9 +257,7 @@ class Metrics:
         """Count a request that was refused as overloaded before it became a call."""
         self.shed_total += 1
         if keyspace is not None:
-            load = self.keyspaces.get(keyspace, self._unknown_keyspace)
-            load.refused += operations
-            load.received_bytes += request_bytes
+            self.keyspaces.record_refusal(keyspace, operations, request_bytes)
             self._rejected[Overloaded.code] += operations
 
     def record_pending_limit(self, operations: int) -> None:

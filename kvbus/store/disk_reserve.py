@@ -133,7 +133,7 @@ class DiskReserve:
         """Return whether even the smallest write of this kind is refused."""
         return self.is_reached if kind is WriteKind.NEW_DATA else self.free_bytes < self.size_bytes * kind.value[0]
 
-    def admit(self, size_bytes: int, kind: WriteKind) -> bool:
+    def admit(self, size_bytes: int, kind: WriteKind = WriteKind.NEW_DATA) -> bool:
         """Return whether a write fits, and count it if it does. Coordinators, leaders and replicas all call this."""
         pending_bytes = self.flush_bytes + (0 if kind is WriteKind.APPLY else self.unapplied_bytes)
         needed_bytes = pending_bytes + (self._admitted_bytes + size_bytes) * _WRITE_FACTOR
@@ -151,6 +151,28 @@ class DiskReserve:
                 "programs' files, drop a keyspace or enlarge the disk; reads are still served"
             )
         return ReadOnly(f"the disk is full: {FULL_DISK_ADVICE}; reads are still served")
+
+    # Plug-ins may use the following earlier forms.
+    refuses_replication = property(lambda self: self.refuses(WriteKind.REPLICATED_DATA))
+    refuses_deletes = property(lambda self: self.refuses(WriteKind.DELETE))
+
+    @property
+    def pending_bytes(self) -> int:
+        """The space that accepted writes still need before any of it is freed."""
+        return self.flush_bytes + self.unapplied_bytes
+
+    @pending_bytes.setter
+    def pending_bytes(self, size_bytes: int) -> None:
+        self.flush_bytes, self.unapplied_bytes = size_bytes, 0
+
+    def admit_replicated(self, size_bytes: int) -> bool:
+        """Call :meth:`admit` for new data from another member."""
+        return self.admit(size_bytes, WriteKind.REPLICATED_DATA)
+
+    def check_replication(self, size_bytes: int) -> None:
+        """Raise ``ReadOnly`` if new data from another member does not fit."""
+        if self.is_low and not self.admit_replicated(size_bytes):
+            raise self.error()
 
 
 def reserve_of(engine: Engine) -> DiskReserve:

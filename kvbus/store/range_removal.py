@@ -53,6 +53,7 @@ class RangeRemoval:
 
     Attributes:
         purged: The number of keys that have been purged.
+        needs_drop: Whether the ranges have turned out to be large or corrupt, so that they need range deletions.
     """
 
     def __init__(self, engine: Engine, ranges: Iterable[tuple[bytes, bytes]], slice_keys: int, many_keys: int) -> None:
@@ -60,7 +61,7 @@ class RangeRemoval:
         # Each unfinished range, with the key at which it continues. Reading purged keys again would be slow.
         self._left = deque((start, end, start) for start, end in ranges)
         self.purged = 0
-        self._drops_ranges = False
+        self.needs_drop = False
 
     def step(self) -> bool:
         """Remove a slice or everything, and return whether nothing is left.
@@ -68,7 +69,7 @@ class RangeRemoval:
         Raises:
             ReadOnly: The disk is full.
         """
-        if self.drop_ranges():
+        if self.needs_drop and self.drop_ranges():
             return True
         keys: list[bytes] = []
         left = self._left.copy()
@@ -77,7 +78,7 @@ class RangeRemoval:
             try:
                 pairs, has_more = read_slice(self._engine, resume, end, self._slice_keys - len(keys))
             except CorruptionError:
-                self._drops_ranges = True
+                self.needs_drop = True
                 return self.drop_ranges()
             keys += [key for key, _ in pairs]
             if has_more:
@@ -85,9 +86,9 @@ class RangeRemoval:
                 break
             left.popleft()
         is_large = left and self.purged + len(keys) >= self._many_keys
-        if is_large and not self._drops_ranges and not has_slow_range_deletions(self._engine):
+        if is_large and not self.needs_drop and not has_slow_range_deletions(self._engine):
             # If the range deletion is not possible now, the next commit is likely to allow it.
-            self._drops_ranges = True
+            self.needs_drop = True
             return self.drop_ranges()
         if keys:
             self._engine.purge(keys)
@@ -95,14 +96,12 @@ class RangeRemoval:
         return not left
 
     def drop_ranges(self) -> bool:
-        """Remove the unfinished ranges without reading them, if they are large or corrupt and the engine can do it now.
-
-        Return whether they were removed.
+        """Remove the unfinished ranges without reading them, or return False if the engine cannot do that now.
 
         Raises:
             ReadOnly: The disk is full.
         """
-        if not self._drops_ranges or not prepare_range_drop(self._engine):
+        if (has_slow_range_deletions(self._engine) and not self.needs_drop) or not prepare_range_drop(self._engine):
             return False
         while self._left:
             # Include the keys that were already purged, so that later scans need not skip their tombstones.

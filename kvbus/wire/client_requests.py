@@ -253,7 +253,7 @@ class RequestParser:
         call = DirectGetCall(origin, request_id, DIRECT_GET, DIRECT_GET, 1, False)
         call.keyspace, call.all_keys, call.is_counted = name, (key,), request_fields.flag(fields, "counted")
         call.previous_us = request_fields.uint(fields, "previous_us", 0, MAX_DEADLINE_MS * 1000)
-        self._direct_gets.append(DirectGet(call, name, key, epoch, first, quorum))
+        self._direct_gets.append(DirectGet(call, name, key, epoch, first, quorum, call.is_counted))
         return call
 
     def _transaction(

@@ -180,7 +180,7 @@ class GroupStore:
         elif self._removals:
             group_id, removal = next(iter(self._removals.items()))
             with suppress(ReadOnly):
-                if removal.drop_ranges():
+                if removal.needs_drop and removal.drop_ranges():
                     del self._removals[group_id]
 
     def drop_without_reading(self, group_id: int) -> bool:
