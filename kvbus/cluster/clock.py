@@ -135,7 +135,7 @@ class ClusterClock:
                 out.send_peer(
                     peer, _REPLY.pack(CLOCK_REPLY, queried_at, self.wall_ms, self.time_ms, self._has_agreed_time)
                 )
-        self._query(tick, [peer for peer, _ in queries], out)
+        self._send_due_queries(tick, [peer for peer, _ in queries], out)
         return malformed
 
     def _receive(self, tick: Tick) -> tuple[list[tuple[NodeIndex, float]], int]:
@@ -207,7 +207,7 @@ class ClusterClock:
             else:
                 out.trace("clock_corrected")
 
-    def _query(self, tick: Tick, querying: Sequence[NodeIndex], out: Effects) -> None:
+    def _send_due_queries(self, tick: Tick, querying: Sequence[NodeIndex], out: Effects) -> None:
         """Query all peers if a poll is due, and otherwise the peers whose links have just come up."""
         peers = [peer for peer, is_up in tick.links if is_up]
         if tick.now >= self.poll_at:
@@ -219,12 +219,17 @@ class ClusterClock:
             # A peer replies over its own link, which may have been down at the first query. Its query shows that the
             # link is up now.
             peers += [peer for peer in querying if peer not in self._samples]
-        if not peers:
-            return
-        features, reachable = self._peer_features(), self._links.reachable()
         for peer in dict.fromkeys(peers):
-            if reachable >> peer & 1 and CLUSTER_TIME in features.get(peer, ()):
-                out.send_peer(peer, _QUERY.pack(CLOCK_QUERY, tick.now, self.time_ms, self._has_agreed_time))
+            if self._links.reachable() >> peer & 1:
+                self.query(peer, tick.now, out)
+
+    def query(self, peer: NodeIndex, now: float, out: Effects) -> bool:
+        """Send a query to ``peer``. Return False if it is not a member, or if its version has no queries."""
+        topology = self._topology
+        if topology.member_mask >> peer & 1 and CLUSTER_TIME in self._features.get(topology.members[peer].name, ()):
+            out.send_peer(peer, _QUERY.pack(CLOCK_QUERY, now, self.time_ms, self._has_agreed_time))
+            return True
+        return False
 
     def _peer_features(self) -> dict[NodeIndex, Sequence[str]]:
         """Return the features of each other member that this node has ever been connected to."""

@@ -71,7 +71,9 @@ class Readiness:
 
     def peers_without_inbound_link(self) -> NodeMask:
         """Return the peers that this node can reach but that have not connected back yet."""
-        return 0 if self.is_address_confirmed else self._others() & self._links.reachable() & ~self._inbound_peers
+        # A peer that cannot connect back cannot answer probes either, so it appears to hang.
+        connected = self._links.reachable() | self._links.hung
+        return 0 if self.is_address_confirmed else self._others() & connected & ~self._inbound_peers
 
     def has_current_topology(self) -> bool:
         """Return whether this node can assume that no newer topology document exists.

@@ -8,6 +8,8 @@ up      on ``established``                  Frames are sent, and responses are e
 silent  a response is outstanding, and      Frames are still sent, but requests do not wait for the peer.
         nothing has arrived for             Only a frame from the peer or a new link ends this state.
         ``silent_after`` seconds
+hung    the peer is connected, but has      Requests treat the link as down. A frame from the peer ends this
+        not answered a probe                state. See :mod:`kvbus.cluster.hang_detector`.
 ======  ==================================  ===============================================================
 
 A peer whose disk has stalled keeps sending frames. A peer therefore also becomes silent if it was sent a write and has
@@ -43,6 +45,7 @@ class PeerLink:
         "_new_samples",
         "_samples",
         "acked_bytes",
+        "heard_at",
         "hedge_after",
         "is_up",
         "marks",
@@ -54,6 +57,7 @@ class PeerLink:
 
     def __init__(self, hedge_first_seconds: float) -> None:
         self.is_up = False
+        self.heard_at = -inf
         self.outstanding = 0
         # ``sent_bytes`` and ``acked_bytes`` count the bytes of writes that were sent and acknowledged since the link
         # came up. About once per MiB, ``marks`` records a batch id and the bytes sent up to that batch.
@@ -127,6 +131,8 @@ class Links:
         self._links[me].hedge_after = hedge_floor
         self._waiting_bytes = waiting_bytes
         self._up: NodeMask = 1 << me
+        # The peers that are connected but hung. They are not in ``_up``.
+        self.hung: NodeMask = 0
         self._backpressured: NodeMask = 0
         # For each congested link, the seconds that queueing may add to a round trip. Other objects share this dict.
         self.delays: dict[NodeIndex, float] = {}
@@ -147,8 +153,9 @@ class Links:
         """Add links for a topology that has ``count`` members, including former ones."""
         self._links += [PeerLink(self._hedge_first) for _ in range(count - len(self._links))]
 
-    def set(self, peer: NodeIndex, is_up: bool) -> None:
-        """Record that the transport has established or lost the link to ``peer``."""
+    def set(self, peer: NodeIndex, is_up: bool, *, is_hung: bool = False) -> None:
+        """Record that the link to ``peer`` has come up or gone down. With ``is_hung``, its connection remains open."""
+        self.hung = self.hung | 1 << peer if is_hung else self.hung & ~(1 << peer)
         link = self._links[peer]
         if link.is_up and not is_up:
             self.lost_total += 1
@@ -264,12 +271,17 @@ class Links:
     def record_frame(self, peer: NodeIndex, now: float) -> None:
         """Record that a frame has arrived from ``peer``."""
         link = self._links[peer]
+        link.heard_at = now
         if link.outstanding:
             link.silent_at = at = now + self.silent_after
             if at < self.next_silence:
                 self.next_silence = at
         else:
             link.silent_at = inf
+
+    def heard_at(self, peer: NodeIndex) -> float:
+        """Return when the latest frame arrived from ``peer``."""
+        return self._links[peer].heard_at
 
     def record_congestion(self, peer: NodeIndex, delay_seconds: float, now: float) -> None:
         """Record that data has reached ``peer``, or has arrived from it, after a delay in a queue."""
@@ -340,12 +352,12 @@ class Links:
         return peers
 
     def states(self, now: float) -> dict[NodeIndex, str]:
-        """Return the state of each node as this node observes it: ``up``, ``silent`` or ``down``."""
-        responsive = self.responsive(now)
+        """Return the state of each node as this node observes it: ``up``, ``silent`` (or hung) or ``down``."""
+        responsive, connected = self.responsive(now), self._up | self.hung
         names: dict[NodeIndex, str] = {}
         for peer in range(len(self._links)):
             bit = 1 << peer
-            names[NodeIndex(peer)] = "up" if responsive & bit else "silent" if self._up & bit else "down"
+            names[NodeIndex(peer)] = "up" if responsive & bit else "silent" if connected & bit else "down"
         return names
 
     # Plug-ins may use these earlier names.

@@ -16,6 +16,7 @@ Overlap = Literal["never", "equal_options", "equal_action", "always"]
 
 WATCH = "watch"
 DIRECT_GET = "direct_get"
+AWAIT_LINKS = "await_links"
 AWAIT_STOP = "await_stop"
 
 
@@ -146,6 +147,7 @@ OPERATIONS: Mapping[str, OperationSpec] = {
     # needs the list of active faults.
     "hello": OperationSpec("node", "any", ("v", "client")),
     "ping": OperationSpec("node", "any"),
+    AWAIT_LINKS: OperationSpec("node", "any", ("version",)),
     AWAIT_STOP: OperationSpec("node", "any"),
     "topology": OperationSpec("node", "any", ("epoch",)),
     "stats": OperationSpec("node", "any"),

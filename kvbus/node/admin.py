@@ -1,7 +1,7 @@
 """The handlers of the requests that the node serves itself. Source: PROTOCOL.md, "Operations".
 
-These are ``hello``, ``ping``, ``topology``, ``stats``, ``watch``, ``await_stop`` and the ``admin.*`` operations.
-Requests for keys go to the modes instead.
+These are ``hello``, ``ping``, ``topology``, ``stats``, ``watch``, ``await_links``, ``await_stop`` and the ``admin.*``
+operations. Requests for keys go to the modes instead.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from kvbus.core.faults import link_rules
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.core.links import Links
 from kvbus.core.metrics import Metrics
-from kvbus.core.operations import AWAIT_STOP, WATCH
+from kvbus.core.operations import AWAIT_LINKS, AWAIT_STOP, WATCH
 from kvbus.core.quorum import mask_of
 from kvbus.core.request import Call, ClientOrigin, NodeRequest, ScanRequest
 from kvbus.core.tick import REPAIR_NOW, Effects, Tick
@@ -43,6 +43,7 @@ from kvbus.node.diagnostics import Diagnostics
 from kvbus.node.digests import replica_digests
 from kvbus.node.direct_gets import DirectGetHandler
 from kvbus.node.keyspace_stats import keyspace_stats
+from kvbus.node.link_reports import LinkReports
 from kvbus.node.switch.handler import SWITCH_OPERATIONS, SwitchHandler
 from kvbus.node.watch.handler import WatchHandler
 from kvbus.node.watch.relay import WatchRelay
@@ -131,12 +132,14 @@ class AdminRequests:
         self._watches = watches
         self._watch_relay = watch_relay
         self._serves_digests = serves_digests
+        self._link_reports = LinkReports(node.topology, node.links)
         diagnostics = Diagnostics(node.metrics, node.topology)
         self._handlers: dict[str, Handler] = {
             "hello": self._hello,
             "topology": self._topology,
             "stats": self._stats,
             WATCH: self._watch,
+            AWAIT_LINKS: self._link_reports.wait,
             AWAIT_STOP: self._await_stop,
             "admin.flush": self._flush,
             "admin.compact": self._compact,
@@ -168,6 +171,7 @@ class AdminRequests:
             if reply is not None:
                 call.fields = reply
                 out.reply(call)
+        self._link_reports.step(tick, out)
         for client in tick.disconnected:
             self._stop_waiters.pop(client, None)
         while tick.is_stopping and self._stop_waiters:
@@ -215,6 +219,7 @@ class AdminRequests:
             "with_leader": True,
             "fragments": True,
             "direct_get": True,
+            AWAIT_LINKS: True,
             AWAIT_STOP: True,
             **({"stopping": True} if tick.is_stopping else {}),
             "previous_us": True,
@@ -246,6 +251,8 @@ class AdminRequests:
             node.info.node_ids(),
             node.info.client_domain,
         )
+        if hung := node.links.hung & topology.member_mask:
+            reply["hung"] = topology.names(hung)
         raft_keyspaces = [name for name, ks in node.keyspaces.items() if node.capabilities[ks.mode].uses_raft_groups]
         if raft_keyspaces:
             reply["raft_keyspaces"] = raft_keyspaces

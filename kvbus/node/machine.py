@@ -5,7 +5,7 @@ performs after the step, like ``Ready`` in etcd's Raft library. A *mode* is the 
 
 A step passes its tick through these stages:
 
-1. The node records the link events and the handshakes.
+1. The node records the link events and the handshakes, and adds link events for hung peers.
 2. The protocols of :mod:`kvbus.cluster` handle their frames, and may correct the time or adopt a newer topology.
 3. :mod:`kvbus.node.admin` serves the requests about the node itself.
 4. :mod:`kvbus.node.admission` queues or rejects the client requests that cannot run now.
@@ -28,6 +28,7 @@ from math import inf
 from kvbus.cluster.clock import CLOCK_FRAME_KINDS, ClusterClock
 from kvbus.cluster.feature_gate import FeatureGate
 from kvbus.cluster.gossip import GOSSIP_JOB, Gossip
+from kvbus.cluster.hang_detector import HangDetector
 from kvbus.cluster.membership import TOPOLOGY_FRAME_KINDS, Membership
 from kvbus.cluster.readiness import Readiness
 from kvbus.core.backup.advice import SALVAGE_ADVICE
@@ -128,6 +129,7 @@ class Node:
         self.capabilities = mode_table.capabilities
         self.gossip = protocols.gossip
         self.clock = protocols.clock
+        self._hang_detector = None if self.clock is None else HangDetector(self.topology, self.links, self.clock.query)
         self.stopping = False
         self._membership = protocols.membership
         self._feature_gate = protocols.feature_gate
@@ -192,8 +194,8 @@ class Node:
                 if peer != previous_sender:
                     previous_sender = peer
                     self.links.record_frame(peer, now)
-                    if not self.topology.member_mask >> peer & 1:
-                        tick = self._without_former_members(tick)
+                    if not (self.topology.member_mask & ~self.links.hung) >> peer & 1:
+                        tick, needs_control = self._without_former_members(tick), True
                 if frame[:1] in self._node_frame_kinds:
                     has_cluster_input = needs_control = True
         if (clock := self.clock) is not None:
@@ -227,6 +229,8 @@ class Node:
     def _step_control(self, tick: Tick, has_cluster_input: bool, out: Effects) -> Tick:
         """Step the cluster protocols, the admin requests and the admission control. Return the tick for the modes."""
         now, links, clock, membership = tick.now, self.links, self.clock, self._membership
+        if self._hang_detector is not None:
+            tick = self._hang_detector.step(tick, out)
         if has_cluster_input or tick.links or tick.jobs or tick.offered_document:
             tick = self._step_cluster_protocols(tick, out)
         else:
@@ -243,7 +247,7 @@ class Node:
         if self.stopping:
             tick = tick.replace(is_stopping=True)
         self._wait_queue.expire(now, out)
-        if tick.node_requests or tick.disconnected or tick.is_stopping:
+        if tick.node_requests or tick.disconnected or tick.is_stopping or tick.links or tick.topology_changed:
             tick = self._admin_requests.handle(tick, out)
         if is_switching := self._switch_gate.is_active:
             tick = self._admission.pass_gate(tick, out)
@@ -252,6 +256,7 @@ class Node:
         self._is_in_transition = self._admission.is_starting or is_switching
         self._control_at = min(
             inf if membership is None else membership.poll_at,
+            inf if self._hang_detector is None else self._hang_detector.check_at,
             self._keyspace_cleaner.check_at if self.topology.dropped_spaces else inf,
         )
         return tick

@@ -24,6 +24,7 @@ class NodeLinks:
     Attributes:
         any_up: Whether any node is reachable.
         choices: The node that was chosen for each replica set. Every change that can affect a choice clears this cache.
+        faulty: The nodes that are connected but hung or isolated, which are used only as a last resort.
     """
 
     def __init__(self, seeds: Sequence[str]) -> None:
@@ -32,6 +33,7 @@ class NodeLinks:
         # The time until which each node is avoided. It is inf while the node is stopping.
         self._avoided: dict[str, float] = {}
         self._unresponsive: dict[str, None] = {}
+        self.faulty: tuple[str, ...] = ()
         self.any_up = False
         self.choices: dict[int, str] = {}
         self._avoids_until = 0.0
@@ -59,8 +61,17 @@ class NodeLinks:
         return self._states.get(address) is LinkState.UP
 
     def is_usable(self, address: str, now: float) -> bool:
-        """Return whether ``address`` is up and is not being avoided."""
-        return self._states.get(address) is LinkState.UP and self._avoided.get(address, 0.0) <= now
+        """Return whether ``address`` is up, is not faulty and is not being avoided."""
+        return (
+            self._states.get(address) is LinkState.UP
+            and self._avoided.get(address, 0.0) <= now
+            and address not in self.faulty
+        )
+
+    def set_faulty(self, addresses: tuple[str, ...]) -> None:
+        """Replace the faulty nodes."""
+        self.choices.clear()
+        self.faulty = addresses
 
     def set(self, address: str, state: LinkState) -> None:
         """Record a connection's state. An address that is no longer in use is ignored."""
@@ -150,14 +161,11 @@ class NodeLinks:
         if self.local:
             choices.insert(0, [address for address in choices[0] if address in self.local])
         for candidates in choices:
-            live = [address for address in candidates if states.get(address) is LinkState.UP]
-            preferred = (
-                [address for address in live if self._avoided.get(address, 0.0) <= now] if self._avoided else live
-            )
-            if preferred:
+            if preferred := [address for address in candidates if self.is_usable(address, now)]:
                 return preferred[index % len(preferred)]
         live = [address for address, state in states.items() if state is LinkState.UP]
         live = [address for address in live if not self._is_stopping(address)] or live
+        live = [address for address in live if address not in self.faulty] or live
         return live[index % len(live)] if live else None
 
     def first(self, now: float) -> str | None:
@@ -173,9 +181,9 @@ class NodeLinks:
             if state in (LinkState.CONNECTING, LinkState.CONNECTED):
                 return fallback
             if state is LinkState.UP:
-                if self._avoided.get(address, 0.0) <= now:
+                if self.is_usable(address, now):
                     return address
-                if fallback is None or self._is_stopping(fallback):
+                if fallback is None or self._is_stopping(fallback) or fallback in self.faulty:
                     fallback = address
         return fallback
 

@@ -4,7 +4,7 @@ Invariants:
 
 - Every operation completes exactly once, either with its reply or with a timeout shortly after its deadline.
 - A write that may have reached a node is never resent. If its connection is lost, its outcome is unknown.
-- A read whose connection is lost is retried on another replica within the deadline. The same applies to any operation
+- A read whose node is lost or hung is retried on another replica within the deadline. The same applies to any operation
   that a node rejected, without applying it, with ``shutting_down``, ``overloaded`` or ``stale_epoch``.
 - The client sends only ``hello`` requests on a new connection until it has verified the node's identity.
 - Operations on one key take effect in submission order. See :mod:`kvbus.client.machine.per_key_order`.
@@ -39,6 +39,7 @@ from kvbus.client.machine.discovery import TopologyDiscovery
 from kvbus.client.machine.handshake import AWAIT_STOP_BODY, AWAIT_STOP_ID, HELLO_ID, Handshakes
 from kvbus.client.machine.leader_hints import SILENCE_SECONDS, LeaderHints
 from kvbus.client.machine.locality import Locality
+from kvbus.client.machine.node_health import AWAIT_LINKS_ID, PROBE_ID, SUSPECT_SECONDS, NodeHealth
 from kvbus.client.machine.node_selection import LinkState, NodeLinks
 from kvbus.client.machine.per_key_order import KeyOrders
 from kvbus.client.machine.retries import AVOID_SECONDS, RetryPolicy, superseded_puts
@@ -56,7 +57,7 @@ from kvbus.client.machine.watches import Watches, WatchRequest
 from kvbus.client.overload import is_sustained
 from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes, plain_outcome
 from kvbus.core.authorization import WITHDRAWN
-from kvbus.core.operations import WRITES
+from kvbus.core.operations import AWAIT_LINKS, WRITES
 from kvbus.core.transaction import TXN
 from kvbus.errors import (
     ClientError,
@@ -160,6 +161,8 @@ class ClientMachine:
         self._packing = packing
         self._handshakes = Handshakes(client_name, addresses, expected, frame_keys)
         self.accepts_fragments = self._handshakes.accepts_fragments
+        self._health = NodeHealth(self.links, self._handshakes.names, is_direct=self._direct)
+        self._has_choice = not self._direct or len(addresses) > 1
         self._locality = Locality()
         self._leader_hints = LeaderHints(self.links, self._handshakes.reports_leaders)
         self._discovery = None if self._direct else TopologyDiscovery()
@@ -220,7 +223,9 @@ class ClientMachine:
     def sendable(self) -> bool:
         """Whether a flush would send something."""
         has_work = bool(self._waiting) or (bool(self._submitted) and not self.watches.is_holding)
-        return (has_work and self.links.any_up and self._has_room()) or self._handshakes.is_due or self.watches.is_due
+        if has_work and self.links.any_up and self._has_room():
+            return True
+        return self._handshakes.is_due or self.watches.is_due or self._health.is_due
 
     @property
     def batch_keys(self) -> int:
@@ -230,6 +235,10 @@ class ClientMachine:
     def connected_members(self) -> dict[str, str]:
         """Return the address of each node that has a verified connection, by the node's name."""
         return {name: address for address, name in self._handshakes.names().items() if self.links.is_up(address)}
+
+    def faulty_members(self) -> list[str]:
+        """Return the names of the connected nodes that are hung or isolated."""
+        return [name for address, name in self._handshakes.names().items() if address in self.links.faulty]
 
     def connect_to_members(self, topology: Fields) -> None:
         """With direct routing, connect to all members so that watches can reach them.
@@ -249,6 +258,8 @@ class ClientMachine:
         if self._submitted or self._delayed:
             self._admit(now)
         sends = self._hellos(now) if self._handshakes.is_due else []
+        if now >= self._health.due_at:
+            sends += [Send(address, _UNTRACKED, body) for address, body in self._health.due_requests(now)]
         discovery, table = self._discovery, None
         if discovery is not None:
             table = discovery.table
@@ -359,6 +370,10 @@ class ClientMachine:
 
     def received(self, address: str, body: bytes, now: float) -> None:
         """Process one reply, and complete or retry each of its operations."""
+        health = self._health
+        health.heard_at[address] = now
+        if address in health.suspects:
+            health.clear_suspicion(address)
         if self._in_flight and (plain := plain_reply(body)) is not None:
             number, values, token = plain
             if (sent := self._in_flight.get(number)) is not None and sent.address == address:
@@ -389,7 +404,9 @@ class ClientMachine:
             elif request_id == AWAIT_STOP_ID:
                 if reply.get("ok") is True:
                     self.links.mark_stopping(address)
-            elif not self._direct_gets.on_reply(address, reply, now):
+            elif request_id == AWAIT_LINKS_ID:
+                self._on_link_report(address, reply, now)
+            elif request_id != PROBE_ID and not self._direct_gets.on_reply(address, reply, now):
                 # The reply arrived after the timeout, or it belongs to a frame that the node could not parse.
                 self.unmatched_replies += 1
             return
@@ -474,11 +491,13 @@ class ClientMachine:
         for request_id in [number for number, request in self._in_flight.items() if request.deadline < late]:
             request = self._close(request_id)
             self.links.avoid(request.address, now + AVOID_SECONDS)
+            if self._has_choice:
+                self._health.suspect(request.address, now + AVOID_SECONDS)
             for operation in request.frame.operations:
                 operation.settle(timeout(operation, request.address))
             self._waiting += self._key_orders.ended(request.frame.operations)
-        if self._leader_hints.keyspaces:
-            self._forget_silent_leaders(now)
+        if self._in_flight and self._has_choice:
+            self._leave_silent_nodes(now)
         if latest := self._latest_increments:
             self._latest_increments = {name: number for name, number in latest.items() if number in self._in_flight}
         self._admit(now)
@@ -581,15 +600,47 @@ class ClientMachine:
         elif "leader" in reply:
             self._leader_hints.learn(raft_group, reply["leader"])
 
-    def _forget_silent_leaders(self, now: float) -> None:
+    def _leave_silent_nodes(self, now: float) -> None:
+        """Stop choosing the nodes whose replies are late, and take the reads away from those that hang."""
+        health, quiet_since = self._health, now - SUSPECT_SECONDS
+        late_leaders: dict[str, None] = {}
         silent: dict[str, None] = {}
         for request in self._in_flight.values():
             if request.sent_at > now - SILENCE_SECONDS:
                 break
             if request.raft_group is not None:
+                late_leaders[request.address] = None
+            # A watch's long poll is silent by design, so it counts only if the node is suspected already.
+            if max(request.sent_at, health.heard_at.get(request.address, 0.0)) <= quiet_since and (
+                request.address in health.suspects or not (self._direct or _is_pinned(request.frame.operations[0]))
+            ):
                 silent[request.address] = None
-        for address in silent:
+        for address in late_leaders:
             self._leader_hints.forget(address)
+        for address in silent:
+            health.suspect(address, now + SUSPECT_SECONDS)
+            # Silence alone is not enough, because a large reply may be in transit on a slow link.
+            if health.is_reported_as_hung(address):
+                self._withdraw_reads(address, "has stopped responding", now)
+
+    def _on_link_report(self, address: str, reply: Fields, now: float) -> None:
+        before = self._health.isolated
+        self._health.on_report(address, reply, now)
+        for isolated in self._health.isolated:
+            if isolated not in before:
+                self._withdraw_reads(isolated, "is isolated from other members", now)
+
+    def _withdraw_reads(self, address: str, problem: str, now: float) -> None:
+        """Move a faulty node's reads and watches to other nodes. Its writes wait, because it may still apply them."""
+        if self._choose_node(ANY_NODE, now) in self.links.faulty:
+            return
+        for request_id in [number for number, request in self._in_flight.items() if request.address == address]:
+            first = self._in_flight[request_id].frame.operations[0]
+            if _is_pinned(first):
+                self._close(request_id)
+                first.settle(Unreachable(f"the node at {address} {problem}"))
+            elif first.kind not in WRITES and not first.kind.startswith("admin."):
+                self._waiting += self._close(request_id).frame.operations
 
     def _close(self, request_id: int) -> _Request:
         request = self._in_flight.pop(request_id)
@@ -625,6 +676,8 @@ class ClientMachine:
             self.links.set(address, LinkState.UP)
             if reply.get("stopping") is True:
                 self.links.mark_stopping(address)
+            if reply.get(AWAIT_LINKS) is True and self._has_choice:
+                self._health.subscribe(address, now)
             self._locality.record_round_trip(address, now - sent_at)
             self.links.local = self._locality.local
             if self._coordinators is not None and self._coordinators.local != self.links.local:
@@ -636,6 +689,7 @@ class ClientMachine:
 
     def _lost(self, address: str, now: float) -> None:
         self._handshakes.lost(address)
+        self._health.lost(address)
         self._direct_gets.lost(address, now)
         self._leader_hints.forget(address)
         lost = [number for number, request in self._in_flight.items() if request.address == address]

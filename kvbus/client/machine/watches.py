@@ -101,6 +101,10 @@ class Transport(Protocol):
         """Return the address of each node that has a verified connection, by the node's name."""
         ...
 
+    def faulty_members(self) -> list[str]:
+        """Return the names of the connected nodes that are hung or isolated."""
+        ...
+
     def connect_to_members(self, topology: Fields) -> None:
         """Connect to all members, even with direct routing."""
         ...
@@ -320,7 +324,7 @@ class Watches:
             return
         followed = {partition for feed in running.feeds for partition in feed.source.partitions}
         missing = [partition for partition in range(running.partitions) if partition not in followed]
-        avoided = [name for name, until in running.avoided.items() if until > now]
+        avoided = [name for name, until in running.avoided.items() if until > now] + self._transport.faulty_members()
         relays = sorted(connected, key=avoided.__contains__)
         keyspace = watch.params.keyspace
         sources = choose_sources({**topology, "nodes": nodes}, keyspace, missing, avoided + down, indirect)

@@ -165,6 +165,8 @@ def test_watch_reverts_a_state_from_an_unreachable_node_only_if_the_state_is_los
     cluster.sleep(2)
     ((feed,),) = [running.feeds for running in shell.machine.watches.running]
     source = feed.source.member.name
+    # A routing client's watch would leave the isolated node, unless the client is on that node's side.
+    cluster.world.network.colocate(shell.end, cluster.world.processes[source].index)
     with cluster.partition(source):
         cluster.sleep(3)
         client = cluster.client(source)

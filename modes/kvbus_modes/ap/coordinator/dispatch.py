@@ -103,7 +103,7 @@ class Coordinator:
         explainer = Explainer(context.me, topology, self.replies.guarantee)
         self.reads = ReadCoordinator(local, env, explain=explainer.explain, on_touch_read=self._write_touched)
         self.scans = ScanCoordinator(local, env, topology=topology, reply_bytes=context.limits.reply_bytes)
-        self.forwarder = Forwarder(links=links, replies=self.replies, deadline_timer=deadline_timer, topology=topology)
+        self.forwarder = Forwarder(env, topology)
 
     def open_keyspace(self, keyspace: Keyspace) -> None:
         """Start serving a new keyspace, or apply changed settings to an existing one."""
@@ -263,10 +263,8 @@ class Coordinator:
             from_peers = [i for i, call in enumerate(columns.calls) if isinstance(call.origin, PeerOrigin)]
             self.replies.fail(columns.select(from_peers), refusal, out)
             columns = columns.select(from_clients)
-        coordinator = self.forwarder.coordinator(located.replicas, now)
-        space = space_of_key(located.engine_keys[0])
-        for part in split_requests(columns, self._limits):
-            self.forwarder.start(self._new_batch_id(), coordinator, space, part, now, out)
+        parts = [*split_requests(columns, self._limits)]
+        self.forwarder.start(located.replicas, space_of_key(located.engine_keys[0]), parts, now, out)
 
     def start_scan(self, scan: ScanRequest, now: float, out: Effects) -> None:
         keyspace = self._keyspaces[scan.keyspace]

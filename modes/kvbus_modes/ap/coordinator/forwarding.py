@@ -1,31 +1,33 @@
 """Forwarding of writes to another coordinator, when this node's replica of the key is missing or corrupt.
 
-A write is forwarded at most once, and each batch is encoded as one client request. A batch that has been sent may have
-been applied. Any failure in transit is therefore reported as ``timeout``, and the batch is never retried on another
-node. The coordinator's definite errors, which mean that nothing was written, are relayed to the client.
+Each batch is encoded as one client request, which its receiver does not forward again. A batch that has been sent may
+have been applied. Any failure in transit is therefore reported as ``timeout``. If the coordinator refuses a write for a
+reason of its own, such as a full disk, nothing was written, and one other replica gets the write.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import cast
 
 from kvbus.core.diagnostics.slow_log import SLOW_SECONDS
-from kvbus.core.links import Links
 from kvbus.core.quorum import ReplicaSet
 from kvbus.core.request import Receipt, RequestColumns
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.types import BatchId, NodeIndex
-from kvbus.errors import NoQuorum, PeerProtocolError, RequestTimeout, error_from_map
+from kvbus.errors import Corrupt, NoQuorum, PeerProtocolError, ReadOnly, RequestTimeout, error_from_map
 from kvbus.ports.mode import Limits
 from kvbus.wire.cbor import CborError, decode_map, dumps
 from kvbus.wire.peer_frames import pack_head
-from kvbus_modes.ap.coordinator.replies import TOKEN_FIELD, Replies
-from kvbus_modes.ap.deadline_timer import TIMER_RESOLUTION_SECONDS, DeadlineTimer, round_up_to
+from kvbus_modes.ap.coordinator.dependencies import BatchEnv
+from kvbus_modes.ap.coordinator.replies import TOKEN_FIELD
+from kvbus_modes.ap.deadline_timer import TIMER_RESOLUTION_SECONDS, round_up_to
 from kvbus_modes.ap.frames import FORWARD
 
+_COORDINATOR_FAULTS = (ReadOnly.code, Corrupt.code, NoQuorum.code)
+"""The definite errors that may concern only the chosen coordinator."""
 _HEAD_BYTES = 512
 _ITEM_OVERHEAD_BYTES = 5
 _STEP_SHARE = 0.02
@@ -38,49 +40,53 @@ The coordinator uses a smaller fraction, so that its timeout reply arrives in ti
 
 @dataclass(slots=True)
 class ForwardedBatch:
-    """Operations that ``peer`` coordinates on behalf of this node."""
+    """Operations that ``peer`` coordinates on behalf of this node. ``substitute`` gets those that it refuses."""
 
     peer: NodeIndex
     columns: RequestColumns
     started: float
     deadline: float
+    space: int
+    epoch: int
+    substitute: NodeIndex | None
 
 
 class Forwarder:
     """The forwarded batches that are in flight."""
 
-    def __init__(self, *, links: Links, replies: Replies, deadline_timer: DeadlineTimer, topology: Topology) -> None:
-        self._links = links
-        self._deadline_timer = deadline_timer
-        self._replies = replies
+    def __init__(self, env: BatchEnv, topology: Topology) -> None:
+        self._links, self._deadline_timer, self._replies = env.links, env.deadline_timer, env.replies
+        self._new_batch_id = env.new_batch_id
         self._topology = topology
         self.in_flight: dict[BatchId, ForwardedBatch] = {}
         self._rotation = 0
 
-    def coordinator(self, replicas: ReplicaSet, now: float) -> NodeIndex | None:
-        """Choose a reachable replica as the coordinator. All parts of a batch are sent to that replica, in order."""
+    def start(
+        self, replicas: ReplicaSet, space: int, parts: Sequence[RequestColumns], now: float, out: Effects
+    ) -> None:
+        """Send ``parts`` to one reachable replica, in order. ``space`` is the number of their keyspace."""
         self._rotation += 1
         candidates = self._links.candidates(replicas, self._rotation, now)
-        return candidates[-1] if candidates else None
+        # A write that is sent again must not overtake a later write of its key in another part.
+        keys = [key for part in parts for key in dict.fromkeys(part.keys)] if len(parts) > 1 else ()
+        substitute = candidates[-2] if len(candidates) > 1 and len(set(keys)) == len(keys) else None
+        for columns in parts:
+            if not candidates:
+                error = NoQuorum("no replica of the key can be reached", details={"required": 1, "alive": 0})
+                self._replies.fail(columns, error, out)
+                continue
+            seconds = columns.options.deadline_ms * (_DEADLINE_SHARE / 1000)
+            deadline = round_up_to(now + seconds, min(seconds * _STEP_SHARE, TIMER_RESOLUTION_SECONDS))
+            batch = ForwardedBatch(candidates[-1], columns, now, deadline, space, self._topology.epoch, substitute)
+            self._send(batch, now, out)
 
-    def start(
-        self, batch_id: BatchId, peer: NodeIndex | None, space: int, columns: RequestColumns, now: float, out: Effects
-    ) -> None:
-        """Send the operations to ``peer``, or fail them with ``no_quorum`` if ``peer`` is None.
-
-        ``space`` is the number of their keyspace.
-        """
-        if peer is None:
-            error = NoQuorum("no replica of the key can be reached", details={"required": 1, "alive": 0})
-            self._replies.fail(columns, error, out)
-            return
-        seconds = columns.options.deadline_ms * (_DEADLINE_SHARE / 1000)
-        deadline = round_up_to(now + seconds, min(seconds * _STEP_SHARE, TIMER_RESOLUTION_SECONDS))
-        self.in_flight[batch_id] = ForwardedBatch(peer, columns, now, deadline)
-        self._deadline_timer.wake_by(deadline)
-        head = pack_head(FORWARD, space=space, batch=batch_id, epoch=self._topology.epoch)
-        out.send_peer(peer, head + _request_body(batch_id, columns))
-        self._links.sent(peer, now)
+    def _send(self, batch: ForwardedBatch, now: float, out: Effects) -> None:
+        batch_id = self._new_batch_id()
+        self.in_flight[batch_id] = batch
+        self._deadline_timer.wake_by(batch.deadline)
+        head = pack_head(FORWARD, space=batch.space, batch=batch_id, epoch=batch.epoch)
+        out.send_peer(batch.peer, head + _request_body(batch.columns))
+        self._links.sent(batch.peer, now)
 
     def on_response(self, node: NodeIndex, batch_id: BatchId, body: bytes, now: float, out: Effects) -> None:
         """Relay the coordinator's reply.
@@ -104,9 +110,30 @@ class Forwarder:
             columns.note_late(1 << node)
         if not reply.get("ok"):
             error_map = cast("dict[str, object]", reply["error"])
-            self._replies.fail(columns, error_from_map(error_map), out)
+            if not self._send_refused(batch, dict.fromkeys(range(len(columns.keys)), error_map), now, out):
+                self._replies.fail(columns, error_from_map(error_map), out)
             return
+        errors = cast("list[tuple[int, dict[str, object]]]", reply["errors"])
+        if errors and (resent := self._send_refused(batch, dict(errors), now, out)):
+            kept = [index for index in range(len(columns.keys)) if index not in resent]
+            tokens, by_index = cast("list[bytes | None]", reply[TOKEN_FIELD + "s"]), dict(errors)
+            reply[TOKEN_FIELD + "s"] = [tokens[index] for index in kept]
+            reply["errors"] = [(new, by_index[index]) for new, index in enumerate(kept) if index in by_index]
+            columns = columns.select(kept)
         self._replies.relay(columns, reply, out)
+
+    def _send_refused(
+        self, batch: ForwardedBatch, errors: Mapping[int, Mapping[str, object]], now: float, out: Effects
+    ) -> set[int]:
+        """Send the writes that another coordinator may accept to the substitute, and return their indexes."""
+        peer, keys = batch.substitute, batch.columns.keys
+        if peer is None or batch.epoch != self._topology.epoch or not self._links.responsive(now) >> peer & 1:
+            return set()
+        # The writes of a key keep their order only if all of them are sent again.
+        done = {key for index, key in enumerate(keys) if errors.get(index, {}).get("code") not in _COORDINATOR_FAULTS}
+        if refused := [index for index, key in enumerate(keys) if key not in done]:
+            self._send(replace(batch, peer=peer, columns=batch.columns.select(refused), substitute=None), now, out)
+        return set(refused)
 
     def on_links_lost(self, nodes: Sequence[NodeIndex], out: Effects) -> None:
         """Fail the batches that were forwarded to ``nodes``."""
@@ -169,7 +196,7 @@ def _is_valid_reply(reply: Mapping[str, object], count: int) -> bool:
     return type(cast("dict[str, object]", receipt)["acks"]) is int
 
 
-def _request_body(batch_id: BatchId, columns: RequestColumns) -> bytes:
+def _request_body(columns: RequestColumns) -> bytes:
     """Encode the operations as an ``mput``, in which a null value is a delete."""
     fields: dict[str, object] = {
         "id": 0,

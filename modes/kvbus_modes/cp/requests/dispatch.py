@@ -270,6 +270,12 @@ class Dispatcher:
         self._leader_hints.pop(group_id, None)
         if response.leader is not None and 0 <= response.leader < len(self._topology.members):
             self._leader_hints[group_id] = response.leader
+        elif peer in (owners := self._topology.raft_owners[group_id]):
+            # The peer may never learn the leader, for example if the source of its replica has died. The owners
+            # therefore take turns.
+            others = self._links.reachable() & ~(1 << self._me | request.leaderless_peers) | 1 << peer
+            turns = [owner for owner in owners if others >> owner & 1]
+            self._leader_hints[group_id] = turns[turns.index(peer) - 1]
         if response.is_leaderless:
             request.leaderless_peers |= 1 << peer
         request.phase, request.retry_at = Phase.WAITING, now + _RETRY_SECONDS

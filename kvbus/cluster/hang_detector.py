@@ -1,0 +1,95 @@
+"""The detection of hung peers. Source: PEER_PROTOCOL.md, "Hung peers".
+
+ZeroMQ's own thread answers heartbeats, so the connections of a node stay open while its event loop is blocked. The
+detector therefore probes quiet links, and reports a link as down if no frame follows. Any frame restores the link. The
+rest of the node handles a hung peer exactly as it handles a dead one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from kvbus.core.links import Links
+from kvbus.core.tick import Effects, Tick
+from kvbus.core.topology import Topology
+from kvbus.core.types import NodeIndex
+
+_CHECK_SECONDS = 0.5
+_TIMEOUT_SECONDS = 1.75
+"""How long a probe may remain unanswered."""
+_MAX_GAP_SECONDS = 1.0
+"""The time between two checks counts only up to this limit, because this node may have been blocked itself."""
+_PROBES_PER_SECOND = 4
+"""The average rate of probes on idle links, which does not grow with the cluster."""
+_MAX_PAUSE_SECONDS, _PAUSE_MEMORY_SECONDS = 8.0, 60.0
+"""A peer that has recovered from a short pause is allowed that much more time for a while, so a link does not flap."""
+
+
+@dataclass(slots=True)
+class _Peer:
+    """A connected peer. ``waited_seconds`` is the age of its oldest unanswered probe, or None if there is none."""
+
+    waited_seconds: float | None = None
+    pause_seconds: float = 0.0
+    paused_at: float = 0.0
+
+
+class HangDetector:
+    """Maintains ``Links.hung``.
+
+    Args:
+        probe: A function that sends a frame to which the peer replies at once. It returns False if the peer's version
+            has no such frame.
+
+    Attributes:
+        check_at: The time of the next check. The detector sets no timer, because an idle node steps for gossip.
+    """
+
+    def __init__(self, topology: Topology, links: Links, probe: Callable[[NodeIndex, float, Effects], bool]) -> None:
+        self._topology, self._links, self._probe = topology, links, probe
+        self._peers: dict[NodeIndex, _Peer] = {}
+        self.check_at = self._checked_at = 0.0
+
+    def step(self, tick: Tick, out: Effects) -> Tick:
+        """Return ``tick`` with a link event for each peer that has begun or ceased to hang."""
+        links, now = self._links, tick.now
+        for peer, is_up in tick.links:
+            if is_up:
+                self._peers[peer] = _Peer()
+            else:
+                self._peers.pop(peer, None)
+        events: list[tuple[NodeIndex, bool]] = []
+        if links.hung:
+            events += [(peer, True) for peer in dict(tick.frames) if links.hung >> peer & 1]
+        if now >= self.check_at:
+            events += [(peer, False) for peer in self._check(now, out)]
+        for peer, is_up in events:
+            links.set(peer, is_up, is_hung=not is_up)
+            if is_up:
+                out.trace("link_up", peer=self._topology.members[peer].name)
+            else:
+                out.trace("link_down", peer=self._topology.members[peer].name, reason="it has stopped responding")
+        return tick.replace(links=tick.links + events) if events else tick
+
+    def _check(self, now: float, out: Effects) -> list[NodeIndex]:
+        """Probe the quiet peers, and return those that have just timed out."""
+        links, timed_out = self._links, list[NodeIndex]()
+        previous, self._checked_at, self.check_at = self._checked_at, now, now + _CHECK_SECONDS
+        idle_since, responding = now - len(self._peers) / _PROBES_PER_SECOND, links.readable(now)
+        for peer, state in self._peers.items():
+            if (heard_at := links.heard_at(peer)) > previous:
+                if state.waited_seconds and state.waited_seconds <= _MAX_PAUSE_SECONDS:
+                    state.pause_seconds, state.paused_at = max(state.pause_seconds, state.waited_seconds), now
+                state.waited_seconds = None
+            if state.waited_seconds is not None:
+                state.waited_seconds += min(now - previous, _MAX_GAP_SECONDS)
+                self._probe(peer, now, out)
+                timeout_seconds = _TIMEOUT_SECONDS + state.pause_seconds + links.delays.get(peer, 0.0)
+                if state.waited_seconds >= timeout_seconds and not links.hung >> peer & 1:
+                    timed_out.append(peer)
+            elif (heard_at <= idle_since or not responding >> peer & 1) and self._probe(peer, now, out):
+                state.waited_seconds = 0.0
+            if now >= state.paused_at + _PAUSE_MEMORY_SECONDS:
+                state.pause_seconds = 0.0
+        return timed_out

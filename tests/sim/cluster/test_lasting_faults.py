@@ -1,0 +1,147 @@
+"""Nodes and clients avoid a member that is connected but cannot serve, and they keep using one that is only slow."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvbus.core.keyspace import Keyspace
+from kvbus.errors import ClientError
+from kvbus.sim.network import BadLine
+from tests.machine_steps import get, put
+from tests.sim.node_requests import ask, concurrently
+from tests.sim.watchers import read, start
+from tests.sim.worlds import settled_world
+
+KEYS = [b"k%d" % number for number in range(12)]
+MODES = pytest.mark.parametrize("mode", ["ap", "cp"])
+
+
+def cluster(nodes=3, mode="ap", run_seconds=1):
+    keyspaces = {"default": Keyspace(name="default", mode=mode)}
+    return settled_world(nodes, seed=1, partitions=8, raft_groups=8, keyspaces=keyspaces, run_seconds=run_seconds)
+
+
+def failures(world, shells, operation, seconds=0.2):
+    """Let each client run one operation, and return the outcomes that are late, failed or degraded."""
+    operations = [operation(key) for key in KEYS]
+    for shell, each in zip(shells, operations, strict=True):
+        shell.submit(each)
+    world.timeline.run(seconds)
+    outcomes = [each.outcome for each in operations]
+    return [each for each in outcomes if each is None or isinstance(each, ClientError) or each.degraded]
+
+
+def routing_clients(world):
+    shells = [world.open_shell(routing="topology") for _ in KEYS]
+    assert not failures(world, shells, put, seconds=1)
+    return shells
+
+
+def errors_through(world, names, op, keys=KEYS, **fields):
+    replies = concurrently(world, *[(name, {"op": op, "key": key, **fields}) for name in names for key in keys])
+    return [reply for reply in replies if not (reply and reply["ok"])]
+
+
+def lost_links(world):
+    return {name: process.node.links.lost_total for name, process in world.processes.items()}
+
+
+@MODES
+def test_healthy_nodes_stop_forwarding_to_a_hung_node(mode):
+    world = cluster(5, mode)
+    assert not errors_through(world, world.names, "put", value=b"v")
+    world.hang("n1")
+    world.timeline.run(4)
+    assert not errors_through(world, world.names[1:], "put", value=b"v")
+    topology = ask(world, "n2", "topology")
+    assert (topology["hung"], topology["nodes"][0]["status"]) == (["n1"], "silent")
+    world.resume("n1")
+    assert "hung" not in ask(world, "n2", "topology")
+    assert lost_links(world) == {"n1": 0, "n2": 1, "n3": 1, "n4": 1, "n5": 1}
+
+
+@MODES
+@pytest.mark.parametrize("fault", ["hung", "isolated"])
+def test_idle_clients_leave_a_faulty_node_and_return_when_it_has_recovered(mode, fault):
+    world = cluster(mode=mode)
+    shells = routing_clients(world)
+    world.hang("n3") if fault == "hung" else world.partition("n3 | n1,n2")
+    for seconds in (5, 12):
+        world.timeline.run(seconds)
+        assert not failures(world, shells, put)
+    world.resume("n3") if fault == "hung" else world.heal()
+    world.timeline.run(4)
+    assert not any(shell.machine.faulty_members() for shell in shells)
+
+
+def test_read_in_flight_moves_away_from_a_hung_node():
+    world = cluster()
+    shells = routing_clients(world)
+    world.hang("n3")
+    assert not failures(world, shells, get, seconds=4.5)
+
+
+def test_client_with_direct_routing_stays_on_its_isolated_node():
+    world = cluster()
+    shells = [world.open_shell("n3", "n1") for _ in KEYS]
+    world.partition("n3 | n1,n2")
+    world.timeline.run(5)
+    assert [outcome.degraded for outcome in failures(world, shells, put)] == [True] * len(KEYS)
+
+
+@pytest.mark.parametrize("fault", ["hung", "isolated"])
+def test_watch_leaves_a_faulty_node(fault):
+    world = cluster()
+    watch = start(world.open_shell(routing="topology"))
+    world.timeline.run(2)
+    world.hang("n1") if fault == "hung" else world.partition("n1 | n2,n3")
+    world.client("n2").put(b"key", b"value")
+    world.timeline.run(5)
+    assert read(watch) == [(b"key", b"value")]
+
+
+def test_repeated_pauses_take_a_link_down_only_once():
+    world = cluster(mode="cp")
+    for _ in range(5):
+        world.hang("n3")
+        world.timeline.run(4)
+        world.resume("n3")
+        world.timeline.run(1)
+    assert lost_links(world) == {"n1": 1, "n2": 1, "n3": 0}
+
+
+@MODES
+@pytest.mark.parametrize("slow", ["disk", "link"])
+def test_slow_node_keeps_its_links(mode, slow):
+    world = cluster(mode=mode)
+    if slow == "disk":
+        world.processes["n3"].set_sync_seconds((5.0, 5.0))
+    else:
+        world.rule([("n3", "n1"), ("n1", "n3"), ("n3", "n2"), ("n2", "n3")], BadLine(delay=0.6))
+    for _ in range(6):
+        errors_through(world, ["n1"], "put", value=b"v")
+    assert not any(lost_links(world).values())
+
+
+def test_forwarded_writes_avoid_a_full_coordinator():
+    world = cluster(5)
+    disk = world.processes["n1"].disk
+    disk.capacity_bytes = sum(len(file.data) for file in disk.files.values())
+    errors_through(world, ["n1"], "put", value=b"v")
+    for _ in range(3):
+        assert not errors_through(world, world.names[1:], "put", value=b"v")
+
+
+def test_cp_requests_pass_over_a_replica_whose_source_has_died():
+    world = cluster(5, "cp", run_seconds=None)
+    world.join("n6")
+
+    def sources():
+        state = world.topology.state
+        return [move.source for partition, move in state.moves.items() if state.owners[partition][0] == move.target]
+
+    world.timeline.run(40, until=lambda: bool(sources()))
+    world.kill(dead := world.name_of(sources()[0]))
+    world.timeline.run(8)
+    keys = {world.partition_of("default", key): key for key in (b"k%d" % number for number in range(100))}.values()
+    assert not errors_through(world, [name for name in world.names if name != dead], "get", keys)
