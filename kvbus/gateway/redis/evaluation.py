@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from math import inf
 from time import monotonic, time
 
 from kvbus.client.replies import TxnConflict
 from kvbus.core.transaction import MAX_KEYS
 from kvbus.errors import ClientError
+from kvbus.gateway.redis.commands.hashes import hexists, hget, hlen, hmget, hstrlen
 from kvbus.gateway.redis.commands.keys import delete, exists, ttl, type_
+from kvbus.gateway.redis.commands.sets import combine, combine_and_store, scard, sismember, smismember
 from kvbus.gateway.redis.commands.strings import mset, msetnx, set_, setex
 from kvbus.gateway.redis.job import Call, Job, Transaction
 from kvbus.gateway.redis.replies import MAX_REPLY_BYTES, NULL_ARRAY, REPLY_TOO_LARGE, RedisError, Reply
 from kvbus.gateway.redis.requests.retries import SHORTEST_ATTEMPT_SECONDS
-from kvbus.gateway.redis.requests.store import MIN_READ_KEYS, Store, Stored
+from kvbus.gateway.redis.requests.store import COLLECTION_READ_BYTES, MIN_READ_KEYS, Store, Stored
 from kvbus.gateway.redis.scripts.messages import LIMIT_KIND
 from kvbus.gateway.redis.scripts.script import Attempt, ScriptsBusy
 from kvbus.gateway.redis.view import Entry, KeyspaceInfo, KeyspaceRefusal, View
@@ -32,6 +34,10 @@ _MAX_REPLY_ITEMS = MAX_REPLY_BYTES // len(b"$1\r\nx\r\n")
 _COLLECTION_WEIGHT = 4
 """An item of a set or a hash in a reply counts as this many, because it keeps its hash table in memory."""
 _IGNORE_VALUES = frozenset({delete, exists, ttl, type_, mset, msetnx, setex})
+_ACCEPT_PACKED = _IGNORE_VALUES.union(
+    (combine, combine_and_store, scard, sismember, smismember, hexists, hget, hlen, hmget, hstrlen)
+)
+"""The commands that neither change a set or a hash in place nor return it as a whole."""
 _TOO_MANY_KEYS = f"a script may use {MAX_KEYS} keys, and nothing was written; split its work"
 _TOO_MANY_RUNS = "the script kept using new keys, and nothing was written; pass them in KEYS"
 _TOO_SLOW = "the transaction did not finish within the deadline, and nothing was written; split it if this persists"
@@ -62,8 +68,11 @@ class Evaluation:
         """
         if self.has_scripts and not self._attempt.has_begun:
             await self._admit()
-        needed = _needed_values(self._jobs) if len(self._keys) > MIN_READ_KEYS and not self.has_scripts else None
-        self._stored = await self._store.read(self._keyspace, self._keys, self._deadline, needed)
+        count = len(self._keys)
+        is_large = count > MIN_READ_KEYS or count * self._keyspace.collection_bytes > COLLECTION_READ_BYTES
+        needed = _needed_values(self._jobs, _IGNORE_VALUES) if is_large and not self.has_scripts else None
+        packable = needed - _needed_values(self._jobs, _ACCEPT_PACKED) if needed else ()
+        self._stored = await self._store.read(self._keyspace, self._keys, self._deadline, needed, packable=packable)
         view, replies = await self._run_jobs()
         if not self.has_scripts:
             return view, replies, []
@@ -213,13 +222,13 @@ def _check_watches(transaction: Transaction, view: View) -> bool:
     return True
 
 
-def _needed_values(jobs: Sequence[Job]) -> set[bytes]:
-    """Return the keys whose stored contents a command may return or write back."""
+def _needed_values(jobs: Sequence[Job], ignored: Container[object]) -> set[bytes]:
+    """Return the keys whose stored contents a command outside ``ignored`` may return or write back."""
     return {
         key
         for job in jobs
         for call in job.calls
-        if call.command.run not in _IGNORE_VALUES
+        if call.command.run not in ignored
         and (call.command.run is not set_ or b"GET" in map(bytes.upper, call.arguments[3:]))
         for key in call.keys
     }

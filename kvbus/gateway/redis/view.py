@@ -157,6 +157,8 @@ class View:
         self.entries = entries
         self.now_ms = now_ms
         self._seed = seed
+        # The memory of the results that commands have built from packed sets.
+        self.unpacked_bytes = 0
 
     @cached_property
     def random(self) -> Random:

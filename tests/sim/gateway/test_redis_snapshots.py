@@ -97,7 +97,7 @@ def test_small_members_count_with_their_memory_and_are_read_in_small_slices(gate
     assert len(redis("SUNION", *keys)) == 10
     assert sizes == [8] * 5
     monkeypatch.setattr(store, "MAX_REPLY_BYTES", 10_000)
-    assert "read fewer keys" in redis("SUNION", *keys)
+    assert "read fewer keys" in redis.pipeline("MULTI", *(f"SMEMBERS {key}" for key in keys), "EXEC")[-1]
     assert len(sizes) == 7
 
 
@@ -135,3 +135,38 @@ def test_large_set_is_encoded_in_steps(is_nested):
     reader.feed(encoded)
     assert len(pauses) > 5
     assert set(reader.gets()[0] if is_nested else reader.gets()) == members
+
+
+@pytest.fixture
+def tight(gateway, monkeypatch):
+    """Return a connection and 12 sets and 12 hashes, which fit into a command's memory only if they are packed."""
+    redis, sets, hashes = gateway.connect("typed"), [f"s{n}" for n in range(12)], [f"h{n}" for n in range(12)]
+    redis.pipeline(*(("SADD", key, "shared", b"", *(f"{key}/{n}" for n in range(18))) for key in sets))
+    redis.pipeline(*(("HSET", key, *(text for n in range(20) for text in (n, f"{key}/{n}"))) for key in hashes))
+    monkeypatch.setattr(store, "MAX_REPLY_BYTES", 14_000)
+    return redis, sets, hashes
+
+
+def test_many_large_sets_are_combined_and_deleted(tight):
+    redis, sets, _ = tight
+    assert sorted(redis("SINTER", *sets)) == [b"", b"shared"]
+    assert sorted(redis("SDIFF", *sets)) == sorted(b"s0/%d" % n for n in range(18))
+    assert redis("SUNIONSTORE", "s11", *sets) == redis("SCARD s11") == 12 * 18 + 2
+    assert redis("DEL", *sets) == 12
+
+
+def test_transaction_looks_into_many_large_collections(tight):
+    redis, sets, hashes = tight
+    lookups = [f"SMISMEMBER {key} a shared z" for key in sets] + [f"HMGET {key} 7 x" for key in hashes]
+    expected = [[0, 1, 0]] * 12 + [[f"{key}/7".encode(), None] for key in hashes] + [20, 20, 1]
+    assert redis.pipeline("MULTI", *lookups, "SCARD s11", "HLEN h11", "SADD s9 new", "EXEC")[-1] == expected
+    assert redis("SCARD s9") == 21
+    assert "read fewer keys" in redis.pipeline("MULTI", *(f"HGETALL {key}" for key in hashes), "EXEC")[-1]
+
+
+def test_results_from_packed_sets_count_with_their_memory(tight, monkeypatch):
+    redis, sets, _ = tight
+    monkeypatch.setattr("kvbus.gateway.redis.commands.sets._MAX_UNPACKED_BYTES", 30_000)
+    assert len(redis("SUNION", *sets)) == 218
+    assert "read fewer keys" in redis.pipeline("MULTI", "SET k v", *[("SUNION", *sets)] * 2, "EXEC")[-1]
+    assert redis("GET k") is None

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from collections.abc import Set as AbstractSet
+
 from kvbus.core.typed.writes import ITEM_OVERHEAD_BYTES
+from kvbus.errors import TooLarge
 from kvbus.gateway.redis.commands.arguments import integer, scan_options
+from kvbus.gateway.redis.commands.packed import ITEM_MEMORY_BYTES, PackedSet
 from kvbus.gateway.redis.replies import RedisError, Reply, syntax_error
 from kvbus.gateway.redis.view import View
 
 _BAD_COUNT = "value is out of range, must be positive"
 _MAX_REPEATED_MEMBERS = 100_000
+_MAX_UNPACKED_BYTES = 80 << 20
 
 
 def sadd(view: View, arguments: list[bytes]) -> Reply:
@@ -64,9 +70,23 @@ def smove(view: View, arguments: list[bytes]) -> Reply:
 def combine(view: View, arguments: list[bytes]) -> frozenset[bytes]:
     """Serve ``SUNION``, ``SINTER`` and ``SDIFF``."""
     first, others = view.members(arguments[1]), [view.members(key) for key in dict.fromkeys(arguments[2:])]
-    if (command := arguments[0].upper()) == b"SUNION":
-        return frozenset(first).union(*others)
-    return frozenset(first).intersection(*others) if command == b"SINTER" else frozenset(first).difference(*others)
+    command, is_packed = arguments[0].upper(), PackedSet in map(type, (first, *others))
+    if command == b"SUNION":
+        return _unpacked_union(view, [first, *others]) if is_packed else frozenset(first).union(*others)
+    members = frozenset(first).intersection(*others) if command == b"SINTER" else frozenset(first).difference(*others)
+    return _unpacked_union(view, [members]) if is_packed else members
+
+
+def _unpacked_union(view: View, sets: Sequence[AbstractSet[bytes]]) -> frozenset[bytes]:
+    """Return a union whose members the read has not counted in full, or raise ``TooLarge`` for the whole job."""
+    union: set[bytes] = set()
+    for members in sets:
+        added = set(members) - union
+        view.unpacked_bytes += sum(map(len, added)) + ITEM_MEMORY_BYTES * len(added)
+        if view.unpacked_bytes > _MAX_UNPACKED_BYTES:
+            raise TooLarge("the result has too many members, and nothing was written; read fewer keys")
+        union |= added
+    return frozenset(union)
 
 
 def combine_and_store(view: View, arguments: list[bytes]) -> Reply:

@@ -21,6 +21,7 @@ from kvbus.core.placement.tags import tag_of
 from kvbus.core.typed.values import TypedValue
 from kvbus.core.typed.writes import MAX_COLLECTION_BYTES
 from kvbus.errors import BadRequest, ClientError, Overloaded, TooLarge, Unsupported, WrongType
+from kvbus.gateway.redis.commands.packed import ITEM_MEMORY_BYTES, PackedHash, PackedSet
 from kvbus.gateway.redis.refusals import RefusalLog
 from kvbus.gateway.redis.replies import MAX_REPLY_BYTES
 from kvbus.gateway.redis.requests.retries import SHORTEST_ATTEMPT_SECONDS, retry, retry_each
@@ -33,10 +34,10 @@ from kvbus.rejections import rejected_field
 MIN_READ_KEYS = 64
 """The number of keys that may be read at once under any value limit, so that pipelines of small values stay fast."""
 _READ_BYTES = 16 << 20
-_COLLECTION_READ_BYTES = 8 << 20
+COLLECTION_READ_BYTES = 8 << 20
 """Sets and hashes are read in smaller slices than strings, because decoding multiplies their size by up to eight."""
-_ITEM_MEMORY_BYTES = 96
-"""The memory that a member or a field occupies in the gateway, in addition to its contents."""
+_UNPACKED_SHARE = 0.25
+"""Packing takes time, so a read begins with it only after it has used this part of its memory."""
 _ID_BYTES = 16
 _REPLY_SECONDS = 0.1
 """The part of a command's time that is reserved for noticing a timeout and sending the reply."""
@@ -45,7 +46,7 @@ _WRITE_SHARE = 0.25
 _FEATURE_RETRY_SECONDS = 10.0
 """After older nodes have rejected ``keep_ttl`` in a transaction, the store does without it for this long."""
 _TOO_MUCH_MEMORY = (
-    f"the values exceed {MAX_REPLY_BYTES} bytes, including {_ITEM_MEMORY_BYTES} for each member or field, "
+    f"the values exceed {MAX_REPLY_BYTES} bytes, including up to {ITEM_MEMORY_BYTES} for each member or field, "
     "and nothing was written; read fewer keys"
 )
 
@@ -125,17 +126,19 @@ class Store:
         deadline: float,
         needed: Collection[bytes] | None = None,
         known: Mapping[bytes, Stored] | None = None,
+        packable: Collection[bytes] = (),
     ) -> dict[bytes, Stored]:
         """Read keys in slices of bounded size.
 
         ``needed`` has the keys whose contents the caller uses, and None means all keys. Every other key that exists
         gets a small value of the right type. ``known`` has the result of an earlier read, which this one extends.
+        The sets and hashes of the keys in ``packable`` may be returned in their compact form.
 
         Raises:
             TooLarge: The needed values would occupy more memory than a reply may have.
         """
         by_key, step = dict(known or {}), self.max_read_keys
-        typed_step = min(step, _COLLECTION_READ_BYTES // keyspace.collection_bytes) if keyspace.is_typed else step
+        typed_step = min(step, COLLECTION_READ_BYTES // keyspace.collection_bytes) if keyspace.is_typed else step
         is_large, size = len(by_key) + len(keys) > typed_step, sum(_memory(each.value) for each in by_key.values())
         # Many keys are read as strings first, so that only their sets and hashes need small slices.
         any_type, unread = keyspace.is_typed and len(keys) <= typed_step, keys
@@ -151,7 +154,11 @@ class Store:
                     if isinstance(reply, ClientError):
                         raise reply
                     stored = _stored(reply)
-                    stored = by_key[key] = stored if needed is None or key in needed else _without_content(stored)
+                    if needed is not None and key not in needed:
+                        stored = _without_content(stored)
+                    elif is_large and size > _UNPACKED_SHARE * MAX_REPLY_BYTES and key in packable:
+                        stored = _packed(stored)
+                    by_key[key] = stored
                     if is_large and (size := size + _memory(stored.value)) > MAX_REPLY_BYTES:
                         raise TooLarge(_TOO_MUCH_MEMORY)
             any_type, unread, step = True, collections, typed_step
@@ -441,6 +448,12 @@ def _without_content(stored: Stored) -> Stored:
     return stored._replace(value={b"": b""} if isinstance(stored.value, Mapping) else value)
 
 
+def _packed(stored: Stored) -> Stored:
+    if (value := stored.value) is None or isinstance(value, bytes):
+        return stored
+    return stored._replace(value=PackedHash(value) if isinstance(value, Mapping) else PackedSet(value))
+
+
 def _size(value: Value) -> int:
     if value is None or isinstance(value, bytes):
         return len(value or b"")
@@ -448,7 +461,11 @@ def _size(value: Value) -> int:
 
 
 def _memory(value: Value) -> int:
-    return _size(value) + (0 if value is None or isinstance(value, bytes) else _ITEM_MEMORY_BYTES * len(value))
+    if value is None or isinstance(value, bytes):
+        return len(value or b"")
+    if isinstance(value, PackedSet | PackedHash):
+        return value.memory_bytes
+    return _size(value) + ITEM_MEMORY_BYTES * len(value)
 
 
 def _has_values(replies: Mapping[bytes, GetReply]) -> bool:
