@@ -1,0 +1,59 @@
+"""The code keeps the public Python interface of every release, and gains public names only through the reference."""
+
+import ast
+from importlib import import_module
+from pkgutil import resolve_name
+
+import pytest
+
+from kvbus.ports import Links, Mode
+from tests.tidy.interface import HEADING, RECORD, breaks, documented, recorded
+from tests.tidy.tree import imports, sources
+
+
+def test_released_interface_is_kept():
+    assert breaks(recorded()) == []
+
+
+def test_record_includes_the_current_version():
+    assert RECORD.read_text(encoding="utf-8").startswith(HEADING), "run python -m tests.tidy.interface"
+
+
+@pytest.mark.parametrize("module", ["kvbus", "kvbus.client", "kvbus.ports", "kvbus.testing"])
+def test_reference_lists_each_new_export(module):
+    released, listed = {line.partition("(")[0] for line in recorded()}, list(map(resolve_name, documented()))
+    exports = [f"{module}:{name}" for name in import_module(module).__all__]
+    assert [path for path in exports if path not in released and resolve_name(path) not in listed] == []
+
+
+def test_port_that_imports_an_implementation_only_exports_it():
+    for source in sources("kvbus/ports"):
+        if any(name.startswith("kvbus.store") for _, name in imports(source.tree)):
+            assert not any(isinstance(node, ast.ClassDef | ast.FunctionDef) for node in source.tree.body), source.path
+
+
+def unimplemented(self): ...
+
+
+@pytest.mark.parametrize(
+    ("cls", "name", "member", "is_break"),
+    [
+        pytest.param(Mode, "step", lambda self, tick, effects: None, True, id="renamed argument"),
+        pytest.param(Mode, "step", lambda self, tick, out, more=0: None, True, id="argument that plug-ins lack"),
+        pytest.param(Mode, "planted", unimplemented, True, id="method that plug-ins lack"),
+        pytest.param(Links, "observe", lambda self, seconds, peer: None, True, id="swapped arguments"),
+        pytest.param(Links, "observe", lambda self, peer, *, seconds: None, True, id="keyword only"),
+        pytest.param(Links, "observe", lambda self, peer, seconds, kind: None, True, id="required argument"),
+        pytest.param(Links, "observe", lambda self, peer, seconds, kind=0: None, False, id="optional argument"),
+        pytest.param(Links, "sent", lambda self, peer, now, size=1, batch=0: None, True, id="other default"),
+        pytest.param(Links, "reachable", property(), True, id="not callable"),
+        pytest.param(Links, "took", None, True, id="removed alias"),
+    ],
+)
+def test_planted_change_is_classified(cls, name, member, is_break, monkeypatch):
+    if member is None:
+        monkeypatch.delattr(cls, name)
+    else:
+        monkeypatch.setattr(cls, name, member, raising=False)
+    problems = breaks([line for line in recorded() if line.startswith(f"kvbus.ports:{cls.__name__}")])
+    assert any(f".{name}" in problem for problem in problems) == is_break
