@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from socket import inet_aton
 from typing import NamedTuple
 from urllib.parse import unquote
@@ -16,8 +16,6 @@ DIRECT_ROUTING = "?routing=direct"
 """The end of a URL whose client sends all requests to the first reachable address."""
 SIMULATION = "?simulation="
 """The start of the query in the URL of a simulated cluster."""
-simulated_clients: dict[str, Callable[[int], object]] = {}
-"""Maps each URL of a running simulated cluster to a function that opens a client with the given ``deadline_ms``."""
 _SCHEME = "kvbus://"
 _HOST = re.compile(r"[\w.-]+|\[[0-9A-Fa-f:.]+(%[\w.-]+)?\]")
 _EXAMPLE = "write it as kvbus://host:port,host:port/keyspace"
@@ -43,7 +41,7 @@ def parse_url(url: str) -> Endpoint:
         raise ConfigError(f"{url!r} does not start with {_SCHEME}; {_EXAMPLE}")
     if SIMULATION in url:
         raise ConfigError(
-            f"{url!r} belongs to a simulated cluster, which only Client.from_url can reach during the test and in its "
+            f"{url!r} belongs to a simulated cluster, which only from_url can reach during the test and in its "
             "process; run pytest with --kvbus-mode real"
         )
     location = url.removeprefix(_SCHEME).removesuffix(DIRECT_ROUTING)

@@ -14,8 +14,13 @@ marker omits. ``kvbus_cluster_factory`` starts clusters for fixtures of a wider 
 
 from __future__ import annotations
 
+import re
+import shlex
+import sys
+from argparse import ArgumentTypeError
 from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from os.path import relpath
 from typing import TYPE_CHECKING, Any, cast
 
 import pytest
@@ -24,36 +29,78 @@ if TYPE_CHECKING:
     from kvbus.config.data_centres import Sites
     from kvbus.core.keyspace import Keyspace
     from kvbus.testing.harness.cluster import Cluster
+    from kvbus.testing.harness.virtual_time import VirtualTime
 
 MODES = ("real", "sim")
 _DEFAULT_NODES = 3
 _MAX_NODES = 100
 _REPLICAS = 3
-_KNOWN = ("nodes", "mode", "keyspaces", "seed", "secure", "delay_ms")
+_KNOWN = ("nodes", "mode", "keyspaces", "seed", "secure", "delay_ms", "time_limit_s")
+_FIXTURES = frozenset({"kvbus_cluster", "kvbus_cluster_factory"})
+_SEED_FIXTURE = "_kvbus_seed"
+_STARTED = pytest.StashKey["list[Cluster]"]()
+"""The clusters that were started during the current test."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Register the ``--kvbus-*`` command-line options."""
     group = parser.getgroup("kvbus", "kvbus clusters under test")
-    group.addoption("--kvbus-mode", choices=MODES, default="real", help="run real processes or a simulation")
+    group.addoption(
+        "--kvbus-mode",
+        choices=MODES,
+        help="run real processes or a simulation (default: real, or sim with --kvbus-seeds)",
+    )
     group.addoption("--kvbus-nodes", type=int, default=_DEFAULT_NODES, metavar="N", help="number of nodes")
     group.addoption("--kvbus-seed", type=int, default=0, metavar="SEED", help="random seed of a simulated cluster")
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    """Register the ``kvbus`` marker."""
-    config.addinivalue_line(
-        "markers",
-        "kvbus(nodes=3, mode='real', keyspaces={...}, seed=0, secure=False, delay_ms=0): configure kvbus_cluster",
+    group.addoption(
+        "--kvbus-seeds", type=_seeds, metavar="SEEDS", help="run each simulated test with each seed, as in 1-200 or 3,7"
     )
 
 
+def _seeds(text: str) -> list[int]:
+    seeds: list[int] = []
+    for part in text.split(","):
+        match = re.fullmatch(r"(\d+)(?:-(\d+))?", part.strip())
+        if match is None or not (span := range(int(match[1]), int(match[2] or match[1]) + 1)):
+            raise ArgumentTypeError(f"{part!r} is not a seed or an ascending range; write 1-200 or 3,7")
+        seeds += span
+    return list(dict.fromkeys(seeds))
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Register the ``kvbus`` marker, and choose the default mode."""
+    config.option.kvbus_mode = config.option.kvbus_mode or ("sim" if config.option.kvbus_seeds else "real")
+    config.stash[_STARTED] = []
+    config.addinivalue_line(
+        "markers",
+        "kvbus(nodes=3, mode='real', keyspaces={...}, seed=0, secure=False, delay_ms=0, time_limit_s=600): "
+        "configure kvbus_cluster",
+    )
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """Repeat each simulated test for each of ``--kvbus-seeds``."""
+    seeds = metafunc.config.getoption("--kvbus-seeds")
+    if seeds and _SEED_FIXTURE in metafunc.fixturenames:
+        marker = metafunc.definition.get_closest_marker("kvbus")
+        settings: Mapping[str, object] = {} if marker is None else marker.kwargs
+        if settings.get("mode", metafunc.config.getoption("--kvbus-mode")) == "sim" and "seed" not in settings:
+            metafunc.parametrize(_SEED_FIXTURE, seeds, indirect=True, ids="seed{}".format)
+
+
+@pytest.fixture(scope="session", name=_SEED_FIXTURE)
+def default_seed(request: pytest.FixtureRequest) -> int:
+    """Provide the seed of clusters that set none. pytest restarts the shared clusters whenever it changes."""
+    return cast("int", getattr(request, "param", request.config.getoption("--kvbus-seed")))
+
+
 @pytest.fixture
-def kvbus_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
+def kvbus_cluster(request: pytest.FixtureRequest, _kvbus_seed: int) -> Iterator[Cluster]:
     """Start a cluster for this test, and remove it afterwards.
 
     Args:
         request: The pytest request, which provides the ``kvbus`` marker and the command-line options.
+        _kvbus_seed: The seed from the command line.
 
     Yields:
         A real or simulated cluster.
@@ -61,16 +108,17 @@ def kvbus_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     Raises:
         pytest.UsageError: The marker or an option is invalid.
     """
-    with _start(request.config, _marker_settings(request)) as cluster:
+    with _start(request.config, {"seed": _kvbus_seed, **_marker_settings(request)}) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="session")
-def kvbus_cluster_factory(request: pytest.FixtureRequest) -> Iterator[Callable[..., Cluster]]:
+def kvbus_cluster_factory(request: pytest.FixtureRequest, _kvbus_seed: int) -> Iterator[Callable[..., Cluster]]:
     """Provide a function that starts a cluster, for fixtures of any scope.
 
     Args:
         request: The pytest request, which provides the command-line options.
+        _kvbus_seed: The seed from the command line.
 
     Yields:
         A function that takes the arguments of the ``kvbus`` marker and returns a cluster. The cluster runs until it is
@@ -81,7 +129,7 @@ def kvbus_cluster_factory(request: pytest.FixtureRequest) -> Iterator[Callable[.
         def start(**settings: object) -> Cluster:
             if unknown := [name for name in settings if name not in _KNOWN]:
                 raise pytest.UsageError(f"a kvbus cluster has no setting {unknown[0]!r}; use {', '.join(_KNOWN)}")
-            return clusters.enter_context(_start(request.config, settings))
+            return clusters.enter_context(_start(request.config, {"seed": _kvbus_seed, **settings}))
 
         yield start
 
@@ -92,29 +140,75 @@ def _start(config: pytest.Config, settings: Mapping[str, object]) -> Cluster:
     if type(delay_ms) is not int or delay_ms < 0:
         raise pytest.UsageError(f"delay_ms must be a whole number of at least 0, not {delay_ms!r}")
     mode = settings.get("mode", config.getoption("--kvbus-mode"))
-    seed = cast("int", settings.get("seed", config.getoption("--kvbus-seed")))
+    seed = cast("int", settings["seed"])
     keyspaces = {"default": "ap", **cast("Mapping[str, Any]", settings.get("keyspaces", {}))}
     if mode not in MODES:
         raise pytest.UsageError(f"kvbus mode {mode!r}: choose one of {', '.join(MODES)}")
     secure = settings.get("secure", False) is True
     if secure and mode == "sim":
         raise pytest.UsageError("a simulated cluster has no connections to encrypt; secure=True needs mode='real'")
-    if mode == "sim":
-        return _simulated(nodes, keyspaces, seed, delay_ms)
-    return _real(nodes, keyspaces, secure, delay_ms)
+    limit = settings.get("time_limit_s")
+    if limit is not None and not (isinstance(limit, int | float) and limit > 0):
+        raise pytest.UsageError(f"time_limit_s must be a positive number of seconds, not {limit!r}")
+    cluster = (
+        _simulated(nodes, keyspaces, seed, delay_ms, limit)
+        if mode == "sim"
+        else _real(nodes, keyspaces, secure, delay_ms)
+    )
+    config.stash[_STARTED].append(cluster)
+    return cluster
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Run the event loops of a simulated test in virtual time, from the setup of its fixtures to their teardown."""
+    # Test suites that never start a cluster do not pay for the import.
+    if _FIXTURES.isdisjoint(getattr(item, "fixturenames", ())) and "kvbus.testing.harness" not in sys.modules:
+        return (yield)
+    from kvbus.testing.harness.virtual_time import offer_to_loops, restore_loops
+
+    try:
+        with offer_to_loops(lambda: _clock_of(item)):
+            return (yield)
+    finally:
+        restore_loops()
+        item.config.stash[_STARTED].clear()
+
+
+def _clusters_of(item: pytest.Item) -> list[Cluster]:
+    """Return the clusters that a test has started, and those that it has received from fixtures."""
+    fixtures: Mapping[str, object] = getattr(item, "funcargs", None) or {}
+    clusters = item.config.stash[_STARTED].copy()
+    if fixtures.keys() & _FIXTURES:
+        from kvbus.testing.harness.cluster import Cluster
+
+        clusters += [each for each in fixtures.values() if isinstance(each, Cluster)]
+    return clusters
+
+
+def _clock_of(item: pytest.Item) -> VirtualTime | None:
+    """Return the clock of a test's simulated cluster, or None if it has none or also has a real cluster."""
+    clocks = [getattr(each, "virtual_time", None) for each in _clusters_of(item)]
+    return clocks[-1] if clocks and None not in clocks else None
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Add the options that reproduce a simulated run to the report of a failed test."""
+    """Add the command that reproduces a simulated run to the report of a failed test."""
     report = yield
-    fixtures: Mapping[str, object] = getattr(item, "funcargs", {})
-    if report.failed and fixtures.keys() & {"kvbus_cluster", "kvbus_cluster_factory"}:
-        from kvbus.testing.harness.cluster import Cluster
-
-        seeds = [getattr(each, "seed", None) for each in fixtures.values() if isinstance(each, Cluster)]
-        for seed in dict.fromkeys(seed for seed in seeds if seed is not None):
-            report.sections.append(("kvbus_cluster", f"repeat with: --kvbus-mode sim --kvbus-seed {seed}"))
+    if report.failed and (seeds := [vars(each)["seed"] for each in _clusters_of(item) if hasattr(each, "seed")]):
+        config = item.config
+        swept = (
+            item.callspec.params.get(_SEED_FIXTURE)
+            if isinstance(item, pytest.Function) and hasattr(item, "callspec")
+            else None
+        )
+        # The id of a test contains its seed only under --kvbus-seeds.
+        options = f"--kvbus-seed {seeds[0]}" if swept is None else f"--kvbus-seeds {swept}"
+        if (nodes := config.getoption("--kvbus-nodes")) != _DEFAULT_NODES:
+            options += f" --kvbus-nodes {nodes}"
+        test = shlex.quote(f"{relpath(item.path, config.invocation_params.dir)}::{item.nodeid.partition('::')[2]}")
+        report.sections.append(("kvbus_cluster", f"repeat with: pytest {test} --kvbus-mode sim {options}"))
     return report
 
 
@@ -146,12 +240,23 @@ def _nodes(settings: object) -> int | Sites:
     return settings
 
 
-def _simulated(nodes: int | Sites, keyspaces: Mapping[str, Any], seed: int, delay_ms: int) -> Cluster:
+def _simulated(
+    nodes: int | Sites, keyspaces: Mapping[str, Any], seed: int, delay_ms: int, limit_s: float | None
+) -> Cluster:
+    from asyncio import get_running_loop
+
     from kvbus.testing.harness.simulated import SimulatedCluster
+    from kvbus.testing.harness.virtual_time import DEFAULT_LIMIT_SECONDS
 
     replicas = min(_REPLICAS, nodes) if isinstance(nodes, int) else sum(nodes.replicas.values())
     parsed = {name: _keyspace(name, setting, replicas) for name, setting in keyspaces.items()}
-    return SimulatedCluster(nodes, parsed, seed=seed, delay_ms=delay_ms)
+    cluster = SimulatedCluster(
+        nodes, parsed, seed=seed, delay_ms=delay_ms, time_limit_s=limit_s or DEFAULT_LIMIT_SECONDS
+    )
+    # A loop is running if an async test or fixture has called the factory.
+    with suppress(RuntimeError):
+        cluster.virtual_time.offer(get_running_loop())
+    return cluster
 
 
 def _real(nodes: int | Sites, keyspaces: Mapping[str, Any], secure: bool, delay_ms: int) -> Cluster:

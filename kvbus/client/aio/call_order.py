@@ -17,7 +17,6 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
-from time import monotonic
 from typing import NamedTuple
 
 from kvbus.client.api.operation import Operation
@@ -48,7 +47,8 @@ class CallOrder:
             progress, this attribute is the state machine's own ``submit``, so that ordering adds no overhead.
     """
 
-    def __init__(self, to_machine: Callable[[Operation], bool]) -> None:
+    def __init__(self, to_machine: Callable[[Operation], bool], clock: Callable[[], float]) -> None:
+        self._clock = clock
         self.submit = self._to_machine = to_machine
         # The first item of each queue is the future of the current turn, or a transaction waiting for another key.
         self._queues: dict[KeyId, deque[asyncio.Future[None] | Operation]] = {}
@@ -133,7 +133,7 @@ class CallOrder:
             self._queues.setdefault(key_id, deque()).append(operation)
         seconds = operation.params.deadline_ms / 1000
         timeout = asyncio.get_running_loop().call_later(seconds, self._fail_held, operation, queue_timeout())
-        self._held[operation] = _Wait(monotonic(), timeout)
+        self._held[operation] = _Wait(self._clock(), timeout)
         return False
 
     def _remove(self, item: asyncio.Future[None] | Operation, key_ids: Sequence[KeyId]) -> None:
@@ -164,7 +164,7 @@ class CallOrder:
         timeout.cancel()
         deadline_ms = operation.params.deadline_ms
         step_ms = max(1, deadline_ms // _DEADLINE_STEPS)
-        waited_ms = int((monotonic() - since) * 1000) // step_ms * step_ms
+        waited_ms = int((self._clock() - since) * 1000) // step_ms * step_ms
         operation.params = operation.params._replace(deadline_ms=max(1, deadline_ms - waited_ms))
         self._to_machine(operation)
 

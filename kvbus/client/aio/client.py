@@ -57,6 +57,7 @@ from kvbus.client.naming import CLIENT_NAME, new_client_name
 from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
 from kvbus.client.transport.connection import DealerConnection
 from kvbus.client.transport.credentials import Credentials
+from kvbus.client.transport.simulation import Simulation, Transport, simulated_urls
 from kvbus.client.transport.sockets import SocketPool
 from kvbus.client.url import DIRECT_ROUTING, parse_addresses, parse_url
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
@@ -156,6 +157,11 @@ class AsyncClient:
         Raises:
             ConfigError: The URL is malformed, or the credentials file cannot be used.
         """
+        if (target := simulated_urls.get(url)) is not None:
+            # A client opens no socket before its first operation, so this address is never used.
+            client = cls("inproc://simulated", keyspace=target.keyspace, deadline_ms=deadline_ms, key="")
+            client._simulate(target.connect(routing, packing))
+            return client
         addresses, keyspace = parse_url(url)
         return cls(
             addresses,
@@ -171,10 +177,18 @@ class AsyncClient:
         self._process = os.getpid()
         self._machine = self._make_machine(client_name=new_client_name(), node_offset=getrandbits(16))
         self._sockets = SocketPool(self._machine, self._register, self._unregister, Credentials(self._key))
-        self._call_order = CallOrder(self._machine.submit)
+        self._transport: Transport = self._sockets
+        self._simulation: Simulation | None = None
+        self._call_order = CallOrder(self._machine.submit, monotonic)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._flush_scheduled = False
         self._sweep_timer: asyncio.TimerHandle | None = None
+
+    def _simulate(self, simulation: Simulation) -> None:
+        transport, clock, rng, _ = self._simulation = simulation
+        self._transport, self._machine = transport, transport.machine
+        self._caller = self._caller._replace(clock=clock, random=rng.random, random_bytes=rng.randbytes)
+        self._call_order = CallOrder(self._machine.submit, clock)
 
     def _can_use(self, loop: asyncio.AbstractEventLoop) -> bool:
         return self._loop is loop or self._loop is None or os.getpid() != self._process
@@ -840,7 +854,7 @@ class AsyncClient:
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()
         self._call_order.close()
-        self._sockets.close()
+        self._transport.close()
         self._loop = None
 
     def _start_watch(self, watch: Watch) -> None:
@@ -878,9 +892,9 @@ class AsyncClient:
         try:
             waited: float | None = 0.0
             if not call_order.join(turn.key_id, granted):
-                started_at = monotonic()
+                started_at = self._caller.clock()
                 await asyncio.wait([granted], timeout=turn.max_wait_seconds)
-                waited = monotonic() - started_at if granted.done() else None
+                waited = self._caller.clock() - started_at if granted.done() else None
             return await self._perform(procedure, waited, has_turn=True)
         finally:
             call_order.leave(turn.key_id, granted)
@@ -937,6 +951,8 @@ class AsyncClient:
             self._connect()
         if self._loop is not None:
             raise RuntimeError("an AsyncClient belongs to the event loop that used it first; open one in each loop")
+        if self._simulation is not None:
+            self._simulation.claim_loop()
         self._loop = loop
 
     def _schedule_flush(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -953,15 +969,15 @@ class AsyncClient:
         self._flush_scheduled = False
         if self._closed:
             return
-        self._sockets.reconcile()
-        for connection in self._sockets.transmit():
+        self._transport.reconcile()
+        for connection in self._transport.transmit():
             self._read_replies(connection)
         if self._sweep_timer is None and self._machine.busy:
             self._schedule_sweep()
 
     def _send(self, loop: asyncio.AbstractEventLoop) -> None:
         """Send immediately. Replies that are found while sending are read after the caller yields to the loop."""
-        for connection in self._sockets.transmit():
+        for connection in self._transport.transmit():
             loop.call_soon(self._read_if_open, connection)
 
     def _read_if_open(self, connection: DealerConnection) -> None:
@@ -984,15 +1000,15 @@ class AsyncClient:
 
     def _sweep(self) -> None:
         self._sweep_timer = None
-        self._sockets.reconcile()
-        self._machine.sweep(monotonic())
+        self._transport.reconcile()
+        self._machine.sweep(self._caller.clock())
         self._flush_if_needed()
         if self._machine.busy:
             self._schedule_sweep()
 
     def _schedule_sweep(self) -> None:
         if self._loop is not None:
-            self._sweep_timer = self._loop.call_later(self._sockets.poll_timeout(), self._sweep)
+            self._sweep_timer = self._loop.call_later(self._transport.poll_timeout(), self._sweep)
 
     def _register(self, connection: DealerConnection) -> None:
         if self._loop is not None:

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from math import inf
-from time import monotonic
 from types import TracebackType
 from typing import Self
 
@@ -117,8 +116,8 @@ class AsyncLock(LockState):
         try:
             await asyncio.shield(task)
         except asyncio.CancelledError:
-            deadline = monotonic() + _GRACE_SECONDS
-            while not task.done() and (remaining := deadline - monotonic()) > 0:
+            deadline = self._caller.clock() + _GRACE_SECONDS
+            while not task.done() and (remaining := deadline - self._caller.clock()) > 0:
                 with suppress(asyncio.CancelledError):
                     await asyncio.wait([task], timeout=remaining)
             raise

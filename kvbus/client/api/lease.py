@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable
 from logging import getLogger
 from math import ceil, inf
 from typing import Any, NamedTuple
@@ -88,8 +87,8 @@ class Lease:
         loss: The reason why the lease was lost. It is never cleared, so a lost lease stays lost.
     """
 
-    def __init__(self, caller: Caller, settings: LockSettings, new_id: Callable[[int], bytes] = os.urandom) -> None:
-        self._caller, self._settings, self._clock, self._new_id = caller, settings, caller.clock, new_id
+    def __init__(self, caller: Caller, settings: LockSettings) -> None:
+        self._caller, self._settings, self._clock = caller, settings, caller.clock
         self._name = f"lock {settings.key.decode(errors='backslashreplace')!r}"
         self._ttl_seconds = settings.ttl_ms / 1000
         self.token = 0
@@ -169,7 +168,7 @@ class Lease:
                 "hold the lock at once; pass the name of a CP keyspace as keyspace="
             )
         if current.value is None:
-            stored = b"%s %s" % (self._new_id(_ID_BYTES).hex().encode(), self._settings.value)
+            stored = b"%s %s" % (self._caller.random_bytes(_ID_BYTES).hex().encode(), self._settings.value)
             self._written.add(stored)
             sent_at = self._clock()
             try:

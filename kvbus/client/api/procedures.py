@@ -13,6 +13,7 @@ The return value of the generator is the result of the call.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import Any, NamedTuple, TypeVar, cast
 
@@ -56,6 +57,7 @@ class Caller(NamedTuple):
     unread: UnreadErrors
     clock: Callable[[], float]
     random: Callable[[], float]
+    random_bytes: Callable[[int], bytes] = os.urandom
 
 
 def get_many(

@@ -25,8 +25,9 @@ from kvbus.client.sync.shared_polling import Call, ConditionCall, SharedPoller
 from kvbus.client.sync.watch import Changes
 from kvbus.client.transport.connection import DealerConnection
 from kvbus.client.transport.credentials import Credentials
+from kvbus.client.transport.simulation import simulated_urls
 from kvbus.client.transport.sockets import SocketPool
-from kvbus.client.url import DIRECT_ROUTING, parse_addresses, parse_url, simulated_clients
+from kvbus.client.url import DIRECT_ROUTING, parse_addresses, parse_url
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.operations import WRITES
 
@@ -115,8 +116,8 @@ class Client(BlockingOperations):
         Raises:
             ConfigError: The URL is malformed, or the credentials file cannot be used.
         """
-        if url in simulated_clients:
-            return cast("Self", simulated_clients[url](deadline_ms))
+        if url in simulated_urls:
+            return cast("Self", simulated_urls[url].open_blocking(deadline_ms))
         addresses, keyspace = parse_url(url)
         return cls(
             addresses,

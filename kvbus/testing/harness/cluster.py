@@ -9,6 +9,7 @@ from types import TracebackType
 from typing import NamedTuple, Self, cast
 
 from kvbus.client.aio.client import AsyncClient
+from kvbus.client.sync.client import Client
 from kvbus.client.sync.operations import BlockingOperations
 from kvbus.config.data_centres import expand_dc_names
 from kvbus.core.faults.link_rules import PARTITION, Rule
@@ -96,7 +97,7 @@ class Cluster(ABC):
             keyspace: The default keyspace of the client.
 
         Returns:
-            The URL. That of a simulated cluster works only with :meth:`kvbus.Client.from_url` in the test's process.
+            The URL. That of a simulated cluster works only with ``from_url`` in the test's process.
         """
 
     @abstractmethod
@@ -119,7 +120,7 @@ class Cluster(ABC):
     def async_client(
         self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000
     ) -> AsyncClient:
-        """Open an asyncio client (real mode only).
+        """Open an asyncio client.
 
         Args:
             name: The only node that the client connects to. None connects to all nodes.
@@ -131,9 +132,7 @@ class Cluster(ABC):
         """
 
     @abstractmethod
-    def client(
-        self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000
-    ) -> BlockingOperations:
+    def client(self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000) -> Client:
         """Open a blocking client.
 
         Args:
@@ -143,7 +142,7 @@ class Cluster(ABC):
             deadline_ms: The default timeout of a request, in milliseconds.
 
         Returns:
-            The client.
+            The client. In simulated mode, it has no ``lock`` and no ``watch``.
         """
 
     def recorded_client(
@@ -364,6 +363,8 @@ class Cluster(ABC):
     @abstractmethod
     def sleep(self, seconds: float) -> None:
         """Sleep in real time, or advance the virtual time of a simulated cluster.
+
+        Like all methods of the cluster, it blocks an event loop. Use ``asyncio.sleep`` to let other tasks run.
 
         Args:
             seconds: The duration.

@@ -4,22 +4,28 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import count
 from math import inf
-from typing import NoReturn
+from random import Random
+from typing import NoReturn, cast
 
-from kvbus.client.url import SIMULATION, simulated_clients
+from kvbus.client import AsyncClient, Client
+from kvbus.client.machine.state_machine import Routing
+from kvbus.client.transport.simulation import SimulatedUrl, Simulation, simulated_urls
+from kvbus.client.url import SIMULATION
 from kvbus.config.data_centres import Sites
 from kvbus.core.faults.link_rules import PARTITION
 from kvbus.core.faults.partition_spec import LinkDirection
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.core.quorum import mask_of
 from kvbus.errors import ConfigError
-from kvbus.sim.client import SimClient
+from kvbus.sim.client import ClientShell
 from kvbus.sim.network import BadLine
 from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
 from kvbus.testing.harness.cluster import Cluster, LinkFault, NotConverged
+from kvbus.testing.harness.virtual_time import DEFAULT_LIMIT_SECONDS, VirtualTime
 
 _POLL_SECONDS = 0.05
 _START_SECONDS = 30.0
@@ -40,10 +46,17 @@ class SimulatedCluster(Cluster):
         keyspaces: The keyspaces by name.
         seed: The random seed, which determines every delay.
         delay_ms: The round-trip time between data centres, in milliseconds.
+        time_limit_s: The virtual time for which a test's event loop may wait, in seconds.
     """
 
     def __init__(
-        self, nodes: int | Sites, keyspaces: Mapping[str, Keyspace], *, seed: int = 0, delay_ms: int = 0
+        self,
+        nodes: int | Sites,
+        keyspaces: Mapping[str, Keyspace],
+        *,
+        seed: int = 0,
+        delay_ms: int = 0,
+        time_limit_s: float = DEFAULT_LIMIT_SECONDS,
     ) -> None:
         self.seed = seed
         self.key = ""
@@ -53,6 +66,8 @@ class SimulatedCluster(Cluster):
         size = nodes if isinstance(nodes, int) else len(nodes.dcs)
         delay = delay_ms / 2000
         self.world = World(size, seed=seed, keyspaces=keyspaces, grows=True, sites=sites, site_delay=delay)
+        self.virtual_time = VirtualTime(self.world.timeline, seed, time_limit_s)
+        self.is_closed = False
         super().__init__(self.world.names)
         self.world.settle()
         self._wait(self._describe_learners, _START_SECONDS)
@@ -74,27 +89,29 @@ class SimulatedCluster(Cluster):
 
     def async_client(
         self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000
-    ) -> NoReturn:
-        """Raise :class:`kvbus.errors.ConfigError`, because a simulated cluster has no sockets."""
-        raise ConfigError(_NO_SOCKETS)
+    ) -> AsyncClient:
+        """Open an asyncio client that runs in virtual time. See :meth:`Cluster.async_client`."""
+        return AsyncClient.from_url(self.url(name, keyspace=keyspace), deadline_ms=deadline_ms)
 
     def url(self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE) -> str:
-        """Return a URL for which ``Client.from_url`` opens a simulated client. See :meth:`Cluster.url`."""
+        """Return a URL for which ``from_url`` opens a simulated client. See :meth:`Cluster.url`."""
         if name is not None:
             self._check(name)
         url = f"kvbus://{name or ','.join(self.names)}/{keyspace}{self._url_query}"
-        simulated_clients[url] = lambda deadline_ms: self.client(name, keyspace=keyspace, deadline_ms=deadline_ms)
+        simulated_urls[url] = SimulatedUrl(
+            keyspace,
+            lambda deadline_ms: self.client(name, keyspace=keyspace, deadline_ms=deadline_ms),
+            partial(self._connect, name),
+        )
         return url
 
-    def client(
-        self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000
-    ) -> SimClient:
+    def client(self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000) -> Client:
         """Open a blocking client that runs in virtual time. See :meth:`Cluster.client`."""
         if name is not None:
             self._check(name)
         client = self.world.client(name, keyspace=keyspace, deadline_ms=deadline_ms)
         self._opened.append(client)
-        return client
+        return cast("Client", client)
 
     def kill(self, name: str) -> None:
         """Crash a node as SIGKILL does. Use ``world.lose_power`` to lose unsynced writes as well."""
@@ -134,8 +151,15 @@ class SimulatedCluster(Cluster):
 
     def close(self) -> None:
         """Withdraw the cluster's URLs. A simulated cluster holds no external resources."""
-        for url in [url for url in simulated_clients if url.endswith(self._url_query)]:
-            del simulated_clients[url]
+        self.is_closed = True
+        for url in [url for url in simulated_urls if url.endswith(self._url_query)]:
+            del simulated_urls[url]
+
+    def _connect(self, name: str | None, routing: Routing, packing: bool) -> Simulation:
+        nodes = [name] if name else self.names
+        shell = self.world.open_shell(*nodes, routing="direct" if name else routing, beside=name, packing=packing)
+        rng = Random(self.world.rng.getrandbits(64))
+        return Simulation(_ShellTransport(shell, self), self.now, rng, self.virtual_time.claim_running_loop)
 
     def _join(self) -> str:
         name = f"n{len(self.world.names) + 1}"
@@ -210,3 +234,27 @@ class SimulatedCluster(Cluster):
         keyspaces = self.world.processes[self.names[0]].config.keyspaces
         verdicts = (digests_converged(self.world.digests(name)) for name in keyspaces)
         return next((verdict.reason for verdict in verdicts if verdict.ok is False), "")
+
+
+class _ShellTransport:
+    """The transport of a simulated ``AsyncClient``. The shell sends, receives and expires requests by itself."""
+
+    def __init__(self, shell: ClientShell, cluster: SimulatedCluster) -> None:
+        self.machine, self._shell, self._cluster = shell.machine, shell, cluster
+
+    def reconcile(self) -> None:
+        """Claim the loop again, because it returns to real time after each test, and the client may live longer."""
+        if self._cluster.is_closed and not self._cluster.virtual_time.is_in_use:
+            self.machine.close()
+        elif self.machine.busy:
+            self._cluster.virtual_time.claim_running_loop()
+
+    def transmit(self) -> tuple[()]:
+        self._shell.wake()
+        return ()
+
+    def poll_timeout(self) -> float:
+        return _POLL_SECONDS
+
+    def close(self) -> None:
+        self._shell.close()

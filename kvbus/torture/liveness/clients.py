@@ -148,8 +148,10 @@ class Clients:
     def _hold_lock(self, keyspace: str, key: bytes) -> Script:
         """Acquire a lock and renew it until the workload ends. A lock that is older than the fault must survive it."""
         timeline, params = self._timeline, default_params(keyspace, DEADLINE_MS)
-        caller = Caller(ScriptOperation, params, UnreadErrors(), lambda: timeline.now, self._rng.random)
-        lease = Lease(caller, LockSettings(key, b"", _LOCK_TTL_MS, DEADLINE_MS, keyspace), self._rng.randbytes)
+        caller = Caller(
+            ScriptOperation, params, UnreadErrors(), lambda: timeline.now, self._rng.random, self._rng.randbytes
+        )
+        lease = Lease(caller, LockSettings(key, b"", _LOCK_TTL_MS, DEADLINE_MS, keyspace))
         procedure, description = lease.acquire(), "acquisition"
         while timeline.now < self._plan.seconds and not lease.loss:
             start = timeline.now

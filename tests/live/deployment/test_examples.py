@@ -80,6 +80,14 @@ def test_wishlist_test_fails_only_for_the_lossy_version(programs, mode):
     assert "1 failed, 1 passed" in output
 
 
+def test_billing_test_fails_only_without_the_fencing_token(programs):
+    command = [sys.executable, "-m", "pytest", "-q", "test_billing.py", "--kvbus-seeds", "1-50", "-x"]
+    output = run_program(*command, cwd=programs, timeout=120).stdout
+    assert re.search(r"FAILED \S+-buggy\]", output)
+    assert "assert [1, 1] in" in output
+    assert "1 passed" in run("-m", "pytest", "-q", "test_billing.py", "-k", "fenced", folder=programs)
+
+
 def test_each_example_is_short_and_listed():
     for path in EXAMPLES.glob("*.py"):
         assert len(path.read_text(encoding="utf-8").splitlines()) < 80

@@ -48,7 +48,6 @@ def test_client_from_a_url_stays_on_its_side(cluster):
         assert free.get("seat").value == b"ben"
 
 
-@only_real
 def test_asyncio_client_from_a_url_stays_on_its_side(cluster):
     async def write():
         async with AsyncClient.from_url(cluster.url("n1")) as client:
@@ -134,11 +133,9 @@ def test_reset_ends_faults_and_removes_keys_and_history(cluster):
 def test_simulated_cluster_names_the_mode_that_a_call_needs(cluster):
     client = cluster.client()
     for call in (
-        cluster.async_client,
         cluster.gateway,
         client.watch,
         lambda: client.lock("name", ttl_ms=1000),
-        lambda: AsyncClient.from_url(cluster.url("n1")),
     ):
         with pytest.raises(ConfigError, match="--kvbus-mode real"):
             call()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from pathlib import Path
 
 import pytest
@@ -80,6 +81,7 @@ def test_data_stay_while_members_come_and_go(kvbus_cluster):
 
 def run(pytester: pytest.Pytester, text: str, *arguments: str) -> pytest.RunResult:
     pytester.makepyfile(text)
+    pytester.makeini("[pytest]\nasyncio_default_fixture_loop_scope = function")
     return pytester.runpytest_subprocess("-q", "-W", "error", "-p", "no:cacheprovider", *arguments)
 
 
@@ -188,11 +190,89 @@ def test_documented_examples_pass_in_real_and_simulated_mode(pytester: pytest.Py
         )
         if "def test_" in example
     ]
-    # The first example must fail, and tests/live/deployment/test_examples.py runs it.
-    assert (CHECKOUT / "examples/test_wishlist.py").read_text(encoding="utf-8").endswith(examples.pop(0))
+    # The first two examples find bugs, and tests/live/deployment/test_examples.py runs them.
+    for name in ("test_wishlist.py", "test_billing.py"):
+        assert (CHECKOUT / "examples" / name).read_text(encoding="utf-8").endswith(examples.pop(0))
     assert examples
     for number, example in enumerate(examples):
         pytester.makepyfile(**{f"test_page_{number}": example})
     for mode in ("real", "sim"):
         result = pytester.runpytest_subprocess("-q", "-p", "no:cacheprovider", "--kvbus-mode", mode)
         assert result.ret == 0
+
+
+def test_seeds_repeat_simulated_tests_and_a_failure_prints_its_command(pytester):
+    text = """
+        import pytest
+
+        @pytest.fixture(scope="session")
+        def shared(kvbus_cluster_factory):
+            return kvbus_cluster_factory()
+
+        def test_own(kvbus_cluster):
+            assert kvbus_cluster.seed != 2
+
+        def test_shared(shared):
+            assert shared.seed != 7
+
+        @pytest.mark.kvbus(seed=9)
+        def test_fixed(kvbus_cluster):
+            assert kvbus_cluster.seed == 9
+
+        def test_without_a_cluster():
+            pass
+    """
+    result = run(pytester, text, "--kvbus-seeds", "1-2,7")
+    result.assert_outcomes(passed=6, failed=2)
+    own, shared = re.findall("repeat with: pytest (.*)", result.stdout.str())
+    for command in (own, shared):
+        run(pytester, text, *shlex.split(command)).assert_outcomes(failed=1)
+    run(pytester, text, "--kvbus-seeds", "5-1").stderr.fnmatch_lines(["*'5-1' is not a seed or an ascending range*"])
+
+
+@pytest.mark.parametrize(
+    ("mark", "fixture"),
+    [("anyio", "pytest.fixture"), ("asyncio(loop_scope='session')", "partial(fixture, loop_scope='session')")],
+)
+def test_shared_loop_survives_stalled_tests_and_returns_to_real_time(pytester, mark, fixture):
+    text = f"""
+        import asyncio, time
+        from functools import partial
+        import pytest
+        from pytest_asyncio import fixture
+
+        pytestmark = pytest.mark.{mark}
+
+        @pytest.fixture(scope="session")
+        def anyio_backend():
+            return "asyncio"
+
+        @pytest.fixture(scope="session")
+        def shared(kvbus_cluster_factory):
+            return kvbus_cluster_factory()
+
+        @{fixture}(scope="session")
+        async def client(shared):
+            async with shared.async_client() as opened:
+                await opened.put("k", "v")
+                yield opened
+                await opened.delete("k")
+
+        async def test_stalls(client):
+            await asyncio.Event().wait()
+
+        async def test_continues(client):
+            assert (await client.get("k")).value == b"v"
+
+        async def test_has_its_own_cluster(kvbus_cluster):
+            await kvbus_cluster.async_client().ping()
+
+        async def test_has_no_cluster():
+            assert asyncio.get_running_loop().time() == pytest.approx(time.monotonic(), abs=1)
+
+        async def test_continues_again(client):
+            await client.ping()
+    """
+    result = run(pytester, text, "--kvbus-mode", "sim")
+    result.assert_outcomes(passed=4, failed=1)
+    result.stdout.fnmatch_lines(["*SimulationStalled: the test is deadlocked*", "*a task waits in test_stalls at*"])

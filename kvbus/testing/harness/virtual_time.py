@@ -1,0 +1,224 @@
+"""Virtual time for asyncio: a standard event loop runs the simulator whenever it would otherwise sleep.
+
+The loop belongs to pytest-asyncio, to anyio or to ``asyncio.run``, and it may outlive the test. This module therefore
+replaces the clock and the selector of an existing loop, and restores them afterwards. Libraries such as looptime and
+async-solipsism jump straight to the loop's next timer, so a simulated reply could not wake the loop earlier.
+
+The loop keeps its first-in, first-out order of callbacks, because correct programs rely on it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
+from math import inf
+from random import Random
+from time import monotonic
+from typing import Any, NoReturn
+from unittest.mock import patch
+
+from kvbus.errors import ConfigError
+from kvbus.sim.timeline import Timeline
+
+DEFAULT_LIMIT_SECONDS = 600.0
+_REAL_WAIT_SECONDS = 10.0
+"""The longest wait for a thread or a socket, in real time."""
+_POLL_SECONDS = 0.1
+_TIE_BREAK_SECONDS = 1e-6
+"""Each timer is late by a random part of this, so the seed decides the order of timers that are due together."""
+_FREE_ITERATIONS, _ITERATION_SECONDS = 1000, 0.001
+"""After this many iterations without a wait, each one takes this long. A busy loop would otherwise stop the clock."""
+_LISTED_TASKS = 10
+_USE_REAL_MODE = "run pytest with --kvbus-mode real"
+
+_attached: dict[asyncio.AbstractEventLoop, _VirtualLoop] = {}
+
+
+class SimulationStalled(BaseException):
+    """A simulated test waits for something that will not happen.
+
+    Like ``KeyboardInterrupt``, it interrupts the event loop. anyio cancels a test's task only after such an exception.
+    """
+
+
+class VirtualTime:
+    """The clock of one simulated cluster, for event loops in the thread that has created the cluster."""
+
+    def __init__(self, timeline: Timeline, seed: int, limit_seconds: float) -> None:
+        self.timeline, self.rng, self.limit_seconds = timeline, Random(seed), limit_seconds
+        self._thread = threading.current_thread()
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether an event loop runs on this clock."""
+        return any(each.clock is self for each in _attached.values())
+
+    def offer(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Put ``loop`` on this clock if it can be simulated and has no virtual clock yet."""
+        if loop not in _attached:
+            with suppress(ConfigError):
+                self._attach(loop)
+
+    def claim_running_loop(self) -> None:
+        """Put the running loop on this clock, because a client needs it.
+
+        Raises:
+            ConfigError: The loop cannot be simulated.
+        """
+        loop = asyncio.get_running_loop()
+        if loop not in _attached or _attached[loop].clock is not self:
+            self._attach(loop)
+        _attached[loop].has_client = True
+
+    def _attach(self, loop: asyncio.AbstractEventLoop) -> None:
+        if threading.current_thread() is not self._thread:
+            raise ConfigError(
+                "the simulator cannot run an event loop in another thread, such as that of Starlette's TestClient; "
+                f"write an async test with httpx.ASGITransport, or {_USE_REAL_MODE}"
+            )
+        if not isinstance(loop, asyncio.SelectorEventLoop):
+            raise ConfigError(
+                f"the simulator cannot run an event loop of {type(loop).__module__}; use asyncio.SelectorEventLoop, or "
+                f"{_USE_REAL_MODE}"
+            )
+        if (previous := _attached.get(loop)) is not None:
+            if previous.has_client:
+                raise ConfigError(f"an event loop can use only one simulated cluster; for several, {_USE_REAL_MODE}")
+            previous.restore()
+        _attached[loop] = _VirtualLoop(loop, self)
+
+
+@contextmanager
+def offer_to_loops(find_clock: Callable[[], VirtualTime | None]) -> Generator[None]:
+    """Offer the result of ``find_clock`` to each event loop that starts running during the block."""
+    run_forever = asyncio.BaseEventLoop.run_forever
+
+    def run(loop: asyncio.BaseEventLoop) -> None:
+        if (clock := find_clock()) is not None:
+            clock.offer(loop)
+        run_forever(loop)
+
+    with patch.object(asyncio.BaseEventLoop, "run_forever", run):
+        yield
+
+
+def restore_loops() -> None:
+    """Return all event loops to real time."""
+    while _attached:
+        _attached.popitem()[1].restore()
+
+
+class _VirtualLoop:
+    """The replaced methods of one ``SelectorEventLoop``. They use its private queues, so the loop is typed as Any.
+
+    Attributes:
+        has_client: Whether a simulated ``AsyncClient`` has used the loop. Until then, real sockets work in real time,
+            because a test with only blocking clients does not depend on the loop's clock.
+    """
+
+    def __init__(self, loop: Any, clock: VirtualTime) -> None:
+        self.clock, self.has_client = clock, False
+        self._loop, self._selector, self._timeline = loop, loop._selector, clock.timeline
+        self._real_select: Callable[[float], list[Any]] = self._selector.select
+        self._real_call_at, self._real_run_in_executor = loop.call_at, loop.run_in_executor
+        self._jobs: set[asyncio.Future[object]] = set()
+        self._busy_iterations = 0
+        # The virtual time that the loop has waited in all, and the real time since the last real event.
+        self._virtual_seconds = self._silent_seconds = 0.0
+        self._shift_timers(self._timeline.now - loop.time())
+        loop.time, loop.call_at, loop.run_in_executor = self._time, self._call_at, self._run_in_executor
+        self._selector.select = self._select
+
+    def restore(self) -> None:
+        loop = self._loop
+        del loop.time, loop.call_at, loop.run_in_executor, self._selector.select
+        self._shift_timers(loop.time() - self._timeline.now)
+
+    def _shift_timers(self, seconds: float) -> None:
+        for timer in self._loop._scheduled:
+            timer._when += seconds
+
+    def _time(self) -> float:
+        return self._timeline.now
+
+    def _call_at(self, when: float, *arguments: object, **options: object) -> object:
+        return self._real_call_at(when + self.clock.rng.random() * _TIE_BREAK_SECONDS, *arguments, **options)
+
+    def _run_in_executor(self, *arguments: object, **options: object) -> object:
+        job = self._real_run_in_executor(*arguments, **options)
+        self._jobs.add(job)
+        job.add_done_callback(self._jobs.discard)
+        return job
+
+    def _select(self, timeout: float | None) -> list[Any]:
+        """Wait until the loop has work. ``timeout`` is the time to its next timer, and 0 if it has work already."""
+        if timeout == 0:
+            self._busy_iterations += 1
+            if not self._has_thread_jobs():
+                self._advance(_ITERATION_SECONDS if self._busy_iterations > _FREE_ITERATIONS else 0)
+            return self._poll(0)
+        self._busy_iterations = 0
+        if self._has_thread_jobs():
+            return self._wait_really(inf, "a worker thread, during which virtual time stands still")
+        # The first descriptor is the pipe through which other threads wake the loop.
+        if len(self._selector.get_map()) > 1:
+            if self.has_client:
+                self._fail(
+                    f"the test waits for a real socket or subprocess; replace it with a fake, or {_USE_REAL_MODE}"
+                )
+            started_at = monotonic()
+            events = self._wait_really(timeout or inf, "a real socket or subprocess")
+            self._advance(monotonic() - started_at)
+            return events
+        if timeout is not None:
+            self._advance(min(timeout, _POLL_SECONDS), until=lambda: bool(self._loop._ready))
+            return self._poll(0)
+        # A client that waits for the cluster always has a timer, so only another thread can wake the loop now.
+        if threading.active_count() == 1 and not self._loop._ready:
+            self._fail("the test is deadlocked: every task waits, and no request or timer is pending")
+        return self._wait_really(inf, "another thread or is deadlocked, because no request or timer is pending")
+
+    def _has_thread_jobs(self) -> bool:
+        """Return whether the loop awaits an executor, or a thread of anyio's pool, which FastAPI uses."""
+        threads: list[Any] = threading.enumerate()
+        workers = [each for each in threads if hasattr(each, "idle_workers") and each.loop is self._loop]
+        return bool(self._jobs) or any(not each.stopping and each not in each.idle_workers for each in workers)
+
+    def _advance(self, seconds: float, until: Callable[[], bool] | None = None) -> None:
+        started_at = self._timeline.now
+        self._timeline.run(seconds, until)
+        self._virtual_seconds += self._timeline.now - started_at
+        if self._virtual_seconds > self.clock.limit_seconds:
+            self._fail(
+                f"the test is still waiting after {self.clock.limit_seconds:g} virtual seconds; if it needs more, "
+                "raise time_limit_s in its kvbus marker"
+            )
+
+    def _poll(self, seconds: float) -> list[Any]:
+        events = self._real_select(seconds)
+        self._silent_seconds = 0.0 if events else self._silent_seconds + seconds
+        return events
+
+    def _wait_really(self, seconds: float, cause: str) -> list[Any]:
+        if self._silent_seconds >= _REAL_WAIT_SECONDS:
+            self._fail(f"the test has waited {_REAL_WAIT_SECONDS:g} s for {cause}; end the wait, or {_USE_REAL_MODE}")
+        return self._poll(min(seconds, _POLL_SECONDS))
+
+    def _fail(self, problem: str) -> NoReturn:
+        # The loop runs again to clean up after the test.
+        self._virtual_seconds, self._silent_seconds, self.has_client = 0.0, 0.0, False
+        places = sorted({_describe_wait(task) for task in asyncio.all_tasks(self._loop)} - {""})
+        raise SimulationStalled("\n  a task waits in ".join([problem, *places[:_LISTED_TASKS]]))
+
+
+def _describe_wait(task: asyncio.Task[object]) -> str:
+    """Return the innermost line of a task that belongs to the application, or an empty string."""
+    place = ""
+    coroutine: Any = task.get_coro()
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        if frame.f_globals.get("__name__", "").partition(".")[0] not in ("asyncio", "anyio", "collections", "kvbus"):
+            place = f"{frame.f_code.co_name} at {frame.f_code.co_filename}:{frame.f_lineno}"
+        coroutine = coroutine.cr_await
+    return place
