@@ -14,12 +14,14 @@ from dataclasses import replace
 from math import inf
 from typing import Protocol
 
-from kvbus.autoscale.policy import Decision, Rules, Sample, decide
+from kvbus.autoscale.policy import Decision, Rules, Sample, decide, is_unneeded
 from kvbus.autoscale.providers import Provider
 from kvbus.autoscale.view import View
 from kvbus.errors import KvbusError
 
 _RETRY_ADD_SECONDS = 120.0
+_JOIN_SECONDS = 300.0
+"""How long a new node may take to join before its request is reported as unmet."""
 _LINGER_SECONDS = 35.0
 """How long a decommissioned node keeps running to redirect clients, which refresh the topology every 30 s."""
 
@@ -68,6 +70,7 @@ class Controller:
         # maps each former member to the time at which the controller first saw that it had left.
         self._requested_at: dict[str, float] = {}
         self._left_at: dict[str, float] = {}
+        self._joining_since: dict[str, float] = {}
 
     @property
     def last(self) -> Sample | None:
@@ -82,7 +85,7 @@ class Controller:
         try:
             view = self._cluster.observe()
             self.cluster_name, now = view.cluster, self._clock()
-            self._continue_changes(view, now)
+            self._stop_former_members(view, now)
             self._record_sample(view, now)
             # A cluster cannot have fewer nodes than its replication factor.
             min_nodes = max(self._rules.min, view.replicas)
@@ -90,7 +93,8 @@ class Controller:
             rules = replace(self._rules, min=min_nodes, max=max(self._rules.max, min_nodes), stride=stride)
             if self._goal is not None and not 0 < abs(self._goal - nodes) <= stride:
                 self._goal = None
-            decision = decide(rules, self._history, now, self._goal)
+            self._continue_requests(rules, view, now)
+            decision = self._unmet_request(now) or decide(rules, self._history, now, self._goal)
             if decision.step and not self._is_dry:
                 self._step(decision, rules, view, now)
                 goal = self._goal or rules.next_size(nodes, decision.step)
@@ -102,7 +106,8 @@ class Controller:
 
     def _record_sample(self, view: View, now: float) -> None:
         unavailable = ", ".join(f"{member.name} is {member.status}" for member in view.current if member.status != "up")
-        changes = [f"{name} has not joined yet" for name in self._provider.starting(view)]
+        self._joining_since = {name: self._joining_since.get(name, now) for name in self._provider.starting(view)}
+        changes = [f"{name} has not joined yet" for name in self._joining_since]
         changes += [f"{member.name} is leaving" for member in view.current if member.is_leaving]
         changes += [f"{name} has left and is about to be stopped" for name in self._left_at]
         changes += [f"{view.moving} replicas are being rebalanced"] if view.moving else []
@@ -115,16 +120,14 @@ class Controller:
                 refused=view.refused,
                 unavailable=unavailable,
                 change=", ".join(changes),
+                joining=tuple(self._joining_since),
             )
         )
         while len(self._history) > 1 and self._history[1].at <= now - self._rules.window_seconds:
             self._history.popleft()
 
-    def _continue_changes(self, view: View, now: float) -> None:
-        """Continue unfinished changes, even if an earlier controller began them.
-
-        Stop the nodes that have left the cluster, and start the requested nodes that have not joined yet.
-        """
+    def _stop_former_members(self, view: View, now: float) -> None:
+        """Stop the nodes that have left the cluster, even if an earlier controller decommissioned them."""
         if self._is_dry:
             return
         self._left_at = {name: self._left_at.get(name, now) for name in self._provider.left(view)}
@@ -132,9 +135,27 @@ class Controller:
             self._provider.remove(name, view)
             del self._left_at[name]
             self._report(f"{name} has left and was removed")
-        for name in self._provider.starting(view):
-            if now - self._requested_at.get(name, -inf) >= _RETRY_ADD_SECONDS:
+
+    def _continue_requests(self, rules: Rules, view: View, now: float) -> None:
+        """Withdraw or repeat the requests for nodes that have not joined, even if an earlier controller made them."""
+        if self._is_dry:
+            return
+        for name in self._history[-1].joining:
+            is_member = any(member.name == name for member in view.current)
+            if not is_member and is_unneeded(rules, self._history, now, name) and self._provider.withdraw(name, view):
+                self._goal = None
+                self._requested_at.pop(name, None)
+                del self._joining_since[name]
+                self._report(f"{name} was withdrawn: it has not joined and is no longer needed")
+            elif now - self._requested_at.get(name, -inf) >= _RETRY_ADD_SECONDS:
                 self._add(name, view, now)
+
+    def _unmet_request(self, now: float) -> Decision | None:
+        for name, since in self._joining_since.items():
+            if now - since >= _JOIN_SECONDS and not self._history[-1].unavailable:
+                advice = "check that there is room for it, and read its log"
+                return Decision(0, "request unmet", f"{name} has not joined after {now - since:.0f} s; {advice}")
+        return None
 
     def _step(self, decision: Decision, rules: Rules, view: View, now: float) -> None:
         if decision.step > 0:

@@ -68,6 +68,8 @@ class Sample:
     """A description of the changes in progress: nodes that are joining or leaving, and rebalancing."""
     refused: float = 0.0
     """The fraction of the operations since the previous sample that were refused as ``overloaded``."""
+    joining: tuple[str, ...] = ()
+    """The nodes that were requested and have not joined yet."""
 
     @property
     def is_refusing(self) -> bool:
@@ -116,6 +118,18 @@ def decide(rules: Rules, history: Sequence[Sample], now: float, goal: int | None
     if last.nodes > rules.max:
         return Decision(-1, "above max", f"the cluster has {last.nodes} nodes, more than max ({rules.max})")
     return _by_target(rules, history, now)
+
+
+def is_unneeded(rules: Rules, history: Sequence[Sample], now: float, name: str) -> bool:
+    """Return whether the cluster has met its targets for ``in_after`` seconds while it waited for the node ``name``."""
+
+    def suffices(sample: Sample) -> bool:
+        is_known = sample.load is not None and not sample.unavailable
+        # A resize by several nodes is needed as long as the size at which it began is too small.
+        size = rules.next_size(sample.nodes + 1, -1)
+        return name in sample.joining and is_known and desired_nodes(rules, sample) <= size <= sample.nodes
+
+    return suffices(history[-1]) and now - _true_since(history, suffices) >= rules.in_after
 
 
 def _by_target(rules: Rules, history: Sequence[Sample], now: float) -> Decision:

@@ -29,6 +29,13 @@ class Provider(Protocol):
         """Return the nodes that are running, or should be, but are not yet members."""
         ...
 
+    def withdraw(self, name: str, view: View) -> bool:
+        """Cancel the request for a node that has not joined. Return False if the node has to stay.
+
+        If the node joins while it is being stopped, ``starting`` must list it, so that it is started again.
+        """
+        ...
+
     def choose_node_to_remove(self, view: View, keep: int) -> str:
         """Choose the next node to decommission. ``keep`` is the number of nodes that must remain."""
         ...

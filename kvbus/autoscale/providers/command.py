@@ -32,7 +32,7 @@ class CommandProvider:
 
     def __init__(self, add: str, remove: str) -> None:
         self._add, self._remove = _parse_command(add), _parse_command(remove)
-        self._requested = ""
+        self._requested = self._withdrawn = ""
         self._removed = set[str]()
 
     def new_name(self, view: View) -> str:
@@ -44,14 +44,23 @@ class CommandProvider:
         """Run the command that starts a node."""
         self._requested = name
         _run(self._add, name, view)
+        self._withdrawn = ""
 
     def starting(self, view: View) -> Sequence[str]:
         """Return the most recently requested node, unless it has become a member.
 
         A restarted controller has forgotten this node. Its next scale-out step requests the same name again.
         """
+        if any(member.name == self._withdrawn for member in view.current):
+            return [self._withdrawn]
         is_member = any(member.name == self._requested for member in view.members)
         return [self._requested] if self._requested and not is_member else []
+
+    def withdraw(self, name: str, view: View) -> bool:
+        """Run the command that stops a node. The next request uses the same name."""
+        _run(self._remove, name, view)
+        self._requested, self._withdrawn = "", name
+        return True
 
     def choose_node_to_remove(self, view: View, keep: int) -> str:
         """Choose the oldest member after the first ``keep``."""

@@ -155,6 +155,14 @@ class KubernetesProvider:
         joining = [name for name in pods if name not in members or _is_awaited(state, name, view)]
         return [*joining, *map(self._pod, self._stopped_members(state, view))]
 
+    def withdraw(self, name: str, view: View) -> bool:
+        """Remove the last pod if the autoscaler has requested it."""
+        state = self._read()
+        if name != self._pod(state.replicas - 1) or not _is_awaited(state, name, view):
+            return False
+        self._set(state, state.replicas - 1, {})
+        return True
+
     def choose_node_to_remove(self, view: View, keep: int) -> str:
         """Return the last pod, which is the only pod that Kubernetes removes when it scales down."""
         return self._pod(self._read().replicas - 1)

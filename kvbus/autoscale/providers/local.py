@@ -61,6 +61,13 @@ class LocalProvider:
         members = {member.name for member in view.members}
         return [node.name for node in self._cluster_folder.nodes() if node.name not in members]
 
+    def withdraw(self, name: str, view: View) -> bool:
+        """Remove a node from ``cluster.json``, unless it is running and may therefore join at any moment."""
+        if self._cluster_folder.node(name).is_running():
+            return False
+        remove_node(self._cluster_folder, name)
+        return True
+
     def choose_node_to_remove(self, view: View, keep: int) -> str:
         """Choose the oldest member after the first ``keep``."""
         return oldest_removable_member(view, keep)

@@ -31,11 +31,14 @@ class Killed(BaseException):
 
 @dataclass
 class Process:
-    """A node, whose state goes through ``starting``, ``up``, ``leaving`` and ``gone``."""
+    """A node, whose state goes through ``starting``, ``up``, ``leaving`` and ``gone``, or stays ``pending``."""
 
     name: str
     begun: int = 0
     state: str = "up"
+
+    def is_running(self) -> bool:
+        return self.state != "pending"
 
 
 class FakeCluster:
@@ -49,7 +52,7 @@ class FakeCluster:
         self.traffic = 1.5
         self.joined = [Process(f"n-{number}") for number in range(3)]
         self.running = {process.name: process for process in self.joined}
-        self.is_reachable = True
+        self.is_reachable = self.has_room = True
         self._moving_until = 0
         self._deaths = deaths
 
@@ -79,10 +82,10 @@ class FakeCluster:
         self.deed(begin)
 
     def start(self, name: str) -> None:
-        self.running.setdefault(name, Process(name, self.now, "starting"))
+        self.running.setdefault(name, Process(name, self.now, "starting" if self.has_room else "pending"))
 
     def end(self, name: str) -> None:
-        if name in self.running and self.running[name].state != "gone":
+        if name in self.running and self.running[name].state not in ("gone", "pending"):
             # pytest.fail raises an exception that no provider catches.
             pytest.fail(f"{name} was ended and is {self.running[name].state}")
         self.running.pop(name, None)
@@ -145,7 +148,7 @@ def by_folder(cluster: FakeCluster, patch: pytest.MonkeyPatch) -> Callable[[], P
     patch.setattr(local, "add_node_nowait", begin)
     patch.setattr(local, "start_stopped", lambda place, name: cluster.deed(partial(cluster.start, name)))
     patch.setattr(local, "remove_node", lambda place, name: cluster.deed(partial(cluster.end, name)))
-    place = SimpleNamespace(nodes=lambda: list(cluster.running.values()))
+    place = SimpleNamespace(nodes=lambda: list(cluster.running.values()), node=cluster.running.get)
     return lambda: LocalProvider(cast("ClusterFolder", place))
 
 

@@ -9,7 +9,16 @@ from random import Random
 import pytest
 
 from kvbus.autoscale.providers import Provider
-from tests.unit.autoscale.fake_cluster import PROVIDERS, RULES, FakeCluster, Killed, by_command, controller
+from tests.unit.autoscale.fake_cluster import (
+    PROVIDERS,
+    RULES,
+    FakeCluster,
+    Killed,
+    Process,
+    by_command,
+    by_kubernetes,
+    controller,
+)
 
 
 @PROVIDERS
@@ -80,3 +89,51 @@ def test_unreachable_cluster_is_not_scaled(monkeypatch: pytest.MonkeyPatch) -> N
     cluster.is_reachable = False
     decision = controller(cluster, by_command(cluster, monkeypatch)()).reconcile()
     assert (decision.step, decision.cause, decision.reason) == (0, "failed", "nobody listens")
+
+
+def run(cluster, steps, turns, traffic):
+    cluster.traffic = traffic
+    for _ in range(turns):
+        decision = steps.reconcile()
+        cluster.go_on()
+    return decision
+
+
+@PROVIDERS
+def test_unmet_request_is_reported_and_withdrawn_when_the_load_has_gone(make, monkeypatch):
+    cluster, said = FakeCluster(), []
+    cluster.has_room = False
+    steps = controller(cluster, make(cluster, monkeypatch)(), said)
+    assert run(cluster, steps, 20, 2.2).cause == "change under way"
+    assert run(cluster, steps, 20, 2.2).cause == "request unmet"
+    run(cluster, steps, 4, 1.0)
+    assert len(cluster.running) == 4
+    run(cluster, steps, 1, 1.0)
+    assert len(cluster.running) == 3
+    assert said[-1].startswith("n-3 was withdrawn")
+    cluster.has_room = True
+    run(cluster, steps, 20, 2.2)
+    assert len(cluster.current) == 4
+    run(cluster, steps, 30, 1.0)
+    assert len(cluster.running) == 3
+
+
+@PROVIDERS
+def test_request_for_the_minimum_size_is_never_withdrawn(make, monkeypatch):
+    cluster = FakeCluster()
+    cluster.has_room = False
+    steps = controller(cluster, make(cluster, monkeypatch)(), rules=replace(RULES, min=4))
+    assert run(cluster, steps, 40, 0.1).cause == "request unmet"
+
+
+@pytest.mark.parametrize("make", [by_command, by_kubernetes])
+def test_node_that_joins_during_its_withdrawal_is_started_again(make, monkeypatch):
+    cluster = FakeCluster()
+    cluster.has_room = False
+    steps = controller(cluster, make(cluster, monkeypatch)())
+    run(cluster, steps, 10, 2.2)
+    run(cluster, steps, 5, 1.0)
+    assert "n-3" not in cluster.running
+    cluster.joined.append(Process("n-3"))
+    run(cluster, steps, 1, 1.0)
+    assert "n-3" in cluster.running
