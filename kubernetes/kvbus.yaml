@@ -99,6 +99,7 @@ spec:
             - { name: KVBUS_LISTEN__PEER, value: "tcp://*:7401" }
             - { name: KVBUS_LISTEN__GOSSIP, value: "tcp://*:7402" }
             - { name: KVBUS_LISTEN__HTTP, value: "*:7403" }
+            # This setting does not open a volume that has had credentials. Its node refuses to start without the Secret.
             - { name: KVBUS_SECURITY__INSECURE, value: "true" }
             - name: FIRST_MEMBERS
               value: |

@@ -45,6 +45,8 @@ class Readiness:
         self.is_rebuilding = is_rebuilding
         # The peers that have accepted this process in a handshake.
         self._accepted_by: NodeMask = 0
+        # The peers at whose addresses a node of another cluster was the last to answer.
+        self._foreign_peers: NodeMask = 0
         # The topology epoch (version number) that each peer had when it last accepted this process.
         self._peer_epochs: dict[NodeIndex, int] = {}
         # The peers that have connected to this process.
@@ -56,10 +58,27 @@ class Readiness:
 
     def record_handshakes(self, tick: Tick) -> None:
         """Record the handshakes in ``tick``, the input of one step of the node."""
+        self._foreign_peers = (self._foreign_peers | tick.foreign_peers) & ~self._links.reachable()
         for peer, is_up in tick.links:
             self._accepted_by |= is_up << peer
         self._peer_epochs.update(tick.peer_epochs)
         self._inbound_peers |= mask_of(tick.inbound_peers)
+        if foreign := self._foreign_peers & self._others():
+            self._check_cluster(foreign)
+
+    def _check_cluster(self, foreign: NodeMask) -> None:
+        """Stop serving if more peers belong to another cluster than to this node's own.
+
+        One accepting peer is not enough, because several leftover data directories accept each other. A single foreign
+        node never stops a node that has been accepted.
+        """
+        own = self._accepted_by & self._others() & ~foreign
+        if not self._accepted_by or foreign.bit_count() > max(own.bit_count(), 1):
+            self._links.record_misplacement(
+                f"this node's data directory belongs to another cluster than {', '.join(self._topology.names(foreign))}"
+                "; if it is left over from an earlier cluster, start this node with an empty one; if those nodes have "
+                "lost their data instead, keep it and see docs/operations/recovery.md"
+            )
 
     def confirm_address(self, now: float) -> None:
         """Set ``is_address_confirmed`` if the peers have reached this node; call it after the node has started."""

@@ -94,11 +94,19 @@ class _Validator:
             limits=Limits(value_bytes=limits.value_bytes, pending_ops=limits.pending_ops, siblings=limits.siblings),
             insecure=settings.security.insecure,
             keys=str(self._origin.path.parent.absolute() / settings.security.keys) if settings.security.keys else "",
+            credentials_removed=self._credentials_removed(),
             faults_enabled=settings.faults.enabled,
             join=tuple(settings.cluster.join or ()),
             rejoin=settings.cluster.rejoin,
             client_domain=settings.node.client_domain or "",
         )
+
+    def _credentials_removed(self) -> bool:
+        security = self._settings.security
+        if security.credentials_removed and security.keys:
+            # A forgotten setting would open the node on the day that its credentials are missing.
+            raise self._origin.error(("security", "credentials_removed"), "cannot be combined with keys; remove one")
+        return security.credentials_removed
 
     def _listen(self) -> Listen:
         section = self._settings.listen

@@ -70,6 +70,7 @@ class NodeConfig:
     insecure: bool = False
     keys: str = ""
     """The directory of the cluster's credentials, or empty if the cluster is not secured."""
+    credentials_removed: bool = False
     faults_enabled: bool = False
     join: tuple[str, ...] = ()
     """The client addresses of the members that a new node contacts to join the cluster."""
@@ -208,7 +209,7 @@ class NodeConfig:
             "limits": {
                 "value_bytes": limits.value_bytes, "pending_ops": limits.pending_ops, "siblings": limits.siblings,
             },
-            "security": {"keys": self.keys, "insecure": self.insecure},
+            "security": {"keys": self.keys, "insecure": self.insecure, "credentials_removed": self.credentials_removed},
             "faults": {"enabled": self.faults_enabled},
         }  # fmt: skip
 

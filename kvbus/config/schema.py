@@ -160,10 +160,12 @@ class SecuritySection(Section):
     """``[security]``: the directory of the cluster's credentials (``keys``).
 
     Without credentials, ``insecure`` allows unencrypted connections on addresses other than loopback.
+    ``credentials_removed`` allows a data directory that has had credentials to be served without them.
     """
 
     insecure: bool = False
     keys: str = ""
+    credentials_removed: bool = False
 
 
 class FaultsSection(Section):

@@ -179,6 +179,11 @@ class Links:
             self.rejected_reason = f"no other member has accepted this node: {reason}"
             self.is_refused = not is_presumed
 
+    def record_misplacement(self, reason: str) -> None:
+        """Record that this node is among the nodes of another cluster. It rejects all clients until a link comes up."""
+        if not self._has_left:
+            self.rejected_reason, self.is_refused = reason, True
+
     def became_only_member(self) -> None:
         """Record that all other members were removed. No peer can accept this node any more, so it serves clients."""
         if not self._has_left:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any
 
 from kvbus.core.request import Call, DirectGet, NodeRequest, RequestColumns, ScanRequest
-from kvbus.core.types import Lsn, NodeIndex
+from kvbus.core.types import Lsn, NodeIndex, NodeMask
 from kvbus.errors import ClientError
 
 STOP_JOB = "stop"
@@ -64,6 +64,8 @@ class Tick:
     """The peers whose handshake this node has just accepted."""
     fencing_reasons: list[str] = field(default_factory=_new_list, init=False)
     """The reasons that peers gave for rejecting this process as a member."""
+    foreign_peers: NodeMask = field(default=0, init=False)
+    """The peers at whose addresses a node of another cluster has just answered."""
     offered_document: bytes = b""
     """An encoded topology document from a node that this node does not know as a member."""
     scans: list[ScanRequest] = field(default_factory=_new_list, init=False)
@@ -99,7 +101,7 @@ class Tick:
             self.links or self.peer_epochs or self.inbound_peers or self.fencing_reasons or self.offered_document
             or self.scans or self.node_requests or self.jobs or self.gossip or self.repairs or self.disconnected
             or self.append_failed or self.fell_silent or self.is_rebuilding or self.is_stopping
-            or self.topology_changed or self.has_left
+            or self.topology_changed or self.has_left or self.foreign_peers
         )  # fmt: skip
 
     @property

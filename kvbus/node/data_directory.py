@@ -17,7 +17,7 @@ from kvbus.core.topology import Topology
 from kvbus.core.topology.addresses import is_wildcard
 from kvbus.core.topology.changes import with_cp_modes
 from kvbus.core.topology.document import Document
-from kvbus.errors import ReadOnly
+from kvbus.errors import ConfigError, ReadOnly
 from kvbus.node.assembly import Assembly, layout
 from kvbus.node.identity import IdentityFile, do_not_wait
 from kvbus.node.shutdown_state import save_states, take_states
@@ -61,6 +61,13 @@ class DataDirectory:
         """
         self._disk, self._log = disk, log
         self._identity_file = IdentityFile(disk, config.data_dir, new_id)
+        stored = self._identity_file.read()
+        if stored is not None and stored.is_secured and not (config.keys or config.credentials_removed):
+            raise ConfigError(
+                f"{config.data_dir} belongs to a secured cluster, but this node has no credentials; restore [security] "
+                "keys (in Kubernetes, the Secret kvbus-keys), or set [security] credentials_removed = true to serve "
+                "the data to everybody"
+            )
         self._topology_file = TopologyFile(disk, config.data_dir, new_id)
         document, voter = self._topology_file.read(), ""
         if join is not None and (addresses := _members_to_contact(config, document)):
@@ -69,7 +76,9 @@ class DataDirectory:
         self.config = config if document is None else config.with_topology(document)
         self._reserved_space = ReservedSpace(disk)
         self.identity = self._reserved_space.write(
-            lambda: self._identity_file.start(config.cluster, config.name, layout(self.config), wall_ms, wait)
+            lambda: self._identity_file.start(
+                config.cluster, config.name, layout(self.config), wall_ms, wait, is_secured=bool(config.keys)
+            )
         )
         self.topology = topology_of(self.config, document)
         self.paxos_state = self._topology_file.start(self.topology.state, is_copy=self.identity.copy_of > 0)

@@ -96,6 +96,8 @@ class NodeIdentity:
     """The configured keyspaces that are typed."""
     placements: Mapping[str, str] = field(default_factory=dict[str, str])
     """The placement of each keyspace in the configuration file whose placement is not ``keys``."""
+    is_secured: bool = False
+    """Whether the node had credentials at its last start."""
     has_topology: bool = False
     """Whether ``topology.json`` defines the members. Versions that predate that file must not open the directory."""
     file_settings: Mapping[str, str] = field(default_factory=dict[str, str])
@@ -135,7 +137,14 @@ class IdentityFile:
             return None
 
     def start(
-        self, cluster: str, name: str, layout: str, wall_ms: int, wait: Callable[[float], object] = do_not_wait
+        self,
+        cluster: str,
+        name: str,
+        layout: str,
+        wall_ms: int,
+        wait: Callable[[float], object] = do_not_wait,
+        *,
+        is_secured: bool = False,
     ) -> NodeIdentity:
         """Create the identity of an empty directory or check the existing one, and durably increase the incarnation.
 
@@ -173,7 +182,7 @@ class IdentityFile:
                 "initial_members, partitions, replicas, copysets and raft_groups (omit any that were not set): they "
                 "cannot be changed in this version. Or copy the data with kvbus dump and load into a new cluster"
             )
-        started = replace(identity, incarnation=identity.incarnation + 1)
+        started = replace(identity, incarnation=identity.incarnation + 1, is_secured=is_secured)
         if identity.min_incarnation:
             # The lease would span the incarnations in between, which belong to another directory.
             incarnation = max(started.incarnation, identity.min_incarnation)
@@ -313,6 +322,7 @@ class IdentityFile:
             **({"peer_features": features} if features else {}),
             "joined": identity.joined,
             **({"filling": True} if identity.is_rebuilding else {}),
+            **({"secured": True} if identity.is_secured else {}),
             **({"copy_of": identity.copy_of} if identity.copy_of else {}),
             **({"rebuilt_in": identity.rebuilt_in} if identity.rebuilt_in else {}),
             **({"min_incarnation": identity.min_incarnation} if identity.min_incarnation else {}),
@@ -354,6 +364,7 @@ class IdentityFile:
                 rebuilt_in=_unsigned(fields.get("rebuilt_in", 0), _INCARNATION_BITS),
                 min_incarnation=_unsigned(fields.get("min_incarnation", 0), _INCARNATION_BITS),
                 former_ids=tuple(map(str, cast("list[str]", fields.get("former_ids", [])))),
+                is_secured=bool(fields.get("secured", False)),
                 has_topology=fields["format"] == _FORMAT_WITH_TOPOLOGY,
                 modes={str(name): str(mode) for name, mode in cast("dict[str, str]", fields.get("modes", {})).items()},
                 placements=dict(cast("dict[str, str]", fields.get("placements", {}))),

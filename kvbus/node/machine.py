@@ -295,7 +295,7 @@ class Node:
             self.links.record_removal()
         for reason in tick.fencing_reasons:
             self.links.record_rejection(reason)
-        if tick.links or tick.inbound_peers or tick.is_rebuilding:
+        if tick.links or tick.inbound_peers or tick.foreign_peers or tick.is_rebuilding:
             self._readiness.record_handshakes(tick)
             self._update_unsupported()
         if tick.is_rebuilding:

@@ -44,7 +44,7 @@ from kvbus.runtime.transport.sockets import check_addresses
 from kvbus.runtime.transport.zmq_transport import Addresses, ClientSide, NetworkSettings, PeerSide, ZmqTransport
 from kvbus.system.shell_quoting import shell_word
 
-_WARNING_EVENTS = ("clock_wrong", "damaged", "job_failed", "read_only")
+_WARNING_EVENTS = ("clock_wrong", "damaged", "job_failed", "not_accepted", "read_only")
 _WATCH_SECONDS = 1.0
 _DRAIN_SECONDS = 5.0
 _DRAIN_STEP_SECONDS = 0.01
@@ -98,6 +98,8 @@ class Server:
     def __init__(self, config: NodeConfig) -> None:
         self._config = config
         self._metrics = Metrics(partial(resources, config.data_dir))
+        # Read the credentials first, so that a mistyped path does not mark the data directory as secured.
+        self._keys = ClusterKeys(Path(config.keys)) if config.keys else None
         self._disk = OsDisk(config.data_dir)
         if config.rejoin:
             discard_former_member(self._disk, config, self._log_event)
@@ -113,6 +115,7 @@ class Server:
             logger.warning("configuration", reason=warning)
         self._config = self._directory.config
         self._stop = asyncio.Event()
+        self._logged_rejection = ""
         self._service_manager = ServiceManager(os.environ)
 
     def _join(self, members: Sequence[str], voter: str) -> tuple[Document, str]:
@@ -122,8 +125,8 @@ class Server:
 
     def _listen(self) -> socket:
         """Check that all ports are free, and return the bound HTTP socket."""
-        listen, keys = self._config.listen, self._config.keys
-        configurators = [ClusterKeys(Path(keys)).configure_server] if keys else []
+        listen = self._config.listen
+        configurators = [self._keys.configure_server] if self._keys else []
         check_addresses({"client": listen.client, "peer": listen.peer, "gossip": listen.gossip}, *configurators)
         return listen_http(listen.http)
 
@@ -159,7 +162,7 @@ class Server:
             Job(name=name, every_seconds=every, run=partial(driver.run_job, name))
             for name, every in assembly.step_jobs.items()
         ]
-        watch = Job(name="watch_directory", every_seconds=_WATCH_SECONDS, run=self._watch_directory)
+        watch = Job(name="watch_directory", every_seconds=_WATCH_SECONDS, run=partial(self._watch_directory, node))
         scheduler = Scheduler([*assembly.jobs, *step_jobs, watch], self._log_event)
         driver.on_new_job = lambda name, every: scheduler.add(
             Job(name=name, every_seconds=every, run=partial(driver.run_job, name))
@@ -229,8 +232,12 @@ class Server:
         has_data = partial(has_keys, engine, partitions=partitions)
         self._directory.record_modes(modes, lambda name: has_data(keyspaces[name]))
 
-    def _watch_directory(self) -> None:
-        """Exit if the data directory was moved or deleted, because writes acknowledged from then on would be lost."""
+    def _watch_directory(self, node: Node) -> None:
+        """Log a rejection by the peers. Exit if the data directory was moved or deleted, which would lose writes."""
+        rejection = node.links.rejected_reason if node.links.is_refused else ""
+        if rejection not in ("", self._logged_rejection):
+            self._log_event("not_accepted", {"data_dir": self._config.data_dir, "reason": rejection})
+        self._logged_rejection = rejection
         if not self._disk.is_in_place():
             self._fatal(ConfigError(f"{self._config.data_dir} was moved or deleted while the node ran; stop it first"))
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from kvbus.core.request import Call, ClientOrigin
 from kvbus.core.tick import Tick
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.node.flow_control.request_queue import RequestQueue
 
 
@@ -32,6 +32,7 @@ class Arrivals:
         self.peer_epochs: list[tuple[NodeIndex, int]] = []
         self.inbound_peers: list[NodeIndex] = []
         self.fencing_reasons: list[str] = []
+        self.foreign_peers: NodeMask = 0
         self.offered_document = b""
         self.jobs: list[str] = []
         self.gossip: list[bytes] = []
@@ -41,6 +42,7 @@ class Arrivals:
             self.links
             or self.inbound_peers
             or self.fencing_reasons
+            or self.foreign_peers
             or self.offered_document
             or self.frames
             or self._has_requests
@@ -61,6 +63,7 @@ class Arrivals:
         tick.frames, tick.links, tick.jobs, tick.gossip = self.frames, self.links, self.jobs, self.gossip
         tick.peer_epochs, tick.inbound_peers = self.peer_epochs, self.inbound_peers
         tick.fencing_reasons, tick.offered_document = self.fencing_reasons, self.offered_document
+        tick.foreign_peers = self.foreign_peers
         tick.is_rebuilding, tick.has_left = self.is_rebuilding, self.has_left
         self.is_rebuilding = False
         self._reset()

@@ -39,6 +39,8 @@ class PeerHandshakes:
                 initiator.remember_peers()
             if refusal.fences:
                 initiator.on_fenced(refusal.reason)
+            if refusal.is_foreign:
+                initiator.on_foreign_peer(acceptor_index)
             if refusal.is_outdated:
                 acceptor.receive_offer(initiator.assembly.handshake.offer())
             return False

@@ -282,6 +282,11 @@ class Process:
         self.arrivals.fencing_reasons.append(reason)
         self._process_input()
 
+    def on_foreign_peer(self, peer: NodeIndex) -> None:
+        """Report that a node of another cluster has answered at the address of ``peer``."""
+        self.arrivals.foreign_peers |= 1 << peer
+        self._process_input()
+
     def receive_offer(self, document: bytes) -> None:
         """Deliver the encoded topology document of a peer that this process does not know as a member."""
         self.arrivals.offered_document = document

@@ -40,6 +40,7 @@ class Refusal(NamedTuple):
         fences_receiver: The same applies to this node, because either node may have the wrong configuration.
         has_left: The member was force-removed or decommissioned, even if the sender does not know this.
         is_outdated: This node lacks the topology in which the sender joined, and asks the sender for it.
+        is_foreign: The two nodes belong to different clusters.
         min_incarnation: The lowest incarnation for the sender's next start, or 0 if its clock will provide one.
     """
 
@@ -49,6 +50,7 @@ class Refusal(NamedTuple):
     is_outdated: bool = False
     min_incarnation: int = 0
     fences_receiver: bool = False
+    is_foreign: bool = False
 
 
 def _has_other_clock(hello: Hello, known: KnownPeer) -> bool:
@@ -161,10 +163,18 @@ class Handshake:
             )
         if hello.cluster != local.cluster:
             return Refusal(
-                f"cluster {hello.cluster!r} is not {local.cluster!r}; correct [cluster] name or the member addresses"
+                f"cluster {hello.cluster!r} is not {local.cluster!r}; correct [cluster] name or the member addresses",
+                is_foreign=self._is_established(),
             )
         if hello.to not in ("", local.name):
             return Refusal(f"this is {local.name}, not {hello.to}; correct the address of {hello.to}")
+        has_left = hello.name in self._members and not self._is_member(hello.name) and hello.epoch <= self._epoch
+        if self._is_foreign(hello) and not has_left:
+            return Refusal(
+                f"the data directory of {hello.name} belongs to another cluster than that of {local.name}, although "
+                f"both are named {local.cluster!r}; check the data directories and the member addresses",
+                is_foreign=True,
+            )
         if hello.epoch > self._epoch and not self._is_member(hello.name):
             return Refusal(
                 f"{hello.name} joined in a topology that {local.name} has not received yet; if none of its known "
@@ -173,7 +183,7 @@ class Handshake:
             )
         if hello.name not in self._members or hello.name == local.name:
             return Refusal(f"{hello.name!r} is not another member of this cluster; correct [cluster] initial_members")
-        if not self._is_member(hello.name):
+        if has_left:
             return Refusal(
                 f"{hello.name} is no longer a member; let it join again with an empty data directory",
                 fences=True,
@@ -181,26 +191,15 @@ class Handshake:
             )
         self._claimed_features[hello.name] = hello.features
         known = self.known_peers.get(hello.name)
-        is_backup = hello.node_id in self.former_ids or local.node_id in hello.former_ids
         have_met = hello.knows == local.node_id or (known is not None and known.node_id == hello.node_id)
-        is_stranger = known is not None and hello.knows != "" and not (have_met or is_backup)
-        # Neither a node of another cluster nor one with a new data directory may stop a member from serving.
+        # A node with a new data directory must not stop a member from serving.
         fences = have_met and self.joined
-        if conflict := self._find_conflict(hello, is_stranger=is_stranger):
+        if conflict := self._find_conflict(hello):
             return Refusal(conflict, fences=fences, fences_receiver=have_met and hello.joined)
         needed = () if self._topology is None else self._topology.state.features
         if missing := [feature for feature in needed if feature not in hello.features]:
             lacks = f"{hello.name} lacks ({', '.join(missing)})"
             return Refusal(f"the cluster uses features that {lacks}; {how_to_get(missing)} there", fences=fences)
-        if is_stranger and min(hello.epoch, self._epoch) == 1:
-            # Neither node has the directory id that the other remembers for it. Within one cluster, that happens only
-            # if both data directories were replaced. This is possible after a membership change, so the check applies
-            # only if one node is still at epoch 1. It also excludes restored backups, which may date from before the
-            # change.
-            return Refusal(
-                f"{hello.name} belongs to another cluster that is also named {local.cluster!r}; stop one cluster, or "
-                "correct the member addresses"
-            )
         if known is not None and _has_other_clock(hello, known):
             return Refusal(
                 f"{hello.name} has a new or restored data directory, and its clock is far behind that of an earlier "
@@ -238,11 +237,24 @@ class Handshake:
         self.features[hello.name] = hello.features
         return None
 
-    def _find_conflict(self, hello: Hello, *, is_stranger: bool) -> str | None:
+    def _is_established(self) -> bool:
+        """Return whether this node is known to belong to a cluster. A new data directory may still join any."""
+        return self.joined or len(self._members) == 1
+
+    def _is_foreign(self, hello: Hello) -> bool:
+        """Return whether the sender remembers another node in this node's place, and shares no history with it."""
+        known = self.known_peers.get(hello.name)
+        if not hello.knows or (known is None and (self._is_member(hello.name) or not self._is_established())):
+            # One of the two may have a new data directory.
+            return False
+        own_ids = {self._local_hello.node_id, *self.former_ids, *([known.node_id] if known else [])}
+        return own_ids.isdisjoint([hello.knows, hello.node_id, *hello.former_ids])
+
+    def _find_conflict(self, hello: Hello) -> str | None:
         """Describe a conflict between the sender's configuration file and this node's, or return None."""
         local = self._local_hello
         outdated = [each.name for each in (hello, local) if FILE_KEYSPACES not in each.features]
-        is_comparable = hello.cluster_agreement == local.cluster_agreement and not (outdated or is_stranger)
+        is_comparable = hello.cluster_agreement == local.cluster_agreement and not outdated
         if is_comparable and self._topology is not None:
             if hello.epoch > self._epoch:
                 # The sender has the newer topology, so its check decides. A link needs the consent of both ends.

@@ -33,6 +33,8 @@ OUTDATED = 6
 """Follows a REFUSED, and asks the refused node for its topology document."""
 MIN_INCARNATION = 7
 """Follows a FENCED, and gives the refused node the lowest incarnation for its next start, as a u32."""
+FOREIGN = 8
+"""Follows a REFUSED, and says that the two nodes belong to different clusters."""
 FILLS = 1
 """A flag of WELCOME: the receiver's data directory replaces another one, so the receiver must rebuild its data."""
 

@@ -20,7 +20,7 @@ import zmq
 from kvbus.cluster.paxos import DOCUMENT
 from kvbus.core.tick import Tick
 from kvbus.core.topology.features import FRAGMENTS
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import PeerProtocolError
 from kvbus.runtime.transport.dialing import Dialer
 from kvbus.runtime.transport.sockets import Log, SocketSettings, has_message, open_socket, plain_send
@@ -29,6 +29,7 @@ from kvbus.wire.handshake import Handshake, Refusal
 from kvbus.wire.peer_fragments import FRAGMENT, IncomingFragments, fragments_of
 from kvbus.wire.peer_frames import (
     FENCED,
+    FOREIGN,
     HELLO,
     LEFT,
     MAX_FRAME_BYTES,
@@ -114,6 +115,7 @@ class PeerPort:
         self._peer_epochs: list[tuple[NodeIndex, int]] = []
         self._reached_by: list[NodeIndex] = []
         self._fences: list[str] = []
+        self._foreign_peers: NodeMask = 0
         # The refused connections that were asked for their topology document, and the latest document that one sent.
         self._document_requests: set[bytes] = set()
         self._offer = b""
@@ -157,6 +159,7 @@ class PeerPort:
         tick.peer_epochs, self._peer_epochs = self._peer_epochs, []
         tick.inbound_peers, self._reached_by = self._reached_by, []
         tick.fencing_reasons, self._fences = self._fences, []
+        tick.foreign_peers, self._foreign_peers = self._foreign_peers, 0
         tick.offered_document, self._offer = self._offer, b""
         tick.is_rebuilding, self.is_rebuilding = self.is_rebuilding, False
         tick.has_left, self.has_left = self.has_left, False
@@ -250,7 +253,7 @@ class PeerPort:
                 self._send_hello(peer, link, now)
             if link.dialer.poll(now, is_connected=link.connected, is_accepted=link.up):
                 self._disconnected(peer, link)
-        return bool(self._changes or self._fences or self.has_left)
+        return bool(self._changes or self._fences or self._foreign_peers or self.has_left)
 
     def close(self) -> None:
         """Close every socket."""
@@ -289,6 +292,8 @@ class PeerPort:
             elif frame[:1] in (bytes([REFUSED]), bytes([FENCED]), bytes([LEFT])):
                 self._on_refusal(self._names[peer], frame[0], frame[1:].decode(errors="replace"))
                 self._mark_down(peer, "refused")
+            elif frame == bytes([FOREIGN]):
+                self._foreign_peers |= 1 << peer
             elif frame == bytes([OUTDATED]):
                 self._send_offer(link)
             elif frame[:1] == bytes([MIN_INCARNATION]) and self._handshake.handle_min_incarnation(
@@ -421,6 +426,8 @@ class PeerPort:
         self._answer(routing_id, encode_refusal(refusal.reason, refusal.fences, refusal.has_left))
         if refusal.min_incarnation:
             self._answer(routing_id, bytes([MIN_INCARNATION]) + refusal.min_incarnation.to_bytes(4, "little"))
+        if refusal.is_foreign:
+            self._answer(routing_id, bytes([FOREIGN]))
         if refusal.is_outdated:
             if len(self._document_requests) >= _MAX_CONNECTIONS:
                 self._document_requests.clear()

@@ -100,6 +100,8 @@ def test_invalid_hello_is_rejected_with_a_fix_counted_and_logged(cluster: LocalC
     for fix, hello in wrong.items():
         is_fenced = (hello.version, hello.cluster, hello.name) == (good.version, good.cluster, good.name)
         assert fix in _refusal(stranger, hello.encode(), kind=FENCED if is_fenced else REFUSED)
+        if hello.cluster != good.cluster:
+            assert stranger.receive_frames() == [b"\x08"]
         assert cluster.says("n1", fix)
     assert cluster.metric("n1", "kvbus_peer_refusals_total") - before == len(wrong)
 

@@ -8,6 +8,7 @@ import pytest
 
 from kvbus.config.loader import NodeConfig
 from kvbus.core.topology.changes import add_member, set_weight
+from kvbus.errors import ConfigError
 from kvbus.node.data_directory import DataDirectory, topology_of
 from kvbus.sim.disk import MemoryDisk
 from tests.unit.node.founders import FIRST, FOUNDERS, WALL_MS, Members, member
@@ -46,3 +47,15 @@ def test_returning_member_keeps_its_assigned_weight() -> None:
     after = add_member(document, member("n3", "b"), "another")
     assert after.entries[2].member == replace(member("n3", "b"), weight=2.0)
     assert after.goal == document.goal
+
+
+def test_secured_directory_needs_credentials_until_they_are_explicitly_removed() -> None:
+    disk, members, insecure = MemoryDisk(), Members(FIRST), replace(FIRST, insecure=True)
+    for _ in range(2):
+        start(disk, insecure, members)
+        start(disk, replace(insecure, keys="keys"), members)
+        for config in (FIRST, insecure, replace(insecure, join=("tcp://n1:1",))):
+            with pytest.raises(ConfigError, match="belongs to a secured cluster"):
+                start(disk, config, members)
+        start(disk, replace(insecure, credentials_removed=True), members)
+    assert members.asked == []

@@ -182,3 +182,21 @@ def test_new_member_with_a_reused_name_is_not_mistaken_for_the_old_one() -> None
     shake.topology_changed()
     assert shake.known_peers == {}
     assert shake.check_hello(replace(PEER, node_id="id9", incarnation=1, epoch=3)) is None
+
+
+@pytest.mark.parametrize("epoch", [1, 2])
+def test_unknown_node_that_remembers_another_directory_here_is_foreign(epoch: int) -> None:
+    leftover = replace(PEER, name="n3", epoch=epoch, knows="id8")
+    refused = handshake().check_hello(leftover)
+    assert refused.is_foreign
+    assert "empty" not in refused.reason
+    # The receiver may instead be a restored backup, or a member whose directory was emptied.
+    assert not handshake().check_hello(replace(leftover, former_ids=("id1",))).is_foreign
+    assert not Handshake(OWN, MEMBERS, {}, joined=False).check_hello(leftover).is_foreign
+    assert not Handshake(replace(OWN, former_ids=("id8",)), MEMBERS, {}, joined=True).check_hello(leftover).is_foreign
+
+
+def test_another_cluster_name_is_foreign_unless_the_receiver_is_new() -> None:
+    hello = replace(PEER, cluster="d")
+    assert handshake().check_hello(hello).is_foreign
+    assert not Handshake(OWN, MEMBERS, {}, joined=False).check_hello(hello).is_foreign
