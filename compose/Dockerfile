@@ -1,5 +1,5 @@
 # docker build --file compose/Dockerfile --tag kvbus .
-FROM docker.io/library/python:3.11-slim AS build
+FROM docker.io/library/python:3.14-slim AS build
 # For kvbus autoscale in Kubernetes: --build-arg EXTRAS=speed,gateway,s3,kubernetes
 ARG EXTRAS=speed,gateway,s3
 WORKDIR /source
@@ -9,7 +9,7 @@ RUN sed '/^ /d; s/ *\\$//' requirements.lock > /versions.txt \
     && python -m venv /opt/kvbus \
     && /opt/kvbus/bin/pip install --no-cache-dir --constraint /versions.txt ".[$EXTRAS]"
 
-FROM docker.io/library/python:3.11-slim
+FROM docker.io/library/python:3.14-slim
 # The base image has no bytecode, and the user kvbus cannot write any. Each health check would compile its imports again.
 RUN python -m compileall -q -x '/(site-packages|tests?)/' "$(python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
 COPY --from=build /opt/kvbus /opt/kvbus

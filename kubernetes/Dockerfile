@@ -1,5 +1,5 @@
 # The image for the manifests in this directory. It installs the kvbus wheel that you put next to this file.
-FROM docker.io/library/python:3.11-slim
+FROM docker.io/library/python:3.14-slim
 COPY kvbus-*.whl /tmp/
 RUN python -m venv /opt/kvbus \
     && /opt/kvbus/bin/pip install --no-cache-dir "$(echo /tmp/kvbus-*.whl)[speed,gateway,kubernetes,s3]" \
