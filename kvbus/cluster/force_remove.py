@@ -31,19 +31,25 @@ _MAX_WAIT_SECONDS = 2.0
 class Report(NamedTuple):
     """A member's report on its replicas under the topology of ``epoch``.
 
-    The report says whether the member's AP replicas are being rebuilt, and gives the state of its replica in each Raft
-    group.
+    The report says whether the member's AP replicas are being rebuilt and whether its disk is full. It also gives the
+    state of the member's replica in each Raft group.
     """
 
     epoch: int
     is_rebuilding: bool
     groups: Mapping[int, ReplicaState]
+    is_full: bool = False
 
     def encode(self, query_id: int) -> bytes:
         """Return the frame that answers the query with the id ``query_id``."""
         groups = [[group_number, *state] for group_number, state in self.groups.items()]
         fields = {"id": query_id, "epoch": self.epoch, "rebuilding": self.is_rebuilding, "groups": groups}
-        return bytes([REPORT]) + json.dumps(fields).encode()
+        return bytes([REPORT]) + json.dumps({**fields, "full": self.is_full}).encode()
+
+
+def query_frame(query_id: int) -> bytes:
+    """Return the frame that asks a member for a report."""
+    return bytes([QUERY]) + json.dumps(query_id).encode()
 
 
 def decode_report(frame: bytes) -> tuple[int, Report]:
@@ -54,15 +60,15 @@ def decode_report(frame: bytes) -> tuple[int, Report]:
     """
     fields = json.loads(frame[1:])
     groups = {int(group_number): ReplicaState(*map(int, state)) for group_number, *state in fields["groups"]}
-    return int(fields["id"]), Report(int(fields["epoch"]), bool(fields["rebuilding"]), groups)
+    return int(fields["id"]), Report(int(fields["epoch"]), bool(fields["rebuilding"]), groups, bool(fields.get("full")))
 
 
-def local_report(epoch: int, modes: Mapping[str, Mode]) -> Report:
+def local_report(epoch: int, modes: Mapping[str, Mode], *, is_full: bool = False) -> Report:
     """Return this node's report."""
     is_rebuilding = any(data_state_of(mode) is DataState.REBUILDING for mode in modes.values())
     # At most one mode has Raft groups. A mode that does not inherit from the ``Mode`` protocol may lack the method.
     states = [mode.replica_states() for mode in modes.values() if hasattr(mode, "replica_states")]
-    return Report(epoch, is_rebuilding, {group: state for each in states for group, state in each.items()})
+    return Report(epoch, is_rebuilding, {group: state for each in states for group, state in each.items()}, is_full)
 
 
 class ForceRemoval:
@@ -103,7 +109,7 @@ class ForceRemoval:
             self.poll_at = now + _POLL_SECONDS
             self.record_report(self._links.me, local_report(self._topology.epoch, self._modes), now)
             for node in self._topology.state.current_members():
-                send(node, bytes([QUERY]) + json.dumps(self.query_id).encode())
+                send(node, query_frame(self.query_id))
 
     def record_report(self, member: NodeIndex, report: Report, now: float) -> None:
         """Record a member's report."""

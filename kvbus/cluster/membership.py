@@ -4,7 +4,7 @@ The node derives its remaining work from the newest document and the data that i
 interruption. The node proposes these changes itself:
 
 - It registers its voter id, which identifies the Paxos state in its data directory.
-- It takes ownership of the partitions that it has copied.
+- It takes ownership of the partitions that it has copied, if their quorums allow it (see :mod:`.growth`).
 - It finishes the moves for which it has all data.
 - It leaves the cluster when it is being decommissioned and holds no more data.
 
@@ -20,8 +20,9 @@ from math import ceil, inf
 from random import Random
 
 from kvbus.cluster.change_requests import KEYSPACE_OPERATIONS, ChangeRequests
-from kvbus.cluster.force_remove import QUERY, REPORT, ForceRemoval, decode_report, local_report
+from kvbus.cluster.force_remove import QUERY, REPORT, ForceRemoval, Report, decode_report, local_report, query_frame
 from kvbus.cluster.gossip import GOSSIP_JOB
+from kvbus.cluster.growth import adds_replica, keeps_quorums
 from kvbus.cluster.paxos import (
     ACCEPT,
     ACCEPTED,
@@ -32,7 +33,9 @@ from kvbus.cluster.paxos import (
     Paxos,
     announcement_frame,
 )
+from kvbus.cluster.readiness import Readiness
 from kvbus.cluster.self_removal import SelfRemoval
+from kvbus.core.quorum import mask_of
 from kvbus.core.request import Call
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import changes
@@ -40,6 +43,7 @@ from kvbus.core.topology.document import Document, decode_document
 from kvbus.core.types import NodeIndex
 from kvbus.errors import BadRequest, ClientError, NoQuorum, Overloaded, PeerProtocolError, Unsupported
 from kvbus.ports.mode import Mode, ModeContext
+from kvbus.store.disk_reserve import reserve_of
 
 DOCUMENT_ACK = 0x31
 """The kind of the frame that reports the epoch of its sender's document."""
@@ -96,6 +100,7 @@ class Membership:
         rng: Random,
         modes: Mapping[str, Mode],
         change_requests: ChangeRequests,
+        readiness: Readiness,
         is_started_by_join: bool = False,
     ) -> None:
         self._is_started_by_join = is_started_by_join
@@ -106,6 +111,10 @@ class Membership:
         self._change_requests = change_requests
         self._metrics = context.metrics
         self._paxos = paxos
+        self._readiness = readiness
+        self._engine, self._reserve = context.engine, reserve_of(context.engine)
+        # The latest report of each peer. The node asks for reports while it is about to add a replica to a partition.
+        self._reports: dict[NodeIndex, Report] = {}
         # The epoch of the document that each peer is known to have.
         self._peer_epochs: dict[NodeIndex, int] = {}
         self._announce_at = 0.0
@@ -346,11 +355,12 @@ class Membership:
                 for self_removal in self._self_removals.values():
                     self_removal.record_response(peer)
             elif frame[0] == QUERY:
-                self._send(
-                    out, peer, local_report(self._topology.epoch, self._modes).encode(int(json.loads(frame[1:])))
-                )
+                is_full = self._engine.read_only or self._reserve.is_reached or self._reserve.is_exhausted
+                report = local_report(self._topology.epoch, self._modes, is_full=is_full)
+                self._send(out, peer, report.encode(int(json.loads(frame[1:]))))
             elif frame[0] == REPORT:
                 query_id, report = decode_report(frame)
+                self._reports[peer] = report
                 for removal in self._force_removals.values():
                     if removal.query_id == query_id:
                         removal.record_report(peer, report, now)
@@ -390,6 +400,7 @@ class Membership:
             self._announce_to_outdated(out)
 
     def _apply_document(self, document: Document, out: Effects) -> None:
+        self._readiness.record_document(document, self._paxos.state.voter)
         self._topology.update(self._change_requests.with_served_modes(document))
         self._links.grow(len(document.entries))
         self.is_draining = self.is_draining and document.entries[self._me].is_leaving
@@ -414,9 +425,11 @@ class Membership:
         if document.epoch > self._topology.epoch:
             # The modes still report their progress under an older document.
             return
-        self._rebalance_estimate.update(
-            len(changes.partitions_to_copy(document, self._me)) - len(self._copied_partitions(document)), now
-        )
+        to_copy = changes.partitions_to_copy(document, self._me)
+        self._rebalance_estimate.update(len(to_copy) - len(self._copied_partitions(document)), now)
+        if any(adds_replica(document, partition) for partition in to_copy):
+            for node in document.current_members():
+                self._send(out, node, query_frame(0))
         if not self._is_proposing and (change := self._next_automatic_change(document, now)) is not None:
             self._is_proposing = True
             self._paxos.changes.append(Change(partial(self._apply_if_confirmed, change), self._automatic_change_done))
@@ -437,6 +450,7 @@ class Membership:
         )
         if now < self._report_progress_at:
             finished, copied = finished if finished == incoming else [], copied if copied == to_copy else []
+        copied = self._keeping_quorums(copied) if copied else []
         if finished or copied:
             return partial(changes.advance_moves, target=me, finished=finished, copied=copied)
         if entry.is_leaving and all(mode.holds_nothing() for mode in modes):
@@ -448,6 +462,18 @@ class Membership:
             if not any(mode.pending() for mode in modes):
                 return partial(changes.finish_decommission, node=me)
         return None
+
+    def _keeping_quorums(self, partitions: Sequence[int]) -> list[int]:
+        """Return the ``partitions`` whose quorums can still be met when this node becomes an owner."""
+        topology = self._topology
+        peers = mask_of([peer for peer, epoch in self._peer_epochs.items() if epoch >= topology.epoch])
+        peers &= self._links.reachable()
+        has_raft_groups = self._change_requests.raft_mode(topology.state) is not None
+        return [
+            partition
+            for partition in partitions
+            if keeps_quorums(topology, partition, self._me, peers, self._reports, has_raft_groups=has_raft_groups)
+        ]
 
     def stats(self) -> dict[str, int]:
         """Return this node's rebalancing progress."""

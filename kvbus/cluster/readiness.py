@@ -17,6 +17,7 @@ from kvbus.core.links import Links
 from kvbus.core.quorum import majority, mask_of
 from kvbus.core.tick import Tick
 from kvbus.core.topology import Topology
+from kvbus.core.topology.document import FIRST_EPOCH, Document
 from kvbus.core.types import NodeIndex, NodeMask
 
 _INBOUND_WAIT_SECONDS = 60.0
@@ -55,6 +56,19 @@ class Readiness:
         # True once the peers have shown that this node's address works. If a peer cannot connect after that, the
         # problem is assumed to be the peer's, and this node stays ready.
         self.is_address_confirmed = False
+        # The epoch of this process's previous topology, if the member has had no other data directory since, or else 0.
+        self.same_directory_since = 0
+
+    def record_document(self, document: Document, voter: str) -> None:
+        """Record the document that is about to replace the node's topology. ``voter`` is the directory's voter id.
+
+        An emptied or restored directory gets a new voter id, so an id that both documents register proves that the
+        directory is the same. The first document registers no ids, and the second has the ids that voted for it.
+        """
+        previous = self._topology.state
+        documents = [document] if document.epoch == FIRST_EPOCH + 1 else [previous, document]
+        is_same = all(each.entries[self._links.me].voter == voter != "" for each in documents)
+        self.same_directory_since = previous.epoch if is_same and not self.is_rebuilding else 0
 
     def record_handshakes(self, tick: Tick) -> None:
         """Record the handshakes in ``tick``, the input of one step of the node."""

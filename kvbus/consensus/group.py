@@ -282,8 +282,9 @@ class Group:
             output.ready_reads += self.confirmed_reads.popleft()[1]
 
     def accepts_proposals(self, now: float) -> bool:
-        """Return whether this replica is the leader and no leader transfer is in progress."""
-        return self.leader_state is not None and not self.leader_state.is_transferring(now)
+        """Return whether this replica is the leader, its group has formed, and no leader transfer is in progress."""
+        state = self.leader_state
+        return state is not None and not state.is_transferring(now) and not state.is_forming(now)
 
     def has_follower_needing_snapshot(self, peers: NodeMask) -> bool:
         """Return whether this replica is the leader and a follower in ``peers`` needs a snapshot."""
@@ -553,7 +554,7 @@ class Group:
 
         See :meth:`.Progress.is_promoted`.
         """
-        if self.accepts_proposals(now) and (learners := leader_state.new_learners()):
+        if not leader_state.is_transferring(now) and (learners := leader_state.new_learners()):
             with suppress(ReadOnly):
                 index = self.propose([b""], output)
                 for follower in learners:

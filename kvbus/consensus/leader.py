@@ -24,6 +24,8 @@ _MAX_IN_FLIGHT_ENTRIES = 8192
 """The maximum number of unacknowledged entries in flight to one follower."""
 _MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 0.2, 5.0
 """The bounds of the backoff, in seconds, before entries that a follower has not accepted are sent again."""
+_MAX_FORMING_SECONDS = 3.0
+"""How long the first leader of a group waits for all followers to become voters. One of them may have failed."""
 
 
 class Timing(NamedTuple):
@@ -150,6 +152,17 @@ class LeaderState:
         Congestion can delay the successor's election, which would overwrite the entries proposed in the meantime.
         """
         return now < self.transfer_deadline + (0.0 if self.successor is None else self._delays.get(self.successor, 0.0))
+
+    def is_forming(self, now: float) -> bool:
+        """Return whether this leader was elected as a learner, as in a new group, and a follower is not a voter yet.
+
+        Such a group cannot elect another leader without this one, so it should not acknowledge writes yet.
+        """
+        return (
+            self.learner_generation > 0
+            and now < self.elected_at + _MAX_FORMING_SECONDS
+            and any(each.learner_generation or not each.match_index for each in self.progress.values())
+        )
 
     def queue_read(self, token: object) -> None:
         """Queue a read until a quorum acknowledges a heartbeat round that starts after this call."""

@@ -366,6 +366,7 @@ def assemble(
         rng=rng,
         modes=registry.modes,
         change_requests=_change_requests(config, identity, context, feature_gate, registry),
+        readiness=readiness,
         is_started_by_join=bool(config.join),
     )
     node = Node(

@@ -92,8 +92,10 @@ class DataDirectory:
             self.config = config.with_topology(restored)
             self.topology.update(restored)
         self._reserved_space.reserve(self.paxos_state.document)
-        if voter:
-            self.paxos_state = self.paxos_state if self.identity.copy_of else replace(self.paxos_state, voter=voter)
+        if voter and not self.identity.copy_of:
+            self.paxos_state = replace(self.paxos_state, voter=voter)
+        # A copy stores its new voter id at once, because a later start may no longer know that the directory is a copy.
+        if voter or (self.identity.copy_of and self._topology_file.voter):
             self.save_topology(self.paxos_state)
 
     def check_settings(self, config: NodeConfig) -> list[str]:

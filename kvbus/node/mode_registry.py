@@ -125,7 +125,12 @@ class ModeRegistry:
     def _create(self, name: str, plugin: ModePlugin) -> None:
         self.capabilities[name] = capabilities_of(plugin)
         # A rebuild may have begun or ended since the node started.
-        self.modes[name] = plugin.create(replace(self._context, is_filling=self._readiness.is_rebuilding))
+        context = replace(
+            self._context,
+            is_filling=self._readiness.is_rebuilding,
+            unused_in_epoch=self._readiness.same_directory_since,
+        )
+        self.modes[name] = plugin.create(context)
         self.operations[name] = plugin.operations
         self.frame_modes |= dict.fromkeys(plugin.frame_kinds, name)
 

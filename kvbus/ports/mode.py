@@ -130,6 +130,8 @@ class ModeContext:
     """
     raft_log_bytes: int | None = None
     """The memory budget for the entries of all Raft logs, or None for the mode's default."""
+    unused_in_epoch: int = 0
+    """If this member has certainly never run the mode, the epoch of its last topology without the mode, or else 0."""
 
     @property
     def is_rebuilding(self) -> bool:

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
+from kvbus.cluster.readiness import Readiness
 from kvbus.consensus import quorum
 from kvbus.consensus.group import Group
 from kvbus.consensus.leader import LeaderState
 from kvbus.consensus.messages import AppendResponse, HeartbeatResponse, Message, Output, VoteResponse
 from kvbus.core.types import Lsn, NodeIndex
+from kvbus.torture.plan import SWARM
 from kvbus_modes.cp.raft import entries, snapshots
+from kvbus_modes.cp.replicas import Replicas
 from kvbus_modes.cp.requests.dispatch import Dispatcher
 from kvbus_modes.cp.requests.forward_server import ForwardServer
 from kvbus_modes.cp.requests.read_index_reads import ReadIndexReads
@@ -107,6 +111,28 @@ def learners_count() -> None:
     replace_method(quorum.VoteTally, "add_vote", lambda self, member, _: is_won_with(self, member, False))
 
 
+def emptied_replica_votes() -> None:
+    """A node without Raft logs assumes that it has never voted, even if its data directory was emptied."""
+    original = Replicas.start
+
+    def start(self: Replicas, now: float) -> None:
+        if not self._log.groups():
+            self._context = replace(self._context, unused_in_epoch=self._context.topology.epoch)
+            self._demote_to_learner = lambda group_id: True
+        original(self, now)
+
+    replace_method(Replicas, "start", start)
+
+
+def voter_id_unchecked() -> None:
+    """A node that learns of the first CP keyspace trusts its data directory unless a peer has demanded a rebuild."""
+
+    def record_document(self: Readiness, document: object, voter: str) -> None:
+        self.same_directory_since = 0 if self.is_rebuilding else self._topology.epoch
+
+    replace_method(Readiness, "record_document", record_document)
+
+
 def cas_unchecked() -> None:
     """A cas writes regardless of the current revision."""
     original = entries.decode
@@ -169,6 +195,15 @@ MUTANTS = [
     Mutant(
         "raft-learners-count", "two emptied replicas elect a leader", learners_count,
         test="tests/sim/cp/test_cp_rebuild.py::test_two_replaced_disks_form_no_majority_while_the_third_node_is_down",
+    ),
+    Mutant(
+        "raft-emptied-replica-votes", "an emptied replica starts as a voter", emptied_replica_votes, _REPLACED,
+        theme=SWARM,
+    ),
+    Mutant(
+        "raft-voter-id-unchecked", "a restored directory starts new replicas as voters", voter_id_unchecked,
+        test="tests/sim/keyspaces/test_first_cp_keyspace.py"
+        "::test_directory_from_before_the_keyspace_does_not_vote_a_write_away",
     ),
     Mutant(
         "raft-vote-not-durable", "a vote is sent before it is durable", _send_at_once(VoteResponse),

@@ -11,3 +11,9 @@ from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
 def no_anti_entropy(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable anti-entropy, so that tests can observe how reads and repairs handle diverged replicas."""
     monkeypatch.setattr(AntiEntropy, "exchange", lambda self, peer, out, kind: None)
+
+
+@pytest.fixture
+def as_learners(monkeypatch):
+    """Start the replicas of new Raft groups as learners, as earlier releases do."""
+    monkeypatch.setattr("kvbus.cluster.readiness.Readiness.record_document", lambda *arguments: None)

@@ -82,7 +82,8 @@ def add(
 ) -> None:
     """Add a keyspace.
 
-    All nodes serve the keyspace immediately. Nodes that join later also serve it.
+    All nodes serve the keyspace, including those that join later. You can add a cluster's first CP keyspace only while
+    all members are up, and its first requests wait a second or two for the Raft elections.
     """
     # Older nodes accept only lower case.
     mode = match_mode(mode, BUILT_IN)

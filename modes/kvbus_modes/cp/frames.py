@@ -44,6 +44,8 @@ SUPPORTS_READ_INDEX = 1
 """A flag of RAFT, HEARTBEATS and HEARTBEAT_ANSWERS: the sender supports READ_INDEX. Older releases ignore the flag."""
 DISK_FULL = 2
 """A flag of the same frames: the sender has no room for new data. Older releases ignore the flag."""
+REACHES_ALL, REACHES_SOME = 4, 8
+"""Flags of HEARTBEAT_ANSWERS: the sender has links to all members, or only to some. Older releases set neither."""
 SHORT = 1
 """A flag for short responses, which carry one revision for all operations.
 

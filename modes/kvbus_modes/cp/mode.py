@@ -99,7 +99,7 @@ class CpMode(Mode):
         now, replicas, reads = tick.now, self._replicas, self._read_index_reads
         if self._sweep_at is None:
             replicas.start(now)
-            self._catching_up = list(self.groups.values())
+            self._catching_up = [] if self._context.unused_in_epoch else list(self.groups.values())
             self._sweep_at = now
         elif tick.topology_changed:
             for group_id in replicas.rebalancer.apply_topology(now, replicas.output):

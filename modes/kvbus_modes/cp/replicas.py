@@ -72,7 +72,7 @@ class Replicas:
         self._links = context.links
         # The output of all groups, which accumulates until the end of the step.
         self.output = Output()
-        self._outbox = Outbox(context.engine, context.topology)
+        self._outbox = Outbox(context.engine, context.topology, context.links)
         log = context.engine.raft_log
         self._log, self._archive = log, archive_of(log)
         # The replicas that may have lost votes and whose demotion to learner is not in the log yet.
@@ -129,6 +129,9 @@ class Replicas:
     def start(self, now: float) -> None:
         """Start all replicas and their election timers."""
         may_have_lost_votes = self._log.lost_votes or self._context.is_rebuilding or self._context.is_copy
+        if self._context.unused_in_epoch and not self._log.groups():
+            self.rebalancer.create_voters(self._context.unused_in_epoch)
+            may_have_lost_votes = False
         self.rebalancer.apply_topology(now, self.output, may_have_lost_votes=may_have_lost_votes)
         if may_have_lost_votes:
             self._unrecorded_lost_votes = dict.fromkeys(self.rebalancer.replicas_with_votes())
@@ -343,6 +346,8 @@ class Replicas:
                 if group.leader_state is None or type(message) is not AppendResponse:
                     self.mark_unsynced(group_id)
             return
+        if head.kind == frames.HEARTBEAT_ANSWERS:
+            self.leader_transfer.peer_flags[peer] = head.flags
         messages = unpack_heartbeats(payload) if head.kind == frames.HEARTBEATS else unpack_heartbeat_responses(payload)
         for group_id, message in messages:
             if (group := self.groups.get(group_id)) is not None and self._is_member(peer, group_id, head.epoch):

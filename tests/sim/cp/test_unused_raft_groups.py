@@ -10,6 +10,8 @@ from tests.sim.rebalancing import finish, wait_for
 from tests.sim.restarts import start_with
 from tests.sim.switches import Command, cluster, served, switch
 
+pytestmark = pytest.mark.usefixtures("as_learners")
+
 
 def after_failed_switch(nodes=3):
     """Return a cluster in which n3 died before the Raft groups of the first switch to CP could form."""

@@ -11,6 +11,9 @@ If the source is lost or rebuilding, the target reconciles with all other owners
 interruption, and they then transfer only the missing records. The target sends nothing, because the source's disk may
 be full.
 
+An added replica has no source. It reconciles with a majority of the former owners, overall and in its own data centre.
+These owners have every write that a majority has acknowledged, so the takeover does not wait for a failed owner.
+
 If the source is corrupt, another owner supplies the copy. At the takeover, the source sends the records that it can
 still read, and the target reconciles with all other owners. If the target's own replica is corrupt, the target drops
 that replica and starts again.
@@ -25,10 +28,11 @@ from dataclasses import dataclass, field
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
 from kvbus.core.pacing import WorkKind
+from kvbus.core.quorum import majority, mask_of
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.topology.changes import partitions_to_copy, source_of
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
 from kvbus_modes.ap.repair.anti_entropy_frames import CHANGED, LACKS, LIST_ID_BYTES, numbers
@@ -53,6 +57,10 @@ class _Progress:
     change_list_ids: dict[tuple[NodeIndex, int], bytes] = field(default_factory=dict[tuple[NodeIndex, int], bytes])
     # The peers that have sent all their readable records since the takeover.
     drained_peers: set[NodeIndex] = field(default_factory=set[NodeIndex])
+    # The drained peers whose replicas were complete.
+    complete_peers: NodeMask = 0
+    # The partition's owners before the takeover, or 0 if the move has restarted since.
+    former_owners: NodeMask = 0
     corrupt_peers: set[NodeIndex] = field(default_factory=set[NodeIndex])
     # Whether the local replica must be dropped before the move continues.
     is_locally_corrupt: bool = False
@@ -93,7 +101,9 @@ class Rebalancer:
         self._progress = {each: self._progress.get(each) or _Progress() for each in (*takeovers, *incoming)}
         self.copied.intersection_update(self._progress)
         for partition in incoming:
-            self._progress[partition].drained_peers.clear()
+            progress = self._progress[partition]
+            progress.drained_peers.clear()
+            progress.complete_peers, progress.former_owners = 0, mask_of(self._topology.owners[partition])
         for partition in list(takeovers):
             self._finish_takeover_if_drained(partition)
         for peer in sorted({peer for partition in takeovers for peer in self._sources(partition)}):
@@ -195,17 +205,27 @@ class Rebalancer:
                 continue
             if self._progress.get(partition) is progress:
                 progress.drained_peers.add(peer)
-                is_enough = is_complete and not progress.was_locally_corrupt
-                self._finish_takeover_if_drained(
-                    partition, is_enough and self._ownership.pending_takeovers.get(partition) == peer
-                )
+                if is_complete and not progress.was_locally_corrupt:
+                    progress.complete_peers |= 1 << peer
+                self._finish_takeover_if_drained(partition)
         return b""
 
-    def _finish_takeover_if_drained(self, partition: int, has_all: bool = False) -> None:
+    def _has_enough(self, partition: int, progress: _Progress) -> bool:
+        """Return whether the takeover needs no further peer, because it has the source's data or a majority's."""
+        if (source := self._ownership.pending_takeovers[partition]) is not None:
+            return bool(progress.complete_peers >> source & 1)
+        others = self._topology.groups[self._topology.group_of[partition]].without(self._me)
+        # An added replica leaves all former owners in place, unlike the replacement of a lost one.
+        return others.mask == progress.former_owners and all(
+            (progress.complete_peers & owners).bit_count() >= majority(owners)
+            for owners in (others.mask, others.dc_masks.get(self._links.dc) or others.mask)
+        )
+
+    def _finish_takeover_if_drained(self, partition: int) -> None:
         progress = self._progress[partition]
         if partition not in self._ownership.pending_takeovers or progress.is_locally_corrupt:
             return
-        if not has_all and self._sources(partition):
+        if not self._has_enough(partition, progress) and self._sources(partition):
             return
         if progress.drained_peers and progress.drained_peers <= progress.corrupt_peers and partition not in self.copied:
             # No intact replica has been copied, so the local replica would report existing keys as absent. Ask all

@@ -7,12 +7,16 @@ from math import inf
 
 from kvbus.consensus.group import Group, Role
 from kvbus.consensus.messages import Output
+from kvbus.core.quorum import mask_of
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.ports.mode import ModeContext
+from kvbus_modes.cp.frames import REACHES_ALL, REACHES_SOME
 from kvbus_modes.cp.raft.full_disks import FullDisks
 
 _RETURN_SECONDS = 5.0
 _REPEAT_RETURN_SECONDS = 60.0
+_BROKEN_LINK_SECONDS = 2.0
+"""How long a leader waits after it has lost a link. If the peer has failed, the other members notice that meanwhile."""
 _MIN_TENURE_SECONDS = 2.0
 """How long a new leader waits before it returns the leadership to the preferred leader.
 
@@ -31,7 +35,12 @@ class LeaderTransfer:
         self._return_at = 0.0
         # For each group, the term and time of the last leader transfer caused by a problem with this node's disk.
         self._transferred_away: dict[int, tuple[int, float]] = {}
-        self._returned_at: dict[int, float] = {}
+        # The time of the last transfer to a preferred leader, by group and target.
+        self._returned_at: dict[tuple[int, NodeIndex], float] = {}
+        # The flags of each peer's latest heartbeat response, which say whether the peer reaches all members.
+        self.peer_flags: dict[NodeIndex, int] = {}
+        # The members that this node cannot reach.
+        self._unreachable: NodeMask = 0
 
     @property
     def is_witness(self) -> bool:
@@ -61,6 +70,10 @@ class LeaderTransfer:
         """
         if self.is_witness:
             self.transfer_all(now, output)
+        unreachable = self._topology.member_mask & ~self._links.reachable()
+        if unreachable & ~self._unreachable:
+            self._return_at = now + _BROKEN_LINK_SECONDS
+        self._unreachable = unreachable
         if self.is_witness or now < self._return_at:
             return
         self._return_at = now + _RETURN_SECONDS
@@ -75,16 +88,25 @@ class LeaderTransfer:
             should_return = should_return and not group.has_follower_needing_snapshot(responsive)
             # Each transfer briefly pauses writes. If the preferred leader did not take or keep the leadership last
             # time, wait before trying again.
-            is_due = now >= self._returned_at.get(group_id, -inf) + _REPEAT_RETURN_SECONDS
+            is_due = now >= self._returned_at.get((group_id, preferred), -inf) + _REPEAT_RETURN_SECONDS
             if should_return and is_due and group.transfer_leadership(preferred, now, output):
-                self._returned_at[group_id] = now
+                self._returned_at[group_id, preferred] = now
 
     def _preferred_leader(self, group_id: int, responsive: NodeMask) -> NodeIndex:
         """Return a group's preferred leader.
 
         This is the first responsive owner in the data centre ``leader_dc``. If there is none, it is the first owner.
+        However, a replica receives entries only from its leader. If a link is broken, an owner that reaches all members
+        is therefore preferred.
         """
         owners, members, dc = self._topology.raft_owners[group_id], self._topology.members, self._topology.leader_dc
+        flags = self.peer_flags
+        if self._unreachable & mask_of(self._topology.raft_voters[group_id]):
+            owners = (
+                tuple(each for each in owners if responsive >> each & 1 and flags.get(each, 0) & REACHES_ALL) or owners
+            )
+        elif not self._unreachable:
+            owners = tuple(each for each in owners if not flags.get(each, 0) & REACHES_SOME)
         return next((owner for owner in owners if responsive >> owner & 1 and members[owner].dc == dc), owners[0])
 
     def transfer_all(self, now: float, output: Output) -> int:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 
 from kvbus.consensus.messages import Heartbeat, HeartbeatResponse, Message, Outgoing
+from kvbus.core.links import Links
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.types import Epoch, Lsn, NodeIndex
@@ -22,8 +23,8 @@ _HEARTBEAT_TYPES = frozenset({Heartbeat, HeartbeatResponse})
 class Outbox:
     """Sends each message once the state that it reports is durable."""
 
-    def __init__(self, engine: Engine, topology: Topology) -> None:
-        self._engine, self._topology = engine, topology
+    def __init__(self, engine: Engine, topology: Topology, links: Links) -> None:
+        self._engine, self._topology, self._links = engine, topology, links
         self._reserve = reserve_of(engine)
         # The frames that wait for an fsync, each with the LSN that must be durable and its receiver.
         self.waiting: deque[tuple[Lsn, NodeIndex, bytes]] = deque()
@@ -71,7 +72,8 @@ class Outbox:
         for peer, heartbeats in heartbeats_by_peer.items():
             out.send_peer(peer, _head(frames.HEARTBEATS, 0, epoch, is_full) + pack_heartbeats(heartbeats))
         for (peer, after_lsn), responses in responses_by_peer.items():
-            frame = _head(frames.HEARTBEAT_ANSWERS, 0, epoch, is_full) + pack_heartbeat_responses(responses)
+            reach = frames.REACHES_SOME if self._topology.member_mask & ~self._links.reachable() else frames.REACHES_ALL
+            frame = _head(frames.HEARTBEAT_ANSWERS, 0, epoch, is_full, reach) + pack_heartbeat_responses(responses)
             if after_lsn > durable_lsn:
                 self.waiting.append((after_lsn, peer, frame))
             else:
@@ -79,6 +81,6 @@ class Outbox:
 
 
 @lru_cache(maxsize=1024)
-def _head(kind: int, group_id: int, epoch: Epoch, is_full: bool) -> bytes:
-    flags = frames.SUPPORTS_READ_INDEX | frames.DISK_FULL * is_full
+def _head(kind: int, group_id: int, epoch: Epoch, is_full: bool, flags: int = 0) -> bytes:
+    flags |= frames.SUPPORTS_READ_INDEX | frames.DISK_FULL * is_full
     return pack_head(kind, space=group_id, batch=0, epoch=epoch, flags=flags)

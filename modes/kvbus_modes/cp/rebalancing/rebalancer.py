@@ -54,6 +54,24 @@ class CpRebalancer:
         )
         self.source = TransferSource(context.me, topology, context.engine, groups, store, snapshots, open_log)
 
+    def create_voters(self, unused_in_epoch: int) -> None:
+        """Create the logs of a member that has never run a Raft replica, and therefore has no votes to lose.
+
+        No group existed in the topology ``unused_in_epoch``. A replica that began to move here later is left out,
+        because it inherits the votes of its source.
+        """
+        topology = self._topology
+        for group_id in dict.fromkeys(topology.raft_group_of):
+            move = topology.state.moves.get(group_id)
+            move_epoch = move.epoch if move is not None and move.target == self._me else 0
+            has_replica = self._me in topology.raft_voters[group_id] or (move is not None and move.source == self._me)
+            if has_replica and move_epoch <= unused_in_epoch:
+                with suppress(ReadOnly):
+                    log = self._open_log(group_id, move_epoch)
+                    # A stored term shows that the replica exists, so that the source of a move hands it over.
+                    log.save_hard_state(1, 0)
+                    log.promote()
+
     def apply_topology(self, now: float, output: Output, *, may_have_lost_votes: bool = False) -> list[int]:
         """Start, stop and reconfigure replicas to match the topology, and return the groups that were stopped.
 
@@ -182,8 +200,7 @@ class CpRebalancer:
 
         Only the first partition of a Raft group has a replica to copy. The result is True for the other partitions.
         """
-        is_copied = self.target.has_copied(partition) or self._has_nothing_to_copy(partition)
-        if is_copied and self._keeps_quorum(partition):
+        if self.target.has_copied(partition) or self._has_nothing_to_copy(partition):
             self._reported_copied.add(partition)
             return True
         return self._topology.raft_group_of[partition] != partition
@@ -199,19 +216,6 @@ class CpRebalancer:
         if incoming is None or incoming.is_moving or incoming.is_corrupt or not owners & ~self._topology.member_mask:
             return False
         return incoming.empty_sources != 0 and not owners & self._topology.member_mask & ~incoming.empty_sources
-
-    def _keeps_quorum(self, group_id: int) -> bool:
-        """Return whether a group can still commit once this node is a member.
-
-        Adding a member can raise the quorum size. The new member starts as a learner, and a learner counts towards a
-        quorum only if all members respond.
-        """
-        state, members = self._topology.state, self._topology.raft_voters[group_id]
-        if any(owner not in state.goal[group_id] for owner in state.owners[group_id]):
-            # This node replaces an owner, so the group keeps its size.
-            return True
-        reachable = sum(self._links.reachable() >> member & 1 for member in members)
-        return reachable >= min(len(members), (len(members) + 1) // 2 + 1)
 
     def has_taken(self, partition: int) -> bool:
         """Return whether the partition's replica is running on this node.
