@@ -74,6 +74,24 @@ tests:
         expr: sum by (alertname, member) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="KvbusMemberDown", member="n2"}', value: 1 }]
 
+  - name: one member is blocked, and another waits for an fsync
+    interval: 1m
+    input_series:
+      - { series: 'kvbus_build_info{job="kv", instance="a", node="n1"}', values: "1x20" }
+      - { series: 'kvbus_build_info{job="kv", instance="b", node="n2"}', values: "1x20" }
+      - { series: 'kvbus_member_state{job="kv", instance="a", member="n3", state="silent"}', values: "1x20" }
+      - { series: 'kvbus_member_state{job="kv", instance="b", member="n3", state="silent"}', values: "1x20" }
+      - { series: 'kvbus_member_state{job="kv", instance="a", member="n1", state="silent"}', values: "0x20" }
+      - { series: 'kvbus_member_state{job="kv", instance="b", member="n1", state="silent"}', values: "1x20" }
+      - { series: 'kvbus_fsync_wait_seconds{job="kv", instance="a"}', values: "0.2x20" }
+      - { series: 'kvbus_fsync_wait_seconds{job="kv", instance="b"}', values: "0+60x20" }
+    promql_expr_test:
+      - eval_time: 5m
+        expr: sum by (alertname, member) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - { labels: '{alertname="KvbusMemberHung", member="n2"}', value: 1 }
+          - { labels: '{alertname="KvbusMemberHung", member="n3"}', value: 1 }
+
   - name: a link is down between two running members
     interval: 1m
     input_series:

@@ -59,6 +59,20 @@ groups:
           summary: "{{ $labels.member }} of {{ $labels.cluster }} is down or isolated by a network partition."
           runbook: docs/operations/runbooks.md#kvbusmemberdown
 
+      # A blocked node serves no metrics, so its peers report it. A node that runs behind a stalled fsync reports itself.
+      - alert: KvbusMemberHung
+        expr: >-
+          avg by (job, namespace, cluster, member) (kvbus_member_state{state="silent"}
+          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) > 0.5
+          or max by (job, namespace, cluster, member) (label_replace((kvbus_fsync_wait_seconds >= 5)
+          * on (job, namespace, instance) group_left (cluster, node) instance:kvbus_cluster:last,
+          "member", "$1", "node", "(.*)"))
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.member }} of {{ $labels.cluster }} is connected, but it or its disk does not respond."
+          runbook: docs/operations/runbooks.md#kvbusmemberhung
+
       - alert: KvbusLinkDown
         expr: >-
           kvbus_member_state{state="down"}

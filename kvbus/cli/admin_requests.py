@@ -92,7 +92,7 @@ def _send_request(operation: str, fields: Mapping[str, object], name: str, targe
             reply = client.admin(operation, fields)
     except ClientError as error:
         if error.code in _NO_RESPONSE_CODES:
-            reason = "it may be paused, or another process may be using its address"
+            reason = "it may be paused or hung, or another process may be using its address"
             message = f"{name} did not respond within {_DEADLINE_MS // 1000} s ({reason})"
             error = type(error)(message, definite=error.definite)
         return NodeResult(name, error=error)

@@ -56,6 +56,8 @@ class NodeView:
     """The id of the member's data directory. Empty if the responding node has never been in contact with it."""
     is_witness: bool = False
     """Whether the member is a witness, which votes in CP keyspaces and holds no data."""
+    is_hung: bool = False
+    """Whether the member is connected but has stopped responding."""
 
 
 _chosen_key: list[Path] = []
@@ -114,6 +116,7 @@ def node_views(topology: Mapping[str, object], reached: str) -> list[NodeView]:
             is_leaving=bool(entry.get("leaving")),
             node_id=str(entry.get("node_id") or ""),
             is_witness=bool(entry.get("witness")),
+            is_hung=entry["name"] in cast("Sequence[str]", topology.get("hung", ())),
         )
         for entry in cast("Sequence[Mapping[str, object]]", topology["nodes"])
     ]

@@ -159,6 +159,8 @@ class Metrics:
         self.limited_requests = dict.fromkeys(Limit, 0)
         self.peer_protocol_errors_total = 0
         self.bad_requests_total = 0
+        # The age of the background fsync in flight. The histogram of fsyncs cannot show one that never ends.
+        self.fsync_wait_seconds = 0.0
         self.damaged_reads_total = 0
         self.repaired_records_total = 0
         self.read_repairs_total = 0

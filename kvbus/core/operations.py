@@ -154,6 +154,7 @@ OPERATIONS: Mapping[str, OperationSpec] = {
     "admin.faults": OperationSpec("fault", "any"),
     "admin.partition": OperationSpec("fault", "admin", ("sides", "ways")),
     "admin.fault": OperationSpec("fault", "admin", ("sides", "ways", "kind", "at", "chance", "ms", "jitter_ms")),
+    "admin.hang": OperationSpec("fault", "admin", ("ms",)),
     "admin.heal": OperationSpec("fault", "admin"),
     "admin.flush": OperationSpec("node", "admin"),
     "admin.compact": OperationSpec("node", "admin"),

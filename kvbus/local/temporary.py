@@ -13,7 +13,7 @@ from typing import Self
 
 from kvbus.client import Client
 from kvbus.config.data_centres import Sites, cross_dc_links
-from kvbus.core.faults.link_rules import MAX_MS, PARTITION, Rule
+from kvbus.core.faults.link_rules import MAX_HANG_MS, MAX_MS, PARTITION, Rule
 from kvbus.core.faults.partition_spec import LinkDirection
 from kvbus.errors import ConfigError
 from kvbus.local.add_node import write_joining_config
@@ -64,6 +64,7 @@ class TemporaryCluster:
         self.key = ""
         """The path of the admin's credentials file. It is empty if the cluster is not secured."""
         self._created_nodes = count
+        self._hung: set[str] = set()
         self._started: dict[str, StartedNode] = {}
         self._watchdog: Watchdog | None = None
 
@@ -171,6 +172,22 @@ class TemporaryCluster:
             fields = {"kind": rule.kind, "chance": rule.chance, "ms": ms, "jitter_ms": rule.jitter_ms}
             self._send_fault_operation([name], "fault", [way], fields)
 
+    def hang(self, name: str) -> None:
+        """Block a node's event loop until :meth:`resume` is called, or for an hour.
+
+        Raises:
+            ClientError: The node is not running or is paused.
+        """
+        if name not in self._hung:
+            with self.client(name, deadline_ms=_FAULT_DEADLINE_MS) as client:
+                client.admin("hang", {"ms": MAX_HANG_MS})
+            self._hung.add(name)
+
+    def resume(self, name: str) -> None:
+        """Resume a node that is paused or hung."""
+        self.nodes[name].resume()
+        self._hung.discard(name)
+
     def apply_dc_delay(self, *names: str) -> None:
         """Delay the traffic from ``names`` (by default all nodes) to other data centres.
 
@@ -226,16 +243,17 @@ class TemporaryCluster:
         ways: Sequence[LinkDirection],
         more: Mapping[str, object] = _NOTHING_MORE,
     ) -> None:
-        """Send a fault injection request to nodes. Skip stopped and paused nodes, because they cannot respond."""
+        """Send a fault injection request to nodes. Skip stopped, paused and hung nodes, which cannot respond."""
         for name in names:
             node = self.nodes[name]
-            if node.is_running() and not node.is_paused():
+            if node.is_running() and not node.is_paused() and name not in self._hung:
                 with self.client(name, deadline_ms=_FAULT_DEADLINE_MS) as client:
                     client.admin(operation, {"ways": [list(way) for way in ways], **more} if ways else {})
 
     def _launch(self, name: str) -> StartedNode:
         if self.nodes[name].is_running():
             raise ConfigError(f"{name} is already running; kill or stop it before you start it")
+        self._hung.discard(name)
         earlier = self._started.get(name)
         if earlier is not None:
             earlier.process.wait()

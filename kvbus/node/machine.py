@@ -549,6 +549,7 @@ class Node:
         stats["peer_protocol_errors_total"] = self.metrics.peer_protocol_errors_total
         stats["bad_requests_total"] = self.metrics.bad_requests_total
         stats["damaged_reads_total"] = self.metrics.damaged_reads_total
+        stats["fsync_wait_seconds"] = int(self.metrics.fsync_wait_seconds)
         stats["backup_pins"] = len(self._backups.pins)
         if self.clock is not None:
             stats |= {"clock_offset_ms": self.clock.offset_ms, "clock_confirmed": int(self.clock.is_confirmed)}

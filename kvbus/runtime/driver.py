@@ -276,6 +276,7 @@ class Driver:
         if self._stopped:
             return
         now, self._is_idle = monotonic(), False
+        self._node.metrics.fsync_wait_seconds = max(0.0, now - self._syncer.started_at)
         self._sync_when_due()
         self._transport.poll(now)
         self._turn()

@@ -134,6 +134,11 @@ class NodeCollector(Collector):
             value=metrics.damaged_reads_total,
         )
         yield from _repair_metrics(node)
+        yield GaugeMetricFamily(
+            "kvbus_fsync_wait_seconds",
+            "How long the background fsync in flight has taken so far, or 0 if there is none.",
+            value=metrics.fsync_wait_seconds,
+        )
         if node.clock is not None:
             yield GaugeMetricFamily(
                 "kvbus_clock_offset_seconds",

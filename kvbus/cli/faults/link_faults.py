@@ -1,4 +1,4 @@
-"""``kvbus fault``: drop, delay, duplicate or hold the messages (frames) that one node sends to another."""
+"""``kvbus fault``: drop, delay, duplicate or hold the messages between nodes, or make a node hang."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import Target
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say, table
-from kvbus.core.faults.link_rules import MAX_MS, Rule
+from kvbus.core.faults.link_rules import MAX_HANG_MS, MAX_MS, Rule
 from kvbus.core.faults.partition_spec import parse_partition
 from kvbus.errors import ConfigError
 
 app = typer.Typer(
-    help='Drop, delay, duplicate or hold messages between running nodes until you run "kvbus heal".',
+    help='Drop, delay, duplicate or hold messages between running nodes until you run "kvbus heal", or hang a node.',
     no_args_is_help=True,
 )
 
@@ -76,11 +76,35 @@ def clog(
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Hold all messages until you run "kvbus heal". The link stays up.
+    """Hold all messages until you run "kvbus heal". The connection stays open.
 
     Once 16 MiB of messages are held, further messages are dropped.
     """
     _inject(_rule("clog", ways), cluster, output)
+
+
+@app.command()
+def hang(
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The name of the node, such as n3.", show_default=False)],
+    seconds: Annotated[
+        int, typer.Option("--seconds", min=1, max=MAX_HANG_MS // 1000, help="The duration of the fault.")
+    ] = 60,
+    cluster: ClusterOptions = FROM_ENVIRONMENT,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Block a node while its connections stay open, as a stalled disk does.
+
+    The node answers no request, not even "kvbus heal". To end the fault early, run "kvbus resume" or send SIGCONT.
+    """
+    with report_errors(output):
+        nodes = members(cluster)
+        if name not in nodes:
+            raise ConfigError(f"no node {name!r}; there are: {', '.join(nodes)}")
+        require_accepted(broadcast({name: nodes[name]}, "hang", {"ms": seconds * 1000}))
+    if output is Output.JSON:
+        print_json({"node": name, "seconds": seconds})
+    else:
+        say(f"{name} hangs for {seconds} s; kvbus resume {name} or SIGCONT ends the fault early")
 
 
 @app.command("list")

@@ -12,7 +12,7 @@ from kvbus.system.shell_quoting import shell_word
 
 
 def pause(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
-    """Suspend a node of a local cluster with SIGSTOP, to simulate a machine that hangs."""
+    """Suspend a node of a local cluster with SIGSTOP, to simulate a machine that freezes."""
     with report_errors(output):
         cluster_folder = ClusterFolder(folder)
         node = _running(cluster_folder, name)
@@ -23,11 +23,11 @@ def pause(name: NameArgument, folder: FolderOption, output: OutputOption = Outpu
 
 
 def resume(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
-    """Resume a paused node with SIGCONT."""
+    """Resume a paused node with SIGCONT. This also ends "kvbus fault hang"."""
     with report_errors(output):
         cluster_folder = ClusterFolder(folder)
         node = _running(cluster_folder, name)
-        message = f"resumed {name}" if node.is_paused() else f"{name} was not paused"
+        message = f"resumed {name}" if node.is_paused() else f"{name} was not paused; any injected hang has ended"
         node.resume()
         print_node_result(cluster_folder, name, message, output)
 

@@ -30,7 +30,7 @@ def check(
     """Check the health of the cluster.
 
     The command prints "ok" if the cluster is healthy. Otherwise it prints one line per problem and exits with status 1.
-    It reports members that are down or suspect, links that are down, keyspaces that reject requests, and missing
+    It reports members that are down, hung or suspect, links that are down, keyspaces that reject requests, and missing
     replicas. It also warns on standard error if a disk is filling up or replicas of a partition share a host. A warning
     is not a failure.
     """

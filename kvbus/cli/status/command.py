@@ -26,7 +26,7 @@ _HIDDEN_IF_UNIFORM = ("dc", "rack", "weight", "epoch")
 """Columns that are hidden when all nodes have the same value."""
 _GUARANTEE_COLUMNS = ("a read sees", "without a quorum")
 _AWAITED = "ap_collection_waits_for_"
-_COLOURS = {"up": "green", "suspect": "yellow", "down": "bold red", "no answer": "bold red"}
+_COLOURS = {"up": "green", "suspect": "yellow", "down": "bold red", "hung": "bold red", "no answer": "bold red"}
 
 
 def status(
@@ -80,7 +80,9 @@ def _draw_nodes(survey: Survey) -> None:
 
 
 def node_state(node: NodeView, report: NodeReport) -> str:
-    """Return ``up``, ``suspect``, ``down`` or ``no answer``."""
+    """Return ``up``, ``suspect``, ``down``, ``hung`` or ``no answer``."""
+    if report.has_stalled_disk or (node.is_hung and not report.stats):
+        return "hung"
     return "no answer" if node.status == "up" and not report.stats else node.status
 
 
@@ -208,6 +210,7 @@ def _node_map(node: NodeView, report: NodeReport) -> dict[str, object]:
         "rack": node.rack,
         "weight": node.weight,
         "status": node.status,
+        "hung": node_state(node, report) == "hung",
         "leaving": node.is_leaving,
         "witness": node.is_witness,
         "witnesses": list(node.witnesses),

@@ -19,6 +19,7 @@ _MAX_COLLECTION_LAG_SECONDS = 900
 """The same threshold as in the alert KvbusCollectionBehind."""
 _MAX_DISK_USAGE = 0.8
 """The same threshold as in the alert KvbusDiskFilling."""
+_HUNG_ADVICE = "check its disk, and then restart or replace it"
 IS_READ_ONLY = "is read-only; check its log to see whether the disk is full"
 _STAT_MESSAGES = {
     "engine_read_only": IS_READ_ONLY,
@@ -77,6 +78,8 @@ def names(all_names: Sequence[str]) -> str:
 
 def absence(node: NodeView, responds: bool) -> str:
     """Describe how a member is unavailable, or return "" if it is available."""
+    if node.is_hung and not responds:
+        return f"{node.name} is hung: it is connected but does not respond; {_HUNG_ADVICE}"
     if node.status == "up":
         return "" if responds else f"{node.name} does not answer"
     how = "answers here, but" if responds else "does not answer, and"
@@ -88,6 +91,9 @@ def _absences(survey: Survey) -> Iterator[Finding]:
         report = survey.reports[node.name]
         if reason := report.hello.get("not_accepted"):
             yield Finding("member", node.name, f"{node.name} serves no clients, because {reason}")
+        elif report.has_stalled_disk:
+            waited = f"an fsync has not returned for {report.stats['fsync_wait_seconds']:,} s"
+            yield Finding("member", node.name, f"{node.name} is hung: {waited}; {_HUNG_ADVICE}")
         elif message := absence(node, bool(report.stats)):
             yield Finding("member", node.name, f"{message} ({report.error})" if report.error else message)
 

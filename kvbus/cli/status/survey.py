@@ -14,6 +14,8 @@ from kvbus.cluster.clock import TOLERANCE_MS
 from kvbus.errors import ClientError, Unsupported
 
 _MAX_THREADS = 16
+_STALLED_SECONDS = 5
+"""The same threshold as in the alert KvbusMemberHung."""
 _SILENT = ("timeout", "unreachable")
 _BADNESS = {"suspect": 1, "down": 2}
 
@@ -37,6 +39,11 @@ class NodeReport:
     def version(self) -> str | None:
         """The node's kvbus version, or None if it reported none."""
         return str(self.hello["version"]) if "version" in self.hello else None
+
+    @property
+    def has_stalled_disk(self) -> bool:
+        """Whether the node responds, but has been waiting for one fsync for a long time."""
+        return self.stats.get("fsync_wait_seconds", 0) >= _STALLED_SECONDS
 
     @property
     def disk_used_bytes(self) -> int | None:
@@ -112,7 +119,9 @@ def _median(node: NodeView, opinions: Sequence[NodeView]) -> NodeView:
         return node
     ordered = sorted(opinions, key=lambda each: (_BADNESS.get(each.status, 0), len(each.witnesses)))
     chosen = ordered[len(ordered) // 2]
-    return replace(node, status=chosen.status, witnesses=chosen.witnesses)
+    return replace(
+        node, status=chosen.status, witnesses=chosen.witnesses, is_hung=any(each.is_hung for each in opinions)
+    )
 
 
 def lost_links(views: Mapping[str, Sequence[NodeView]]) -> dict[str, list[str]]:
@@ -122,7 +131,7 @@ def lost_links(views: Mapping[str, Sequence[NodeView]]) -> dict[str, list[str]]:
     """
     lost: dict[str, set[str]] = {name: set() for name in views}
     for name, view in views.items():
-        for other in {node.name for node in view if node.link == "down"} & views.keys():
+        for other in {node.name for node in view if node.link == "down" or node.is_hung} & views.keys():
             lost[name].add(other)
             lost[other].add(name)
     by_node: dict[str, list[str]] = {}

@@ -29,6 +29,7 @@ KINDS = ("drop", "delay", "duplicate", "clog")
 """The kinds of rule that ``admin.fault`` can set. A network partition has its own operation."""
 OPERATIONS = in_scope("fault")
 MAX_MS = 60_000
+MAX_HANG_MS = 3_600_000
 HELD_BYTES = 16 << 20
 _FRAME_OVERHEAD_BYTES = 64
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from math import inf
 from queue import Empty, SimpleQueue
 from threading import Thread
 from time import monotonic
@@ -32,6 +33,8 @@ class SyncThread:
         # The thread writes these two fields before it adds to ``_completions``.
         self._error: Exception | None = None
         self._last_seconds = 0.0
+        # When the fsync in flight began. It is inf if there is none.
+        self.started_at = inf
         self._is_worth_waiting = self._is_awaited = False
 
     def begin(self, sync: Callable[[], None]) -> None:
@@ -90,12 +93,12 @@ class SyncThread:
 
     def _run(self) -> None:
         while (sync := self._requests.get()) is not None:
-            started_at = monotonic()
+            self.started_at = monotonic()
             try:
                 sync()
             except Exception as error:
                 self._error = error
-            self._last_seconds = monotonic() - started_at
+            self._last_seconds, self.started_at = monotonic() - self.started_at, inf
             self._completions.put(None)
             if not self._is_awaited:
                 # A write to a full pipe may be skipped, because that pipe is already readable.

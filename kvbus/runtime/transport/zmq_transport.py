@@ -13,12 +13,13 @@ from time import monotonic
 import zmq
 from zmq import zmq_poll
 
+from kvbus.core.faults.link_rules import MAX_HANG_MS
 from kvbus.core.metrics import Metrics
 from kvbus.core.request import Call, ClientOrigin, NodeRequest
 from kvbus.core.tick import Tick
 from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex, NodeMask
-from kvbus.errors import ClientError, ConfigError, Overloaded, Unauthorized, Unsupported
+from kvbus.errors import BadRequest, ClientError, ConfigError, Overloaded, Unauthorized, Unsupported
 from kvbus.node.flow_control.request_queue import RequestQueue
 from kvbus.runtime.transport.authentication import Authenticator
 from kvbus.runtime.transport.client_connections import ClientConnections
@@ -27,9 +28,11 @@ from kvbus.runtime.transport.dialing import Dialer, no_keys
 from kvbus.runtime.transport.faults import LinkFaults
 from kvbus.runtime.transport.faulty_ports import FaultyGossipPort, FaultyPeerPort
 from kvbus.runtime.transport.gossip_port import GossipPort, Subscription
+from kvbus.runtime.transport.hang import hang
 from kvbus.runtime.transport.peer_port import PeerPort, PeerSocket
 from kvbus.runtime.transport.sockets import READABLE, Log, SocketSettings, bind, has_message, open_context, open_socket
 from kvbus.system.dns import Resolve, Resolver, resolve
+from kvbus.wire import request_fields
 from kvbus.wire.fragments import FRAGMENT_BYTES
 from kvbus.wire.handshake import Handshake
 from kvbus.wire.peer_frames import MAX_FRAME_BYTES
@@ -105,7 +108,7 @@ class PeerSide:
 
 
 class ZmqTransport:
-    """All sockets of one node. No method blocks.
+    """All sockets of one node. No method blocks, except to inject a hang.
 
     While a link is up, frames arrive in order and at most once. Frames that are in flight when a link goes down may be
     lost without notice.
@@ -292,11 +295,14 @@ class ZmqTransport:
         self._gossip_port.publish(topic, frame)
 
     def handle_fault_request(self, request: NodeRequest) -> None:
-        """Inject or clear link faults as a client requests, and send the reply."""
+        """Inject or clear faults as a client requests, and send the reply."""
         call = request.call
         try:
             if self._faults is None:
                 raise Unsupported(_NO_FAULTS)
+            if call.op == "admin.hang":
+                self._hang(request)
+                return
             call.fields = self._faults.handle_request(call.op, request.fields, monotonic())
         except ClientError as error:
             call.fail(error)
@@ -305,6 +311,13 @@ class ZmqTransport:
                 self._mark_faulty_peers(self._faults.faulty_peers())
                 self._log("faults_changed", {"op": call.op, "rules": len(self._faults.rules())})
         self.send_replies([call])
+
+    def _hang(self, request: NodeRequest) -> None:
+        if (ms := request_fields.uint(request.fields, "ms", 1, MAX_HANG_MS)) is None:
+            raise BadRequest("admin.hang needs the field ms, which is the duration of the fault")
+        self._log("hang_injected", {"ms": ms})
+        request.call.fields = {}
+        hang(ms / 1000, partial(self.send_replies, [request.call]))
 
     def set_wake_callback(self, wake_at: Callable[[float], None]) -> None:
         """Register the callback that requests a :meth:`receive` when queued requests or delayed frames are due.

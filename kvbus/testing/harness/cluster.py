@@ -352,9 +352,21 @@ class Cluster(ABC):
         self._pause(name)
         return Fault(lambda: self.resume(name))
 
+    def hang(self, name: str) -> Fault:
+        """Block a node, as a stalled disk does. Unlike those of a paused node, its connections stay open.
+
+        Args:
+            name: The node to block.
+
+        Returns:
+            The active fault. Ending it resumes the node.
+        """
+        self._hang(name)
+        return Fault(lambda: self.resume(name))
+
     @abstractmethod
     def resume(self, name: str) -> None:
-        """Resume a paused node.
+        """Resume a paused or hung node.
 
         Args:
             name: The node to resume.
@@ -424,6 +436,9 @@ class Cluster(ABC):
 
     @abstractmethod
     def _pause(self, name: str) -> None: ...
+
+    @abstractmethod
+    def _hang(self, name: str) -> None: ...
 
     @abstractmethod
     def _wait(self, problem: Callable[[], str], timeout_s: float) -> None:

@@ -130,8 +130,8 @@ class RealCluster(Cluster):
         return self._node(name).is_running()
 
     def resume(self, name: str) -> None:
-        """Resume a paused node (SIGCONT), and apply the active faults to it."""
-        self._node(name).resume()
+        """Resume a paused or hung node (SIGCONT), and apply the active faults to it."""
+        self._processes.resume(self._node(name).name)
         self._reapply_link_faults_at(name)
 
     def sleep(self, seconds: float) -> None:
@@ -186,6 +186,9 @@ class RealCluster(Cluster):
 
     def _pause(self, name: str) -> None:
         self._node(name).pause()
+
+    def _hang(self, name: str) -> None:
+        self._processes.hang(self._node(name).name)
 
     def _describe_not_ready(self, name: str) -> str:
         message = self._processes.exit_message(name)

@@ -136,7 +136,7 @@ class SimulatedCluster(Cluster):
         return self.world.processes[name].is_up
 
     def resume(self, name: str) -> None:
-        """Resume a paused node."""
+        """Resume a paused or hung node."""
         self.world.resume(name)
 
     def sleep(self, seconds: float) -> None:
@@ -208,6 +208,10 @@ class SimulatedCluster(Cluster):
     def _pause(self, name: str) -> None:
         self._check(name)
         self.world.pause(name)
+
+    def _hang(self, name: str) -> None:
+        self._check(name)
+        self.world.hang(name)
 
     def _wait(self, problem: Callable[[], str], timeout_s: float) -> None:
         deadline = self.now() + timeout_s

@@ -46,6 +46,7 @@ FAMILIES = {
     "kvbus_merkle_exchanges": "counter",
     "kvbus_merkle_keys_repaired": "counter",
     "kvbus_clock_confirmed": "gauge",
+    "kvbus_fsync_wait_seconds": "gauge",
     "kvbus_clock_offset_seconds": "gauge",
     "kvbus_collected_keys": "counter",
     "kvbus_collection_lag_seconds": "gauge",

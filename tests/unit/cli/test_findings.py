@@ -72,6 +72,16 @@ def test_lost_link_is_reported_once_at_the_most_affected_node() -> None:
     }
 
 
+def test_member_is_hung_if_a_peer_reports_it_or_its_fsync_does_not_return():
+    healthy = [view(name) for name in NAMES]
+    members = majority_view(healthy, [healthy, [*healthy[:2], replace(view("n3"), is_hung=True)]])
+    found = findings_for({}, members, account("n1"), account("n2", stats={"fsync_wait_seconds": 7}))
+    assert [message.partition(";")[0] for message in found] == [
+        "n2 is hung: an fsync has not returned for 7 s",
+        "n3 is hung: it is connected but does not respond",
+    ]
+
+
 def test_a_healthy_cluster_has_no_findings() -> None:
     keyspaces = {"default": AP, "bank": {"mode": "cp", "n": 3}, "strict": AP | {"w": 3, "availability": "quorum"}}
     assert findings_for(keyspaces, [view(name) for name in NAMES], *map(account, NAMES)) == []
