@@ -49,7 +49,7 @@ class AsyncLock(LockState):
         except BaseException:
             await self._release(lease)
             raise
-        self._renewer = asyncio.create_task(self._renew(lease), name="kvbus-lock")
+        self._renewer = asyncio.create_task(self._renew(self._perform, lease), name="kvbus-lock")
 
     async def release(self) -> None:
         """Stop renewing the lock and release it. In a forked child, the call leaves the parent's lock alone.
@@ -99,11 +99,13 @@ class AsyncLock(LockState):
             with suppress(*(() if kind is None else (LockLost,))):
                 await self.release()
 
-    async def _renew(self, lease: Lease) -> None:
+    # The renewer has no reference to the lock, so that the lease notices when the program drops the lock.
+    @staticmethod
+    async def _renew(perform: Callable[[Procedure[None]], Awaitable[None]], lease: Lease) -> None:
         try:
             while lease.seconds_left():
                 await asyncio.sleep(lease.seconds_to_renewal())
-                await self._perform(lease.renew())
+                await perform(lease.renew())
         except RuntimeError as error:
             lease.lose(f"it could not be renewed ({error})")
 
@@ -116,8 +118,9 @@ class AsyncLock(LockState):
         try:
             await asyncio.shield(task)
         except asyncio.CancelledError:
-            deadline = self._caller.clock() + _GRACE_SECONDS
-            while not task.done() and (remaining := deadline - self._caller.clock()) > 0:
+            clock = task.get_loop().time
+            deadline = clock() + _GRACE_SECONDS
+            while not task.done() and (remaining := deadline - clock()) > 0:
                 with suppress(asyncio.CancelledError):
                     await asyncio.wait([task], timeout=remaining)
             raise

@@ -12,8 +12,10 @@ import re
 from logging import getLogger
 from math import ceil, inf
 from typing import Any, NamedTuple
+from weakref import ref
 
 from kvbus.client.api import requests
+from kvbus.client.api.lock_turns import LockTurn, LockTurns, poll_seconds
 from kvbus.client.api.options import NODE_OPTIONS, resolve_params, to_bytes
 from kvbus.client.api.procedures import Caller, Pause, Procedure, reply_to
 from kvbus.client.api.requests import Text
@@ -34,7 +36,7 @@ _MIN_TTL_MS = 100
 _VALID_SHARE = 0.99
 """The fraction of the TTL for which a holder trusts its lock, because its clock may be slower than the leader's."""
 _RENEWALS_PER_TTL = 3
-_FIRST_POLL_SECONDS, _LAST_POLL_SECONDS = 0.01, 0.5
+_FIRST_POLL_SECONDS = 0.01
 _RETRY_SECONDS = 0.05
 _MIN_REQUEST_SECONDS = 1.0
 """The minimum time allowed for one attempt to acquire the lock, so that even a timeout of 0 can succeed."""
@@ -82,12 +84,14 @@ def lock_settings(
 class Lease:
     """One period of holding a lock. Its procedures must run one at a time, but any thread may call ``seconds_left``.
 
+    ``owner`` is the object through which the program releases the lease. Only leases with an owner take turns.
+
     Attributes:
         token: The revision of the write that acquired the lock, or 0 until the lock is acquired.
         loss: The reason why the lease was lost. It is never cleared, so a lost lease stays lost.
     """
 
-    def __init__(self, caller: Caller, settings: LockSettings) -> None:
+    def __init__(self, caller: Caller, settings: LockSettings, owner: LockState | None = None) -> None:
         self._caller, self._settings, self._clock = caller, settings, caller.clock
         self._name = f"lock {settings.key.decode(errors='backslashreplace')!r}"
         self._ttl_seconds = settings.ttl_ms / 1000
@@ -103,6 +107,13 @@ class Lease:
         self._renew_at = inf
         self._is_active = False
         self._process = os.getpid()
+        self._owner = None if owner is None else ref(owner)
+        self._turns = LockTurns() if owner is None else caller.lock_turns
+        self._key_id, self._turn, self._acquired_at = (settings.keyspace, settings.key), LockTurn(), inf
+        # The value that the latest poll has found, the time since which polls have found it, and the latest time at
+        # which a poll has found another holder.
+        self._seen: bytes | None = None
+        self._seen_since = self._taken_at = -inf
 
     @property
     def is_inherited(self) -> bool:
@@ -137,14 +148,23 @@ class Lease:
 
     def acquire(self) -> Procedure[None]:
         """Poll with backoff until the lock is acquired. The caller must run :meth:`release` if this fails."""
-        timeout_ms = self._settings.timeout_ms
-        deadline = inf if timeout_ms is None else self._clock() + timeout_ms / 1000
+        timeout_ms, started_at = self._settings.timeout_ms, self._clock()
+        deadline = inf if timeout_ms is None else started_at + timeout_ms / 1000
+        turn = self._turns.resume(self._key_id, started_at)
+        yields_until = min(started_at + turn.yield_seconds, (started_at + deadline) / 2)
+        self._seen_since = self._taken_at = started_at
         pause = _FIRST_POLL_SECONDS
         failure: ClientError | None = None
         while True:
+            free_seconds = poll_seconds(turn.held_seconds) if self._clock() < yields_until else 0.0
+            if free_seconds and self._seen is None:
+                yield Pause(max(0.0, min(self._seen_since + free_seconds, yields_until) - self._clock()))
+            may_take = not free_seconds or self._seen is None
             try:
-                if (yield from self._try_to_acquire(max(deadline, self._clock() + _MIN_REQUEST_SECONDS))):
-                    self._is_active = True
+                if (yield from self._try_to_acquire(max(deadline, self._clock() + _MIN_REQUEST_SECONDS), may_take)):
+                    self._is_active, self._acquired_at = True, self._clock()
+                    waited_seconds = self._taken_at - started_at
+                    self._turn = LockTurn(waited_seconds) if waited_seconds or turn.yield_seconds else turn
                     return
                 failure = None
             except _PERMANENT:
@@ -158,16 +178,20 @@ class Lease:
                 reason = failure or "another client holds it"
                 raise LockTimeout(f"{self._name} was not acquired within {timeout_ms} ms: {reason}") from failure
             yield Pause(min(remaining, pause * (0.5 + self._caller.random() / 2)))
-            pause = min(pause * 2, _LAST_POLL_SECONDS)
+            pause = min(pause * 2, poll_seconds(self._clock() - self._seen_since))
 
-    def _try_to_acquire(self, deadline: float) -> Procedure[bool]:
+    def _try_to_acquire(self, deadline: float, may_take: bool) -> Procedure[bool]:
         current = yield from self._get(deadline)
         if current.rev is None:
             raise Unsupported(
                 f"a lock needs a CP keyspace, but {self._settings.keyspace!r} has no revisions, so two clients could "
                 "hold the lock at once; pass the name of a CP keyspace as keyspace="
             )
+        if current.value != self._seen:
+            self._seen, self._seen_since = current.value, self._clock()
         if current.value is None:
+            if not may_take:
+                return False
             stored = b"%s %s" % (self._caller.random_bytes(_ID_BYTES).hex().encode(), self._settings.value)
             self._written.add(stored)
             sent_at = self._clock()
@@ -185,6 +209,7 @@ class Lease:
             self._stored, self._rev = current.value, current.rev
             self._renew_at = -inf
         else:
+            self._taken_at = self._clock()
             return False
         self.token = self._rev
         if self.seconds_to_renewal():
@@ -201,6 +226,13 @@ class Lease:
         sent_at = self._clock()
         if not (remaining := self.seconds_left()):
             return
+        if self._owner is not None and self._owner() is None:
+            self._owner = None
+            _log.warning(
+                "%s can no longer be released, because the program has dropped its object; it is renewed until its "
+                "client is closed; use a with block, or keep the object",
+                self._name,
+            )
         try:
             # A short deadline leaves time for another attempt if a node hangs.
             is_extended = yield from self._extend(sent_at + min(remaining, self._ttl_seconds / _RENEWALS_PER_TTL))
@@ -219,6 +251,12 @@ class Lease:
     def release(self) -> Procedure[None]:
         """Delete the key if this lease wrote it. If the cluster does not respond, let the key expire."""
         self.end()
+        held_seconds = self._turn.held_seconds + self._clock() - self._acquired_at
+        yield from self._delete()
+        if held_seconds > 0:
+            self._turns.record(self._key_id, LockTurn(self._turn.waited_seconds, held_seconds, self._clock()))
+
+    def _delete(self) -> Procedure[None]:
         timeout = min(self._ttl_seconds, self._caller.defaults.deadline_ms / 1000)
         deadline = self._clock() + (timeout if self._is_within_ttl() else _MIN_REQUEST_SECONDS)
         rev, may_be_deleted = self._rev, False
@@ -327,5 +365,5 @@ class LockState:
     def _new_lease(self) -> Lease:
         if self._is_in_use:
             raise RuntimeError("this lock object is in use and is not reentrant; call client.lock() for each holder")
-        self._is_in_use, self._lease = True, Lease(self._caller, self._settings)
+        self._is_in_use, self._lease = True, Lease(self._caller, self._settings, self)
         return self._lease

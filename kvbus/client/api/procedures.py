@@ -15,10 +15,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Generator, Iterable, Sequence
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, NoReturn, TypeVar, cast
 
 from kvbus.client.api import requests
 from kvbus.client.api.batch_errors import UnreadErrors
+from kvbus.client.api.lock_turns import LockTurns
 from kvbus.client.api.modify import Absent, Merge, Modification, keep_value
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import NO_OPTIONS, Options, RequestParams
@@ -58,6 +59,14 @@ class Caller(NamedTuple):
     clock: Callable[[], float]
     random: Callable[[], float]
     random_bytes: Callable[[int], bytes] = os.urandom
+    # The real clients of a process share the default, because a worker may open a new client for each job.
+    lock_turns: LockTurns = LockTurns()
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            "a kvbus client or lock cannot be pickled or deep-copied; pass the cluster's URL, and call from_url in the "
+            "other process"
+        )
 
 
 def get_many(

@@ -36,7 +36,9 @@ class Lock(LockState):
         self._ended = Event()
         try:
             self._perform(lease.acquire())
-            renewer = Thread(target=self._renew, args=(lease, self._ended), name="kvbus-lock", daemon=True)
+            renewer = Thread(
+                target=self._renew, args=(self._perform, lease, self._ended), name="kvbus-lock", daemon=True
+            )
             renewer.start()
         except BaseException:
             self._ended.set()
@@ -95,10 +97,12 @@ class Lock(LockState):
             with suppress(*(() if kind is None else (LockLost,))):
                 self.release()
 
-    def _renew(self, lease: Lease, ended: Event) -> None:
+    # The renewer has no reference to the lock, so that the lease notices when the program drops the lock.
+    @staticmethod
+    def _renew(perform: Callable[[Procedure[None]], None], lease: Lease, ended: Event) -> None:
         try:
             while lease.seconds_left() and not ended.wait(lease.seconds_to_renewal()):
-                self._perform(lease.renew())
+                perform(lease.renew())
         except RuntimeError as error:
             lease.lose(f"it could not be renewed ({error})")
         finally:
