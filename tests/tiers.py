@@ -8,6 +8,7 @@ TIERS = ("quick", "data", "nightly")
 _QUICK_FOLDERS = ("unit/", "conformance/", "tidy/")
 # These files of the quick folders take several seconds each.
 _HEAVY = (
+    "tidy/test_example_types.py",
     "unit/ap/test_version_histories.py",
     "unit/deployment/test_kubernetes_manifests.py",
     "unit/runtime/test_standard_error.py",

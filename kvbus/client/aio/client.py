@@ -21,7 +21,7 @@ from pathlib import Path
 from random import getrandbits, random
 from time import monotonic
 from types import TracebackType
-from typing import Any, Self, TypeVar, Unpack, cast, overload
+from typing import Any, Literal, Self, TypeVar, Unpack, cast, overload
 
 from kvbus.client.aio.call_order import CallOrder
 from kvbus.client.aio.eager_calls import starts_at_once
@@ -31,6 +31,7 @@ from kvbus.client.aio.watch import AsyncChanges
 from kvbus.client.api import procedures, requests
 from kvbus.client.api.batch_errors import CHUNK, NOT_SENT, UnreadErrors, is_unreachable
 from kvbus.client.api.lease import lock_settings
+from kvbus.client.api.lock_turns import LockTurns
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
 from kvbus.client.api.modify import Merge
 from kvbus.client.api.operation import Operation
@@ -187,7 +188,9 @@ class AsyncClient:
     def _simulate(self, simulation: Simulation) -> None:
         transport, clock, rng, _ = self._simulation = simulation
         self._transport, self._machine = transport, transport.machine
-        self._caller = self._caller._replace(clock=clock, random=rng.random, random_bytes=rng.randbytes)
+        self._caller = self._caller._replace(
+            clock=clock, random=rng.random, random_bytes=rng.randbytes, lock_turns=LockTurns()
+        )
         self._call_order = CallOrder(self._machine.submit, clock)
 
     def _can_use(self, loop: asyncio.AbstractEventLoop) -> bool:
@@ -271,7 +274,7 @@ class AsyncClient:
         """
         return self._start(requests.delete(FutureOperation, self._defaults, key, ctx, options))
 
-    def cas(self, key: Text, value: Value | None, *, rev: int, **options: Unpack[CasOptions]) -> ReplyFuture[PutReply]:
+    def cas(self, key: Text, value: Value | None, *, rev: int | None, **options: Unpack[CasOptions]) -> ReplyFuture[PutReply]:
         """Write or delete ``key`` only if it is still at revision ``rev`` (compare-and-swap, CP keyspaces only).
 
         The request starts immediately. Errors from the cluster are raised when you await the future.
@@ -501,10 +504,20 @@ class AsyncClient:
             if await self._perform(loop.finish(error)):
                 return None if loop.is_replayed else result
 
+    @overload
+    def get_many(
+        self, keys: Iterable[Text], *, raise_on_error: Literal[True], **options: Unpack[GetOptions]
+    ) -> ReplyFuture[list[GetReply]]: ...
+
+    @overload
+    def get_many(
+        self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[GetOptions]
+    ) -> ReplyFuture[list[GetReply | ClientError]]: ...
+
     @starts_at_once(_can_use)
     async def get_many(
         self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[GetOptions]
-    ) -> list[GetReply | ClientError]:
+    ) -> list[Any]:
         """Read several keys in a batch. Each key succeeds or fails independently.
 
         Args:
@@ -522,10 +535,20 @@ class AsyncClient:
         """
         return await self._perform(procedures.get_many(self._caller, keys, raise_on_error, options))
 
+    @overload
+    def put_many(
+        self, items: Items, *, raise_on_error: Literal[True], **options: Unpack[WriteOptions]
+    ) -> ReplyFuture[list[PutReply]]: ...
+
+    @overload
+    def put_many(
+        self, items: Items, *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
+    ) -> ReplyFuture[list[PutReply | ClientError]]: ...
+
     @starts_at_once(_can_use)
     async def put_many(
         self, items: Items, *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
-    ) -> list[PutReply | ClientError]:
+    ) -> list[Any]:
         """Write several keys in a batch. Each key succeeds or fails independently.
 
         Args:
@@ -543,10 +566,20 @@ class AsyncClient:
         """
         return await self._perform(procedures.put_many(self._caller, items, raise_on_error, options))
 
+    @overload
+    def delete_many(
+        self, keys: Iterable[Text], *, raise_on_error: Literal[True], **options: Unpack[WriteOptions]
+    ) -> ReplyFuture[list[PutReply]]: ...
+
+    @overload
+    def delete_many(
+        self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
+    ) -> ReplyFuture[list[PutReply | ClientError]]: ...
+
     @starts_at_once(_can_use)
     async def delete_many(
         self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
-    ) -> list[PutReply | ClientError]:
+    ) -> list[Any]:
         """Delete several keys in a batch. Each key succeeds or fails independently.
 
         Args:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from datetime import timedelta
 from typing import NamedTuple, TypedDict
 
 from kvbus.core.request import MAX_DEADLINE_MS
@@ -13,6 +14,7 @@ Options = tuple[tuple[str, object], ...]
 
 NO_OPTIONS: Options = ()
 _NUMBERS = (int, float)
+_INTEGER_OPTIONS = ("w", "pw", "r", "pr", "rev")
 
 
 class WriteOptions(TypedDict, total=False):
@@ -203,13 +205,23 @@ def resolve_params(
         if isinstance(value, str):
             value.encode()
         elif not isinstance(value, _NUMBERS):
-            raise TypeError(f"{name} must be a number or str, not {type(value).__name__}")
+            raise wrong_type(name, value)
         elif type(value) is int and not 0 <= value < 1 << 64:
             raise BadRequest(f"{name} must be an unsigned integer of 64 bits")
         if name != "keyspace":
             fields.append((name, value))
     fields.sort()
     return RequestParams(keyspace, deadline_ms, (*defaults.options, *fields))
+
+
+def wrong_type(name: str, value: object) -> TypeError:
+    """Return the error for an option whose value has the wrong type."""
+    if name.endswith("_ms"):
+        expected = "an int of milliseconds"
+    else:
+        expected = "an int" if name in _INTEGER_OPTIONS else "a str" if name in ("cl", "keyspace") else "a bool"
+    advice = "; pass duration // timedelta(milliseconds=1)" if isinstance(value, timedelta) else ""
+    return TypeError(f"{name} must be {expected}, not {type(value).__name__}{advice}")
 
 
 def default_params(keyspace: str, deadline_ms: int) -> RequestParams:

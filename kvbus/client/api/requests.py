@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import (
@@ -21,6 +21,7 @@ from kvbus.client.api.options import (
     bytes_only,
     resolve_params,
     to_bytes,
+    wrong_type,
 )
 from kvbus.core.transaction import TXN
 from kvbus.core.typed.values import TypedValue
@@ -44,11 +45,12 @@ Item = tuple[Text, Value] | tuple[Text, Value, bytes | None]
 
 Items = Iterable[Item] | Mapping[str, Value] | Mapping[bytes, Value]
 
-Revisions = Mapping[str, int] | Mapping[bytes, int] | Mapping[Text, int]
-"""The revision that a transaction expects for each key."""
+Revisions = Mapping[str, int | None] | Mapping[bytes, int | None] | Mapping[Text, int | None]
+"""The revision that a transaction expects for each key. The ``rev`` of an AP reply is None, which is rejected."""
 
 TxnValue = Value | tuple[Value, int | None]
-Puts = Mapping[str, TxnValue] | Mapping[bytes, TxnValue] | Mapping[Text, TxnValue]
+# The keys are ``Text``. With a union of mappings, mypy rejects a literal in which only some values have a TTL.
+Puts = Mapping[Any, TxnValue]
 """The puts of a transaction. Each key maps to a value, or to a value and its TTL in milliseconds."""
 
 CallerOptions = Mapping[str, object]
@@ -176,7 +178,7 @@ def touch(
     factory: OperationFactory[Request], defaults: RequestParams, key: object, ttl_ms: object, options: CallerOptions
 ) -> Request:
     if type(ttl_ms) is not int:
-        raise TypeError(f"ttl_ms must be an int, not {type(ttl_ms).__name__}")
+        raise wrong_type("ttl_ms", ttl_ms)
     if type(options.get("rev")) not in (int, type(None)):
         raise TypeError("rev must be an int: the rev of an earlier reply")
     params = resolve_params(defaults, {**options, "ttl_ms": ttl_ms}, TOUCH_OPTIONS, "touch")

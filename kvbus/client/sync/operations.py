@@ -6,7 +6,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Sequence
 from types import TracebackType
-from typing import Self, TypeVar, Unpack, cast, overload
+from typing import Any, Literal, Self, TypeVar, Unpack, cast, overload
 
 from kvbus.client.api import procedures, requests
 from kvbus.client.api.batch_errors import CHUNK, UnreadErrors, abort_if_unreachable
@@ -127,7 +127,7 @@ class BlockingOperations(ABC):
         """
         return cast("PutReply", self._one(requests.delete(Operation, self._defaults, key, ctx, options)))
 
-    def cas(self, key: Text, value: Value | None, *, rev: int, **options: Unpack[CasOptions]) -> PutReply:
+    def cas(self, key: Text, value: Value | None, *, rev: int | None, **options: Unpack[CasOptions]) -> PutReply:
         """Write or delete ``key`` only if it is still at revision ``rev`` (compare-and-swap, CP keyspaces only).
 
         Args:
@@ -335,9 +335,19 @@ class BlockingOperations(ABC):
             if self._perform(loop.finish(error)):
                 return None if loop.is_replayed else result
 
+    @overload
+    def get_many(
+        self, keys: Iterable[Text], *, raise_on_error: Literal[True], **options: Unpack[GetOptions]
+    ) -> list[GetReply]: ...
+
+    @overload
     def get_many(
         self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[GetOptions]
-    ) -> list[GetReply | ClientError]:
+    ) -> list[GetReply | ClientError]: ...
+
+    def get_many(
+        self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[GetOptions]
+    ) -> list[Any]:
         """Read several keys in a batch. Each key succeeds or fails independently.
 
         Args:
@@ -355,9 +365,19 @@ class BlockingOperations(ABC):
         """
         return self._perform(procedures.get_many(self._caller, keys, raise_on_error, options))
 
+    @overload
+    def put_many(
+        self, items: Items, *, raise_on_error: Literal[True], **options: Unpack[WriteOptions]
+    ) -> list[PutReply]: ...
+
+    @overload
     def put_many(
         self, items: Items, *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
-    ) -> list[PutReply | ClientError]:
+    ) -> list[PutReply | ClientError]: ...
+
+    def put_many(
+        self, items: Items, *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
+    ) -> list[Any]:
         """Write several keys in a batch. Each key succeeds or fails independently.
 
         Args:
@@ -375,9 +395,19 @@ class BlockingOperations(ABC):
         """
         return self._perform(procedures.put_many(self._caller, items, raise_on_error, options))
 
+    @overload
+    def delete_many(
+        self, keys: Iterable[Text], *, raise_on_error: Literal[True], **options: Unpack[WriteOptions]
+    ) -> list[PutReply]: ...
+
+    @overload
     def delete_many(
         self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
-    ) -> list[PutReply | ClientError]:
+    ) -> list[PutReply | ClientError]: ...
+
+    def delete_many(
+        self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
+    ) -> list[Any]:
         """Delete several keys in a batch. Each key succeeds or fails independently.
 
         Args:

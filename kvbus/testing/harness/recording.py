@@ -96,7 +96,7 @@ class RecordingClient:
         operation = self._recorder.begin(self._clock(), self._number, "delete", _text(key), node=self._node)
         return self._call_and_record(operation, lambda: self.client.delete(key, ctx=ctx, **options))
 
-    def cas(self, key: Text, value: Text | None, *, rev: int, **options: Unpack[CasOptions]) -> PutReply:
+    def cas(self, key: Text, value: Text | None, *, rev: int | None, **options: Unpack[CasOptions]) -> PutReply:
         """Call :meth:`kvbus.Client.cas` and record the operation.
 
         Args:
