@@ -124,7 +124,9 @@ class Pipeline:
         """
         return self._add(requests.delete(_Piped, self._defaults, key, ctx, options))
 
-    def cas(self, key: Text, value: Value | None, *, rev: int | None, **options: Unpack[CasOptions]) -> Ticket[PutReply]:
+    def cas(
+        self, key: Text, value: Value | None, *, rev: int | None, **options: Unpack[CasOptions]
+    ) -> Ticket[PutReply]:
         """Queue a compare-and-swap. See :meth:`Client.cas`.
 
         Args:

@@ -1,1 +1,1 @@
-"""Integrations with other projects: cache backends for web frameworks."""
+"""Integrations with other projects: cache backends for web frameworks, and tracing."""

@@ -274,7 +274,9 @@ class AsyncClient:
         """
         return self._start(requests.delete(FutureOperation, self._defaults, key, ctx, options))
 
-    def cas(self, key: Text, value: Value | None, *, rev: int | None, **options: Unpack[CasOptions]) -> ReplyFuture[PutReply]:
+    def cas(
+        self, key: Text, value: Value | None, *, rev: int | None, **options: Unpack[CasOptions]
+    ) -> ReplyFuture[PutReply]:
         """Write or delete ``key`` only if it is still at revision ``rev`` (compare-and-swap, CP keyspaces only).
 
         The request starts immediately. Errors from the cluster are raised when you await the future.

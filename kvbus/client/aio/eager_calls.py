@@ -86,13 +86,13 @@ def starts_at_once(
                 return cast("ReplyFuture[T]", coroutine)
             return _start(coroutine, loop)
 
-        _mark_as_coroutine_function(call)
+        mark_as_coroutine_function(call)
         return call
 
     return decorate
 
 
-def _mark_as_coroutine_function(function: Callable[..., object]) -> None:
+def mark_as_coroutine_function(function: Callable[..., object]) -> None:
     """Make ``inspect.iscoroutinefunction`` return True. Decorators and mocks choose their wrappers by it."""
     mark = vars(inspect).get("markcoroutinefunction")
     if mark is not None:

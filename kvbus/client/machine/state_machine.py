@@ -24,10 +24,10 @@ frames, and a *sweep* fails the operations whose deadline has passed. A *seed* i
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from math import inf
-from typing import Literal, NamedTuple
+from typing import ClassVar, Literal, NamedTuple
 
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
 from kvbus.client.api.operation import Operation
@@ -141,6 +141,9 @@ class ClientMachine:
         expected: See :class:`kvbus.client.machine.handshake.Handshakes`.
         frame_keys: The maximum number of operations in a frame, unless the nodes have a lower limit.
     """
+
+    on_send: ClassVar[Callable[[Sequence[Operation], str, str], None] | None] = None
+    """While tracing is on, this receives the operations of each request, and the address and name of its node."""
 
     def __init__(
         self,
@@ -306,6 +309,9 @@ class ClientMachine:
             sends.append(Send(address, _UNTRACKED, body))
         if requests:
             self._next_id += 1
+            if ClientMachine.on_send is not None:
+                address = requests[0][0]
+                ClientMachine.on_send((get,), address, self._handshakes.names().get(address, ""))
         return bool(requests)
 
     def _end_direct_get(self, get: Operation, outcome: Outcome | None) -> None:
@@ -353,6 +359,8 @@ class ClientMachine:
             in_flight[request_id] = _Request(address, frame, first.deadline, now, raft_group)
             self._open_operations += len(operations)
             sends.append(Send(address, request_id, body))
+            if ClientMachine.on_send is not None:
+                ClientMachine.on_send(operations, address, self._handshakes.names().get(address, ""))
         if unsent:
             self._waiting[:0] = unsent
         if too_large:
