@@ -49,7 +49,8 @@ from kvbus_modes.cp.switch import CpSwitcher
 _TOKEN_NAME = "rev"
 _TICK_JOB = "raft"
 _RAFT_FRAME_KINDS = (frames.RAFT, frames.HEARTBEATS, frames.HEARTBEAT_ANSWERS)
-_CLIENT_FRAME_KINDS = frozenset({frames.RAFT, frames.READ_INDEX, frames.FORWARD, frames.INCREMENT, frames.SET_EXPIRY})
+_FORWARD_FRAME_KINDS = frozenset({frames.FORWARD, *frames.FORWARD_KINDS.values()})
+_CLIENT_FRAME_KINDS = _FORWARD_FRAME_KINDS | {frames.RAFT, frames.READ_INDEX}
 """The frames that count as client load."""
 _RETRY_AFTER_MS = 20
 _LEADER_TRANSFER_SECONDS = 2.0
@@ -298,7 +299,7 @@ class CpMode(Mode):
             self._read_index_reads.serve(peer, header.batch, frame[HEAD_BYTES:], out)
         elif header.kind == frames.READ_INDEX_ANSWER:
             self._read_index_reads.handle_response(peer, header, frame[HEAD_BYTES:], now, out)
-        elif header.kind in (frames.FORWARD, frames.INCREMENT, frames.SET_EXPIRY, frames.TRANSACTION):
+        elif header.kind in _FORWARD_FRAME_KINDS:
             self._forward_server.serve(peer, header, frames.read_forward(frame[HEAD_BYTES:]), now, out)
         elif header.kind == frames.FORWARD_ANSWER:
             self._dispatcher.handle_response(peer, header, frame[HEAD_BYTES:], now, out)
