@@ -9,9 +9,10 @@ from grafana_foundation_sdk.cog.encoder import JSONEncoder
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
 from grafana.panels import board, graph, nodes_up, number, quantile, quantiles, states
+from kvbus.core.operations import READS
 
 FOLDER = Path(__file__).parent / "dashboards"
-_IS_WRITE = 'op!~"get|scan"'
+_IS_WRITE = f'op!~"{"|".join(sorted(READS))}"'
 _WRITES, _READS = f"kvbus_request_seconds{{{_IS_WRITE}}}", 'kvbus_request_seconds{op="get"}'
 _CP_WRITES = f'kvbus_request_seconds{{mode="cp", {_IS_WRITE}}}'
 _SYNCS = {"{{instance}}": quantile(0.99, "kvbus_wal_fsync_seconds", "instance")}

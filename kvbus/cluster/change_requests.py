@@ -119,6 +119,7 @@ class ChangeRequests:
             return partial(self._join, member, _text(fields, "voter"), _features(fields), fields.get("keyspaces"))
         if op == "admin.weigh":
             return partial(changes.set_weight, name=name, weight=_weight(fields))
+        assert op == "admin.leave", f"{op} has no handler"
         if type(is_cancellation := fields.get("cancel", False)) is not bool:
             raise BadRequest("cancel must be true or false")
         if is_cancellation:

@@ -1,7 +1,7 @@
-"""The table of client operations. Source: PROTOCOL.md, "Operations" and "Request fields".
+"""The tables of client operations and their options. Source: PROTOCOL.md, "Operations" and "Request fields".
 
-Request parsing, authorization, the feature gate, per-key ordering and the clients all derive their lists from this
-table. They do so at import, so a request costs only a lookup in a set or a dictionary.
+Request parsing, authorization, forwarding, the gates, per-key ordering, the metrics and the clients derive their lists
+from these tables. They do so at import, so a request costs only a lookup in a set or a dictionary.
 """
 
 from __future__ import annotations
@@ -56,11 +56,39 @@ class OperationSpec(NamedTuple):
     unsupported_hint: str = ""
 
 
+class OptionSpec(NamedTuple):
+    """The description of a request field that becomes a field of :class:`kvbus.core.request.Options`.
+
+    Attributes:
+        form: The type of the value. A number is an integer from 1 to ``maximum``.
+        needs_mode_support: Whether a mode must list the option. If not, every mode accepts it.
+        feature: The feature that the other members must support first. Set it for every new option.
+    """
+
+    form: Literal["flag", "number", "text"]
+    maximum: int = 0
+    needs_mode_support: bool = True
+    feature: str | None = None
+
+
+OPTIONS: Mapping[str, OptionSpec] = {
+    **dict.fromkeys(("r", "w", "pr", "pw"), OptionSpec("number", 255)),
+    "cl": OptionSpec("text"),
+    "ttl_ms": OptionSpec("number", 1 << 46),
+    "expires_at_ms": OptionSpec("number", 1 << 48, feature="exact_expiry"),
+    "keep_ttl": OptionSpec("flag", feature="exact_expiry"),
+    "deadline_ms": OptionSpec("number", 600_000, needs_mode_support=False),
+    **dict.fromkeys(("receipt", "explain", "stale"), OptionSpec("flag")),
+    **dict.fromkeys(("with_ttl", "with_leader"), OptionSpec("flag", needs_mode_support=False)),
+}
+MODE_OPTIONS = tuple(name for name, spec in OPTIONS.items() if spec.needs_mode_support)
+
 TYPED_HINT = "use a keyspace from kvbus keyspace add NAME --typed"
 COMMON_FIELDS = ("id", "op", "ks", "deadline_ms")
 _READ = ("r", "pr", "cl", "stale", "receipt")
 _WRITE = ("w", "pw", "cl", "session", "seq", "rev", "receipt")
 _KEY_WRITE = (*_WRITE, "with_leader")
+_PUT = ("ttl_ms", "expires_at_ms")
 _SWITCH = ("generation", "epoch")
 
 OPERATIONS: Mapping[str, OperationSpec] = {
@@ -71,7 +99,7 @@ OPERATIONS: Mapping[str, OperationSpec] = {
         "key",
         "write",
         ("key", "value"),
-        (*_KEY_WRITE, "ctx", "ttl_ms", "expires_at_ms"),
+        (*_KEY_WRITE, "ctx", *_PUT),
         is_write=True,
         reply="version",
     ),
@@ -116,7 +144,7 @@ OPERATIONS: Mapping[str, OperationSpec] = {
         "batch",
         "write",
         ("keys", "values"),
-        (*_WRITE, "ctxs", "ttl_ms", "expires_at_ms"),
+        (*_WRITE, "ctxs", *_PUT),
         is_write=True,
         reply="version",
         batch_of="put",
@@ -199,6 +227,11 @@ OPERATIONS: Mapping[str, OperationSpec] = {
 def in_scope(*scopes: Scope) -> tuple[str, ...]:
     """Return the names of the operations that have one of ``scopes``, in the order of the table."""
     return tuple(name for name, spec in OPERATIONS.items() if spec.scope in scopes)
+
+
+def options_for(op: str) -> tuple[str, ...]:
+    """Return the names in ``OPTIONS`` that the operation ``op`` accepts."""
+    return tuple(name for name in OPTIONS if name in (*COMMON_FIELDS, *OPERATIONS[op].options))
 
 
 KIND_OF = {

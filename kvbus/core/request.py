@@ -15,12 +15,13 @@ from enum import Enum
 from typing import NamedTuple, cast
 
 from kvbus.core.authorization import Grant
+from kvbus.core.operations import OPTIONS
 from kvbus.core.ordering.per_key_order import KeyOrder
 from kvbus.core.types import NodeMask
 from kvbus.errors import ClientError
 
 DEFAULT_DEADLINE_MS = 5000
-MAX_DEADLINE_MS = 600_000
+MAX_DEADLINE_MS = OPTIONS["deadline_ms"].maximum
 DEADLINE_SHARE = 0.9
 """The node times out an operation at this fraction of the client's deadline, so that the reply arrives in time."""
 _AFTER_ALL_PARTITIONS = 1 << 16

@@ -136,6 +136,7 @@ class AdminRequests:
         diagnostics = Diagnostics(node.metrics, node.topology)
         self._handlers: dict[str, Handler] = {
             "hello": self._hello,
+            "ping": _ping,
             "topology": self._topology,
             "stats": self._stats,
             WATCH: self._watch,
@@ -164,7 +165,7 @@ class AdminRequests:
         for request in tick.node_requests:
             call = request.call
             try:
-                reply = self._handlers.get(call.op, _ping)(request, tick, out)
+                reply = self._handlers[call.op](request, tick, out)
             except ClientError as error:
                 out.fail(call, error)
                 continue

@@ -225,6 +225,7 @@ class RequestParser:
             columns.values.append(None)
             columns.contexts.append(revision)
         else:
+            assert op in ("put", "delete", "cas"), f"{op} has no parser"
             is_delete = op == "delete" or (op == "cas" and fields.get("value") is None)
             limits = keyspace.limits or self._limits
             if is_delete:

@@ -29,6 +29,7 @@ def parse_fault_request(op: str, fields: Mapping[str, object], names: Sequence[s
     Raises:
         BadRequest: A field is missing or invalid.
     """
+    assert op in ("admin.partition", "admin.fault"), f"{op} has no handler"
     is_partition = op == "admin.partition"
     kind = PARTITION if is_partition else _kind(fields)
     ends = ENDS if is_partition else (_end(fields),)

@@ -5,19 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from kvbus.core.operations import COMMON_FIELDS, KIND_OF, OPERATIONS, TYPED_HINT
-from kvbus.core.request import (
-    DEFAULT_OPTIONS,
-    MAX_DEADLINE_MS,
-    Options,
-)
+from kvbus.core.operations import COMMON_FIELDS, KIND_OF, MODE_OPTIONS, OPERATIONS, OPTIONS, TYPED_HINT
+from kvbus.core.request import DEFAULT_OPTIONS, Options
 from kvbus.core.topology.features import gated_settings
 from kvbus.errors import BadRequest, Unsupported
 from kvbus.ports.mode import Limits
 from kvbus.wire import request_fields
 
-MAX_TTL_MS = 1 << 46
-_MAX_EXPIRY_MS = 1 << 48
+MAX_TTL_MS = OPTIONS["ttl_ms"].maximum
+_POSITIONS = {name: Options._fields.index(name) for name in OPTIONS}
 _FIELDS = {op: frozenset((*COMMON_FIELDS, *spec.arguments, *spec.options)) for op, spec in OPERATIONS.items()}
 _FIELDS["admin.keyspace"] |= frozenset(gated_settings())
 _FIELD_CHARACTERS = 64
@@ -25,8 +21,9 @@ _PLAIN = {op: frozenset(("id", "op", "ks", *OPERATIONS[op].arguments)) - {"once"
 """Maps each operation to its fields that set no options, and that every mode with the operation supports."""
 _WITH_CONTEXT = {op: names | _FIELDS[op] & {"ctx", "ctxs"} for op, names in _PLAIN.items()}
 _MODE_INDEPENDENT_FIELDS = frozenset(
-    {"id", "op", "ks", "key", "value", "keys", "values", "prefix", "limit", "cursor", "with_values", "with_ttl"}
-    | {"start", "end", "reverse", "with_leader"}
+    {"id", "op", "ks", "key", "value", "keys", "values", "prefix", "limit", "cursor", "with_values"}
+    | {"start", "end", "reverse"}
+    | OPTIONS.keys() - MODE_OPTIONS
 )
 _COMMAND_LINE_OPTIONS = frozenset({"r", "w", "pr", "pw", "cl", "ctx", "rev", "ttl_ms", "stale", "receipt", "explain"})
 
@@ -53,40 +50,32 @@ def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> 
     served = keyspace.operations[KIND_OF[op]]
     if fields.keys() <= (_WITH_CONTEXT if "ctx" in served else _PLAIN)[op]:
         return DEFAULT_OPTIONS
-    plain = True
     for name, value in fields.items():
         if name not in _MODE_INDEPENDENT_FIELDS:
             option = "ctx" if name == "ctxs" else name
-            plain = plain and option == "ctx"
             # A false flag or a null token is equivalent to an omitted field.
             asks = value is not None and value is not False
-            if asks and name != "deadline_ms" and name in _FIELDS[op] and option not in served:
+            if asks and name in _FIELDS[op] and option not in served:
                 if name == "cl" and _is_watch_reread(fields, op, keyspace):
                     return options_of({**fields, "cl": None}, op, keyspace)
                 raise Unsupported(_unsupported_option(_call_name(op, fields), name, keyspace), details={"field": name})
     if not fields.keys() <= _FIELDS[op]:
         check_names(fields, op)
-    if plain and "with_ttl" not in fields and "with_leader" not in fields:
+    if _POSITIONS.keys().isdisjoint(fields):
         return DEFAULT_OPTIONS
     if fields.get("expires_at_ms") is not None and fields.get("ttl_ms") is not None:
         raise BadRequest("ttl_ms and expires_at_ms both set the expiry; send only one of them")
-    level = None if fields.get("cl") is None else request_fields.text(fields, "cl")
-    return Options(
-        r=request_fields.uint(fields, "r", 1, 255),
-        w=request_fields.uint(fields, "w", 1, 255),
-        pr=request_fields.uint(fields, "pr", 1, 255),
-        pw=request_fields.uint(fields, "pw", 1, 255),
-        cl=level,
-        ttl_ms=request_fields.uint(fields, "ttl_ms", 1, MAX_TTL_MS),
-        deadline_ms=request_fields.uint(fields, "deadline_ms", 1, MAX_DEADLINE_MS) or DEFAULT_OPTIONS.deadline_ms,
-        receipt=request_fields.flag(fields, "receipt"),
-        explain=request_fields.flag(fields, "explain"),
-        stale=request_fields.flag(fields, "stale"),
-        with_ttl=request_fields.flag(fields, "with_ttl"),
-        expires_at_ms=request_fields.uint(fields, "expires_at_ms", 1, _MAX_EXPIRY_MS),
-        keep_ttl=request_fields.flag(fields, "keep_ttl"),
-        with_leader=request_fields.flag(fields, "with_leader"),
-    )
+    values: list[object] = [*DEFAULT_OPTIONS]
+    for name, value in fields.items():
+        if (spec := OPTIONS.get(name)) is None:
+            continue
+        if spec.form == "flag":
+            values[_POSITIONS[name]] = request_fields.flag(fields, name)
+        elif spec.form == "number" and value is not None:
+            values[_POSITIONS[name]] = request_fields.uint(fields, name, 1, spec.maximum)
+        elif value is not None:
+            values[_POSITIONS[name]] = request_fields.text(fields, name)
+    return Options._make(values)
 
 
 def _is_watch_reread(fields: Mapping[str, object], op: str, keyspace: ServedKeyspace) -> bool:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from kvbus.core.capabilities import BUILT_IN
 from kvbus.core.keyspace import MAX_VALUE_BYTES, Keyspace
-from kvbus.core.operations import OPERATIONS
+from kvbus.core.operations import OPERATIONS, OPTIONS
 from kvbus.core.placement.tags import PLACEMENTS
 
 SettingValues = tuple[str, ...] | tuple[bool, ...] | range
@@ -43,6 +43,11 @@ def _gated_kinds(feature: str) -> tuple[str, ...]:
     return tuple(name for name, spec in OPERATIONS.items() if spec.feature == feature)
 
 
+def _gated(feature: str) -> Feature:
+    options = tuple(name for name, spec in OPTIONS.items() if spec.feature == feature)
+    return Feature(operations=_gated_kinds(feature), options=options)
+
+
 CANCEL_LEAVE = "cancel_leave"
 RAISE_REPLICAS = "raise_replicas"
 DROP_KEYSPACE = "drop_keyspace"
@@ -60,11 +65,11 @@ FRAGMENTS = "fragments"
 SORTED_LOADS = "sorted_loads"
 WATCH_RELAY = "watch_relay"
 FEATURES: dict[str, Feature] = {
-    **{spec.feature: Feature(operations=_gated_kinds(spec.feature)) for spec in OPERATIONS.values() if spec.feature},
+    **{spec.feature: _gated(spec.feature) for spec in OPERATIONS.values() if spec.feature},
+    **{spec.feature: _gated(spec.feature) for spec in OPTIONS.values() if spec.feature},
     "touch": Feature(operations=_gated_kinds("touch"), is_stored=True),
     "rev_base": Feature(settings={"rev_base": range(1 << 62)}),
     "txn": Feature(operations=_gated_kinds("txn"), is_stored=True),
-    "exact_expiry": Feature(options=("expires_at_ms", "keep_ttl")),
     "txn_keep_ttl": Feature(options=("txn with keep_ttl",), is_stored=True),
     FRAGMENTS: Feature(),
     SORTED_LOADS: Feature(),

@@ -11,6 +11,7 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass, field, replace
 from math import ceil, inf
 
+from kvbus.core.operations import MODE_OPTIONS
 from kvbus.core.request import Call, Options, RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.errors import ClientError, Overloaded, StaleEpoch
@@ -21,7 +22,6 @@ _WAIT_SHARE = 0.75
 """A request that has been held for this fraction of its deadline is rejected, because it would time out."""
 _DEADLINE_STEP_MS = 50
 """Waiting time is rounded up to this step, so that requests keep equal deadlines and can be batched."""
-_MODE_OPTIONS = ("r", "w", "pr", "pw", "cl", "receipt", "explain", "stale", "ttl_ms", "expires_at_ms", "keep_ttl")
 _RETRY_AFTER_MS = 20
 _SLOW_SECONDS = 0.5
 
@@ -215,7 +215,7 @@ def reject(columns: RequestColumns, error: ClientError, out: Effects) -> None:
 
 def _supports(served: ServedKeyspace, kind: str, options: Options) -> bool:
     names = served.operations.get(kind)
-    return names is not None and all(name in names for name in _MODE_OPTIONS if getattr(options, name))
+    return names is not None and all(name in names for name in MODE_OPTIONS if getattr(options, name))
 
 
 def _is_divided_batch(call: Call) -> bool:

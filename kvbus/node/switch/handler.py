@@ -110,6 +110,7 @@ class SwitchHandler:
             "admin.switch_confirm": self._confirm,
             "admin.switch_barrier": self._barrier,
         }
+        assert {*self._handlers, "admin.switch_check"} == set(SWITCH_OPERATIONS), "an operation has no handler"
 
     def handle(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply | None:
         """Serve one of ``SWITCH_OPERATIONS``. Return the reply, or None if it is sent later.

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import cast
 
 from kvbus.core.diagnostics.slow_log import SLOW_SECONDS
+from kvbus.core.operations import options_for
 from kvbus.core.quorum import ReplicaSet
 from kvbus.core.request import Receipt, RequestColumns
 from kvbus.core.tick import Effects
@@ -28,6 +29,7 @@ from kvbus_modes.ap.frames import FORWARD
 
 _COORDINATOR_FAULTS = (ReadOnly.code, Corrupt.code, NoQuorum.code)
 """The definite errors that may concern only the chosen coordinator."""
+_OPTIONS = options_for("mput")
 _HEAD_BYTES = 512
 _ITEM_OVERHEAD_BYTES = 5
 _STEP_SHARE = 0.02
@@ -206,7 +208,7 @@ def _request_body(columns: RequestColumns) -> bytes:
         "values": columns.values,
         "ctxs": columns.contexts,
     }
-    for name in ("w", "pw", "cl", "ttl_ms", "expires_at_ms", "deadline_ms", "receipt"):
+    for name in _OPTIONS:
         value = getattr(columns.options, name)
         if value:
             fields[name] = value
