@@ -14,6 +14,7 @@ from kvbus.errors import ConfigError, NoQuorum
 from kvbus.sim.client import SimClient
 from kvbus.sim.world import World
 from kvbus.testing.harness.simulated import SimulatedCluster
+from kvbus_modes.ap.repair.anti_entropy_frames import ROOTS, URGENT
 from tests.sim.worlds import settled_world
 
 EAST, WEST = ("n1", "n2"), ("n3", "n4")
@@ -101,6 +102,31 @@ def test_writes_missed_by_a_data_centre_cross_the_wan_once(crossed: list[bytes])
     world.timeline.run(60.0)
     assert are_equal(world)
     assert 1_000_000 < sum(map(len, crossed)) < 1_200_000
+
+
+@pytest.mark.parametrize(("has_hints", "seconds"), [(True, 4), (False, 18)])
+@pytest.mark.parametrize(("writer", "lost"), [("n1", ("n4", "n5", "n6")), ("n4", ("n1", "n2", "n3"))])
+def test_data_centre_catches_up_as_a_transfer(crossed, writer, lost, has_hints, seconds) -> None:
+    world = far_apart("ap")
+    for name in lost:
+        world.kill(name)
+    world.client(writer).put_many({b"%d" % number: bytes(1000) for number in range(1000)})
+    if not has_hints:
+        world.kill(writer)
+        world.start(writer)
+    crossed.clear()
+    for name in lost:
+        world.start(name)
+    world.timeline.run(seconds)
+    assert are_equal(world)
+    assert sum(map(len, crossed)) < 1_600_000
+    # The first request of each exchange shows its priority.
+    roots = [frame for frame in crossed if frame[0] == ROOTS]
+    assert all(frame[1] & URGENT for frame in roots[:9])
+    world.timeline.run(10)
+    crossed.clear()
+    world.timeline.run(10)
+    assert {frame[1] & URGENT for frame in crossed if frame[0] == ROOTS} == {0}
 
 
 @pytest.mark.parametrize(

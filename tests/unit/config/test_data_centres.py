@@ -118,7 +118,9 @@ def test_outage_stores_one_hint_per_key_for_a_remote_data_centre() -> None:
     assert beside.pending() == {1: 30, 2: 30}
 
 
-def levelling(partition: int, *, turn: int, reachable: int = 0b111111, each: int = 3) -> list[tuple[int, int]]:
+def levelling(
+    partition: int, *, turn: int, reachable: int = 0b111111, each: int = 3, is_catch_up: bool = False
+) -> list[tuple[int, int]]:
     """Return the (east, west) pairs that reconcile a partition, ``turn`` repair rounds after an outage."""
     sites = Sites.of({"east": each, "west": each})
     members = [Machine(name=name, client=name, peer=name, gossip=name, dc=dc) for name, dc in sites.dcs.items()]
@@ -127,24 +129,24 @@ def levelling(partition: int, *, turn: int, reachable: int = 0b111111, each: int
     for me in map(NodeIndex, range(each)):
         copies = CrossDcPairs(me, topology)
         for peer in map(NodeIndex, range(each, 2 * each)):
-            copies.reconnected(peer)
+            copies.reconnected(peer, 0.0)
             for _ in range(turn):
                 copies.begin_round(peer)
-            if reachable >> peer & 1 and not copies.should_skip(peer, partition, reachable):
+            if reachable >> peer & 1 and not copies.should_skip(peer, partition, reachable, is_catch_up=is_catch_up):
                 found.append((me, peer))
     return found
 
 
 def test_one_pair_of_owners_reconciles_each_partition_after_an_outage() -> None:
     for partition in range(16):
-        (pair,) = levelling(partition, turn=4)
-        (other,) = levelling(partition, turn=4, reachable=0b111111 & ~(1 << pair[1]))
+        (pair,) = levelling(partition, turn=1, is_catch_up=True)
+        (other,) = levelling(partition, turn=1, is_catch_up=True, reachable=0b111111 & ~(1 << pair[1]))
         assert other[0] == pair[0]
         assert other[1] != pair[1]
 
 
 def test_all_replica_pairs_reconcile_in_round_five_and_then_every_sixth() -> None:
-    assert [len(levelling(5, turn=turn)) for turn in range(11)] == [0, 0, 0, 0, 1, 9, 0, 0, 0, 0, 0]
+    assert [len(levelling(5, turn=turn)) for turn in range(11)] == [0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0]
 
 
 def test_sole_replicas_of_their_data_centres_reconcile_at_once() -> None:

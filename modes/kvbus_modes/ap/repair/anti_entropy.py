@@ -138,7 +138,10 @@ class AntiEntropy:
                 self._hints.pop(peer)
         # Replay hints to reconnected peers. When the repair job is due, replay hints to all peers, because a peer can
         # also miss writes through backpressure while its link stays up.
-        for peer in self._shared if is_due else reconnected:
+        urgent = [peer for peer in self._shared if self._hints.urgent >> peer & 1]
+        urgent = [peer for peer in urgent if peer not in self._background_tasks.peers(_HINT_REPLAY_TASK)]
+        self._cross_dc_pairs.observe_hints(self._hints.received_frames, tick.now)
+        for peer in self._shared if is_due else (*reconnected, *urgent):
             if self._links.writable() >> peer & 1 and (missed := self._hints.pop(peer)):
                 self._metrics.hint_replays_total += len(missed)
                 self._background_tasks.start(
@@ -147,7 +150,7 @@ class AntiEntropy:
         is_rebuilding = self._replica.is_rebuilding
         for peer in self._shared:
             if peer in reconnected:
-                self._cross_dc_pairs.reconnected(peer)
+                self._cross_dc_pairs.reconnected(peer, tick.now)
             elif ANTI_ENTROPY_JOB in tick.jobs:
                 self._cross_dc_pairs.begin_round(peer)
             if (peer > self._me or is_rebuilding) and (is_due or tick.is_rebuilding or peer in reconnected):
@@ -195,6 +198,8 @@ class AntiEntropy:
             and peer not in self._background_tasks.peers(EXCHANGE_TASK)
         ):
             work = self._exchange(peer, kind is WorkKind.TRANSFER)
+            if self._cross_dc_pairs.catching_up >> peer & 1:
+                kind = WorkKind.TRANSFER
             self._background_tasks.start(EXCHANGE_TASK, peer, work, out, kind=kind)
 
     def handle_request(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
@@ -205,6 +210,9 @@ class AntiEntropy:
         """
         if head.kind not in frames.REQUESTS:
             raise PeerProtocolError(f"no AP frame has kind {head.kind:#x}")
+        if head.kind == frames.WANTED and head.flags & frames.AFTER_HINTS and self._cross_dc_pairs.expects_hints:
+            out.send_peer(peer, self._background_tasks.refusal(head.batch))
+            return
         if head.space in self._topology.dropped_spaces:
             if head.kind == frames.WANTED and not frames.decode_wanted(frame):
                 # The request only confirms that earlier frames were delivered.
@@ -292,7 +300,11 @@ class AntiEntropy:
                 # The new topology may have replicas that must be streamed before they are compared.
                 return b""
         is_complete, rollbacks = True, self._replica.rollbacks
-        started_ms = self._replica.wall_ms
+        started_ms, pairs, is_catch_up = self._replica.wall_ms, self._cross_dc_pairs, False
+        if pairs.catching_up >> peer & 1 and not (reconcile_all or pairs.expects_hints):
+            with suppress(PeerCannotServe):
+                yield PeerRequest(frames.WANTED, self.any_space, pack_full_column([]), flags=frames.AFTER_HINTS)
+                is_catch_up = True
         for keyspace in list(self._keyspaces.values()):
             differing = yield from self.differing(keyspace, peer)
             if reconcile_all and self._replica.unreconciled_peers >> peer & 1 and not self._replica.is_rebuilding:
@@ -301,7 +313,9 @@ class AntiEntropy:
                     with suppress(CorruptionError, PeerCannotServe):
                         yield from self.reconciler.repair_outage(peer, keyspace.engine_head(partition))
             for partition in differing:
-                if not reconcile_all and self._cross_dc_pairs.should_skip(peer, partition, self._links.reachable()):
+                if not reconcile_all and pairs.should_skip(
+                    peer, partition, self._links.reachable(), is_catch_up=is_catch_up
+                ):
                     is_complete = False
                     continue
                 try:
@@ -311,6 +325,8 @@ class AntiEntropy:
                     is_complete = False
         self._metrics.merkle_exchanges_total += 1
         self.reconciler.outage_ms.pop(peer, None)
+        if is_complete or is_catch_up:
+            pairs.catching_up &= ~(1 << peer)
         if is_complete:
             yield from until_durable(self._replica, rollbacks)
             self._replica.unreconciled_peers &= ~(1 << peer)

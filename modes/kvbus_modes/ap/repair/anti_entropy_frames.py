@@ -32,6 +32,8 @@ KEYS = 4
 """Flag of BUCKETS: the request is a :class:`KeysRequest`."""
 PAGES = 8
 """Flag of BUCKETS: the payload is an engine key, and the request asks for its partition's records from that key on."""
+AFTER_HINTS = 2
+"""Flag of WANTED: the responder should refuse the request while it is receiving the hints of another data centre."""
 MAX_EXCLUDED_KEYS = 32
 """The most keys that a :class:`SumsRequest` excludes. Each side looks them up in one time slice."""
 PRUNE = 1

@@ -173,10 +173,12 @@ class Reconciler:
         comparison = _Comparison(prefix, tree, direction)
         yield from self._compare_sums(comparison)
         is_far_behind = tree.keys * _STREAMING_RATIO < comparison.peer_keys
+        # The other local owners probably lack the records of a remote peer too, and only WRITEs are relayed to them.
+        is_local = self._context.topology.members[peer].dc == self._context.links.dc
         if (
             comparison.unsettled
             and is_far_behind
-            and direction is not Direction.SEND
+            and (direction is Direction.FETCH or (direction is Direction.BOTH and is_local))
             and not self._replica.reserve.is_low
         ):
             yield from self._stream(peer, keyspace, partition)

@@ -21,6 +21,10 @@ class Hints:
 
     def __init__(self) -> None:
         self._missed: dict[NodeIndex, dict[bytes, None]] = {}
+        # The owners whose hints should be replayed without waiting for the next round of anti-entropy.
+        self.urgent: NodeMask = 0
+        # The number of frames with hints or repaired records that this node has received.
+        self.received_frames = 0
 
     def add(self, owners: NodeMask, keys: Iterable[bytes]) -> None:
         """Add hints for ``keys`` for each node in the mask ``owners``."""
@@ -34,7 +38,7 @@ class Hints:
         """Add hints for ``keys`` for the nodes in the mask ``missed``. ``dc`` is the local data centre.
 
         A remote data centre gets hints only if all its owners missed the write. Each key is then hinted for just one of
-        those owners. The other owners receive the write through anti-entropy within their data centre.
+        those owners. The other owners receive the write from that owner.
         """
         self.add(missed & replicas.dc_masks.get(dc, 0), keys)
         for remote_dc, mask in replicas.dc_masks.items():
@@ -45,6 +49,7 @@ class Hints:
 
     def pop(self, owner: NodeIndex) -> list[bytes]:
         """Remove and return the keys that ``owner`` missed."""
+        self.urgent &= ~(1 << owner)
         return list(self._missed.pop(owner, ()))
 
     def pending(self) -> dict[NodeIndex, int]:

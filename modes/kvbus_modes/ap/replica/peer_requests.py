@@ -88,6 +88,8 @@ class PeerRequestHandler:
         else:
             # Only the writes of background tasks have neither flags nor a keyspace.
             replica.when_durable(lsn, partial(acknowledge, transfer_bytes=len(frame)))
+            if not replica.is_rebuilding:
+                self._relays.relay_repairs(peer, keys)
 
     def handle_read(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
         """Respond to a READ, and mark corrupt records as unreadable.

@@ -9,6 +9,7 @@ stores hints for the owners behind that relay.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from itertools import groupby
 
 from kvbus.core.keyspace import partition_of_key
 from kvbus.core.links import Links
@@ -90,6 +91,18 @@ class Relays:
         self.on_relays_lost(list(self.in_flight.get(batch, ())), batch)
 
     # ── the relay ──
+
+    def relay_repairs(self, peer: NodeIndex, keys: Sequence[bytes]) -> None:
+        """Handle the records of a peer's background task. If they crossed the WAN, hint them to the local owners."""
+        topology, links = self._topology, self._links
+        self._hints.received_frames += 1
+        if topology.members[peer].dc == links.dc:
+            return
+        for partition, partition_keys in groupby(sorted(keys), partition_of_key):
+            if partition < topology.partitions and links.me in topology.owners[partition]:
+                others = topology.groups[topology.group_of[partition]].dc_masks.get(links.dc, 0) & ~(1 << links.me)
+                self._hints.add(others, list(partition_keys))
+                self._hints.urgent |= others
 
     def relay(
         self,
