@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from statistics import median_low
 
 from kvbus.backup.steps import AdminRequest, Discover, Parallel, Procedure, Reply, single
-from kvbus.core.capabilities import Capabilities
+from kvbus.core.capabilities import Capabilities, reported_capabilities
 from kvbus.errors import ClientError, Unauthorized, Unsupported
 
 _DEADLINE_MS = 2000
@@ -42,7 +42,7 @@ class Survey:
 
     def capabilities(self, mode: str) -> Capabilities:
         """Return the capabilities of a mode that is in use."""
-        return Capabilities.from_map(self._newest["modes"][mode])
+        return reported_capabilities(self._newest, mode)
 
     def offers(self, mode: str) -> dict[int, list[str]]:
         """Map each partition to the nodes that can export it in ``mode``. Omit partitions that no node can export."""

@@ -17,7 +17,6 @@ import typer
 
 from kvbus.cli.cluster_options import ClusterOptions
 from kvbus.client.api.member_id import ANY_MEMBER, Expected, MemberId
-from kvbus.core.capabilities import Capabilities, default_capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.topology.addresses import is_wildcard
 from kvbus.errors import UnknownKeyspace
@@ -219,13 +218,6 @@ class Progress(NamedTuple):
 
 
 NO_REBALANCING = Progress(0, 0)
-
-
-def keyspace_capabilities(hello: Mapping[str, object], keyspace: str) -> Capabilities:
-    """Return the capabilities of a keyspace's mode from a ``hello`` reply. Use defaults if an older node omits them."""
-    mode = cast("Mapping[str, Mapping[str, str]]", hello["keyspaces"])[keyspace]["mode"]
-    reported = cast("Mapping[str, Mapping[str, object]]", hello.get("modes", {}))
-    return Capabilities.from_map(reported[mode]) if mode in reported else default_capabilities(mode)
 
 
 class ClusterConnection:

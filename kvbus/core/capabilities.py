@@ -8,13 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, fields
-from typing import Any
+from typing import Any, cast
 
 CONSISTENCY_SETTINGS = ("r", "w", "availability", "conflicts")
 """The keyspace settings that a mode may accept."""
 ALL_OWNERS = 255
 """The value of ``replicas`` for a mode that stores a key on all owners. No partition has more owners."""
 _UNKNOWN = "unknown"
+_IMPLIED_BY_NAME = ("is_linearizable", "merges_writes", "supports_explain")
+"""The built-in modes had these capabilities before nodes reported them."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -44,6 +46,11 @@ class Capabilities:
         supports_switch: Whether the mode implements ``Mode.switcher``, so that a keyspace can be switched to it and
             from it. Such a mode must also open and drop keyspaces and support backups.
         uses_rev_base: Whether the mode serves ``cas`` and adds the keyspace's ``rev_base`` to its revisions.
+        is_linearizable: Whether all operations on keys are linearizable, and ``cas``, ``incr`` and ``txn`` behave as in
+            CP keyspaces. The gateway then serves locks, transactions and scripts.
+        merges_writes: Whether replicas accept concurrent writes and merge them later. Such a mode has no conditional
+            writes, and a merged set or map can exceed its size limit.
+        supports_explain: Whether a get with ``explain`` reports its read path as in AP keyspaces.
     """
 
     settings: tuple[str, ...] = CONSISTENCY_SETTINGS
@@ -62,6 +69,9 @@ class Capabilities:
     supports_backup: bool = False
     supports_switch: bool = False
     uses_rev_base: bool = False
+    is_linearizable: bool = False
+    merges_writes: bool = False
+    supports_explain: bool = False
 
     def as_map(self) -> dict[str, object]:
         """Return the form that the reply to ``hello`` contains."""
@@ -97,6 +107,8 @@ BUILT_IN: Mapping[str, Capabilities] = {
         supports_typed=True,
         keeps_siblings=True,
         uses_quorums=True,
+        merges_writes=True,
+        supports_explain=True,
         supports_backup=True,
         supports_switch=True,
     ),
@@ -115,6 +127,7 @@ BUILT_IN: Mapping[str, Capabilities] = {
         supports_backup=True,
         supports_switch=True,
         uses_rev_base=True,
+        is_linearizable=True,
     ),
 }
 """The capabilities of the AP and CP modes, which every released version has.
@@ -127,6 +140,19 @@ import the plug-ins.
 def default_capabilities(mode: str) -> Capabilities:
     """Return the capabilities to assume for ``mode`` when neither its plug-in nor a node reports any."""
     return BUILT_IN.get(mode, Capabilities())
+
+
+def reported_capabilities(hello: Mapping[str, object], mode: str) -> Capabilities:
+    """Return the capabilities of a mode from a node's reply. Use defaults for those that an older node omits."""
+    defaults, modes = default_capabilities(mode), cast("Mapping[str, Mapping[str, object]]", hello.get("modes", {}))
+    if mode not in modes:
+        return defaults
+    return Capabilities.from_map({**{name: getattr(defaults, name) for name in _IMPLIED_BY_NAME}, **modes[mode]})
+
+
+def keyspace_capabilities(hello: Mapping[str, object], keyspace: str) -> Capabilities:
+    """Return the capabilities of a keyspace's mode from a ``hello`` reply."""
+    return reported_capabilities(hello, cast("Mapping[str, Mapping[str, str]]", hello["keyspaces"])[keyspace]["mode"])
 
 
 def match_mode(given: str, modes: Iterable[str]) -> str:

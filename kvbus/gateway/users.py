@@ -15,6 +15,7 @@ from typing import NamedTuple, TypeVar, cast
 
 from kvbus.client.aio.client import AsyncClient
 from kvbus.client.replies import Fields
+from kvbus.core.capabilities import Capabilities, keyspace_capabilities
 from kvbus.errors import BadRequest, ClientError, ConfigError, UnknownKeyspace, Unsupported, WrongType
 from kvbus.security.key_files import read_secret
 
@@ -36,10 +37,11 @@ Connect = Callable[[str | Path | None], AsyncClient]
 
 
 class Description(NamedTuple):
-    """The keyspaces and the size limits that a node has reported in its ``hello`` reply."""
+    """The keyspaces, their capabilities and the size limits that a node has reported in its ``hello`` reply."""
 
     keyspaces: Mapping[str, Fields]
     limits: Mapping[str, int]
+    capabilities: Mapping[str, Capabilities]
 
     def value_bytes(self, keyspace: str) -> int:
         """Return the maximum size of a value in a keyspace."""
@@ -90,6 +92,11 @@ class User:
             raise UnknownKeyspace(f"no keyspace {name!r}; there are: {', '.join(sorted(keyspaces))}")
         return keyspaces[name]
 
+    async def capabilities(self, name: str) -> Capabilities:
+        """Return the capabilities of a keyspace's mode. It raises the same errors as :meth:`keyspace`."""
+        await self.keyspace(name)
+        return (await self.describe()).capabilities[name]
+
     async def refresh(self) -> Description:
         """Return a fresh description, or the last one if no node responds."""
         try:
@@ -123,9 +130,9 @@ class User:
                 hello = await self.client.hello(deadline_ms=_HELLO_DEADLINE_MS)
         except ClientError as error:
             return error
-        self._description = Description(
-            cast("Mapping[str, Fields]", hello["keyspaces"]), cast("Mapping[str, int]", hello["limits"])
-        )
+        keyspaces = cast("Mapping[str, Fields]", hello["keyspaces"])
+        capabilities = {name: keyspace_capabilities(hello, name) for name in keyspaces}
+        self._description = Description(keyspaces, cast("Mapping[str, int]", hello["limits"]), capabilities)
         return self._description
 
 

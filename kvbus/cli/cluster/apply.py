@@ -13,7 +13,7 @@ from kvbus.cli.connection import ClusterConnection
 from kvbus.cli.output import print_stderr
 from kvbus.config.keyspace_plan import Step, plan_keyspaces, setting_text
 from kvbus.config.schema import KeyspaceSection
-from kvbus.core.capabilities import BUILT_IN, Capabilities
+from kvbus.core.capabilities import BUILT_IN, reported_capabilities
 from kvbus.errors import ConfigError
 from kvbus.plugins import installed_modes
 
@@ -27,7 +27,7 @@ def plan(
 ) -> list[Step]:
     """Return the steps that make the cluster match ``wanted``. See :func:`plan_keyspaces`."""
     reported = cast("Mapping[str, Mapping[str, object]]", connection.hello.get("modes", {}))
-    modes = {**BUILT_IN, **{mode: Capabilities.from_map(each) for mode, each in reported.items()}}
+    modes = {mode: reported_capabilities(connection.hello, mode) for mode in (*BUILT_IN, *reported)}
     if any(section.mode not in modes for section in wanted.values()):
         modes = {**installed_modes(), **modes}
     return plan_keyspaces(wanted, connection.keyspaces, modes, keeps_omitted=keeps_omitted)

@@ -17,12 +17,13 @@ import typer
 from kvbus.cli.cluster.disk_room import shortages
 from kvbus.cli.cluster.local import FolderOption, print_node_result
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
-from kvbus.cli.connection import ClusterConnection, connected, keyspace_capabilities, moving_replicas
+from kvbus.cli.connection import ClusterConnection, connected, moving_replicas
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import EXIT_ERROR, EXIT_INTERRUPTED, Output, print_json, print_stderr, report_errors, say, waiting
 from kvbus.cli.status.ring import move_lines, moves
 from kvbus.cli.status.survey import survey_cluster
 from kvbus.config.data_centres import critical_dcs
+from kvbus.core.capabilities import keyspace_capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError, ConfigError, ReadOnly
 from kvbus.local.folder import ClusterFolder, LocalNode

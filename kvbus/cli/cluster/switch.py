@@ -17,22 +17,21 @@ from kvbus.backup.steps import Discover, Procedure
 from kvbus.cli.backup.connections import open_driver
 from kvbus.cli.connection import ClusterConnection
 from kvbus.cli.output import print_stderr, waiting
+from kvbus.core.capabilities import reported_capabilities
 from kvbus.errors import BadRequest, ConfigError
 from kvbus.switch.procedure import ModeSwitch, Phase, SiblingsFound, SwitchOptions
 from kvbus.system.byte_text import readable
 
-_CONSEQUENCES = {
-    "cp": (
-        "Reads and writes become linearizable, and cas, increments, locks and transactions become available.",
-        "A request fails unless a majority of the key's replicas can be reached.",
-        "Requests with ctx, r, w or cl are refused.",
-    ),
-    "ap": (
-        "The keyspace stays available during network partitions, but a read can miss the last write.",
-        "Locks, transactions and cas stop working, so a lock that is held now no longer protects anything.",
-        "Requests with rev or with an increment's id are refused. Only a typed keyspace keeps serving increments.",
-    ),
-}
+_TO_LINEARIZABLE = (
+    "Reads and writes become linearizable, and cas, increments, locks and transactions become available.",
+    "A request fails unless a majority of the key's replicas can be reached.",
+    "Requests with ctx, r, w or cl are refused.",
+)
+_TO_MERGING = (
+    "The keyspace stays available during network partitions, but a read can miss the last write.",
+    "Locks, transactions and cas stop working, so a lock that is held now no longer protects anything.",
+    "Requests with rev or with an increment's id are refused. Only a typed keyspace keeps serving increments.",
+)
 _AP_DEFAULTS = {
     "r": "the default r",
     "w": "the default w",
@@ -67,20 +66,19 @@ class Switched:
 
 
 def describe_switch(
-    name: str, current: Mapping[str, object], mode: str, *, settings: Collection[str] = (), keeps_newest: bool = False
+    connection: ClusterConnection, name: str, mode: str, *, settings: Collection[str] = (), keeps_newest: bool = False
 ) -> list[str]:
-    """Return the lines that say what a switch changes.
-
-    ``current`` is the keyspace's entry in ``hello``, and ``settings`` names the settings that the command provides.
-    """
-    lines = list(_CONSEQUENCES.get(mode, ()))
-    may_have_siblings = current["mode"] == "ap" and current.get("conflicts") != "newest" and not current.get("typed")
+    """Return the lines that say what a switch changes. ``settings`` names the settings that the command provides."""
+    current = connection.keyspaces[name]
+    source, target = (reported_capabilities(connection.hello, str(each)) for each in (current["mode"], mode))
+    lines = list(_TO_LINEARIZABLE if target.is_linearizable else _TO_MERGING if target.merges_writes else ())
+    may_have_siblings = source.keeps_siblings and current.get("conflicts") != "newest" and not current.get("typed")
     if may_have_siblings and keeps_newest:
         lines.append("A key with siblings keeps only its last write.")
     elif may_have_siblings:
         lines.append("The switch stops and changes nothing if a key has siblings.")
     ignored = [*settings, *(["conflicts"] if current.get("typed") else [])]
-    if mode == "ap" and (defaults := [text for key, text in _AP_DEFAULTS.items() if key not in ignored]):
+    if target.uses_quorums and (defaults := [text for key, text in _AP_DEFAULTS.items() if key not in ignored]):
         lines.append(f"Earlier AP settings do not return. The keyspace gets {', '.join(defaults)}.")
     lines.append("The nodes store the data twice during the copy. Requests wait during a short pause at the end.")
     return [f"Switch keyspace {name} from mode {current['mode']} to mode {mode}:", *(f"  - {line}" for line in lines)]
@@ -127,7 +125,7 @@ def switch_keyspace(
         keeps_newest=keeps_newest,
     )
     asyncio.run(_perform(open_driver(connection), ModeSwitch(options, lambda phase, done, total: None).check()))
-    for line in describe_switch(name, current, mode, settings=options.settings, keeps_newest=keeps_newest):
+    for line in describe_switch(connection, name, mode, settings=options.settings, keeps_newest=keeps_newest):
         show(line)
     if is_preview:
         return None

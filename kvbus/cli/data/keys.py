@@ -42,6 +42,7 @@ from kvbus.cli.output import (
     say,
     table,
 )
+from kvbus.core.capabilities import reported_capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import Unsupported, WrongType
 from kvbus.system.byte_text import bytes_for_json, readable
@@ -233,9 +234,9 @@ def cas(
     """
     data = sys.stdin.buffer.read() if value == "-" else value.encode(errors="surrogateescape")
     with report_errors(output), connected(cluster, ks) as connection:
-        if connection.mode() == "ap":
+        if reported_capabilities(connection.hello, mode := connection.mode()).merges_writes:
             raise Unsupported(
-                f"cas requires a keyspace of mode cp, but {ks} has mode ap; "
+                f"cas requires a keyspace of mode cp, but {ks} has mode {mode}; "
                 + ("use kvbus incr, add or set-fields" if connection.is_typed() else _PUT_WITH_CONTEXT)
             )
         reply = connection.client.cas(

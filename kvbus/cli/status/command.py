@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 
 from kvbus.cli.admin_requests import describe_faults
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
-from kvbus.cli.connection import NodeView, Progress, connected, keyspace_capabilities
+from kvbus.cli.connection import NodeView, Progress, connected
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
     DeadlineOption,
@@ -17,6 +17,7 @@ from kvbus.cli.output import Output, print_json, print_styled, report_errors, si
 from kvbus.cli.status.findings import disk_warnings, findings, names, replica_set, wrong_clocks
 from kvbus.cli.status.guarantees import guarantees, known_settings
 from kvbus.cli.status.survey import NodeReport, Survey, skewed_clocks, survey_cluster
+from kvbus.core.capabilities import keyspace_capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
 if TYPE_CHECKING:

@@ -6,10 +6,11 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple, cast
 
-from kvbus.cli.connection import NodeView, keyspace_capabilities, moving_replicas
+from kvbus.cli.connection import NodeView, moving_replicas
 from kvbus.cli.status.survey import NodeReport, Survey, lost_links, skewed_clocks
 from kvbus.cluster.clock import TOLERANCE_MS
 from kvbus.core.backup.advice import SALVAGE_ADVICE
+from kvbus.core.capabilities import BUILT_IN, keyspace_capabilities
 from kvbus.core.quorum import ReplicaSet, Requirement, mask_of, target_clauses
 from kvbus.core.types import NodeIndex
 from kvbus.store.disk_reserve import disk_usage, room_mib_of
@@ -243,7 +244,7 @@ def _missing_replicas(survey: Survey) -> Iterator[Finding]:
 
 def _collection_backlogs(survey: Survey) -> Iterator[Finding]:
     for node in survey.members:
-        for mode in ("ap", "cp"):
+        for mode in cast("Mapping[str, object]", survey.hello.get("modes", BUILT_IN)):
             seconds = survey.reports[node.name].stats.get(f"{mode}_collection_lag_seconds", 0)
             if seconds > _MAX_COLLECTION_LAG_SECONDS:
                 yield Finding(

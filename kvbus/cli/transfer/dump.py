@@ -12,12 +12,13 @@ from typing import Annotated, cast
 import typer
 
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
-from kvbus.cli.connection import ClusterConnection, connected, keyspace_capabilities
+from kvbus.cli.connection import ClusterConnection, connected
 from kvbus.cli.options import (
     DeadlineOption,
     LevelOption,
 )
 from kvbus.cli.output import EXIT_ERROR, EXIT_NOT_FOUND, Output, no_match_message, print_stderr, report_errors
+from kvbus.core.capabilities import keyspace_capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import Unsupported
 from kvbus.transfer.background import request_thread

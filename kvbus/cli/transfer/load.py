@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, cast
 import typer
 
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
-from kvbus.cli.connection import ClusterConnection, connected, keyspace_capabilities
+from kvbus.cli.connection import ClusterConnection, connected
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
     DeadlineOption,
@@ -37,6 +37,7 @@ from kvbus.cli.output import (
     say,
 )
 from kvbus.cli.transfer.progress import progress
+from kvbus.core.capabilities import keyspace_capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
 from kvbus.transfer.bulk_writer import BulkWriter, Tally

@@ -11,7 +11,8 @@ from time import time_ns
 
 from kvbus.backup.targets import raise_revisions
 from kvbus.cli.backup.connections import open_driver
-from kvbus.cli.connection import ClusterConnection, keyspace_capabilities
+from kvbus.cli.connection import ClusterConnection
+from kvbus.core.capabilities import keyspace_capabilities
 from kvbus.errors import ClientError, Unauthorized, Unsupported
 from kvbus.transfer.records import Settings
 

@@ -159,7 +159,8 @@ async def _incr(call: Call) -> Response:
 
 async def _named_version(call: Call) -> _Version | None:
     """Return the version that the conditions of a write name, or None if only a read can evaluate them."""
-    keyspace, settings = call.arguments["keyspace"], await checked_keyspace(call)
+    keyspace = call.arguments["keyspace"]
+    await checked_keyspace(call)
     if_match, if_none_match = Conditions.of(call.arguments)
     if if_match is None and if_none_match is None:
         return _Version()
@@ -168,7 +169,7 @@ async def _named_version(call: Call) -> _Version | None:
         if not await uses_contexts(call):
             raise Unsupported(f"keyspace {keyspace} resolves concurrent writes itself; leave out If-Match")
         return _Version(ctx=bytes.fromhex(own["ctx"]))
-    if settings["mode"] == "ap":
+    if (await call.user.capabilities(keyspace)).merges_writes:
         raise Unsupported(f"keyspace {keyspace} is AP and cannot check a condition; use a CP keyspace")
     if quorums := [each.name for each in _WRITE_OPTIONS if each is not _DEADLINE and each.name in call.arguments]:
         raise Unsupported(f"a conditional write always needs a majority; leave out {quorums[0]}")

@@ -5,8 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvbus.cli.connection import keyspace_capabilities
-from kvbus.core.capabilities import BUILT_IN, Capabilities
+from kvbus.core.capabilities import BUILT_IN, Capabilities, keyspace_capabilities
 from kvbus.core.topology.changes import decommission
 from kvbus.errors import Unsupported
 from kvbus.node import assembly

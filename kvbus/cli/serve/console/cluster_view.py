@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import cast
 
-from kvbus.cli.connection import Progress, keyspace_capabilities, moving_replicas
+from kvbus.cli.connection import Progress, moving_replicas
 from kvbus.cli.status.command import clock_warnings, node_state, status_report
 from kvbus.cli.status.findings import findings, replica_set
 from kvbus.cli.status.guarantees import guarantees
@@ -13,6 +13,7 @@ from kvbus.cli.status.monitor import Monitor
 from kvbus.cli.status.rates import StatsWindow, keyspace_rates, stored_kib
 from kvbus.cli.status.survey import Survey, lost_links
 from kvbus.client.replies import Fields
+from kvbus.core.capabilities import keyspace_capabilities
 
 
 def cluster_view(monitor: Monitor) -> dict[str, object]:

@@ -6,10 +6,11 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import cast
 
-from kvbus.cli.connection import keyspace_capabilities, node_views, vector_clock
+from kvbus.cli.connection import node_views, vector_clock
 from kvbus.cli.serve.console.cluster_view import raft_leaders
 from kvbus.cli.status.survey import Survey
 from kvbus.client.replies import Fields
+from kvbus.core.capabilities import keyspace_capabilities
 from kvbus.core.placement.ring import partition_shift
 from kvbus.core.placement.tags import key_partition
 from kvbus.gateway.http.keys import entity_tag, uses_contexts
@@ -28,8 +29,9 @@ async def _describe_key(call: Call, survey: Survey) -> dict[str, object]:
     keyspace, key = call.arguments["keyspace"], call.arguments["key"]
     settings = await call.user.keyspace(keyspace)
     mode, nodes = str(settings["mode"]), node_views(survey.topology, "")
+    explain = (await call.user.capabilities(keyspace)).supports_explain
     reply = await call.user.client.get(
-        key, keyspace=keyspace, with_ttl=True, any_type=bool(settings.get("typed")), explain=mode == "ap"
+        key, keyspace=keyspace, with_ttl=True, any_type=bool(settings.get("typed")), explain=explain
     )
 
     owners = cast("Sequence[Sequence[int]]", survey.topology["owners"])

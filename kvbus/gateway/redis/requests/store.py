@@ -420,7 +420,7 @@ def keyspace_info(description: Description, name: str, databases: Sequence[int])
     settings = description.keyspaces[name]
     return KeyspaceInfo(
         name,
-        is_cp=settings["mode"] == "cp",
+        is_cp=description.capabilities[name].is_linearizable,
         is_typed=settings.get("typed") is True,
         placement=str(settings.get("placement", "keys")),
         value_bytes=description.value_bytes(name),
