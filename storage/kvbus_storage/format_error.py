@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-RECOVERY_ADVICE = "Start the node with an empty data directory so that the other nodes rebuild it, or restore a backup."
-"""The advice in error messages about files that cannot be repaired."""
-
 
 class FormatError(ValueError):
     """The bytes do not match the format in FORMATS.md."""

@@ -12,10 +12,11 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from kvbus.core.backup.advice import RECOVERY_ADVICE
 from kvbus.core.types import Lsn
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.ports.disk import Disk
-from kvbus_storage.format_error import RECOVERY_ADVICE, FormatError, VersionError
+from kvbus_storage.format_error import FormatError, VersionError
 from kvbus_storage.log.format import (
     BASE_NAME,
     HEADER_BYTES,
@@ -44,6 +45,7 @@ Raises:
     FormatError: The payload does not match the record type.
 """
 
+BEHIND_TABLES = "the log has lost records that were synced before the newest tables were written"
 _ADVICE = f"this version cannot repair a damaged log and leaves it as it is. {RECOVERY_ADVICE}"
 
 

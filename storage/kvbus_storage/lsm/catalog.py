@@ -20,6 +20,7 @@ from kvbus_storage.format_error import FormatError
 from kvbus_storage.lsm.levels import FilterStats, Levels, Run
 from kvbus_storage.lsm.manifest import Manifest, combine_edits, make_current, read_manifest, write_manifest
 from kvbus_storage.lsm.manifest_format import AddedTable, VersionEdit, manifest_name
+from kvbus_storage.lsm.sync_marker import marker_name
 from kvbus_storage.sync_queue import SyncQueue
 from kvbus_storage.table.cache import BlockCache
 from kvbus_storage.table.format import table_name, table_number
@@ -51,6 +52,7 @@ class Catalog:
         self._number = manifest
         self._manifest: Manifest | None = None
         self._roll_at_bytes = _MANIFEST_BYTES
+        self._marker: str | None = None
         self.sync_queue: SyncQueue | None = None
         self.is_syncing = False
         # The number of edits that were written again after their background fsync had found the disk full.
@@ -97,6 +99,9 @@ class Catalog:
     def install(self, edit: VersionEdit) -> None:
         """Apply a version edit: open its new tables, append it to the manifest and retire the tables that it removes.
 
+        An edit whose new tables replace neither tables nor log segments holds the only copy of their records. Such an
+        edit and its sync marker are durable before anybody can read those records.
+
         Raises:
             CorruptionError: A new table cannot be read. Nothing has changed.
             OSError: The disk is full or has failed. Nothing has changed.
@@ -109,7 +114,8 @@ class Catalog:
             (each.level, each.run, tables.get(each.meta.number) or open_table(self._disk, each.meta, self._cache))
             for each in edit.added
         ]
-        self._write(edit)
+        has_new_tables = any(each.meta.number not in tables for each in edit.added)
+        self._write(edit, needs_marker=has_new_tables and not edit.removed and edit.base is None)
         self.levels = self.levels.changed(added, edit.removed, edit.guards)
         self.delete_ranges(edit.deleted_ranges)
         self.applied |= edit.applied
@@ -211,7 +217,7 @@ class Catalog:
         del self._pinned_tables[number]
         self.obsolete_files.append(table_name(number))
 
-    def _write(self, edit: VersionEdit) -> None:
+    def _write(self, edit: VersionEdit, *, needs_marker: bool) -> None:
         # Recovery accepts a torn edit only at the end of the manifest, so at most one edit may be unsynced.
         self.wait_for_sync()
         if self._manifest is None or self._manifest.size_bytes >= self._roll_at_bytes:
@@ -227,7 +233,10 @@ class Catalog:
                 self._discard_torn_edit(manifest, size_bytes)
             raise
         try:
-            if self.sync_queue is None:
+            if needs_marker:
+                manifest.sync()
+                self._write_marker(marker_name(manifest.number, manifest.size_bytes))
+            elif self.sync_queue is None:
                 manifest.sync()
             else:
                 self.is_syncing = True
@@ -236,6 +245,19 @@ class Catalog:
             if is_out_of_space(error):
                 self._truncate_manifest(manifest, size_bytes)
             raise
+
+    def _write_marker(self, name: str) -> None:
+        self._disk.create(name).close()
+        try:
+            self._disk.sync_folder()
+        except OSError as error:
+            # The marker may survive, so the edit must not be truncated as it is on a full disk.
+            raise OSError(EIO, f"the fsync of the data directory failed: {error}") from error
+        if self._marker is not None:
+            # A marker that remains is still true, and the next manifest removes it.
+            with suppress(OSError):
+                self._disk.remove(self._marker)
+        self._marker = name
 
     def _discard_torn_edit(self, manifest: Manifest, size_bytes: int) -> None:
         try:

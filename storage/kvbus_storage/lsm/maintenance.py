@@ -428,16 +428,10 @@ class Maintenance:
         except CorruptionError:
             # The ordinary writes report the corruption.
             return None
-        if self._install_durably(VersionEdit(added=added)) is not None:
+        if self._installer.attempt(partial(self._install, VersionEdit(added=added))) is not None:
             return None
         self.loaded_bytes += sum(meta.size_bytes for meta in metas)
         return hidden
-
-    def _install_durably(self, edit: VersionEdit) -> Exception | None:
-        """Install tables whose records are not in the log, so that nobody reads them before the edit is durable."""
-        if (failure := self._installer.attempt(partial(self._install, edit))) is None:
-            self._catalog.wait_for_sync()
-        return failure
 
     def flush_recovered(self) -> None:
         """Synchronously flush recovered memtables until at most one frozen memtable remains.
@@ -634,7 +628,7 @@ class Maintenance:
         run = self._catalog.allocate_number()
         added = [AddedTable(0, run, meta) for meta in outcome]
         edit = VersionEdit(added=added, deleted_ranges=ranges_deleted_by(self.range_tombstones, outcome))
-        if (failure := self._install_durably(edit)) is None:
+        if (failure := self._installer.attempt(partial(self._install, edit))) is None:
             self._installer.attempt(lambda: remove_files(self._disk, ingestion.files))
         ingestion.done(failure)
         if failure is None:

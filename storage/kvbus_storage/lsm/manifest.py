@@ -15,10 +15,11 @@ import logging
 from collections.abc import Iterable
 from contextlib import suppress
 
+from kvbus.core.backup.advice import RECOVERY_ADVICE
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.ports.disk import AppendFile, Disk
 from kvbus_storage.disk_space import is_out_of_space
-from kvbus_storage.format_error import RECOVERY_ADVICE, FormatError, VersionError
+from kvbus_storage.format_error import FormatError, VersionError
 from kvbus_storage.lsm.manifest_format import (
     HEADER_BYTES,
     RECORD_HEAD_BYTES,
@@ -32,6 +33,7 @@ from kvbus_storage.lsm.manifest_format import (
     manifest_number,
     read_record,
 )
+from kvbus_storage.lsm.sync_marker import lost_edit_problem, markers
 from kvbus_storage.table.format import table_number
 
 MISSING = "manifest-*"
@@ -138,13 +140,13 @@ def write_manifest(disk: Disk, number: int, state: VersionEdit) -> Manifest:
 
 
 def make_current(disk: Disk, number: int) -> None:
-    """Make the complete manifest ``number`` current by deleting all others.
+    """Make the complete manifest ``number`` current by deleting all others and their sync markers.
 
     Raises:
         OSError: The disk is full or has failed. Either this manifest or the previous one is current.
     """
     disk.sync_folder()
-    for name in other_manifests(disk, number):
+    for name in (*other_manifests(disk, number), *markers(disk.list())):
         disk.remove(name)
     disk.sync_folder()
 
@@ -213,6 +215,8 @@ def _read_edits(disk: Disk, number: int) -> list[VersionEdit]:
         offset += RECORD_HEAD_BYTES + len(payload)
     if not edits:
         raise CorruptionError(f"the first record fails its check. {_ADVICE}", name, offset)
+    if problem := lost_edit_problem(disk.list(), number, offset):
+        raise CorruptionError(f"{problem}. {_ADVICE}", name, offset)
     if offset < len(data):
         _check_tail(data, number, offset)
     return edits

@@ -7,15 +7,15 @@ from bisect import bisect_right
 from collections.abc import Callable, Mapping
 from time import monotonic
 
+from kvbus.core.backup.advice import RECOVERY_ADVICE
 from kvbus.core.types import Lsn
 from kvbus.errors import CorruptionError
 from kvbus.ports.disk import BLANK_NAME, Disk
 from kvbus.ports.worker import Worker
 from kvbus_storage.disk_space import fit_to_disk
-from kvbus_storage.format_error import RECOVERY_ADVICE
 from kvbus_storage.log.format import Kind, LogRecord, segment_name
 from kvbus_storage.log.payload import decode_applied, decode_batch, decode_keys, decode_range
-from kvbus_storage.log.recovery import LogTail, read_base, recover_log
+from kvbus_storage.log.recovery import BEHIND_TABLES, LogTail, read_base, recover_log
 from kvbus_storage.lsm.catalog import Catalog, open_catalog, remove_files
 from kvbus_storage.lsm.engine import LsmEngine, RecoveredState
 from kvbus_storage.lsm.memtables import Memtables
@@ -86,8 +86,7 @@ def open_lsm(
 def _check_log_reaches_tables(catalog: Catalog, tail: LogTail) -> None:
     """Refuse a log that has lost a record on which a table depends, such as the start of a Raft snapshot."""
     if any(table.meta.lsn > max(tail.last_lsn, catalog.flushed_lsn) for table in catalog.levels.tables()):
-        message = f"the log has lost records that were synced before the newest tables were written. {RECOVERY_ADVICE}"
-        raise CorruptionError(message, segment_name(tail.segment), tail.end)
+        raise CorruptionError(f"{BEHIND_TABLES}. {RECOVERY_ADVICE}", segment_name(tail.segment), tail.end)
 
 
 class _Replay:

@@ -7,13 +7,13 @@ from collections.abc import Callable
 from pathlib import Path
 from time import monotonic
 
+from kvbus.core.backup.advice import RECOVERY_ADVICE
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.ports.disk import Disk, FolderDisk
 from kvbus.ports.engine import EngineSettings, OpenEngine
 from kvbus.ports.worker import Worker
 from kvbus_storage.disk_space import fit_to_disk
 from kvbus_storage.engine_marker import ROCKS_FOLDER, reject_commit_log
-from kvbus_storage.format_error import RECOVERY_ADVICE
 from kvbus_storage.options import EngineOptions
 from kvbus_storage.rocks.database import open_database
 from kvbus_storage.rocks.engine import RocksEngine, file_sizes

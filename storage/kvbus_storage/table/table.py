@@ -13,10 +13,11 @@ from copy import copy
 from functools import partial
 from typing import TypeVar
 
+from kvbus.core.backup.advice import RECOVERY_ADVICE
 from kvbus.core.keyspace import AFTER_KEYS
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.ports.disk import Disk, ReadFile
-from kvbus_storage.format_error import RECOVERY_ADVICE, FormatError, VersionError
+from kvbus_storage.format_error import FormatError, VersionError
 from kvbus_storage.table.block import DataBlock
 from kvbus_storage.table.bloom import Filter
 from kvbus_storage.table.cache import BlockCache, Blocks

@@ -13,6 +13,7 @@ from kvbus.ports.engine_tools import Damage, FileReport
 from kvbus_storage.format_error import FormatError, VersionError
 from kvbus_storage.log.format import HEADER_BYTES, SegmentHeader, decode_header, segment_name, segment_number
 from kvbus_storage.log.reader import is_zero
+from kvbus_storage.log.recovery import BEHIND_TABLES
 from kvbus_storage.tools.reports import Findings, checked, counted, in_order, leftover, missing
 from kvbus_storage.tools.segment_scan import SegmentScan
 
@@ -23,10 +24,11 @@ class LogVerifier:
     """Verifies the log segments among the files ``names``.
 
     ``base`` is the number of the first segment that the log still needs. If it is None, the oldest segment is used.
+    ``needed_lsn`` is the log sequence number that the log must reach, because a table depends on that record.
     """
 
-    def __init__(self, folder: Folder, names: Sequence[str], base: int | None) -> None:
-        self._folder = folder
+    def __init__(self, folder: Folder, names: Sequence[str], base: int | None, needed_lsn: int) -> None:
+        self._folder, self._needed_lsn = folder, needed_lsn
         numbers = sorted(number for name in names if (number := segment_number(name)) is not None)
         self._base = base if base is not None else numbers[0] if numbers else 1
         self._obsolete = [number for number in numbers if number < self._base]
@@ -40,14 +42,14 @@ class LogVerifier:
         for number in self._obsolete:
             yield leftover(self._folder, segment_name(number), _KIND, f"the log starts at segment {self._base}")
         if not self._live:
-            if self._base > 1:
+            if self._base > 1 or self._needed_lsn:
                 yield missing(segment_name(self._base), _KIND, "the log begins there")
             return
         last = self._live[-1]
         # A crash may have interrupted the creation of the last segment. That cannot apply to the base (the oldest
         # needed segment), whose header was complete before it became the base. Segment 1 is the exception, because it
         # is the base from the start.
-        may_be_incomplete = last > self._base or self._base == 1
+        may_be_incomplete = last > self._base or (self._base == 1 and not self._needed_lsn)
         incomplete = last if may_be_incomplete and self._was_being_created(last) else None
         if incomplete is not None:
             last -= 1
@@ -74,6 +76,8 @@ class LogVerifier:
                 pass
             if not scan.damage and scan.last_lsn is not None:
                 self._previous = scan.end, scan.last_lsn
+                if is_last and scan.last_lsn < self._needed_lsn:
+                    scan.damage.append(Damage(scan.end, BEHIND_TABLES))
             return Findings(_summary(scan), in_order(scan.damage), scan.notes)
 
         return checked(self._folder, segment_name(number), _KIND, check)

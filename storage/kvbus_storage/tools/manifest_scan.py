@@ -5,6 +5,7 @@ Source: FORMATS.md, "Manifest".
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -20,6 +21,7 @@ from kvbus_storage.lsm.manifest_format import (
     manifest_number,
     read_record,
 )
+from kvbus_storage.lsm.sync_marker import lost_edit_problem
 
 _NUMBER = slice(16, 24)
 
@@ -37,13 +39,13 @@ class ManifestScan:
 
     ``edits`` lists the edits that recovery would apply, and ``strays`` lists the valid edits after a corrupt record.
     ``is_intact`` is true if recovery would accept the manifest. ``state`` is the combined result of the edits, or None
-    if they are inconsistent or there are none.
+    if they are inconsistent or there are none. ``names`` lists the files of the manifest's directory.
 
     Raises:
         VersionError: A newer version of kvbus wrote the manifest.
     """
 
-    def __init__(self, data: bytes, name: str) -> None:
+    def __init__(self, data: bytes, name: str, names: Sequence[str] = ()) -> None:
         self._data = data
         self.damage: list[Damage] = []
         self.notes: list[str] = []
@@ -52,6 +54,8 @@ class ManifestScan:
         self.end = HEADER_BYTES
         self._check_header(name)
         self._read()
+        if not self.damage and (problem := lost_edit_problem(names, self.number, self.end)):
+            self.damage, self.notes = [Damage(self.end, problem)], []
         self.is_intact = not self.damage
         self.state = self._combine_edits()
 

@@ -17,6 +17,7 @@ from kvbus.ports.engine_tools import Damage, FileReport
 from kvbus_storage.format_error import FormatError
 from kvbus_storage.log.format import BASE_BYTES, BASE_NAME, decode_base, segment_number
 from kvbus_storage.lsm.manifest_format import AddedTable, VersionEdit, manifest_name, manifest_number
+from kvbus_storage.lsm.sync_marker import markers
 from kvbus_storage.table.format import table_name, table_number
 from kvbus_storage.tools.log_verification import LogVerifier
 from kvbus_storage.tools.manifest_scan import ManifestScan
@@ -47,10 +48,13 @@ class _Verifier:
         yield from self._manifest_reports()
         yield from self._table_reports()
         yield from self._base_reports()
-        yield from LogVerifier(self._folder, self._names, self._base).reports()
+        needed_lsn = max((each.meta.lsn for each in self._state.added), default=0) if self._state else 0
+        yield from LogVerifier(self._folder, self._names, self._base, needed_lsn).reports()
         for name in self._names:
             if name.endswith(".tmp"):
                 yield leftover(self._folder, name, "temporary", "from an interrupted write; will be overwritten")
+            elif markers([name]):
+                yield FileReport(name=name, kind="sync marker", state="ok", size_bytes=0, holds="")
             elif not _is_engine_file(name):
                 size_bytes = size_of(self._folder, name)
                 yield FileReport(name=name, kind="other", state="other", size_bytes=size_bytes, holds="")
@@ -83,6 +87,7 @@ class _Verifier:
         if current is None:
             if self._is_first_start(corrupt):
                 name = corrupt.pop().name
+                self._manifests = []
                 yield leftover(self._folder, name, _MANIFEST, "from an interrupted first start; no live tables")
             yield from corrupt
         if not self._manifests and self._numbers(table_number):
@@ -101,7 +106,7 @@ class _Verifier:
 
     def _check_manifest(self, name: str, file: ReadFile) -> Findings:
         self._scan = None
-        scan = self._scan = ManifestScan(file.read(0, file.size), name)
+        scan = self._scan = ManifestScan(file.read(0, file.size), name, self._names)
         holds = counted(len(scan.edits), "edit")
         if scan.state is None:
             return Findings(holds, scan.damage, scan.notes)
