@@ -208,19 +208,19 @@ async def with_retries(
     backoffs, overload_pauses = iter(_BACKOFF_SECONDS), iter(OVERLOAD_PAUSES_SECONDS)
     while True:
         failed: dict[int, ClientError] = {}
-        for index, started in [(index, operations[index]()) for index in remaining]:
-            try:
-                reply = replies[index] = await started
-            except Conflict:
-                continue
-            except ClientError as error:
-                if on_limit is not None and isinstance(error, TooLarge | TooManySiblings):
-                    on_limit(index, error)
-                else:
-                    failed[index] = error
-                continue
-            if reply.degraded:
-                failed[index] = NoQuorum("too few replicas are reachable; start the members that are down")
+        # If this task is cancelled, ``gather`` cancels the operations, so that asyncio does not log their errors.
+        outcomes = await asyncio.gather(*(operations[index]() for index in remaining), return_exceptions=True)
+        for index, outcome in zip(remaining, outcomes, strict=True):
+            if not isinstance(outcome, BaseException):
+                replies[index] = outcome
+                if outcome.degraded:
+                    failed[index] = NoQuorum("too few replicas are reachable; start the members that are down")
+            elif not isinstance(outcome, ClientError):
+                raise outcome
+            elif on_limit is not None and isinstance(outcome, TooLarge | TooManySiblings):
+                on_limit(index, outcome)
+            elif not isinstance(outcome, Conflict):
+                failed[index] = outcome
         if not failed:
             return replies
         permanent = next((error for error in failed.values() if isinstance(error, _PERMANENT)), None)

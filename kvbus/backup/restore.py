@@ -98,14 +98,14 @@ class Restore:
     def _pages(self) -> list[tuple[Target, StoredPage]]:
         return [(target, stored) for target in self.targets for stored in target.backup.objects]
 
-    def _verify(self, survey: Survey, value_bytes: int) -> tuple[list[Target], int]:
+    def _verify(self, survey: Survey, value_bytes: int) -> tuple[list[Target], dict[bool, int]]:
         """Read every object, and check that the cluster can store the selected values.
 
         Return the targets, with a higher value limit where a new keyspace needs one. Also return the disk space
-        for the selected keys, except in keyspaces where they may replace existing keys.
+        for the selected keys with and without compression, except in keyspaces where they may replace existing keys.
         """
         pages, needed_bytes = self._pages(), {target.name: 0 for target in self.targets}
-        size_bytes = 0
+        size_bytes = {True: 0, False: 0}
         with self.track_progress("verifying", "objects") as progress:
             for number, (target, stored) in enumerate(pages):
                 progress(number, len(pages))
@@ -118,7 +118,8 @@ class Restore:
                 ]
                 if rows and not (self._marker.is_merge and target.name in survey.keyspaces):
                     mode = survey.keyspaces.get(target.name, {}).get("mode", target.backup.mode)
-                    size_bytes += _table_bytes(rows, mode)
+                    for compresses in size_bytes:
+                        size_bytes[compresses] += _table_bytes(rows, mode, compresses=compresses)
                 limits = Limits(value_bytes=value_bytes).in_keyspace(_value_bytes(target, survey))
                 sizes = [_oversize_bytes(target, value, limits) for _, value in rows]
                 needed_bytes[target.name] = max([needed_bytes[target.name], *sizes])
@@ -136,12 +137,19 @@ class Restore:
         targets = [self._with_room(target, needed_bytes[target.name], survey, value_bytes) for target in self.targets]
         return targets, size_bytes
 
-    def _check_disks(self, survey: Survey, size_bytes: int, markers: Mapping[str, Sequence[Marker]]) -> None:
+    def _check_disks(
+        self, survey: Survey, size_bytes: Mapping[bool, int], markers: Mapping[str, Sequence[Marker]]
+    ) -> None:
         """Reject a restore that does not fit on a node, unless an earlier run has already written a part of it."""
         if any(self._marker in each for each in markers.values()):
             return
         if clauses := space_shortages(
-            SpaceRequest(node, int(size_bytes * survey.shares.get(node, 0.0)), reply["room_mib"], reply.get("disk_id"))
+            SpaceRequest(
+                node,
+                int(size_bytes[reply.get("compresses", True)] * survey.shares.get(node, 0.0)),
+                reply["room_mib"],
+                reply.get("disk_id"),
+            )
             for node, reply in survey.replies.items()
             if reply.get("room_mib") is not None
         ):
@@ -294,7 +302,7 @@ def _value_bytes(target: Target, survey: Survey) -> int:
     return target.backup.value_bytes if existing is None else int(existing.get("value_bytes", 0))
 
 
-def _table_bytes(rows: Sequence[tuple[bytes, bytes]], mode: str) -> int:
+def _table_bytes(rows: Sequence[tuple[bytes, bytes]], mode: str, *, compresses: bool) -> int:
     """Estimate the size of keys and values in tables, whose small blocks compress less than a backup does."""
     from zstandard import compress
 
@@ -302,7 +310,7 @@ def _table_bytes(rows: Sequence[tuple[bytes, bytes]], mode: str) -> int:
     step = max(len(data) // _SAMPLED_BLOCKS, _BLOCK_BYTES)
     blocks = [data[at : at + _BLOCK_BYTES] for at in range(0, len(data), step)]
     # This level compresses about as well as LZ4, which tables use by default.
-    ratio = sum(len(compress(block, -3)) for block in blocks) / max(sum(map(len, blocks)), 1)
+    ratio = sum(len(compress(block, -3)) for block in blocks) / max(sum(map(len, blocks)), 1) if compresses else 1.0
     return int(len(data) * min(ratio, 1.0)) + (_AP_OVERHEAD_BYTES if mode == "ap" else _OVERHEAD_BYTES) * len(rows)
 
 

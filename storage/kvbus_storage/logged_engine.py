@@ -34,6 +34,11 @@ class LoggedEngine(Generic[Log]):
         return self._log.reserve
 
     @property
+    def compresses(self) -> bool:
+        """Whether the engine compresses its data on disk."""
+        return self._log.options.compression != "none"
+
+    @property
     def read_only(self) -> bool:
         """Whether the engine currently rejects writes because of a full disk or a write stall."""
         return self._log.read_only

@@ -110,6 +110,11 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         """The LSN of the newest batch that recovery found, excluding the LSNs that a log rewrite assigned."""
         return self._recovered_lsn
 
+    @property
+    def compresses(self) -> bool:
+        """False, because the engine has no tables."""
+        return False
+
     def get(self, key: bytes) -> bytes | None:
         """Return the record at ``key``, or None."""
         if not self._log.running:

@@ -112,6 +112,7 @@ class BackupHandler:
             "modes": {name: self._capabilities[name].as_map() for name in self._modes},
             "room_mib": None if room_bytes is None else ceil(room_bytes / (1 << 20)),
             "disk_id": self._context.metrics.resources().get("disk_id"),
+            "compresses": getattr(self._context.engine, "compresses", True),
             "exportable": {name: list(each.exportable()) for name, each in exporters.items()},
             "remains": {
                 name: [[partition, *rank] for partition, rank in each.items()] for name, each in remains.items()

@@ -39,7 +39,8 @@ def test_nodes_on_one_file_system_share_its_room():
     assert space_shortages(request._replace(disk_id=None) for request in requests) == []
 
 
-def test_restore_estimates_the_size_of_tables_and_not_of_the_backup():
+@pytest.mark.parametrize("compression", ["lz4", "none"])
+def test_restore_estimates_the_size_of_tables_and_not_of_the_backup(compression):
     rng = Random(1)
     rows = {
         b"%06d" % number: json.dumps(
@@ -47,8 +48,9 @@ def test_restore_estimates_the_size_of_tables_and_not_of_the_backup():
         ).encode()
         for number in range(3000)
     }
-    engine, worker = opened(MemoryDisk(), EngineOptions())
+    engine, worker = opened(MemoryDisk(), EngineOptions(compression=compression))
     engine.apply(list(rows), [make_record(at, value, 0) for at, value in enumerate(rows.values())])
     engine.flush()
     worker.drain()
-    assert _table_bytes(list(rows.items()), "cp") == pytest.approx(engine.stats()["table_bytes"], rel=0.2)
+    estimate = _table_bytes(list(rows.items()), "cp", compresses=engine.compresses)
+    assert estimate == pytest.approx(engine.stats()["table_bytes"], rel=0.2)

@@ -67,3 +67,15 @@ def test_switch_waits_for_an_overloaded_node():
     for _ in range(25):
         procedure.send(Overloaded("busy"))
         assert next(procedure) == request
+
+
+def test_cancelled_restore_leaves_no_operation_whose_error_nobody_retrieves():
+    async def cancel():
+        loop = asyncio.get_running_loop()
+        futures = [loop.create_future() for _ in range(3)]
+        task = asyncio.create_task(with_retries([lambda each=each: each for each in futures]))
+        loop.call_soon(task.cancel)
+        await asyncio.wait([task])
+        return [each.cancelled() for each in futures]
+
+    assert asyncio.run(cancel()) == [True] * 3
