@@ -20,7 +20,8 @@ The replica follows these rules:
   has the entry. Also, the commit log stores the entry before the record that marks the entry as applied.
 - A replica grants no vote within an election timeout of its last contact with a leader, except in a leader transfer.
 - A replica that may have lost votes or entries is a learner (see :mod:`.quorum`). After the learner has started, the
-  leader appends an entry. The learner becomes a voter when it has that entry and the entry is committed.
+  leader appends an entry. The learner becomes a voter when it has that entry, and a quorum has acknowledged either
+  the entry or a later heartbeat.
 
 An LSN (log sequence number) is a position in the node's commit log, which all groups share.
 
@@ -550,15 +551,12 @@ class Group:
     # ── leader ──
 
     def _promote_learners(self, leader_state: LeaderState, now: float, output: Output) -> None:
-        """If there are new learners, append an empty entry. The learners become voters when that entry is committed.
-
-        See :meth:`.Progress.is_promoted`.
-        """
+        """If there are new learners, append the empty entry that they need to become voters (:class:`.Progress`)."""
         if not leader_state.is_transferring(now) and (learners := leader_state.new_learners()):
             with suppress(ReadOnly):
                 index = self.propose([b""], output)
                 for follower in learners:
-                    follower.promotion_index = index
+                    follower.promotion_index, follower.promotion_round = index, leader_state.round + 1
 
     def _advance_commit_and_reads(self, output: Output) -> None:
         """Advance the commit index and confirm reads according to the responses of a quorum."""

@@ -61,6 +61,9 @@ class Progress:
         last_learner_id: The latest learner generation that the follower has reported.
         promotion_index: The index of an entry that was appended after the follower reported ``last_learner_id``. The
             learner becomes a voter when it has this entry and the entry is committed.
+        promotion_round: The first heartbeat round after that entry was appended. A quorum that acknowledges this round
+            replaces the commit, which a voter with a full disk could block. It proves just as well that no later term
+            had a leader when the learner lost its state.
     """
 
     __slots__ = (
@@ -71,6 +74,7 @@ class Progress:
         "match_index",
         "next_index",
         "promotion_index",
+        "promotion_round",
         "resend_at",
         "responded_at",
         "round",
@@ -78,7 +82,7 @@ class Progress:
     )
 
     def __init__(self, next_index: int, now: float, learner_generation: int = 0) -> None:
-        self.match_index = self.round = self.promotion_index = self.unacked_index = 0
+        self.match_index = self.round = self.promotion_index = self.promotion_round = self.unacked_index = 0
         self.next_index = next_index
         self.learner_generation = self.last_learner_id = learner_generation
         self.is_probing = True
@@ -179,9 +183,7 @@ class LeaderState:
         """Remove the reads that a quorum has confirmed and return their tokens."""
         if not self._pending_reads:
             return []
-        confirmed = quorum_value(
-            [self.round, *[follower.round for follower in self.progress.values()]], self._learner_flags()
-        )
+        confirmed = self._confirmed_round()
         tokens: list[object] = []
         while self._pending_reads and self._pending_reads[0][0] <= confirmed:
             tokens.append(self._pending_reads.popleft()[1])
@@ -219,7 +221,10 @@ class LeaderState:
             follower_commit = min(commit, follower.match_index)
             # A delayed response from before the follower restarted can make the leader believe that the follower is
             # already a voter. Every heartbeat therefore repeats the promotion.
-            promoted_learner_id = follower.last_learner_id if follower.is_promoted(follower_commit) else 0
+            is_promoted = follower.is_promoted(follower_commit) or (
+                follower.is_promoted(follower.match_index) and follower.promotion_round <= self._confirmed_round()
+            )
+            promoted_learner_id = follower.last_learner_id if is_promoted else 0
             heartbeats.append(
                 (peer, Heartbeat(self.term, self.round, follower_commit, trim_index, promoted_learner_id))
             )
@@ -385,6 +390,9 @@ class LeaderState:
         if first >= self.noop_index:
             return (self.term,) * len(entries), tuple(entries)
         return tuple([log.term_at(index) for index in range(first, first + len(entries))]), tuple(entries)
+
+    def _confirmed_round(self) -> int:
+        return quorum_value([self.round, *[each.round for each in self.progress.values()]], self._learner_flags())
 
     def _learner_flags(self) -> list[bool]:
         return [

@@ -9,7 +9,9 @@ from unittest.mock import patch
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import ClientError
+from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
+from tests.sim.rebuilds import wait_until_ready
 
 FULL_NODES = {"one": ("n1",), "majority": ("n1", "n2"), "all": ("n1", "n2", "n3")}
 FREE_SHARES = {"reserve": 0.95, "half": 0.47, "quarter": 0.23}
@@ -44,6 +46,10 @@ CASES = [
     # AP keyspaces have no transactions.
     if (case.modes, case.remedy) != ("ap", "txn")
 ]
+REBUILD_CASES = [
+    Case(*each, "rebuilt", "enlarge") for each in product(("one", "majority"), FREE_SHARES, MODES, ("writing", "idle"))
+]
+"""In these cases, n3 loses its data directory and must be rebuilt while its peers are still full."""
 
 
 @patch("kvbus.sim.worker._JOB_SECONDS", (0.002, 0.03))
@@ -52,7 +58,10 @@ def run(case):
     cluster = _Cluster(case)
     cluster.fill()
     cluster.check_reads()
-    cluster.restart()
+    if case.before == "rebuilt":
+        cluster.rebuild()
+    else:
+        cluster.restart()
     cluster.check_reads()
     cluster.apply_remedy()
     cluster.await_recovery()
@@ -87,7 +96,7 @@ class _Cluster:
         # The values that each key may have in the end, by keyspace. None stands for an absent key.
         self.allowed = {name: {} for name in keyspaces}
         # The AP writes that too few replicas have stored. As after a network partition, a removal may miss them.
-        self.degraded = {}
+        self.degraded, self.first_values = {}, {}
         self.keys = [b"%d" % number for number in range(_KEYS // len(self.modes))]
         self.kept, self.doomed = self.keys[::3], [key for at, key in enumerate(self.keys) if at % 3]
         self.is_writing = case.writers == "writing"
@@ -133,6 +142,18 @@ class _Cluster:
             self.world.start(name)
             self.world.settle()
 
+    def rebuild(self):
+        # A degraded write may be stored only on n3.
+        for keyspace, key in self.degraded:
+            self.allowed[keyspace][key] |= {self.first_values[keyspace, key]}
+        self.world.kill("n3")
+        self.world.processes["n3"].disk = MemoryDisk()
+        self.world.skip_directory_wait()
+        self.world.start("n3")
+        wait_until_ready(self.world, "n3")
+        assert self.world.processes["n3"].engine.stats()["loaded_bytes"] or self.modes == ("cp",)
+        assert set(self._full_nodes()) == set(self.full)
+
     def _put(self, keyspace, keys, **options):
         """Write new values, and return the errors."""
         errors = []
@@ -142,6 +163,7 @@ class _Cluster:
             for (key, value), reply in zip(items.items(), replies, strict=True):
                 error = reply if isinstance(reply, ClientError) else None
                 self._record(keyspace, key, value, error is None, error is not None and error.definite)
+                self.first_values.setdefault((keyspace, key), value)
                 if error is None and reply.degraded:
                     self.degraded[keyspace, key] = value
                 errors += [error] * (error is not None)

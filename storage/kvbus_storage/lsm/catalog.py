@@ -19,8 +19,7 @@ from kvbus_storage.disk_space import is_out_of_space
 from kvbus_storage.format_error import FormatError
 from kvbus_storage.lsm.levels import FilterStats, Levels, Run
 from kvbus_storage.lsm.manifest import Manifest, combine_edits, make_current, read_manifest, write_manifest
-from kvbus_storage.lsm.manifest_format import AddedTable, VersionEdit, manifest_name
-from kvbus_storage.lsm.sync_marker import marker_name
+from kvbus_storage.lsm.manifest_format import AddedTable, VersionEdit, manifest_name, marker_name
 from kvbus_storage.sync_queue import SyncQueue
 from kvbus_storage.table.cache import BlockCache
 from kvbus_storage.table.format import table_name, table_number

@@ -29,11 +29,12 @@ from kvbus_storage.lsm.manifest_format import (
     encode_edit,
     encode_header,
     encode_record,
+    lost_edit_problem,
     manifest_name,
     manifest_number,
+    markers,
     read_record,
 )
-from kvbus_storage.lsm.sync_marker import lost_edit_problem, markers
 from kvbus_storage.table.format import table_number
 
 MISSING = "manifest-*"

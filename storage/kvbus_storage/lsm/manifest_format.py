@@ -1,11 +1,13 @@
-"""The manifest's binary format: the header, records and version edits. This module performs no I/O.
+"""The manifest's format: the header, records, version edits and sync markers. This module performs no I/O.
 
 Source: FORMATS.md, "Manifest".
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
+from re import compile as compile_pattern
 from struct import Struct
 from struct import error as struct_error
 
@@ -29,6 +31,7 @@ _ADD, _REMOVE, _HIDE, _GUARDS, _LOG, _APPLIED = 1, 2, 3, 4, 5, 6
 HEADER_BYTES = _PREFIX.size + _HEADER.size
 RECORD_HEAD_BYTES = _RECORD.size
 
+_MARKER = compile_pattern(r"synced-([0-9]+)-([0-9]+)")
 _NAMES = NumberedNames("manifest")
 manifest_name, manifest_number = _NAMES.name, _NAMES.number
 
@@ -61,6 +64,28 @@ class VersionEdit:
     base: int | None = None
     flushed_lsn: int | None = None
     applied: dict[int, int] = field(default_factory=dict[int, int])
+
+
+def marker_name(manifest: int, end: int) -> str:
+    """Return the name of the sync marker, an empty file that proves that a manifest was durable up to ``end``.
+
+    The loss of most edits shows, because the files that they made obsolete are gone. A sorted load makes no file
+    obsolete, so without the marker its lost edit would look like a torn write, and its tables like leftovers.
+    """
+    return f"synced-{manifest:08d}-{end}"
+
+
+def markers(names: Iterable[str]) -> dict[str, tuple[int, int]]:
+    """Map the markers among ``names`` to their manifest numbers and offsets."""
+    return {name: (int(match[1]), int(match[2])) for name in names if (match := _MARKER.fullmatch(name))}
+
+
+def lost_edit_problem(names: Iterable[str], manifest: int, end: int) -> str | None:
+    """Describe the loss if a marker lies beyond ``end``, the offset at which the manifest's valid records end."""
+    for name, position in markers(names).items():
+        if position > (manifest, end):
+            return f"an edit is corrupt or missing, although the file {name} shows that it was durable"
+    return None
 
 
 def encode_header(number: int) -> bytes:

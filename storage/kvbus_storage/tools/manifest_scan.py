@@ -18,10 +18,10 @@ from kvbus_storage.lsm.manifest_format import (
     VersionEdit,
     check_header,
     decode_edit,
+    lost_edit_problem,
     manifest_number,
     read_record,
 )
-from kvbus_storage.lsm.sync_marker import lost_edit_problem
 
 _NUMBER = slice(16, 24)
 

@@ -16,8 +16,7 @@ from kvbus.ports.disk import Folder, ReadFile
 from kvbus.ports.engine_tools import Damage, FileReport
 from kvbus_storage.format_error import FormatError
 from kvbus_storage.log.format import BASE_BYTES, BASE_NAME, decode_base, segment_number
-from kvbus_storage.lsm.manifest_format import AddedTable, VersionEdit, manifest_name, manifest_number
-from kvbus_storage.lsm.sync_marker import markers
+from kvbus_storage.lsm.manifest_format import AddedTable, VersionEdit, manifest_name, manifest_number, markers
 from kvbus_storage.table.format import table_name, table_number
 from kvbus_storage.tools.log_verification import LogVerifier
 from kvbus_storage.tools.manifest_scan import ManifestScan

@@ -10,7 +10,10 @@ from contextlib import suppress
 import pytest
 
 from kvbus.errors import ClientError, NoQuorum, RequestTimeout, ShuttingDown
+from kvbus_modes.ap.repair.background import PeerCannotServe
+from kvbus_modes.ap.repair.reconciliation import Reconciler
 from tests.sim.flushed import KEYS, flushed, value_of
+from tests.sim.rebuilds import wait_until_ready
 from tests.sim.restarts import emptied, restart
 from tests.sim.worlds import settled_world
 
@@ -184,3 +187,19 @@ def test_rebuilding_replica_does_not_count_for_a_strict_delete_without_a_context
         with pytest.raises(RequestTimeout, match="being rebuilt"):
             client.delete(b"session", w=2)
         client.delete(b"other")
+
+
+def test_partition_whose_stream_was_refused_is_still_sent_only_once(monkeypatch) -> None:
+    world, stream, refused = flushed(3), Reconciler.stream_if_empty, []
+
+    def refuse_once(self, peer, keyspace, partition):
+        # A peer refuses all requests until the emptied node has its topology.
+        if partition not in refused:
+            refused.append(partition)
+            raise PeerCannotServe
+        return (yield from stream(self, peer, keyspace, partition))
+
+    monkeypatch.setattr(Reconciler, "stream_if_empty", refuse_once)
+    emptied(world, "n1")
+    wait_until_ready(world, "n1")
+    assert sum(world.processes[name].metrics.merkle_keys_repaired_total for name in ("n2", "n3")) == len(KEYS)

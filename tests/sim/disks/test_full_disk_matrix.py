@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.sim.full_disk_matrix import CASES, run
+from tests.sim.full_disk_matrix import CASES, REBUILD_CASES, run
 
 
-@pytest.mark.parametrize("case", CASES, ids=str)
+@pytest.mark.parametrize("case", CASES + REBUILD_CASES, ids=str)
 def test_cluster_recovers_with_exactly_the_acknowledged_data(case):
     run(case)

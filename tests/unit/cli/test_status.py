@@ -3,7 +3,7 @@
 import pytest
 
 from kvbus.cli.status.command import _draw_nodes, status_report
-from kvbus.cli.status.findings import disk_warnings
+from kvbus.cli.status.findings import _blocked_rebuilds, disk_warnings
 from kvbus.cli.status.survey import NodeReport, Survey
 from tests.unit.cli.node_views import view
 
@@ -50,3 +50,10 @@ def test_warning_comes_while_the_disk_still_has_room_above_its_reserve(free_mib,
         "or delete keys"
     )
     assert disk_warnings(SURVEY._replace(reports={"n1": NodeReport(stats=stats)})) == [warning] * warns
+
+
+@pytest.mark.parametrize("learners", [0, 1])
+def test_corrupt_peer_that_blocks_a_rebuild_may_be_emptied_only_after_the_cp_rebuild(learners):
+    report = NodeReport(stats={"ap_rebuild_blocked_by_n1": 1, "cp_learners": learners})
+    found = _blocked_rebuilds(SURVEY._replace(reports={**SURVEY.reports, "n3": report}))
+    assert ["restart n1 with an empty data directory" in each.message for each in found] == [True] * (not learners)

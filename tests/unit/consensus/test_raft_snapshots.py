@@ -18,9 +18,9 @@ from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError
 from kvbus.plugins import engine_plugin
-from kvbus.ports import range_removal
 from kvbus.ports.engine import EngineSettings
 from kvbus.sim.disk import MemoryDisk
+from kvbus.store import range_removal
 from kvbus_modes.cp import frames
 from tests.unit.cp.stores import group_store, new_snapshots
 from tests.workers import NO_WORKER
@@ -178,6 +178,17 @@ def test_learner_is_promoted_despite_a_late_response_from_before_its_restart():
     leader.record_response(LEADER, 0, 1.1)
     ((_, heartbeat),) = leader.start_heartbeat_round(1.2, Timing(), commit=1)
     assert heartbeat.promoted_learner_id == start
+
+
+@pytest.mark.parametrize(("voter_round", "match_index", "promoted"), [(4, 1, 77), (3, 1, 0), (4, 0, 0)])
+def test_promotion_without_a_commit_needs_the_entry_and_a_later_round_of_the_voters(voter_round, match_index, promoted):
+    leader = LeaderState(Follower(is_voter=True).group.log, [NodeIndex(0), NodeIndex(1)], 0.0, {})
+    leader.record_response(NodeIndex(0), 77, 1.0)
+    learner, voter = leader.progress.values()
+    leader.round = learner.round = learner.promotion_round = 4
+    learner.promotion_index, learner.match_index, voter.round = 1, match_index, voter_round
+    (_, heartbeat), _ = leader.start_heartbeat_round(1.2, Timing(), commit=0)
+    assert heartbeat.promoted_learner_id == promoted
 
 
 def test_snapshot_replaces_corrupt_records_and_the_follower_remains_a_voter(monkeypatch) -> None:

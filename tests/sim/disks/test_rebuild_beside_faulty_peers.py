@@ -1,0 +1,31 @@
+"""A rebuild needs no space on its peers, and it names a peer whose corrupt data keeps it from ending."""
+
+import pytest
+
+from tests.sim import full_disk_matrix
+from tests.sim.rebalancing import VALUES, assert_replicas_have, cluster, corrupt, write
+from tests.sim.rebuilds import is_ready, replace_disk
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_rebuild_ends_beside_a_full_peer_that_has_missed_writes(mode):
+    full_disk_matrix.run(full_disk_matrix.Case("one", "quarter", mode, "idle", "rebuilt", "enlarge"))
+
+
+def test_corrupt_peer_is_named_once_it_can_be_emptied_without_losing_a_readable_record():
+    world, missed = cluster("ap", 3, partitions=2), {b"a": b"1", b"z": b"2"}
+    world.kill("n2")
+    write(world, missed, "n1", w=2)
+    corrupt(world, "n1")
+    replace_disk(world, "n3")
+    world.timeline.run(5)
+    corrupt_node, rebuilding = (world.processes[name].node for name in ("n1", "n3"))
+    assert corrupt_node.stats()["engine_damaged_tables"] == 1
+    assert "ap_rebuild_blocked_by_n1" not in rebuilding.stats()
+    world.start("n2")
+    world.timeline.run(5)
+    assert rebuilding.stats()["ap_rebuild_blocked_by_n1"]
+    assert not is_ready(world, "n3")
+    replace_disk(world, "n1")
+    assert_replicas_have(world, VALUES | missed)
+    assert "ap_rebuild_blocked_by_n1" not in rebuilding.stats()
