@@ -34,10 +34,11 @@ _SAMPLES = (
     "live/operations/test_first_session.py",
     "live/deployment/test_pages.py",
 )
-# Long simulations that check the torture runs themselves, run all cases of full disks, or fuzz the peer protocol.
+# Long simulations that check the torture runs themselves, run all cases of disk faults, or fuzz the peer protocol.
 _NIGHTLY = (
     "sim/torture/test_campaign.py",
     "sim/torture/test_cp_campaign.py",
+    "sim/disks/test_damage_matrix.py",
     "sim/disks/test_full_disk_matrix.py",
     "sim/node/test_malformed_frames.py",
 )

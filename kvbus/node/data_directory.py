@@ -7,6 +7,7 @@ a node continue its version numbers after a clean shutdown. A *voter id* identif
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from uuid import uuid4
 
@@ -69,7 +70,7 @@ class DataDirectory:
                 "the data to everybody"
             )
         self._topology_file = TopologyFile(disk, config.data_dir, new_id)
-        document, voter = self._topology_file.read(), ""
+        document, voter = self._topology_file.read(must_exist=stored is not None and stored.is_topology_saved), ""
         if join is not None and (addresses := _members_to_contact(config, document)):
             received, voter = join(addresses, self._topology_file.voter)
             document = received if document is None or received.epoch > document.epoch else document
@@ -97,6 +98,8 @@ class DataDirectory:
         # A copy stores its new voter id at once, because a later start may no longer know that the directory is a copy.
         if voter or (self.identity.copy_of and self._topology_file.voter):
             self.save_topology(self.paxos_state)
+        elif self._topology_file.voter:
+            self._record_topology_saved()
 
     def check_settings(self, config: NodeConfig) -> list[str]:
         """Return a warning for each edited setting that the topology overrides. ``config`` is the file's content."""
@@ -123,6 +126,14 @@ class DataDirectory:
     def _write_topology(self, paxos_state: PaxosState) -> None:
         self._record_document(paxos_state.document)
         self._topology_file.save(paxos_state)
+        self._record_topology_saved()
+
+    def _record_topology_saved(self) -> None:
+        if self.identity.has_topology and not self.identity.is_topology_saved:
+            self.identity = replace(self.identity, is_topology_saved=True)
+            # After a failure, the next save of the identity records the flag.
+            with suppress(OSError):
+                self._identity_file.save(replace(self.identity, epoch_range_start=None))
 
     def _record_document(self, document: Document) -> None:
         """Update ``node.json`` before ``document`` is stored.

@@ -33,14 +33,15 @@ from typing import cast
 from uuid import uuid4
 from zlib import crc32
 
+from kvbus.core.backup.advice import RECOVERY_ADVICE
 from kvbus.errors import ConfigError, CorruptionError
-from kvbus.ports.disk import HeldDisk
+from kvbus.ports.disk import Folder, HeldDisk
 from kvbus.wire.handshake import INCARNATION_SECONDS, MAX_INCARNATIONS_AHEAD, Handshake, KnownPeer
 
 # The logger's name is a field of every log line, so it does not follow the module's path.
 logger = logging.getLogger("kvbus.identity")
 
-_PATH = "node.json"
+IDENTITY_NAME = "node.json"
 _FORMAT = 1
 _FORMAT_WITH_TOPOLOGY = 2
 _YEAR_2025_MS = 1_735_689_600_000
@@ -100,6 +101,8 @@ class NodeIdentity:
     """Whether the node had credentials at its last start."""
     has_topology: bool = False
     """Whether ``topology.json`` defines the members. Versions that predate that file must not open the directory."""
+    is_topology_saved: bool = False
+    """Whether that file has been written, so that its absence is damage. ``has_topology`` precedes the write."""
     file_settings: Mapping[str, str] = field(default_factory=dict[str, str])
     """Earlier values of the configuration file's settings; see :mod:`kvbus.config.overrides`."""
 
@@ -131,10 +134,7 @@ class IdentityFile:
         Raises:
             CorruptionError: ``node.json`` cannot be read.
         """
-        try:
-            return self._parse(self._disk.read(_PATH))
-        except FileNotFoundError:
-            return None
+        return read_identity(self._disk, self._display_path)
 
     def start(
         self,
@@ -157,15 +157,13 @@ class IdentityFile:
                 wrong when an empty or copied directory starts.
             CorruptionError: ``node.json`` cannot be parsed.
         """
-        try:
-            identity = self._parse(self._disk.read(_PATH))
-        except FileNotFoundError:
+        if (identity := self.read()) is None:
             # A process that was killed during the first start may have left the temporary file behind.
-            if any(name != _PATH + ".tmp" for name in self._disk.list()):
+            if any(name != IDENTITY_NAME + ".tmp" for name in self._disk.list()):
                 raise ConfigError(
-                    f"{self._display_path} has files but no {_PATH}; restore that file, "
-                    "or give the node its own data directory or an empty one"
-                ) from None
+                    f"{self._display_path} has files but no {IDENTITY_NAME}; restore that file, or give the node "
+                    f"its own data directory. {RECOVERY_ADVICE}"
+                )
             identity = self._new_identity(cluster, name, layout, wall_ms)
         if identity.cluster != cluster:
             raise ConfigError(
@@ -327,57 +325,72 @@ class IdentityFile:
             **({"rebuilt_in": identity.rebuilt_in} if identity.rebuilt_in else {}),
             **({"min_incarnation": identity.min_incarnation} if identity.min_incarnation else {}),
             **({"former_ids": list(identity.former_ids)} if identity.former_ids else {}),
+            **({"topology_saved": True} if identity.is_topology_saved else {}),
             **({"modes": dict(identity.modes)} if identity.modes else {}),
             **({"placements": dict(identity.placements)} if identity.placements else {}),
             **({"typed": list(identity.typed)} if identity.typed else {}),
             **({"file_settings": dict(identity.file_settings)} if identity.file_settings else {}),
         }
-        self._disk.replace(_PATH, json.dumps({**fields, "check": _checksum(fields)}, indent=2).encode())
-
-    def _parse(self, data: bytes) -> NodeIdentity:
-        try:
-            fields = cast("dict[str, object]", json.loads(data))
-            check = fields.pop("check", None)
-            if fields["format"] not in (_FORMAT, _FORMAT_WITH_TOPOLOGY):
-                raise ConfigError(f"{self._display_path}/{_PATH} has format {fields['format']}; upgrade kvbus")
-            if check not in (None, _checksum(fields)):
-                raise ValueError("the check fails")
-            known = cast("dict[str, tuple[str, int]]", fields["known"])
-            features = cast("dict[str, list[str]]", fields.get("peer_features", {}))
-            epoch_range_start = fields["hold_floor"]
-            return NodeIdentity(
-                cluster=str(fields["cluster"]),
-                name=str(fields["name"]),
-                layout=str(fields["layout"]),
-                node_id=str(fields["node_id"]),
-                stamp=str(fields.get("stamp", "")),
-                incarnation=_unsigned(fields["incarnation"], _INCARNATION_BITS),
-                epoch_range_start=None if epoch_range_start is None else _unsigned(epoch_range_start, 64),
-                shutdown_lsn=_unsigned(fields.get("hold_lsn", 0), 64),
-                known_peers={
-                    name: KnownPeer(str(node_id), _unsigned(number, 64), tuple(map(str, features.get(name, ()))))
-                    for name, (node_id, number) in known.items()
-                },
-                joined=bool(fields.get("joined", True)),
-                is_rebuilding=bool(fields.get("filling", False)),
-                copy_of=_unsigned(fields.get("copy_of", 0), _INCARNATION_BITS),
-                rebuilt_in=_unsigned(fields.get("rebuilt_in", 0), _INCARNATION_BITS),
-                min_incarnation=_unsigned(fields.get("min_incarnation", 0), _INCARNATION_BITS),
-                former_ids=tuple(map(str, cast("list[str]", fields.get("former_ids", [])))),
-                is_secured=bool(fields.get("secured", False)),
-                has_topology=fields["format"] == _FORMAT_WITH_TOPOLOGY,
-                modes={str(name): str(mode) for name, mode in cast("dict[str, str]", fields.get("modes", {})).items()},
-                placements=dict(cast("dict[str, str]", fields.get("placements", {}))),
-                typed=tuple(cast("list[str]", fields.get("typed", ()))),
-                file_settings=dict(cast("dict[str, str]", fields.get("file_settings", {}))),
-            )
-        except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
-            raise CorruptionError(
-                "not readable; restore it from a backup", f"{self._display_path}/{_PATH}", 0
-            ) from error
+        self._disk.replace(IDENTITY_NAME, json.dumps({**fields, "check": checksum_of(fields)}, indent=2).encode())
 
 
-def _checksum(fields: Mapping[str, object]) -> str:
+def read_identity(folder: Folder, display_path: str) -> NodeIdentity | None:
+    """Return the stored identity, or None if there is none.
+
+    Raises:
+        ConfigError: A newer version of kvbus wrote ``node.json``.
+        CorruptionError: ``node.json`` cannot be read.
+    """
+    try:
+        data = folder.read(IDENTITY_NAME)
+    except FileNotFoundError:
+        return None
+    try:
+        fields = cast("dict[str, object]", json.loads(data))
+        check = fields.pop("check", None)
+        if check not in (None, checksum_of(fields)):
+            raise ValueError("the check fails")
+        if fields["format"] not in (_FORMAT, _FORMAT_WITH_TOPOLOGY):
+            raise ConfigError(f"{display_path}/{IDENTITY_NAME} has format {fields['format']}; upgrade kvbus")
+        known = cast("dict[str, tuple[str, int]]", fields["known"])
+        features = cast("dict[str, list[str]]", fields.get("peer_features", {}))
+        epoch_range_start = fields["hold_floor"]
+        return NodeIdentity(
+            cluster=str(fields["cluster"]),
+            name=str(fields["name"]),
+            layout=str(fields["layout"]),
+            node_id=str(fields["node_id"]),
+            stamp=str(fields.get("stamp", "")),
+            incarnation=_unsigned(fields["incarnation"], _INCARNATION_BITS),
+            epoch_range_start=None if epoch_range_start is None else _unsigned(epoch_range_start, 64),
+            shutdown_lsn=_unsigned(fields.get("hold_lsn", 0), 64),
+            known_peers={
+                name: KnownPeer(str(node_id), _unsigned(number, 64), tuple(map(str, features.get(name, ()))))
+                for name, (node_id, number) in known.items()
+            },
+            joined=bool(fields.get("joined", True)),
+            is_rebuilding=bool(fields.get("filling", False)),
+            copy_of=_unsigned(fields.get("copy_of", 0), _INCARNATION_BITS),
+            rebuilt_in=_unsigned(fields.get("rebuilt_in", 0), _INCARNATION_BITS),
+            min_incarnation=_unsigned(fields.get("min_incarnation", 0), _INCARNATION_BITS),
+            former_ids=tuple(map(str, cast("list[str]", fields.get("former_ids", [])))),
+            is_secured=bool(fields.get("secured", False)),
+            has_topology=fields["format"] == _FORMAT_WITH_TOPOLOGY,
+            is_topology_saved=bool(fields.get("topology_saved", False)),
+            modes={str(name): str(mode) for name, mode in cast("dict[str, str]", fields.get("modes", {})).items()},
+            placements=dict(cast("dict[str, str]", fields.get("placements", {}))),
+            typed=tuple(cast("list[str]", fields.get("typed", ()))),
+            file_settings=dict(cast("dict[str, str]", fields.get("file_settings", {}))),
+        )
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+        raise CorruptionError(
+            f"not readable; restore it from a backup, if one has this file. {RECOVERY_ADVICE}",
+            f"{display_path}/{IDENTITY_NAME}",
+            0,
+        ) from error
+
+
+def checksum_of(fields: Mapping[str, object]) -> str:
     """Return the CRC-32 of the fields, in hexadecimal."""
     return f"{crc32(json.dumps(fields, sort_keys=True).encode()):08x}"
 

@@ -1,7 +1,7 @@
 """``topology.json``, which stores the newest topology document and the node's Paxos votes on the next one.
 
 If the file is absent, the topology is at its first version (epoch 1) and is derived from the configuration. The file is
-one JSON object and is replaced atomically and durably. The documents in it have their own checksums.
+one JSON object and is replaced atomically and durably. The votes and each document have their own checksums.
 
 ``topology.reserve`` holds disk space for the next version of the file. A node can act only on a document that it has
 written, so without the reserve a node with a full disk could not even be decommissioned. The reserve also lets
@@ -19,12 +19,15 @@ from typing import TypeVar, cast
 from uuid import uuid4
 
 from kvbus.cluster.paxos import NO_BALLOT, Ballot, PaxosState
+from kvbus.core.backup.advice import RECOVERY_ADVICE
 from kvbus.core.topology.document import Document, decode_document, json_with_documents
 from kvbus.errors import CorruptionError
-from kvbus.ports.disk import HeldDisk
+from kvbus.node.identity import checksum_of
+from kvbus.ports.disk import Folder, HeldDisk
 
-_PATH = "topology.json"
+TOPOLOGY_NAME = "topology.json"
 _FORMAT = 1
+_ADVICE = f"copy the file from another node, if there is one. {RECOVERY_ADVICE}"
 _RESERVE_PATH = "topology.reserve"
 _RESERVE_STEP_BYTES = 64 << 10
 _RESERVED_DOCUMENTS = 4
@@ -45,32 +48,14 @@ class TopologyFile:
         self._new_id = new_id
         self._state: PaxosState | None = None
 
-    def read(self) -> Document | None:
+    def read(self, *, must_exist: bool = False) -> Document | None:
         """Return the stored document, or None if there is none or it is still at epoch 1.
 
         Raises:
-            CorruptionError: The file cannot be parsed.
+            CorruptionError: The file cannot be parsed, or it is missing although it ``must_exist``.
         """
-        try:
-            data = self._disk.read(_PATH)
-        except FileNotFoundError:
-            return None
-        try:
-            fields = cast("dict[str, object]", json.loads(data))
-            if fields["format"] != _FORMAT:
-                raise ValueError(f"format {fields['format']}; upgrade kvbus")
-            value = fields["value"]
-            self._state = PaxosState(
-                document=_document(fields["document"]),
-                voter=str(fields["voter"]),
-                promised=_ballot(fields["promised"]),
-                accepted=_ballot(fields["accepted"]),
-                value=None if value is None else _document(value),
-            )
-        except (ValueError, KeyError, TypeError, RecursionError) as error:
-            path = f"{self._display_path}/{_PATH}"
-            raise CorruptionError(f"not readable ({error}); copy the file from another node", path, 0) from error
-        return self._state.document if self._state.document.epoch > 1 else None
+        state = self._state = read_paxos_state(self._disk, self._display_path, must_exist=must_exist)
+        return state.document if state is not None and state.document.epoch > 1 else None
 
     @property
     def voter(self) -> str:
@@ -97,7 +82,10 @@ class TopologyFile:
             OSError: The disk is full or failing. The file is unchanged.
         """
         fields = {"format": _FORMAT, "voter": state.voter, "promised": state.promised, "accepted": state.accepted}
-        self._disk.replace(_PATH, json_with_documents(fields, value=state.value, document=state.document))
+        self._disk.replace(
+            TOPOLOGY_NAME,
+            json_with_documents({**fields, "check": checksum_of(fields)}, value=state.value, document=state.document),
+        )
         self._state = state
 
 
@@ -137,6 +125,35 @@ class ReservedSpace:
                 raise
             self._disk.remove(_RESERVE_PATH)
             return write()
+
+
+def read_paxos_state(folder: Folder, display_path: str, *, must_exist: bool) -> PaxosState | None:
+    """Return the contents of ``topology.json``, or None if there is no such file.
+
+    Raises:
+        CorruptionError: The file cannot be parsed, or it is missing although it ``must_exist``.
+    """
+    path = f"{display_path}/{TOPOLOGY_NAME}"
+    try:
+        fields = cast("dict[str, object]", json.loads(folder.read(TOPOLOGY_NAME)))
+        document, value, check = fields.pop("document"), fields.pop("value"), fields.pop("check", None)
+        if check not in (None, checksum_of(fields)):
+            raise ValueError("the check fails")
+        if fields["format"] != _FORMAT:
+            raise ValueError(f"format {fields['format']}; upgrade kvbus")
+        return PaxosState(
+            document=_document(document),
+            voter=str(fields["voter"]),
+            promised=_ballot(fields["promised"]),
+            accepted=_ballot(fields["accepted"]),
+            value=None if value is None else _document(value),
+        )
+    except FileNotFoundError as error:
+        if must_exist:
+            raise CorruptionError(f"the file is missing; {_ADVICE}", path, 0) from error
+        return None
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+        raise CorruptionError(f"not readable ({error}); {_ADVICE}", path, 0) from error
 
 
 def document_in(data: bytes) -> Document:

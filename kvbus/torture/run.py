@@ -125,9 +125,6 @@ def _keyspace(plan: Plan) -> Keyspace:
 
 
 def _max_load_bytes(plan: Plan) -> int | None:
-    if any(fault.kind == "lose_log_tail" for fault in plan.faults):
-        # A node refuses to start if its log has lost the start of a snapshot that its tables hold.
-        return 0
     return _TINY_LOAD_BYTES if plan.theme == SWARM and plan.seed % 2 else None
 
 

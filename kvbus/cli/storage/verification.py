@@ -16,17 +16,18 @@ import typer
 from kvbus.cli.options import EngineOption, OutputOption
 from kvbus.cli.output import EXIT_ERROR, EXIT_USAGE, Output, console, print_json, report_errors, say
 from kvbus.cli.storage.inspection import print_damage
+from kvbus.core.backup.advice import RECOVERY_ADVICE
 from kvbus.errors import ConfigError
 
 if TYPE_CHECKING:
     from kvbus.ports.engine_tools import FileReport
 
 _IDENTITY = "node.json"
-_FIX = "Start the node with an empty data directory, so that it rebuilds from the other nodes, or restore a backup."
 _REPAIRS = (
-    "A node can also start with corrupt tables. It then repairs each affected key from the other replicas when "
-    "the key is read or written."
+    "The node starts with these corrupt tables. It repairs each affected key from the other replicas, if there are "
+    "any, when the key is read or written. Only a new data directory removes the tables."
 )
+_REFUSES = "The node does not start with this damage."
 _ROCKS = "rocks"
 
 
@@ -61,6 +62,7 @@ def verify(
 
 @contextmanager
 def _verification(data_dir: Path, engine: str) -> Generator[Iterator[FileReport]]:
+    from kvbus.node.verification import verify_directory
     from kvbus.plugins import engine_tools
     from kvbus.runtime.disk.os_disk import OfflineFolder
 
@@ -69,7 +71,7 @@ def _verification(data_dir: Path, engine: str) -> Generator[Iterator[FileReport]
     tools = engine_tools(engine)
     folder = OfflineFolder(data_dir)
     try:
-        yield tools.verify(folder)
+        yield verify_directory(folder, tools)
     finally:
         folder.close()
 
@@ -85,6 +87,8 @@ def _print_report(report: FileReport) -> None:
 
 
 def _print_sum(reports: list[FileReport]) -> None:
+    from kvbus.node.verification import can_start
+
     counts = {state: sum(report.state == state for report in reports) for state in ("ok", "damaged", "leftover")}
     size_bytes = sum(report.size_bytes for report in reports if report.state != "other")
     others = [report.name for report in reports if report.state == "other"]
@@ -92,9 +96,8 @@ def _print_sum(reports: list[FileReport]) -> None:
     for line in wrap(f"not engine files: {', '.join(others)}", console().width) if others else ():
         say(line)
     if counts["damaged"]:
-        # A node can start with corrupt tables, but not with a missing table file or a damaged log or manifest.
-        can_start = all(each.kind == "table" and each.size_bytes for each in reports if each.state == "damaged")
-        say("\n" + "\n".join(wrap(f"{_FIX} {_REPAIRS}" if can_start else _FIX, console().width)))
+        advice = f"{_REPAIRS if can_start(reports) else _REFUSES} {RECOVERY_ADVICE}"
+        say("\n" + "\n".join(wrap(advice, console().width)))
 
 
 def _print_object(data_dir: Path, reports: list[FileReport], passes: bool) -> None:

@@ -62,6 +62,9 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
     rng = Random(f"partial failures {seed}")
     nemesis = SwarmNemesis(rng, plan)
     faults += [fault for draw in (nemesis.hangs, nemesis.impaired_links) if rng.random() < 1 / 6 for fault in draw()]
+    rng = Random(f"manifests {seed}")
+    if rng.random() < 1 / 6:
+        faults += SwarmNemesis(rng, plan).damaged_manifests()
     faults += _draw_backups(seed, seconds, faults)
     faults += _draw_switches(plan, faults)
     faults = _draw_file_edits(plan, faults) + faults
@@ -239,6 +242,15 @@ class SwarmNemesis(Nemesis):
         for at in self._some_instants(2):
             params = {"node": self._rng.choice(self._names), "bytes": self._rng.choice((1, 40, 300, 6000))}
             yield Fault(at, "lose_log_tail", params)
+
+    def damaged_manifests(self) -> Iterator[Fault]:
+        """Damage the end of a manifest, often just after a rebuild, when its last edits are those of sorted loads."""
+        rng, at = self._rng, self._instant()
+        name = rng.choice(self._initial_members)
+        if rng.random() < 0.5:
+            yield Fault(at, "replace_disk", {"node": name})
+        params = {"node": name, "bytes": rng.choice((1, 5, 150, 600)), "truncates": rng.random() < 0.5}
+        yield Fault(rounded(at + rng.uniform(0.3, 2.0)), "damage_manifest", params)
 
     def joins(self) -> Iterator[Fault]:
         """Add the nodes that were not initial members."""

@@ -17,6 +17,8 @@ from typing import NamedTuple, cast
 
 from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.core.types import NodeIndex
+from kvbus.node.verification import can_start, verify_directory
+from kvbus.plugins import engine_tools
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
 from kvbus.torture.fault_injector import FaultInjector
@@ -100,6 +102,8 @@ class Operator:
             self._defer(partial(self._replace, name, restores=kind == "restore_disk"))
         elif kind == "corrupt_table":
             self._defer(partial(self._corrupt, name, cast("float", params["position"])))
+        elif kind == "damage_manifest":
+            self._defer(partial(self._damage_manifest, name, cast("int", params["bytes"]), params["truncates"] is True))
         elif kind == "lose_log_tail":
             self._defer(partial(self._begin_truncation, name, cast("int", params["bytes"])))
         elif name not in self._truncating:
@@ -367,6 +371,32 @@ class Operator:
         self.losses.add(name, is_repaired)
         return True
 
+    def _damage_manifest(self, name: str, size_bytes: int, truncates: bool) -> bool:
+        """Restart a node whose manifest is truncated, or has a flipped bit, ``size_bytes`` before its end."""
+        if not self._is_managed(name):
+            return True
+        if not self.losses.can_lose(name) or name in self._truncating:
+            return False
+        self._world.kill(name)
+        files = self._world.processes[name].disk.files
+        for path in sorted(path for path in files if path.startswith("manifest-") and files[path].data)[-1:]:
+            offset = max(len(files[path].data) - size_bytes, 0)
+            if truncates:
+                files[path].shorten(offset)
+            else:
+                files[path].data[min(offset, len(files[path].data) - 1)] ^= 1
+        self._world.log_event(name, "manifest damaged")
+        self._start_damaged(name)
+        return True
+
+    def _start_damaged(self, name: str) -> None:
+        """Start a node. It gets an empty directory if ``kvbus verify`` says that it cannot start with its own."""
+        if can_start(list(verify_directory(self._world.processes[name].disk, engine_tools("lsm")))):
+            self.injector.apply(Fault(0.0, "start", {"node": name}))
+        else:
+            self._world.log_event(name, "damaged directory replaced")
+            self._install(name, None)
+
     def _begin_truncation(self, name: str, size_bytes: int) -> bool:
         """Kill a node, and truncate its log once the other replicas have every write that the node acknowledged.
 
@@ -395,7 +425,7 @@ class Operator:
             losses.add(name, partial(self._has_recovered_tail, name, world.timeline.now))
             losses.ap_deletes_after = world.timeline.now
             self._truncated[name] = None
-            self.injector.apply(Fault(0.0, "start", {"node": name}))
+            self._start_damaged(name)
         self._truncating.discard(name)
         return True
 

@@ -11,7 +11,9 @@ from typer.testing import CliRunner, Result
 
 from kvbus.cli.main import app
 from kvbus.errors import ConfigError
+from kvbus.node.identity import IdentityFile, NodeIdentity
 from kvbus.runtime.disk.os_disk import OfflineFolder, OsDisk
+from kvbus.sim.disk import MemoryDisk
 from tests.unit.storage.lsm_files import flip_file_byte
 from tests.unit.storage.storage_directory import Files, stored_files
 
@@ -24,9 +26,15 @@ def data_dir(tmp_path: Path) -> Path:
     return written(tmp_path / "data", stored_files())
 
 
+def identity() -> bytes:
+    disk = MemoryDisk()
+    IdentityFile(disk, "data").save(NodeIdentity(cluster="kv", name="n1", layout="", node_id="1", incarnation=1))
+    return disk.read("node.json")
+
+
 def written(folder: Path, files: Files) -> Path:
     folder.mkdir()
-    for name, data in {**files.contents, "node.json": b"{}", "LOCK": b""}.items():
+    for name, data in {**files.contents, "node.json": identity(), "LOCK": b""}.items():
         (folder / name).write_bytes(data)
     return folder
 
@@ -203,7 +211,7 @@ def test_corruption_is_reported_with_its_offset_and_the_fix(data_dir: Path) -> N
     assert said[at + 1] == "byte 0: block 0 fails its check"
     assert "leftover table-00000099 4 no manifest names it" in said
     assert "3 ok, 1 damaged, 1 leftover; 2,803 bytes" in said
-    assert "Start the node with an empty data directory" in result.stdout
+    assert "The node starts with these corrupt tables" in result.stdout
     found = as_json("verify", data_dir)
     assert (found["passes"], found["files"][2]["damage"]) == (False, [{"offset": 0, "what": "block 0 fails its check"}])
 
@@ -239,5 +247,5 @@ def test_unrelated_directory_is_rejected_and_a_new_nodes_passes(tmp_path: Path) 
         result = kvbus("verify", path)
         assert result.exit_code == 2
         assert "data_dir" in result.stderr
-    (tmp_path / "node.json").write_text("{}")
+    (tmp_path / "node.json").write_bytes(identity())
     assert kvbus("verify", tmp_path).exit_code == 0

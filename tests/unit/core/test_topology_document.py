@@ -83,10 +83,11 @@ def test_restart_keeps_the_votes_and_a_copied_directory_gets_a_new_voter_id() ->
     assert again.start(document.next(), is_copy=False) == PaxosState(document=document.next(), voter="v0")
 
 
-def test_a_corrupt_file_is_rejected_and_names_the_fix() -> None:
+@pytest.mark.parametrize("corrupted", [b'"n1"', b'"v0"'])
+def test_a_corrupt_file_is_rejected_and_names_the_fix(corrupted) -> None:
     disk = MemoryDisk()
     TopologyFile(disk, "data").save(PaxosState(document=known(3), voter="v0"))
-    disk.replace("topology.json", disk.read("topology.json").replace(b'"n1"', b'"n7"', 1))
+    disk.replace("topology.json", disk.read("topology.json").replace(corrupted, b'"n7"', 1))
     with pytest.raises(CorruptionError, match="copy the file from another node"):
         TopologyFile(disk, "data").read()
 

@@ -191,7 +191,7 @@ def test_mid_log_corruption_error_names_file_offset_and_fix() -> None:
     first_end = record_ends(bytes(data))[0]
     data[first_end + 40] ^= 1
     disk = with_content(bytes(data))
-    with pytest.raises(CorruptionError, match="Start the node with an empty data directory") as caught:
+    with pytest.raises(CorruptionError, match="start the node with an empty data directory") as caught:
         state_of(disk)
     assert (caught.value.path, caught.value.offset) == (FIRST, first_end)
     assert disk.read(FIRST) == data

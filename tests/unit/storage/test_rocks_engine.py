@@ -117,7 +117,7 @@ def test_log_with_corruption_before_its_end_is_not_truncated(disk: OsFolder, sha
     filled(disk).close()
     log = files(disk, ".log")[-1]
     flip_file_byte(log, int(log.stat().st_size * share))
-    with pytest.raises(CorruptionError, match=r"rocks at byte .* Start the node with an empty data directory"):
+    with pytest.raises(CorruptionError, match=r"rocks at byte .* start the node with an empty data directory"):
         open_rocks(disk, PLAIN)
 
 
@@ -154,7 +154,7 @@ def test_two_corrupt_records_at_the_end_are_not_a_torn_tail(disk: OsFolder) -> N
     log = files(disk, ".log")[-1]
     flip_file_byte(log, log.stat().st_size - 300)
     flip_file_byte(log, log.stat().st_size - 10)
-    with pytest.raises(CorruptionError, match="Start the node with an empty data directory"):
+    with pytest.raises(CorruptionError, match="start the node with an empty data directory"):
         open_rocks(disk, PLAIN)
 
 

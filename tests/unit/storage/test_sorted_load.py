@@ -1,5 +1,6 @@
 """A sorted load has the same result as ordinary writes, whatever the engine holds and whenever it fails."""
 
+from errno import ENOSPC
 from random import Random
 
 import pytest
@@ -57,6 +58,20 @@ def test_loaded_records_bypass_the_log_and_survive_a_power_cut():
     assert receiver.finish(receiver.begin(pairs)) == []
     assert (receiver.engine.applied_lsn, receiver.engine.stats()["compactions"]) == (0, 0)
     assert receiver.stored() == receiver.restarted() == pairs
+
+
+def test_load_whose_sync_marker_does_not_fit_is_declined(monkeypatch):
+    receiver, pairs = Receiver(), pairs_of(range(50))
+    create = receiver.disk.create
+
+    def create_no_marker(path, **options):
+        if path.startswith("synced-"):
+            raise OSError(ENOSPC, "No space left on device")
+        return create(path, **options)
+
+    monkeypatch.setattr(receiver.disk, "create", create_no_marker)
+    assert receiver.finish(receiver.begin(pairs)) == pairs
+    assert receiver.stored() == receiver.restarted() == []
 
 
 @pytest.mark.parametrize("level", [None, 0, 3])

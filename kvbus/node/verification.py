@@ -1,0 +1,52 @@
+"""The verification of a stopped node's data directory: its metadata files and the files of its engine."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+
+from kvbus.core.backup.advice import RECOVERY_ADVICE
+from kvbus.errors import ConfigError, CorruptionError
+from kvbus.node.identity import IDENTITY_NAME, read_identity
+from kvbus.node.topology_file import TOPOLOGY_NAME, read_paxos_state
+from kvbus.ports.disk import Folder
+from kvbus.ports.engine_tools import Damage, EngineTools, FileReport
+
+
+def verify_directory(folder: Folder, tools: EngineTools) -> Iterator[FileReport]:
+    """Yield a report for each file. An intact metadata file has the state ``other``, as it has for the engine.
+
+    Raises:
+        ConfigError: The current user has no permission to read a file.
+    """
+    names, problems = folder.list(), _metadata_problems(folder)
+    for report in tools.verify(folder):
+        if report.name not in problems:
+            yield report
+        if report.state in ("ok", "damaged") and IDENTITY_NAME not in names:
+            problems[IDENTITY_NAME] = "the file is missing, although the directory has data"
+    for name, problem in problems.items():
+        size_bytes = 0
+        if name in names:
+            with closing(folder.open(name)) as file:
+                size_bytes = file.size
+        damage = [Damage(None, problem)]
+        yield FileReport(name=name, kind="metadata", state="damaged", size_bytes=size_bytes, holds="", damage=damage)
+
+
+def can_start(reports: Sequence[FileReport]) -> bool:
+    """Return whether a node starts with these files. It tolerates corrupt bytes in tables, and no other damage."""
+    return all(report.kind == "table" and each.offset is not None for report in reports for each in report.damage)
+
+
+def _metadata_problems(folder: Folder) -> dict[str, str]:
+    name = IDENTITY_NAME
+    try:
+        identity = read_identity(folder, ".")
+        name = TOPOLOGY_NAME
+        read_paxos_state(folder, ".", must_exist=identity is not None and identity.is_topology_saved)
+    except CorruptionError as error:
+        return {name: error.message.removesuffix(f". {RECOVERY_ADVICE}")}
+    except PermissionError as error:
+        raise ConfigError(f"{name} may not be read; run this command as the node's user") from error
+    return {}

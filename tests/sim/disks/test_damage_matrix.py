@@ -1,0 +1,11 @@
+"""No damage to a file of a data directory loses data silently. This file runs nightly."""
+
+import pytest
+
+from tests.sim.damage_matrix import DIRECTORIES, Image, failures
+
+
+@pytest.mark.parametrize("directory", DIRECTORIES, ids=str)
+def test_node_serves_everything_is_repaired_or_refuses_to_start(directory):
+    image = Image(directory)
+    assert failures(image, image.cases()) == {}
