@@ -77,7 +77,7 @@ class Kvbus:
     def measure(self, scenario: Scenario, seconds: float) -> Sample:
         name = _LOADS[scenario.way]
         if name not in self._loads:
-            self._loads[name] = self._start_gateway() if name == "gateway" else self._start_load(name, KEYS)
+            self._loads[name] = self._start_gateway_load() if name == "gateway" else self._start_load(name, KEYS)
         request = {
             "op": scenario.op,
             "outstanding": scenario.outstanding,
@@ -114,12 +114,17 @@ class Kvbus:
         load.call({"op": "fill", "keys": keys}, _FILL_SECONDS)
         return load
 
-    def _start_gateway(self) -> LoadProcess:
-        """Start a gateway and its load generator, and write the generator's keys."""
+    def start_gateway(self) -> int:
+        """Start a gateway, and return its Redis port."""
         name, port = f"{self._folder.name}-gateway", free_base_port(1)
         command = module("kvbus", "gateway", "--redis", f"{HOST}:{port}", "--dir", str(self._folder))
         self._children.wait_for_port(name, self._children.spawn(name, command), port)
-        load = LoadProcess(self._children, f"{name}_load", module("benchmarks.loads.gateway", str(port)))
+        return port
+
+    def _start_gateway_load(self) -> LoadProcess:
+        """Start a gateway and its load generator, and write the generator's keys."""
+        command = module("benchmarks.loads.gateway", str(self.start_gateway()))
+        load = LoadProcess(self._children, f"{self._folder.name}-gateway_load", command)
         load.call({"op": "fill"}, _FILL_SECONDS)
         return load
 
