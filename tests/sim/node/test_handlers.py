@@ -17,11 +17,15 @@ def test_every_operation_has_a_handler(mode):
     keyspaces = {"default": Keyspace(name="default", mode=mode, typed=True)}
     world, replies = settled_world(1, seed=1, partitions=4, keyspaces=keyspaces), {}
     client = world.open_plain_client("n1")
+    world.timeline.run(1)
     for op, spec in OPERATIONS.items():
         fields = {name: value for name, value in (("key", b"k"), ("name", "absent")) if name in spec.arguments}
         client.ask({"op": op, **fields}, lambda reply, op=op: replies.update({op: reply}), patience=60.0)
     world.timeline.run(2)
     assert set(OPERATIONS) - set(replies) <= {"await_stop", "await_links"}
+    assert replies["ping"]["ok"]
+    assert "absent" in replies["admin.leave"]["error"]["message"]
+    assert set(world.processes["n1"].node._admin_requests._handlers) <= set(OPERATIONS)
 
 
 # The transport itself serves admin.hang, which is not a fault of a link.
