@@ -23,6 +23,7 @@ from kvbus.backup.survey import Survey
 from kvbus.backup.targets import Target, check_targets, prepare_targets, quorums_overlap, with_overlapping_quorums
 from kvbus.client import AsyncClient
 from kvbus.core.backup.marker import MARKER_KEY, Marker
+from kvbus.core.capabilities import default_capabilities
 from kvbus.core.keyspace import MAX_VALUE_BYTES
 from kvbus.core.typed.values import decode_value
 from kvbus.core.typed.writes import MAX_ENCODED_BYTES, max_put_bytes
@@ -322,7 +323,7 @@ def _oversize_bytes(target: Target, value: bytes, limits: Limits) -> int:
     if not target.backup.typed:
         return len(value) if len(value) > limits.value_bytes else 0
     size = len(decode_value(value).value or b"")
-    mode = target.backup.mode
+    mode = default_capabilities(target.backup.mode)
     if max_put_bytes(mode, limits.collection_bytes) < len(value) - size <= max_put_bytes(mode, MAX_VALUE_BYTES):
         # The new limit also applies to plain values, so it must not be lower than the current one.
         return min(max(len(value), limits.value_bytes), MAX_VALUE_BYTES)

@@ -146,4 +146,5 @@ class ModeRegistry:
             keyspace.typed,
             self._context.limits.in_keyspace(keyspace.value_bytes),
             self._context.topology.state.was_switched(keyspace.name),
+            self.capabilities[keyspace.mode],
         )

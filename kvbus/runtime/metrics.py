@@ -157,7 +157,9 @@ class NodeCollector(Collector):
         )
         if (mode := node.modes.get("cp")) is not None:
             yield from _raft(mode.status())
-            yield _group_leader_metric(node.topology, node.info.me, mode.leaders())
+        for name, mode in node.modes.items():
+            if node.capabilities[name].uses_raft_groups:
+                yield _group_leader_metric(node.topology, node.info.me, mode.leaders())
         yield CounterMetricFamily(
             "kvbus_peer_protocol_errors",
             "Peer frames that violated the protocol.",

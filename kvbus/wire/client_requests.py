@@ -231,7 +231,7 @@ class RequestParser:
             if is_delete:
                 value = None
             elif keyspace.typed:
-                max_bytes = max_put_bytes(keyspace.mode, limits.collection_bytes)
+                max_bytes = max_put_bytes(keyspace.capabilities, limits.collection_bytes)
                 value = request_fields.typed_value(fields.get("value"), limits, max_bytes)
             else:
                 value = request_fields.value(fields.get("value"), limits)
@@ -291,7 +291,7 @@ class RequestParser:
             raw_values, from_peer = fields.get("values"), isinstance(origin, PeerOrigin)
             limits = keyspace.limits or self._limits
             if keyspace.typed:
-                max_bytes = max_put_bytes(keyspace.mode, limits.collection_bytes)
+                max_bytes = max_put_bytes(keyspace.capabilities, limits.collection_bytes)
                 values = request_fields.typed_values(raw_values, count, limits, max_bytes, from_peer=from_peer)
             else:
                 values = request_fields.values(raw_values, count, limits, from_peer=from_peer)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from kvbus.core.capabilities import Capabilities
 from kvbus.core.operations import COMMON_FIELDS, KIND_OF, MODE_OPTIONS, OPERATIONS, OPTIONS, TYPED_HINT
 from kvbus.core.request import DEFAULT_OPTIONS, Options
 from kvbus.core.topology.features import gated_settings
@@ -39,6 +40,7 @@ class ServedKeyspace(NamedTuple):
     """The limits in this keyspace. None selects the node's limits."""
     was_switched: bool = False
     """Whether the keyspace got its mode in a switch."""
+    capabilities: Capabilities = Capabilities()
 
 
 def options_of(fields: dict[str, object], op: str, keyspace: ServedKeyspace) -> Options:
@@ -85,7 +87,7 @@ def _is_watch_reread(fields: Mapping[str, object], op: str, keyspace: ServedKeys
     succeeded, and it ignores the read's errors. A linearizable read is as conclusive as a read of all replicas.
     """
     is_reread = op == "mget" and fields["cl"] == "all" and fields.get("with_ttl") is True
-    return is_reread and keyspace.was_switched and keyspace.mode == "cp"
+    return is_reread and keyspace.was_switched and keyspace.capabilities.is_linearizable
 
 
 def _call_name(op: str, fields: Mapping[str, object]) -> str:

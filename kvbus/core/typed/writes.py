@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from struct import Struct
 from typing import NamedTuple, TypeAlias
 
+from kvbus.core.capabilities import Capabilities
 from kvbus.core.columns import pack_column, pack_full_column, unpack_column, unpack_full_column
 from kvbus.core.keyspace import MAX_VALUE_BYTES, raise_limit_advice
 from kvbus.core.typed.values import TypedValue, decode_value, wrong_type
@@ -99,13 +100,13 @@ def max_encoded_bytes(collection_bytes: int) -> int:
     return max(MAX_ENCODED_BYTES, collection_bytes + _HEADER_BYTES)
 
 
-def max_put_bytes(mode: str, collection_bytes: int = MAX_COLLECTION_BYTES) -> int:
+def max_put_bytes(mode: Capabilities, collection_bytes: int = MAX_COLLECTION_BYTES) -> int:
     """Return the limit on the encoding of a whole set or map in a put to a keyspace of this mode.
 
     In an AP keyspace, a restore needs room for sets that have exceeded ``collection_bytes`` in a merge. A switch
     brings such sets into a CP keyspace, which gets the same room when its limit cannot be raised any further.
     """
-    if mode == "ap" or collection_bytes == MAX_VALUE_BYTES:
+    if mode.merges_writes or collection_bytes == MAX_VALUE_BYTES:
         return max(MAX_MERGED_BYTES, 3 * collection_bytes)
     return max_encoded_bytes(collection_bytes)
 

@@ -72,6 +72,7 @@ class BackupHandler:
             number, terms = self._exporter(self._keyspace(fields)).pause(now)
             _reply(call, {"pause": number, "terms": [[*each] for each in terms.items()]}, out)
         else:
+            assert call.op == "admin.backup", f"{call.op} has no handler"
             metrics = self._context.metrics
             if taken_at_ms := _number(fields, "taken_at_ms"):
                 # A time in the future would silence the alert about old backups.

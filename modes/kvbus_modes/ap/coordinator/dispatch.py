@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
+from kvbus.core.capabilities import BUILT_IN
 from kvbus.core.keyspace import Keyspace, keyspace_dropped, space_of_key
 from kvbus.core.locator import Located, Locator
 from kvbus.core.quorum import ReplicaSet, Requirement, requirement
@@ -299,4 +300,5 @@ class Coordinator:
 
 def _served_keyspace(keyspace: Keyspace, limits: Limits) -> ServedKeyspace:
     """Return the parser's view of a keyspace for the writes that peers forward, which all travel as an ``mput``."""
-    return ServedKeyspace("ap", TOKEN_FIELD, OPERATIONS, keyspace.typed, limits.in_keyspace(keyspace.value_bytes))
+    limits = limits.in_keyspace(keyspace.value_bytes)
+    return ServedKeyspace("ap", TOKEN_FIELD, OPERATIONS, keyspace.typed, limits, capabilities=BUILT_IN["ap"])
