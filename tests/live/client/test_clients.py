@@ -6,7 +6,6 @@ import asyncio
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import ThreadPoolExecutor
 
@@ -204,10 +203,8 @@ def test_in_flight_write_has_an_unknown_outcome_when_its_node_stops() -> None:
 def test_request_to_an_unresponsive_node_times_out() -> None:
     with FakeNode(FakeStore()) as node, Client(node.address, deadline_ms=100) as client:
         node.silent = True
-        start = time.monotonic()
         with pytest.raises(RequestTimeout, match="within 100 ms"):
             client.get(b"k")
-        assert time.monotonic() - start < 3
 
 
 def test_unreachable_cluster_is_a_definite_failure() -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 from pathlib import Path
-from time import monotonic
 from typing import Any
 
 import pytest
@@ -104,10 +103,11 @@ def test_script_without_a_shebang_gets_a_hint(tmp_path: Path) -> None:
         CommandProvider(str(script), "true").add("db3", members("db1", "db2"))
 
 
-def test_command_returns_although_its_child_keeps_the_output_open() -> None:
-    began = monotonic()
-    CommandProvider("sh -c 'sleep 5 &'", "true").add("db3", members("db1", "db2"))
-    assert monotonic() - began < 4
+def test_command_returns_although_its_child_keeps_the_output_open(tmp_path: Path) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    CommandProvider(f"sh -c 'cat {pipe} &'", "true").add("db3", members("db1", "db2"))
+    # This write needs the child as its reader, and lets the child exit.
+    assert pipe.write_text("end") == 3
 
 
 def test_name_of_a_former_member_is_not_reused_after_folder_deletion(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from typer.testing import CliRunner, Result
 from kvbus.cli.main import app
 from kvbus.testing import History, history_lines
 from kvbus.testing.linearizability import DEFAULT_BUDGET
-from tests.fresh_interpreter import run as run_python
+from tests.fresh_interpreter import loaded_by
 from tests.unit.testing.large_histories import Load, legal_history
 from tests.unit.testing.register_notation import drawn_history
 from tests.unit.testing.set_notation import set_history
@@ -131,11 +131,11 @@ def test_help_shows_the_default_budget() -> None:
 
 
 def test_the_other_commands_do_not_load_the_checkers() -> None:
-    assert [name for name in run_python("import kvbus.cli.main")[1] if name.startswith("kvbus.testing")] == []
+    assert [name for name in loaded_by("import kvbus.cli.main") if name.startswith("kvbus.testing")] == []
 
 
 def test_checkers_do_not_import_the_store() -> None:
-    _, modules = run_python("import kvbus.testing")
+    modules = loaded_by("import kvbus.testing")
     ours = [name for name in modules if name.split(".")[0].startswith("kvbus")]
     assert [name for name in ours if not name.startswith("kvbus.testing")] == [
         "kvbus",

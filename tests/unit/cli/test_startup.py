@@ -12,7 +12,7 @@ from typer.main import get_command
 
 from kvbus.cli.plain_values import convert_plain_values
 from tests.fake_node import FakeNode, FakeStore
-from tests.fresh_interpreter import run as run_python
+from tests.fresh_interpreter import loaded_by
 from tests.live.command_server import environment
 from tests.programs import run_program
 
@@ -45,7 +45,7 @@ def test_get_imports_no_heavy_library_and_no_other_command():
 
 
 def test_showing_a_vector_clock_imports_only_the_context_of_the_ap_mode():
-    _, modules = run_python("from kvbus.plugins import token_clock; assert token_clock('ap', b'') == {}")
+    modules = loaded_by("from kvbus.plugins import token_clock; assert token_clock('ap', b'') == {}")
     assert {"importlib.metadata", "kvbus.ports.mode", "kvbus_modes.ap.mode"} & set(modules) == set()
 
 

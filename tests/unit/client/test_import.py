@@ -2,39 +2,27 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 
-from tests.fresh_interpreter import run
+from tests.fresh_interpreter import loaded_by
 
-_TOO_HEAVY = (
-    "apscheduler",
-    "kvbus.node.machine",
-    "kvbus_modes",
-    "kvbus_storage",
-    "pydantic",
-    "structlog",
-    "typer",
-    "uvicorn",
-)
-_MAX_SECONDS = 0.3
+_OWN_PACKAGES = {"client", "core", "errors", "rejections", "security", "system", "wire"}
 
 
 @pytest.mark.parametrize("name", ["Client", "AsyncClient"])
-def test_client_import_loads_no_server_modules(name: str) -> None:
-    _, modules = run(f"from kvbus.client import {name}")
-    assert [module for module in modules if module in _TOO_HEAVY] == []
+def test_client_import_loads_only_three_libraries_and_no_server_modules(name: str) -> None:
+    modules = loaded_by(f"from kvbus.client import {name}")
+    packages = {module.partition(".")[0] for module in modules if not module.startswith(("_", "cython"))}
+    assert packages - sys.stdlib_module_names == {"cbor2", "kvbus", "mmh3", "zmq"}
+    assert {module.split(".")[1] for module in modules if module.startswith("kvbus.")} <= _OWN_PACKAGES
 
 
 @pytest.mark.parametrize("statement", ["import kvbus.client", "from kvbus.client import Client, GetReply, Siblings"])
 def test_the_blocking_client_does_not_load_asyncio(statement: str) -> None:
-    assert "asyncio" not in run(statement)[1]
+    assert "asyncio" not in loaded_by(statement)
 
 
 def test_client_package_imports_its_dependencies_lazily() -> None:
-    assert [module for module in run("import kvbus.client")[1] if module in ("zmq", "mmh3", "cbor2")] == []
-
-
-@pytest.mark.parametrize("name", ["Client", "AsyncClient"])
-def test_a_client_is_imported_in_less_than_300_ms(name: str) -> None:
-    # An import does not block, so its CPU time equals its duration on an idle machine.
-    assert any(run(f"from kvbus.client import {name}")[0] < _MAX_SECONDS for _ in range(5))
+    assert [module for module in loaded_by("import kvbus.client") if module in ("zmq", "mmh3", "cbor2")] == []

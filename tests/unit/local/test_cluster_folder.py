@@ -11,7 +11,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from time import monotonic
 
 import pytest
 
@@ -223,15 +222,16 @@ def test_node_is_recognised_immediately_after_it_is_spawned(tmp_path: Path) -> N
             assert replace(node, pid=pid).is_running()
 
 
-def test_zombie_and_kernel_thread_are_ruled_out_without_waiting(tmp_path: Path) -> None:
+def test_zombie_and_kernel_thread_are_ruled_out_without_waiting(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (node,) = make(tmp_path / "first", nodes=1)
-    began = monotonic()
+    monkeypatch.setattr("kvbus.local.process.sleep", lambda seconds: pytest.fail("the check waited"))
     with subprocess.Popen([sys.executable, "-c", "", node.config]) as process:
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
         for _ in range(10):
             assert not replace(node, pid=process.pid).is_running()
             assert not replace(node, pid=2).is_running()
-    assert monotonic() < began + 5
 
 
 def test_new_settings_keep_members_and_join_if_the_ports_are_unchanged(tmp_path: Path) -> None:
