@@ -9,7 +9,7 @@ DOCS_TOOLS := .venv/.docs
 PIP := $(BIN)/python -m pip --disable-pip-version-check -qq
 PYTEST := PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m pytest -q
 # Tests with real processes spend much of their time waiting, so there are more workers than cores.
-WORKERS ?= $(shell cores=$$(nproc); echo $$((cores < 7 ? cores + 1 : 8)))
+WORKERS ?= $(shell cores=$$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN); echo $$((cores < 7 ? cores + 1 : 8)))
 PARALLEL := --numprocesses $(WORKERS) --dist loadfile
 MINUTES ?= 10
 PYTHON ?= python3
@@ -100,7 +100,7 @@ bench-storage: $(TOOLS)
 	@$(BIN)/python -m benchmarks.storage
 
 # The lock covers the runtime, its extras and the development tools, for every platform and Python version.
-# CI runs only the oldest and newest Python, so this target checks that the others have wheels and pass the type check.
+# CI installs the lock only on the oldest and newest Python, so this target checks the wheels and types of the others.
 # Python 3.15 is left out because several locked packages have no wheels for it.
 lock: $(TOOLS)
 	@$(PIP) install uv

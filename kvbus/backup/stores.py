@@ -11,7 +11,7 @@ from typing import Protocol
 
 from kvbus.backup.bucket_settings import split_bucket_url
 from kvbus.errors import ConfigError
-from kvbus.system.folders import make_folder, sync_folder
+from kvbus.system.folders import make_folder, sync_descriptor, sync_folder
 
 PARTIAL_SUFFIX = ".partial"
 """The suffix of a file that is being written, or that an interrupted backup has left behind."""
@@ -68,7 +68,7 @@ class DirectoryStore:
             with open(descriptor, "wb") as file:
                 file.write(data)
                 file.flush()
-                os.fsync(descriptor)
+                sync_descriptor(descriptor)
             os.replace(partial, directory / name)
         except OSError as error:
             raise OSError(error.errno, error.strerror, str(directory / name)) from error

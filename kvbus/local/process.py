@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -70,7 +71,7 @@ def is_node(pid: int | None, config: str) -> bool:
 
     PIDs are reused after a node exits, so the process's command line must contain that exact path.
     """
-    return pid is not None and config in _command_line(pid)
+    return pid is not None and _has_argument(pid, config)
 
 
 def is_stopped(pid: int) -> bool:
@@ -113,8 +114,8 @@ def _stat(pid: int) -> list[str]:
         return []
 
 
-def _command_line(pid: int) -> list[str]:
-    """Return a process's arguments. The result is empty if the process has exited, even if it is still a zombie.
+def _has_argument(pid: int, argument: str) -> bool:
+    """Return whether a process has an argument. A process that has exited has none, even if it is still a zombie.
 
     Linux also shows an empty command line briefly during execve(2), so this function retries in that case.
     """
@@ -122,14 +123,16 @@ def _command_line(pid: int) -> list[str]:
     try:
         while not (line := file.read_bytes()) and _runs_program(pid) and monotonic() < deadline:
             sleep(0.001)
-        return line.decode(errors="surrogateescape").split("\0")
+        return argument in line.decode(errors="surrogateescape").split("\0")
     except FileNotFoundError:
         if Path("/proc/self/cmdline").exists():
-            return []
+            return False
     except OSError:
-        return []
-    shown = subprocess.run(["ps", "-ww", "-o", "command=", "-p", str(pid)], capture_output=True, text=True, check=False)
-    return shown.stdout.split(" ")
+        return False
+    # ps joins the arguments with spaces, which they may also contain. It escapes the characters that its locale lacks.
+    shown = subprocess.run(["ps", "-ww", "-o", "command=", "-p", str(pid)], capture_output=True, check=False).stdout
+    pattern = b".+".join(map(re.escape, re.split(b"[^ -~]+", os.fsencode(argument))))
+    return re.search(b"(^| )%b( |$)" % pattern, shown) is not None
 
 
 def send_signal(pid: int, number: signal.Signals) -> None:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from kvbus.errors import ConfigError
 
 MIN_OPEN_FILES = 256
+_MACOS_OPEN_MAX = 10_240
 _OTHER_FILES = 128
 _MIN_READ_FILES, _MAX_READ_FILES = 8, 1 << 15
 
@@ -26,10 +27,12 @@ def raise_open_files_limit() -> None:
     Raises:
         ConfigError: The limit is so low that ZeroMQ would abort the process.
     """
-    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     # macOS reports the hard limit as unlimited but rejects that value.
-    with suppress(ValueError, OSError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    for limit in (hard_limit, max(soft_limit, _MACOS_OPEN_MAX)):
+        with suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard_limit))
+            break
     soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 <= soft_limit < MIN_OPEN_FILES:
         raise ConfigError(

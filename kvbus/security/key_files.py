@@ -109,9 +109,9 @@ def read_table(path: Path) -> Mapping[str, object]:
     except FileNotFoundError:
         raise ConfigError(f"there is no file {path}; copy it there, or create it with kvbus keygen") from None
     except PermissionError:
+        uid = f" (uid {os.geteuid()})" if hasattr(os, "geteuid") else ""
         raise ConfigError(
-            f"{path} cannot be read by the current user (uid {os.geteuid()}); "
-            "give that user access to the file and its directory"
+            f"{path} cannot be read by the current user{uid}; give that user access to the file and its directory"
         ) from None
     except (OSError, ValueError, RecursionError) as error:
         raise ConfigError(f"{path} cannot be read: {error}") from error
@@ -140,6 +140,9 @@ def read_secret(path: Path) -> Mapping[str, object]:
         ConfigError: The file cannot be read or parsed, or other users can read it.
     """
     table = read_table(path)
+    if not hasattr(os, "geteuid"):
+        # Windows has access control lists, and reports every file as readable by all.
+        return table
     status = path.stat()
     if status.st_mode & (_FORBIDDEN_BITS if status.st_uid or not os.geteuid() else _FORBIDDEN_BITS_IF_ROOT_OWNED):
         raise ConfigError(f"{path} can be read by others; restrict it with: chmod 600 {shell_word(path)}")

@@ -1,8 +1,10 @@
-"""Creates and fsyncs directories, so that their entries survive a power failure."""
+"""Creates and fsyncs directories and their files, so that they survive a power failure."""
 
 from __future__ import annotations
 
+import fcntl
 import os
+from errno import EINVAL, ENOTSUP, ENOTTY
 from pathlib import Path
 
 
@@ -19,6 +21,20 @@ def sync_folder(folder: Path) -> None:
     """Make the creation, renaming and removal of the files in ``folder`` durable."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
+        sync_descriptor(descriptor)
     finally:
         os.close(descriptor)
+
+
+def sync_descriptor(descriptor: int) -> None:
+    """Make an open file or directory durable. On macOS, a plain fsync would leave the data in the drive's cache."""
+    if full_fsync := getattr(fcntl, "F_FULLFSYNC", 0):
+        try:
+            fcntl.fcntl(descriptor, full_fsync)
+        except OSError as error:
+            # Some file systems support only the plain fsync.
+            if error.errno not in (EINVAL, ENOTSUP, ENOTTY):
+                raise
+        else:
+            return
+    os.fsync(descriptor)

@@ -162,8 +162,9 @@ def _start(config: pytest.Config, settings: Mapping[str, object]) -> Cluster:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Run the event loops of a simulated test in virtual time, from the setup of its fixtures to their teardown."""
-    # Test suites that never start a cluster do not pay for the import.
-    if _FIXTURES.isdisjoint(getattr(item, "fixturenames", ())) and "kvbus.testing.harness" not in sys.modules:
+    # Test suites that never start a cluster do not pay for the import. On Windows, the import fails in the fixture.
+    needs_cluster = sys.platform != "win32" and not _FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
+    if not needs_cluster and "kvbus.testing.harness" not in sys.modules:
         return (yield)
     from kvbus.testing.harness.virtual_time import offer_to_loops, restore_loops
 
@@ -179,7 +180,7 @@ def _clusters_of(item: pytest.Item) -> list[Cluster]:
     """Return the clusters that a test has started, and those that it has received from fixtures."""
     fixtures: Mapping[str, object] = getattr(item, "funcargs", None) or {}
     clusters = item.config.stash[_STARTED].copy()
-    if fixtures.keys() & _FIXTURES:
+    if fixtures.keys() & _FIXTURES and "kvbus.testing.harness" in sys.modules:
         from kvbus.testing.harness.cluster import Cluster
 
         clusters += [each for each in fixtures.values() if isinstance(each, Cluster)]

@@ -16,6 +16,7 @@ from typing import IO, cast
 
 from kvbus.client.replies import HoldsCollection, ScanEntry
 from kvbus.system.byte_text import escape_json_controls
+from kvbus.system.folders import sync_descriptor
 from kvbus.transfer.csv_tables import table_rows
 from kvbus.transfer.records import COLLECTION_FIELDS, DUMP_FIELDS, FIELDS, KEYSPACE, Record, Version, record_line
 
@@ -102,7 +103,7 @@ def open_output(path: Path | None) -> Generator[IO[bytes]]:
             else:
                 yield file
             file.flush()
-            os.fsync(file.fileno())
+            sync_descriptor(file.fileno())
         os.replace(part, path)
     except OSError as error:
         raise OSError(error.errno, error.strerror, str(path)) from error

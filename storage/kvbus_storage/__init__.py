@@ -8,6 +8,7 @@ from kvbus.ports.disk import Disk
 from kvbus.ports.engine import EngineSettings, OpenEngine
 from kvbus.ports.engine_tools import EngineTools
 from kvbus.ports.worker import Worker
+from kvbus_storage.checksum import warn_if_slow
 from kvbus_storage.engine_marker import reject_rocks_data
 from kvbus_storage.lsm.engine import LsmEngine
 from kvbus_storage.lsm.opening import open_lsm
@@ -25,6 +26,7 @@ def _open_lsm(
     on_sync: Callable[[float], None] | None = None,
 ) -> LsmEngine:
     reject_rocks_data(disk)
+    warn_if_slow()
     return open_lsm(disk, EngineOptions.of(settings), worker, clock=clock, on_sync=on_sync)
 
 
@@ -37,6 +39,7 @@ def _open_memory(
     on_sync: Callable[[float], None] | None = None,
 ) -> MemoryEngine:
     reject_rocks_data(disk)
+    warn_if_slow()
     return open_engine(disk, EngineOptions.of(settings), clock=clock, on_sync=on_sync)
 
 

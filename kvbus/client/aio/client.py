@@ -988,6 +988,11 @@ class AsyncClient:
             raise RuntimeError("an AsyncClient belongs to the event loop that used it first; open one in each loop")
         if self._simulation is not None:
             self._simulation.claim_loop()
+        if type(loop).add_reader is asyncio.AbstractEventLoop.add_reader:
+            raise RuntimeError(
+                "AsyncClient needs an event loop with add_reader, which the default loop of Windows lacks; use "
+                "kvbus.Client, or asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)"
+            )
         self._loop = loop
 
     def _schedule_flush(self, loop: asyncio.AbstractEventLoop) -> None:

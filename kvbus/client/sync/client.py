@@ -6,7 +6,6 @@ import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from random import getrandbits, random
-from select import POLLIN, poll
 from time import monotonic, sleep
 from typing import Self, cast
 
@@ -21,6 +20,7 @@ from kvbus.client.machine.timeouts import unknown_outcome
 from kvbus.client.naming import new_client_name
 from kvbus.client.sync.lock import Lock
 from kvbus.client.sync.operations import BlockingOperations
+from kvbus.client.sync.read_poller import POLLIN, open_poller
 from kvbus.client.sync.shared_polling import Call, ConditionCall, SharedPoller
 from kvbus.client.sync.watch import Changes
 from kvbus.client.transport.connection import DealerConnection
@@ -225,7 +225,7 @@ class Client(BlockingOperations):
             expected=self._expected,
         )
         # Poll the raw descriptors, because ZeroMQ sockets may be used only while the lock is held.
-        self._poller = poll()
+        self._poller = open_poller()
         self._handlers: dict[int, tuple[Callable[[DealerConnection], None], DealerConnection]] = {}
         self._sweep_at = 0.0
         self._opened: list[DealerConnection] = []
@@ -359,9 +359,9 @@ class Client(BlockingOperations):
             (connection.monitor, self._sockets.read_events),
         ):
             self._handlers[socket.fileno()] = (handler, connection)
-            self._poller.register(socket, POLLIN)
+            self._poller.register(socket.fileno(), POLLIN)
 
     def _unregister(self, connection: DealerConnection) -> None:
         for socket in (connection.socket, connection.monitor):
             del self._handlers[socket.fileno()]
-            self._poller.unregister(socket)
+            self._poller.unregister(socket.fileno())

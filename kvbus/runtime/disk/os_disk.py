@@ -16,7 +16,7 @@ from kvbus.runtime.disk.read_files import OsReadFile, ReadFiles
 from kvbus.runtime.disk.stamp_file import STAMP_NAME, recreate_stamp_file, stamp_of
 from kvbus.runtime.disk.writeback import start_writeback
 from kvbus.runtime.open_files import max_read_files
-from kvbus.system.folders import make_folder, sync_folder
+from kvbus.system.folders import make_folder, sync_descriptor, sync_folder
 
 _LOCK_NAME = "LOCK"
 _LOCK_ATTEMPTS, _LOCK_PAUSE_SECONDS = 10, 0.05
@@ -25,7 +25,7 @@ _BLANK_STEP_BYTES = 64 << 10
 _TRUNCATE_STEP_BYTES = 256 << 10
 
 # macOS has no fdatasync.
-_sync_data: Callable[[int], None] = getattr(os, "fdatasync", os.fsync)
+_sync_data: Callable[[int], None] = getattr(os, "fdatasync", sync_descriptor)
 
 
 class OsFolder:
@@ -107,7 +107,7 @@ class OsFolder:
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
         try:
             _write_all(descriptor, data, 0)
-            os.fsync(descriptor)
+            sync_descriptor(descriptor)
         except OSError:
             with suppress(OSError):
                 temporary.unlink()

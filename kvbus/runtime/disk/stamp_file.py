@@ -20,6 +20,8 @@ import struct
 from collections.abc import Callable
 from contextlib import suppress
 
+from kvbus.system.folders import sync_descriptor
+
 STAMP_NAME = "STAMP"
 
 _AT_EMPTY_PATH, _STATX_BTIME = 0x1000, 0x800
@@ -48,7 +50,7 @@ def recreate_stamp_file(path: str) -> None:
         descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
         try:
             os.utime(descriptor)
-            os.fsync(descriptor)
+            sync_descriptor(descriptor)
         finally:
             os.close(descriptor)
         os.unlink(path)

@@ -372,3 +372,9 @@ def test_a_mode_of_another_distribution_is_found(tmp_path: Path, monkeypatch: py
     (metadata / "entry_points.txt").write_text(declared, encoding="utf-8")
     monkeypatch.syspath_prepend(tmp_path)
     assert load(tmp_path, MINIMAL + '[keyspaces.a]\nmode = "yours"\n').keyspaces["a"].mode == "yours"
+
+
+def test_credentials_cannot_be_both_set_and_removed(tmp_path: Path) -> None:
+    text = MINIMAL + "[security]\ncredentials_removed = true\n"
+    assert load(tmp_path, text).credentials_removed
+    assert "credentials_removed: cannot be combined with keys" in refusal(tmp_path, text + 'keys = "keys"\n')

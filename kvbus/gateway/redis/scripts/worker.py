@@ -38,7 +38,12 @@ def restrict_process() -> None:
     ):
         current, _ = resource.getrlimit(kind)
         limit = limit if current == resource.RLIM_INFINITY else min(limit, current)
-        resource.setrlimit(kind, (limit, limit))
+        try:
+            resource.setrlimit(kind, (limit, limit))
+        except (ValueError, OSError):
+            # macOS rejects a limit on the address space. Lua's own memory limit still applies.
+            if kind != resource.RLIMIT_AS:
+                raise
     for number in (signal.SIGPROF, signal.SIGALRM):
         signal.signal(number, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [number])
