@@ -71,7 +71,7 @@ def describe_switch(
     """Return the lines that say what a switch changes. ``settings`` names the settings that the command provides."""
     current = connection.keyspaces[name]
     source, target = (reported_capabilities(connection.hello, str(each)) for each in (current["mode"], mode))
-    lines = list(_TO_LINEARIZABLE if target.is_linearizable else _TO_MERGING if target.merges_writes else ())
+    lines = list[str](_TO_LINEARIZABLE if target.is_linearizable else _TO_MERGING if target.merges_writes else ())
     may_have_siblings = source.keeps_siblings and current.get("conflicts") != "newest" and not current.get("typed")
     if may_have_siblings and keeps_newest:
         lines.append("A key with siblings keeps only its last write.")
