@@ -60,6 +60,7 @@ class ClusterClock:
         wall_ms: The reading of this node's own wall clock in the latest step.
         offset_ms: How far that reading is ahead of the cluster time. It is 0 while the time follows the wall clock.
         poll_at: The monotonic time from which :meth:`exchange` has queries to send.
+        unanswered: The time of the latest query to each peer, until its reply arrives.
     """
 
     def __init__(self, topology: Topology, links: Links, features: Mapping[str, Sequence[str]]) -> None:
@@ -68,6 +69,7 @@ class ClusterClock:
         self._features = features
         self.wall_ms = self.offset_ms = 0
         self.poll_at = -inf
+        self.unanswered: dict[NodeIndex, float] = {}
         # The offsets of the wall clock and of the cluster time from the monotonic clock. They are equal while the time
         # follows the wall clock, and infinite before the first step.
         self._wall_offset_ms = self._time_offset_ms = inf
@@ -156,6 +158,8 @@ class ClusterClock:
                     self._step_to(time_ms - tick.now * 1000)
             else:
                 _, queried_at, wall_ms, time_ms, is_confirmed = _REPLY.unpack(frame)
+                if self.unanswered.get(peer, inf) <= queried_at:
+                    del self.unanswered[peer]
                 # Assume that the peer read its clocks halfway through the round trip.
                 read_ms = (queried_at + tick.now) / 2 * 1000
                 confirmed_offset_ms = time_ms - read_ms if is_confirmed else None
@@ -228,6 +232,7 @@ class ClusterClock:
         topology = self._topology
         if topology.member_mask >> peer & 1 and CLUSTER_TIME in self._features.get(topology.members[peer].name, ()):
             out.send_peer(peer, _QUERY.pack(CLOCK_QUERY, now, self.time_ms, self._has_agreed_time))
+            self.unanswered[peer] = now
             return True
         return False
 

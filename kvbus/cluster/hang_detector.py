@@ -1,15 +1,18 @@
 """The detection of hung peers. Source: PEER_PROTOCOL.md, "Hung peers".
 
 ZeroMQ's own thread answers heartbeats, so the connections of a node stay open while its event loop is blocked. The
-detector therefore probes quiet links, and reports a link as down if no frame follows. Any frame restores the link. The
+detector therefore probes its links, and reports a link as down if no frame follows. Any frame restores the link. The
 rest of the node handles a hung peer exactly as it handles a dead one.
+
+A peer that keeps answering late is *slow*. Its link stays up, but reads, forwarders and clients prefer other members.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
+from math import inf
 
+from kvbus.cluster.clock import ClusterClock
 from kvbus.core.links import Links
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
@@ -21,7 +24,9 @@ _TIMEOUT_SECONDS = 1.75
 _MAX_GAP_SECONDS = 1.0
 """The time between two checks counts only up to this limit, because this node may have been blocked itself."""
 _PROBES_PER_SECOND = 4
-"""The average rate of probes on idle links, which does not grow with the cluster."""
+"""The average rate of probes on healthy links, which does not grow with the cluster."""
+_LATE_PROBES = 3
+"""A peer is slow after this many consecutive probes that it did not answer before the next check."""
 _MAX_PAUSE_SECONDS, _PAUSE_MEMORY_SECONDS = 8.0, 60.0
 """A peer that has recovered from a short pause is allowed that much more time for a while, so a link does not flap."""
 
@@ -33,21 +38,20 @@ class _Peer:
     waited_seconds: float | None = None
     pause_seconds: float = 0.0
     paused_at: float = 0.0
+    probed_at: float = -inf
+    late_probes: int = 0
 
 
 class HangDetector:
-    """Maintains ``Links.hung``.
-
-    Args:
-        probe: A function that sends a frame to which the peer replies at once. It returns False if the peer's version
-            has no such frame.
+    """Maintains ``Links.hung`` and ``Links.slow``. The probes are the queries of ``clock``.
 
     Attributes:
         check_at: The time of the next check. The detector sets no timer, because an idle node steps for gossip.
     """
 
-    def __init__(self, topology: Topology, links: Links, probe: Callable[[NodeIndex, float, Effects], bool]) -> None:
-        self._topology, self._links, self._probe = topology, links, probe
+    def __init__(self, topology: Topology, links: Links, clock: ClusterClock) -> None:
+        self._topology, self._links, self._probe = topology, links, clock.query
+        self._unanswered = clock.unanswered
         self._peers: dict[NodeIndex, _Peer] = {}
         self.check_at = self._checked_at = 0.0
 
@@ -73,12 +77,18 @@ class HangDetector:
         return tick.replace(links=tick.links + events) if events else tick
 
     def _check(self, now: float, out: Effects) -> list[NodeIndex]:
-        """Probe the quiet peers, and return those that have just timed out."""
+        """Send the probes that are due, and return the peers that have just timed out."""
         links, timed_out = self._links, list[NodeIndex]()
         previous, self._checked_at, self.check_at = self._checked_at, now, now + _CHECK_SECONDS
-        idle_since, responding = now - len(self._peers) / _PROBES_PER_SECOND, links.readable(now)
+        due_before, responding = now - len(self._peers) / _PROBES_PER_SECOND, links.readable(now)
+        links.slow = 0
         for peer, state in self._peers.items():
-            if (heard_at := links.heard_at(peer)) > previous:
+            state.late_probes = state.late_probes + 1 if peer in self._unanswered else 0
+            if state.late_probes >= _LATE_PROBES:
+                links.slow |= links.reachable() & 1 << peer
+            is_in_use = state.probed_at < min(due_before, links.requested_at(peer))
+            is_due = state.late_probes or is_in_use or links.heard_at(peer) <= due_before or not responding >> peer & 1
+            if links.heard_at(peer) > previous:
                 if state.waited_seconds and state.waited_seconds <= _MAX_PAUSE_SECONDS:
                     state.pause_seconds, state.paused_at = max(state.pause_seconds, state.waited_seconds), now
                 state.waited_seconds = None
@@ -88,8 +98,8 @@ class HangDetector:
                 timeout_seconds = _TIMEOUT_SECONDS + state.pause_seconds + links.delays.get(peer, 0.0)
                 if state.waited_seconds >= timeout_seconds and not links.hung >> peer & 1:
                     timed_out.append(peer)
-            elif (heard_at <= idle_since or not responding >> peer & 1) and self._probe(peer, now, out):
-                state.waited_seconds = 0.0
+            elif is_due and self._probe(peer, now, out):
+                state.waited_seconds, state.probed_at = 0.0, now
             if now >= state.paused_at + _PAUSE_MEMORY_SECONDS:
                 state.pause_seconds = 0.0
         return timed_out

@@ -50,6 +50,7 @@ class PeerLink:
         "is_up",
         "marks",
         "outstanding",
+        "requested_at",
         "sent_bytes",
         "silent_at",
         "stalled_at",
@@ -57,7 +58,7 @@ class PeerLink:
 
     def __init__(self, hedge_first_seconds: float) -> None:
         self.is_up = False
-        self.heard_at = -inf
+        self.heard_at = self.requested_at = -inf
         self.outstanding = 0
         # ``sent_bytes`` and ``acked_bytes`` count the bytes of writes that were sent and acknowledged since the link
         # came up. About once per MiB, ``marks`` records a batch id and the bytes sent up to that batch.
@@ -133,6 +134,8 @@ class Links:
         self._up: NodeMask = 1 << me
         # The peers that are connected but hung. They are not in ``_up``.
         self.hung: NodeMask = 0
+        # The peers that are up but keep answering probes late.
+        self.slow: NodeMask = 0
         self._backpressured: NodeMask = 0
         # For each congested link, the seconds that queueing may add to a round trip. Other objects share this dict.
         self.delays: dict[NodeIndex, float] = {}
@@ -156,6 +159,7 @@ class Links:
     def set(self, peer: NodeIndex, is_up: bool, *, is_hung: bool = False) -> None:
         """Record that the link to ``peer`` has come up or gone down. With ``is_hung``, its connection remains open."""
         self.hung = self.hung | 1 << peer if is_hung else self.hung & ~(1 << peer)
+        self.slow &= ~(1 << peer)
         link = self._links[peer]
         if link.is_up and not is_up:
             self.lost_total += 1
@@ -249,6 +253,7 @@ class Links:
         """
         link = self._links[peer]
         link.outstanding += 1
+        link.requested_at = now
         if size:
             self.wrote(peer, size, batch)
         if link.silent_at == inf:
@@ -287,6 +292,10 @@ class Links:
     def heard_at(self, peer: NodeIndex) -> float:
         """Return when the latest frame arrived from ``peer``."""
         return self._links[peer].heard_at
+
+    def requested_at(self, peer: NodeIndex) -> float:
+        """Return when the latest request was sent to ``peer``."""
+        return self._links[peer].requested_at
 
     def record_congestion(self, peer: NodeIndex, delay_seconds: float, now: float) -> None:
         """Record that data has reached ``peer``, or has arrived from it, after a delay in a queue."""
@@ -338,10 +347,10 @@ class Links:
     def candidates(self, replicas: ReplicaSet, turn: int, now: float) -> list[NodeIndex]:
         """Return the reachable replicas with the most preferred one last.
 
-        This node is preferred, followed by local replicas, remote replicas and silent replicas. ``turn`` rotates the
-        order among replicas of equal rank.
+        This node is preferred, followed by local replicas, remote replicas and silent or slow replicas. ``turn``
+        rotates the order among replicas of equal rank.
         """
-        reachable, responsive = self._up, self.responsive(now)
+        reachable, responsive = self._up, self.responsive(now) & ~self.slow
         local_mask = replicas.dc_masks.get(self.dc, 0)
         if replicas.mask == local_mask & responsive:
             rotations = _rotations(replicas.nodes, self.me)

@@ -21,7 +21,7 @@ class LinkReports:
     def __init__(self, topology: Topology, links: Links) -> None:
         self._topology, self._links = topology, links
         self._waiters: dict[bytes, Call] = {}
-        self._unreachable = self._hung = self._changes = 0
+        self._unreachable = self._hung = self._slow = self._changes = 0
 
     def wait(self, request: NodeRequest, tick: Tick, out: Effects) -> None:
         """Handle an ``await_links`` request."""
@@ -41,22 +41,21 @@ class LinkReports:
         """Forget the clients that have disconnected, and reply to the others if the links have changed."""
         for client in tick.disconnected:
             self._waiters.pop(client, None)
-        if tick.links or tick.topology_changed:
-            self._report_changes(out)
+        self._report_changes(out)
 
     def _report_changes(self, out: Effects) -> None:
         members = self._topology.member_mask
-        unreachable, hung = members & ~self._links.reachable(), members & self._links.hung
-        if (unreachable, hung) != (self._unreachable, self._hung):
-            self._unreachable, self._hung = unreachable, hung
+        masks = members & ~self._links.reachable(), members & self._links.hung, members & self._links.slow
+        if masks != (self._unreachable, self._hung, self._slow):
+            self._unreachable, self._hung, self._slow = masks
             self._changes += 1
             while self._waiters:
                 self._reply(self._waiters.popitem()[1], out)
 
     def _version(self) -> int:
-        return self._changes if self._unreachable else 0
+        return self._changes if self._unreachable or self._slow else 0
 
     def _reply(self, call: Call, out: Effects) -> None:
-        names = self._topology.names
-        call.fields = {"version": self._version(), "unreachable": names(self._unreachable), "hung": names(self._hung)}
+        masks = {"unreachable": self._unreachable, "hung": self._hung, "slow": self._slow}
+        call.fields = {"version": self._version(), **{name: self._topology.names(mask) for name, mask in masks.items()}}
         out.reply(call)

@@ -597,11 +597,7 @@ class World:
         """Send frames to a peer. As in a real cluster, they are dropped if an admitted peer has not started yet."""
         sender, receiver = self._process_of[me], self._process_of.get(peer)
         if receiver is not None and (connection := sender.peers.get(peer)) is not None:
-            if sender.topology.member_mask >> me & 1:
-                arrive = partial(receiver.receive_frames, me, frames)
-            else:
-                arrive = partial(_deliver_after_leaving, sender, receiver, frames)
-            self.network.send_sized(connection, sum(map(len, frames)), arrive)
+            self.network.send_sized(connection, sum(map(len, frames)), partial(_deliver, sender, receiver, frames))
 
     def _publish(self, me: NodeIndex, topic: bytes, frame: bytes) -> None:
         """Send gossip over the peer connection, so that it suffers the same faults as other messages."""
@@ -647,8 +643,8 @@ def address_of(name: str) -> str:
     return f"sim://{name}"
 
 
-def _deliver_after_leaving(sender: Process, receiver: Process, frames: list[bytes]) -> None:
-    """Deliver a former member's frames. As in a real cluster, a receiver that knows of the removal reports it."""
+def _deliver(sender: Process, receiver: Process, frames: list[bytes]) -> None:
+    """Deliver peer frames. As in a real cluster, a receiver that knows of the sender's removal reports it."""
     entries = receiver.topology.state.entries
     if receiver.is_up and sender.index < len(entries) and entries[sender.index].is_gone:
         sender.arrivals.has_left = True

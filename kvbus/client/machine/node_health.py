@@ -2,7 +2,8 @@
 
 - A node is *suspected* if it has not responded to this client, or if another node reports it as hung. Any reply ends
   the suspicion. The client probes a suspected node with pings, and never with the caller's requests.
-- A node is *isolated* if it is unreachable for another node that has lost fewer links than it has.
+- A node is *isolated* if it is unreachable for another node that has lost fewer links than it has. A slow link
+  counts as lost if both its ends are in the client's local data centres.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ class _Report(NamedTuple):
     version: int
     unreachable: list[str]
     hung: list[str]
+    slow: list[str]
 
 
 class NodeHealth:
@@ -43,6 +45,7 @@ class NodeHealth:
         heard_at: The time of each node's latest reply.
         suspects: The time of each suspected node's next probe.
         isolated: The isolated nodes.
+        missing_writes: The names of the nodes that a working node cannot reach, and that thus miss its writes.
         due_at: :meth:`due_requests` returns nothing before this time.
         is_due: Whether a request should be sent even if the client is idle.
     """
@@ -52,6 +55,7 @@ class NodeHealth:
         self.heard_at: dict[str, float] = {}
         self.suspects: dict[str, float] = {}
         self.isolated: list[str] = []
+        self.missing_writes: list[str] = []
         self.due_at, self.is_due = inf, False
         self._reports: dict[str, _Report] = {}
         # The time of the next ``await_links`` for each node that has none in flight.
@@ -84,8 +88,8 @@ class NodeHealth:
         if not self._links.is_up(address):
             return
         match reply:
-            case {"version": int(version), "unreachable": list(), "hung": list()}:
-                report = _Report(version, cast("list[str]", reply["unreachable"]), cast("list[str]", reply["hung"]))
+            case {"version": int(version), "unreachable": list(), "hung": list(), "slow": list()}:
+                report = _Report(version, *(cast("list[str]", reply[name]) for name in _Report._fields[1:]))
                 self._reports[address] = report
                 self.subscribe(address, now)
                 for other, name in self._names().items():
@@ -117,7 +121,12 @@ class NodeHealth:
 
     def _update(self) -> None:
         names = self._names()
-        lost = {address: each.unreachable for address, each in self._reports.items() if address not in self.suspects}
+        local = {name for address, name in names.items() if address in (self._links.local or names)}
+        lost = {
+            address: each.unreachable + [name for name in each.slow if {name, names.get(address)} <= local]
+            for address, each in self._reports.items()
+            if address not in self.suspects
+        }
         self.isolated = [
             address
             for address, own in lost.items()
@@ -125,4 +134,6 @@ class NodeHealth:
             and len(own) > 1
             and any(len(other) < len(own) and names.get(address) in other for other in lost.values())
         ]
+        unreached = {name for address, own in lost.items() if address not in self.isolated for name in own}
+        self.missing_writes = [name for address, name in names.items() if name in unreached or address in self.isolated]
         self._links.set_faulty((*self.isolated, *self.suspects))

@@ -243,6 +243,10 @@ class ClientMachine:
         """Return the names of the connected nodes that are hung or isolated."""
         return [name for address, name in self._handshakes.names().items() if address in self.links.faulty]
 
+    def members_missing_writes(self) -> list[str]:
+        """Return the names of the connected nodes that some other node cannot reach."""
+        return self._health.missing_writes
+
     def connect_to_members(self, topology: Fields) -> None:
         """With direct routing, connect to all members so that watches can reach them.
 

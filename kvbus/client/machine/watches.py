@@ -67,6 +67,8 @@ _CONNECT_SECONDS = 0.3
 """How long a new client's watches wait for connections to the members before they use a relay."""
 _REUSE_SECONDS = 1.0
 _HOLD_SECONDS = 1.0
+_LEAVE_SECONDS = 0.5
+"""Feeds leave a node that has missed writes for this long. A node that is only reconnecting keeps them."""
 _WARN_SECONDS = 10.0
 _CLUSTER_PARAMS = RequestParams(DEFAULT_KEYSPACE, 2000, NO_OPTIONS)
 _PERMANENT_ERRORS = (BadRequest, TooLarge, Unauthorized, UnknownKeyspace, Unsupported, WrongType)
@@ -103,6 +105,10 @@ class Transport(Protocol):
 
     def faulty_members(self) -> list[str]:
         """Return the names of the connected nodes that are hung or isolated."""
+        ...
+
+    def members_missing_writes(self) -> list[str]:
+        """Return the names of the connected nodes that some other node cannot reach."""
         ...
 
     def connect_to_members(self, topology: Fields) -> None:
@@ -174,6 +180,8 @@ class Watches:
         self._requested_at = self._described_at = -inf
         self._outstanding = 0
         self._relay_after: float | None = None
+        # When the feeds leave each node that misses writes. The time is inf once they have tried to.
+        self._leave_at: dict[str, float] = {}
         self._holding: list[Watch] = []
         self._held_since: float | None = None
 
@@ -232,6 +240,7 @@ class Watches:
         if now >= self._checked_at + _CHECK_SECONDS:
             self._checked_at = now
             self.running = [running for running in self.running if not running.watch.is_over]
+            self._leave_nodes_missing_writes()
             for running in self.running:
                 if running.paused or running.plan_at is not None or running.stalled_since is not None:
                     self._check(running)
@@ -253,6 +262,16 @@ class Watches:
         request.deadline = self._now + params.deadline_ms / 1000
         self._in_flight += 1
         self._requests.append(request)
+
+    def _leave_nodes_missing_writes(self) -> None:
+        """Move the feeds away from the nodes that would learn of some changes only through repair."""
+        names = self._transport.members_missing_writes()
+        if names != list(self._leave_at):
+            self._leave_at = dict.fromkeys(names, self._now + _LEAVE_SECONDS)
+        for name in [name for name, leave_at in self._leave_at.items() if leave_at <= self._now]:
+            self._leave_at[name] = inf
+            for feed in [feed for each in self.running for feed in each.feeds if feed.source.member.name == name]:
+                self._on_failure(feed, Unreachable(f"other members cannot reach {name}"))
 
     def _check(self, running: _Running) -> None:
         """Resume paused feeds, replace failed ones, and report a watch that makes no progress."""
@@ -325,6 +344,7 @@ class Watches:
         followed = {partition for feed in running.feeds for partition in feed.source.partitions}
         missing = [partition for partition in range(running.partitions) if partition not in followed]
         avoided = [name for name, until in running.avoided.items() if until > now] + self._transport.faulty_members()
+        avoided += self._leave_at
         relays = sorted(connected, key=avoided.__contains__)
         keyspace = watch.params.keyspace
         sources = choose_sources({**topology, "nodes": nodes}, keyspace, missing, avoided + down, indirect)
@@ -395,7 +415,7 @@ class Watches:
 
     def _on_reply(self, feed: _Feed, outcome: Outcome) -> None:
         running, watch = feed.owner, feed.owner.watch
-        if watch.is_over or running.state is None:
+        if watch.is_over or running.state is None or feed not in running.feeds:
             return
         failure: ClientError | None = None
         try:

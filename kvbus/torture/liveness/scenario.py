@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from math import inf
 from random import Random
 
 from kvbus.backup.manifest import KeyspaceBackup
@@ -61,7 +62,7 @@ class LivenessScenario:
             self._clients.start(keyspace, mode)
         actions: dict[str, Callable[[Fault], object]] = {
             "fail_permanently": lambda fault: self._fail(),
-            "backup": lambda fault: self._back_up(lambda attempt: None),
+            "backup": lambda fault: self._back_up(list(plan.keyspaces()), {}),
             "switch": self._switch,
             **dict.fromkeys(SCRATCH_FAULTS, Scratch(plan, self._world, {}).apply),
         }
@@ -138,28 +139,31 @@ class LivenessScenario:
         procedure = ModeSwitch(options, lambda phase, done, total: None).run()
         driver.run(procedure, lambda error: self._world.log_event("operator", f"switch to {mode}: {error or 'done'}"))
 
-    def _back_up(self, then: Callable[[Attempt], object], keyspace: str = "") -> None:
-        """Back up one keyspace or all. The backup must contain every write that has been acknowledged."""
-        driver, start = SimulatedDriver(self._world, self._rng), self._timeline.now
-        expected = set(self._clients.written_at.get(keyspace, ()))
+    def _back_up(self, keyspaces: list[str], results: dict[str, Attempt]) -> None:
+        """Back up the keyspaces in turn. Each backup must contain the writes that were acknowledged before it."""
+        driver, start, keyspace = SimulatedDriver(self._world, self._rng), self._timeline.now, keyspaces[-1]
+        expected = set(self._clients.written_at[keyspace])
+        results[keyspace] = Attempt("backups", keyspace, b"", start, inf, "", "backup")
 
         def finish(result: dict[str, KeyspaceBackup] | ClientError) -> None:
             if isinstance(result, ClientError):
                 error = str(result)
             else:
-                missing = expected.difference(*(page.keys for each in result.values() for page in driver.pages(each)))
+                missing = expected.difference(*(page.keys for page in driver.pages(result[keyspace])))
                 error = f"it lacks {min(missing)!r}" if missing else ""
-            then(Attempt("backups", keyspace, b"", start, start, error, "backup"))
+            # A backup has to finish, but not promptly.
+            results[keyspace] = results[keyspace]._replace(end=start, error=error)
+            if keyspaces[:-1]:
+                self._back_up(keyspaces[:-1], results)
 
-        options = BackupOptions(run_id=self._rng.randbytes(8), keyspaces=[keyspace] if keyspace else [])
+        options = BackupOptions(run_id=self._rng.randbytes(8), keyspaces=[keyspace])
         driver.run(Backup(options, lambda done, total: None).run(), finish)
 
     def _check_service(self) -> None:
         """Check the requests, the backups and the readiness from now until the workload ends."""
         timeline, clients, limits, start = self._timeline, self._clients, self._limits, self._timeline.now
-        backups, keyspaces, unready = list[Attempt](), list(clients.written_at), list[str]()
-        for keyspace in keyspaces:
-            self._back_up(backups.append, keyspace)
+        backups, unready = dict[str, Attempt](), list[str]()
+        self._back_up(list(clients.written_at), backups)
         while timeline.now < self._plan.seconds:
             limits.observe()
             unready += self._unready([name for name in self._healthy() if not limits.excuses_unready(name)])
@@ -167,16 +171,10 @@ class LivenessScenario:
         self._report("ready", len(self._healthy()), unready)
         timeline.poll(2 * DEADLINE_MS / 1000, lambda: not clients.in_flight)
         timeline.run(_PROMPT_SECONDS)
-        if not timeline.poll(_BACKUP_SECONDS, lambda: len(backups) == len(keyspaces)):
-            finished = [each.keyspace for each in backups]
-            backups += [
-                Attempt("backups", keyspace, b"", start, start, "it did not finish", "backup")
-                for keyspace in keyspaces
-                if keyspace not in finished
-            ]
-        attempts = [each for each in clients.attempts() + backups if each.start >= start and not limits.excuses(each)]
+        timeline.poll(_BACKUP_SECONDS, lambda: all(each.end < inf for each in backups.values()))
+        attempts = [each for each in (*clients.attempts(), *backups.values()) if each.start >= start]
         for checker in ("members", "clients", "scans", "watches", "locks", "backups"):
-            checked = [each for each in attempts if each.checker == checker]
+            checked = [each for each in attempts if each.checker == checker and not limits.excuses(each)]
             failed = [each for each in checked if each.error or each.end - each.start > _PROMPT_SECONDS]
             self._report(checker, len(checked), [each.describe() for each in failed])
 

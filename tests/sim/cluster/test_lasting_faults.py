@@ -145,3 +145,34 @@ def test_cp_requests_pass_over_a_replica_whose_source_has_died():
     world.timeline.run(8)
     keys = {world.partition_of("default", key): key for key in (b"k%d" % number for number in range(100))}.values()
     assert not errors_through(world, [name for name in world.names if name != dead], "get", keys)
+
+
+def test_clients_leave_a_node_whose_links_are_all_slow():
+    world = cluster()
+    shells = routing_clients(world)
+    world.rule([("n3", "n1"), ("n1", "n3"), ("n3", "n2"), ("n2", "n3")], BadLine(delay=0.6))
+    world.timeline.run(6)
+    assert not failures(world, shells, put)
+    world.heal()
+    world.timeline.run(5)
+    assert not any(shell.machine.faulty_members() for shell in shells)
+
+
+@pytest.mark.parametrize("senders", [["n2"], ["n2", "n3"]])
+def test_watch_leaves_a_node_that_misses_writes(senders):
+    world = cluster()
+    watch = start(world.open_shell(routing="topology"))
+    world.timeline.run(2)
+    world.firewall([(name, "n1") for name in senders])
+    world.timeline.run(6)
+    world.client("n2").put(b"key", b"value")
+    world.timeline.run(0.05)
+    assert read(watch) == [(b"key", b"value")]
+
+
+def test_scan_does_not_wait_for_the_stalled_disk_of_its_coordinator():
+    world = cluster()
+    world.stall_disk("n1")
+    client = world.client("n1", deadline_ms=1000)
+    client.put(b"key", b"value")
+    assert [entry.key for entry in client.scan()] == [b"key"]

@@ -47,6 +47,8 @@ from kvbus_modes.ap.versions.typed_reads import read_typed
 
 _TICK_WORK = 1024
 _ITEM_OVERHEAD_BYTES = 32
+_HEDGE_SECONDS = 0.1
+"""A run also queries the next replica if it takes this much longer than a get from that replica does."""
 _PAGE_SHARE = 0.5
 """After this fraction of the timeout, a page starts no new run. The rest is left for the current run to finish."""
 
@@ -59,6 +61,7 @@ class ScanBatch(Batch):
 
     __slots__ = (
         "end",
+        "hedge_at",
         "items",
         "keyspace",
         "last_partition",
@@ -79,6 +82,7 @@ class ScanBatch(Batch):
     end: bytes
     last_partition: int
     unqueried: list[NodeIndex]
+    hedge_at: float
     responses: dict[NodeIndex, ScanResult]
     items: list[tuple[bytes, list[bytes]]]
     ttls_ms: list[list[int | None]]
@@ -207,13 +211,15 @@ class ScanCoordinator:
                 self._check_quorum(batch, now, wall_ms, out)
 
     def check_deadlines(self, now: float, wall_ms: int, out: Effects) -> None:
-        """Stop waiting for unresponsive replicas, and time out the pages whose deadline has passed."""
+        """Send hedged requests where a replica is slow, and time out the pages whose deadline has passed."""
         for batch in list(self.in_flight.values()):
             if now >= batch.deadline:
                 self._fail(batch, RequestTimeout("the deadline passed", details={"cause": "deadline"}), out)
                 continue
             self._deadline_timer.wake_by(batch.deadline)
             if not batch.queued:
+                if batch.unqueried and now >= batch.hedge_at:
+                    self._query_next(batch, now, wall_ms, out)
                 self._check_quorum(batch, now, wall_ms, out)
         if self.queue:
             out.wake(now)
@@ -261,6 +267,8 @@ class ScanCoordinator:
     def _query_next(self, batch: ScanBatch, now: float, wall_ms: int, out: Effects) -> None:
         node = batch.unqueried.pop()
         batch.awaited |= 1 << node
+        if batch.unqueried:
+            batch.hedge_at = now + _HEDGE_SECONDS + self._links.hedge_after(batch.unqueried[-1])
         request = batch.request
         limit = min((request.limit - len(batch.items) + 1) * batch.stride, ANSWER_WORK)
         if node != self._me:
@@ -315,6 +323,8 @@ class ScanCoordinator:
         while not batch.replied:
             state = batch.quorum_state(self._links.readable(now))
             if state is QuorumState.PENDING:
+                if batch.unqueried:
+                    self._deadline_timer.wake_by(batch.hedge_at)
                 return
             if state is QuorumState.FAILED and batch.unqueried:
                 self._query_next(batch, now, wall_ms, out)

@@ -403,7 +403,7 @@ class WriteCoordinator:
         if not (self._contested_keys.keys or self._replica.unreconciled_peers):
             return 0
         is_contested = self._contested_keys.contains_any(batch.versions.located.engine_keys)
-        peers = batch.awaited & ~self._my_bit
+        peers = batch.awaited & ~(self._my_bit | self._links.slow)
         possibly_newer = peers if is_contested else peers & self._replica.unreconciled_peers
         return possibly_newer if possibly_newer and None in batch.columns.contexts else 0
 

@@ -77,7 +77,7 @@ class LeaderTransfer:
         if self.is_witness or now < self._return_at:
             return
         self._return_at = now + _RETURN_SECONDS
-        responsive = self._links.responsive(now) & ~self._full_disks.peers
+        responsive = self._links.responsive(now) & ~(self._full_disks.peers | self._links.slow)
         for group_id, group in self._groups.items():
             preferred = self._preferred_leader(group_id, responsive)
             is_settled = group.leader_state is not None and now >= group.leader_state.elected_at + _MIN_TENURE_SECONDS
