@@ -21,7 +21,8 @@ class LinkReports:
     def __init__(self, topology: Topology, links: Links) -> None:
         self._topology, self._links = topology, links
         self._waiters: dict[bytes, Call] = {}
-        self._unreachable = self._hung = self._slow = self._changes = 0
+        # The masks of the unreachable, hung and slow members, and the number of former members.
+        self._state, self._changes = (0, 0, 0, 0), 0
 
     def wait(self, request: NodeRequest, tick: Tick, out: Effects) -> None:
         """Handle an ``await_links`` request."""
@@ -45,17 +46,19 @@ class LinkReports:
 
     def _report_changes(self, out: Effects) -> None:
         members = self._topology.member_mask
-        masks = members & ~self._links.reachable(), members & self._links.hung, members & self._links.slow
-        if masks != (self._unreachable, self._hung, self._slow):
-            self._unreachable, self._hung, self._slow = masks
+        removals = len(self._topology.members) - members.bit_count()
+        state = members & ~self._links.reachable(), members & self._links.hung, members & self._links.slow, removals
+        if state != self._state:
+            self._state = state
             self._changes += 1
             while self._waiters:
                 self._reply(self._waiters.popitem()[1], out)
 
     def _version(self) -> int:
-        return self._changes if self._unreachable or self._slow else 0
+        return self._changes if any(self._state) else 0
 
     def _reply(self, call: Call, out: Effects) -> None:
-        masks = {"unreachable": self._unreachable, "hung": self._hung, "slow": self._slow}
-        call.fields = {"version": self._version(), **{name: self._topology.names(mask) for name, mask in masks.items()}}
+        *masks, removals = self._state
+        lists = dict(zip(("unreachable", "hung", "slow"), map(self._topology.names, masks), strict=True))
+        call.fields = {"version": self._version(), "removals": removals, **lists}
         out.reply(call)

@@ -3,14 +3,15 @@
 - A node is *suspected* if it has not responded to this client, or if another node reports it as hung. Any reply ends
   the suspicion. The client probes a suspected node with pings, and never with the caller's requests.
 - A node is *isolated* if it is unreachable for another node that has lost fewer links than it has. A slow link
-  counts as lost if both its ends are in the client's local data centres.
+  counts as lost if both its ends are in the client's local data centres. A force-removed node is no longer listed
+  as unreachable, but it stays isolated because it knows of fewer removals.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from math import inf
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from kvbus.client.machine.node_selection import NodeLinks
 from kvbus.client.replies import Fields
@@ -29,6 +30,7 @@ class _Report(NamedTuple):
     """A node's reply to ``await_links``. The lists hold the names of members."""
 
     version: int
+    removals: int
     unreachable: list[str]
     hung: list[str]
     slow: list[str]
@@ -88,8 +90,8 @@ class NodeHealth:
         if not self._links.is_up(address):
             return
         match reply:
-            case {"version": int(version), "unreachable": list(), "hung": list(), "slow": list()}:
-                report = _Report(version, *(cast("list[str]", reply[name]) for name in _Report._fields[1:]))
+            case {"version": int(), "removals": int(), "unreachable": list(), "hung": list(), "slow": list()}:
+                report = _Report._make(reply[name] for name in _Report._fields)
                 self._reports[address] = report
                 self.subscribe(address, now)
                 for other, name in self._names().items():
@@ -132,8 +134,13 @@ class NodeHealth:
             for address, own in lost.items()
             if not self._is_direct
             and len(own) > 1
-            and any(len(other) < len(own) and names.get(address) in other for other in lost.values())
+            and any(
+                names.get(address) in theirs or self._reports[other].removals > self._reports[address].removals
+                for other, theirs in lost.items()
+                if len(theirs) < len(own)
+            )
         ]
-        unreached = {name for address, own in lost.items() if address not in self.isolated for name in own}
+        working = [own for address, own in lost.items() if address not in self.isolated and 2 * len(own) <= len(names)]
+        unreached = {name for own in working for name in own}
         self.missing_writes = [name for address, name in names.items() if name in unreached or address in self.isolated]
         self._links.set_faulty((*self.isolated, *self.suspects))

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Protocol, cast
 
 from kvbus.consensus.group import Group
+from kvbus.sim.process import Process
 from kvbus.sim.world import World
 from kvbus.testing.verdict import Verdict
 
@@ -29,6 +30,11 @@ class _RaftMode(Protocol):
     def groups(self) -> Mapping[int, Group]:
         """The node's replicas, by Raft group number."""
         ...
+
+
+def raft_groups_of(process: Process) -> Mapping[int, Group]:
+    """Return a node's Raft replicas, by the first partition of their groups."""
+    return cast("_RaftMode", process.node.modes["cp"]).groups if "cp" in process.node.modes else {}
 
 
 def assert_replica_invariants(world: World, checked_epoch: int = 0) -> None:
@@ -58,7 +64,7 @@ class RaftInvariants:
     def _poll(self) -> None:
         name_of = self._world.name_of
         running = {name: process for name, process in self._world.processes.items() if process.is_up}
-        groups = {name: cast("_RaftMode", process.node.modes["cp"]).groups for name, process in running.items()}
+        groups = {name: raft_groups_of(process) for name, process in running.items()}
         for name, replicas in groups.items():
             for group_id, group in replicas.items():
                 if group.leader_state is None:

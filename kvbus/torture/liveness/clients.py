@@ -20,13 +20,14 @@ from kvbus.sim.plain_client import Fields, PlainClient
 from kvbus.sim.world import World
 from kvbus.testing.recorder import Recorder
 from kvbus.torture.plan import Plan
-from kvbus.torture.swarm.session import Session, outcome_of
+from kvbus.torture.swarm.session import outcome_of
 from kvbus.torture.workloads.script import Runner, Script, ScriptOperation
 
-DEADLINE_MS = 5000
+_DEADLINE_MS = 5000
 DEGRADED = "degraded"
 PREFIX = b"item/"
 _ROUTING_CLIENTS = 3
+_DELIVERY_SECONDS = 0.5
 _LOCK_TTL_MS, _LOCK_INTERVAL_SECONDS = 10_000, 2.0
 
 
@@ -52,7 +53,6 @@ class Clients:
 
     Attributes:
         written_at: The time at which each put reached its quorum, by keyspace and key. Every put uses a new key.
-        in_flight: The number of unfinished requests and locks.
     """
 
     def __init__(self, plan: Plan, world: World, healthy: Callable[[], list[str]]) -> None:
@@ -64,29 +64,43 @@ class Clients:
         self._watched_at: dict[tuple[str, bytes | None], float] = {}
         self.recorder = Recorder({"seed": plan.seed, "mode": plan.mode, "theme": plan.theme})
         self.written_at: dict[str, dict[bytes, float]] = {}
-        self.in_flight = self._key_count = 0
+        self._in_flight = self._key_count = 0
 
     def start(self, keyspace: str, mode: str) -> None:
         """Use a keyspace until the plan's ``seconds`` have passed."""
         self.written_at[keyspace] = {}
-        self._send_requests(Session(self._world, self._connections, self._rng, keyspace, mode))
+        self._send_requests(keyspace, self._plan.seconds)
         self._watch(keyspace)
         if mode == "cp" and not any(fault.kind == "switch" for fault in self._plan.faults):
             Runner(self._timeline, self._shells[0], self._take_locks(keyspace))
 
-    def attempts(self) -> list[Attempt]:
-        """Return all attempts. A watch makes one for each put, which lasts until the watch delivers the key."""
-        return self._attempts + [
+    def finish(self, since: float) -> list[Attempt]:
+        """Wait for the attempts that began after ``since``, and return them.
+
+        A watch makes one attempt for each put, which lasts until the watch delivers the key.
+        """
+        self._timeline.poll(2 * _DEADLINE_MS / 1000, lambda: not self._in_flight)
+        self._timeline.run(_DELIVERY_SECONDS)
+        watches = [
             Attempt("watches", keyspace, key, at, self._watched_at.get((keyspace, key), inf), "", "watch")
             for keyspace, times in self.written_at.items()
             for key, at in times.items()
         ]
+        return [each for each in self._attempts + watches if each.start >= since]
 
-    def _send_requests(self, session: Session) -> None:
-        rng, now, keyspace = self._rng, self._timeline.now, session.keyspace
-        if now >= self._plan.seconds:
+    def resume(self, seconds: float) -> list[Attempt]:
+        """Send requests again for ``seconds``, and return their attempts."""
+        start = self._timeline.now
+        for keyspace in self.written_at:
+            self._send_requests(keyspace, start + seconds)
+        self._timeline.run(seconds)
+        return self.finish(start)
+
+    def _send_requests(self, keyspace: str, end: float) -> None:
+        rng, now = self._rng, self._timeline.now
+        if now >= end:
             return
-        self._timeline.at(now + rng.expovariate(self._plan.rate / 2), partial(self._send_requests, session))
+        self._timeline.at(now + rng.expovariate(self._plan.rate / 2), partial(self._send_requests, keyspace, end))
         (op,) = rng.choices(("put", "get", "scan"), (6, 5, 1))
         self._key_count += 1
         key = b"" if op == "scan" else PREFIX + b"%d" % self._key_count
@@ -95,28 +109,29 @@ class Clients:
         witnesses = self._world.topology.names(self._world.topology.witnesses)
         nodes = [name for name in self._healthy() if name not in witnesses]
         for name in nodes:
-            session.connection(name)
+            if name not in self._connections:
+                self._connections[name] = self._world.open_plain_client(name)
         node = rng.choice(nodes) if nodes and rng.random() < 0.5 else None
         finish = self._begin(op, keyspace, key, node)
         if node is None:
             value = key if op == "put" else None
-            operation = ScriptOperation(op, default_params(keyspace, DEADLINE_MS), key or None, value)
+            operation = ScriptOperation(op, default_params(keyspace, _DEADLINE_MS), key or None, value)
             operation.resume = lambda outcome: finish(_error_of_outcome(outcome))
             rng.choice(self._shells).submit(operation)
         else:
             fields: dict[str, Fields] = {"put": {"key": key, "value": key}, "get": {"key": key}, "scan": {}}
-            request = {"op": op, "ks": keyspace, "deadline_ms": DEADLINE_MS, **fields[op]}
-            session.connection(node).ask(request, lambda reply: finish(_error_of(reply)), patience=DEADLINE_MS / 1000)
+            request = {"op": op, "ks": keyspace, "deadline_ms": _DEADLINE_MS, **fields[op]}
+            self._connections[node].ask(request, lambda reply: finish(_error_of(reply)), patience=_DEADLINE_MS / 1000)
 
     def _begin(self, op: str, keyspace: str, key: bytes, node: str | None) -> Callable[[str], None]:
         """Record the start of a request, and return the function that receives its error."""
         start, checker = self._timeline.now, "scans" if op == "scan" else "members" if node else "clients"
         number = self.recorder.begin(start, 0, "add", keyspace, element=key.decode()) if op == "put" else None
-        self.in_flight += 1
+        self._in_flight += 1
 
         def finish(error: str) -> None:
             now, description = self._timeline.now, f"{op} through {node or 'a routing client'}"
-            self.in_flight -= 1
+            self._in_flight -= 1
             self._attempts.append(Attempt(checker, keyspace, key, start, now, error, description))
             if number is not None:
                 # A degraded write may be lost with the faulty member.
@@ -128,7 +143,7 @@ class Clients:
 
     def _watch(self, keyspace: str) -> None:
         """Watch a keyspace with a client that sends nothing else. A watch that cannot start is started again."""
-        watch = Watch(default_params(keyspace, DEADLINE_MS), PREFIX, keyspace, initial=True, beat_s=10.0)
+        watch = Watch(default_params(keyspace, _DEADLINE_MS), PREFIX, keyspace, initial=True, beat_s=10.0)
         shell = self._world.open_shell(routing="topology")
 
         def receive() -> None:
@@ -147,20 +162,20 @@ class Clients:
 
     def _hold_lock(self, keyspace: str, key: bytes) -> Script:
         """Acquire a lock and renew it until the workload ends. A lock that is older than the fault must survive it."""
-        timeline, params = self._timeline, default_params(keyspace, DEADLINE_MS)
+        timeline, params = self._timeline, default_params(keyspace, _DEADLINE_MS)
         caller = Caller(
             ScriptOperation, params, UnreadErrors(), lambda: timeline.now, self._rng.random, self._rng.randbytes
         )
-        lease = Lease(caller, LockSettings(key, b"", _LOCK_TTL_MS, DEADLINE_MS, keyspace))
+        lease = Lease(caller, LockSettings(key, b"", _LOCK_TTL_MS, _DEADLINE_MS, keyspace))
         procedure, description = lease.acquire(), "acquisition"
         while timeline.now < self._plan.seconds and not lease.loss:
             start = timeline.now
-            self.in_flight += 1
+            self._in_flight += 1
             try:
                 yield from _script_of(procedure)
             except (ClientError, LockTimeout) as error:
                 lease.lose(str(error))
-            self.in_flight -= 1
+            self._in_flight -= 1
             self._attempts.append(Attempt("locks", keyspace, key, start, timeline.now, lease.loss or "", description))
             yield min(lease.seconds_to_renewal(), self._plan.seconds)
             procedure, description = lease.renew(), "renewal"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from kvbus.sim.world import World
+from kvbus.torture.checks.raft_invariants import raft_groups_of
 from kvbus.torture.liveness.clients import Attempt
 from kvbus.torture.plan import Plan
 from kvbus.torture.swarm.losses import Losses
@@ -23,6 +24,8 @@ class KnownLimits:
         self._unformed: set[int] = set()
         # The other members that are rebuilding an emptied data directory.
         self._rebuilding: set[str] = set()
+        # The partitions whose Raft groups a slow victim has led.
+        self._led: set[int] = set()
         self._await_formation()
 
     def _await_formation(self) -> None:
@@ -42,6 +45,9 @@ class KnownLimits:
     def observe(self) -> None:
         """Record the state of the cluster while the requests are checked."""
         self._rebuilding |= {name for name in self._world.members() if self._losses.is_pending(name)} - {self._victim}
+        if self._how in ("slow_link", "narrow_link", "slow_disk"):
+            groups = raft_groups_of(self._world.processes[self._victim])
+            self._led |= {partition for partition, group in groups.items() if group.leader_state is not None}
 
     def excuses(self, attempt: Attempt) -> bool:
         """Return whether a limit explains that an attempt has failed or was slow."""
@@ -54,12 +60,15 @@ class KnownLimits:
             if self._victim not in replicas:
                 continue
             lacks_majority = 2 * len(replicas - self._rebuilding - {self._victim}) <= len(replicas)
-            if lacks_majority or (is_cp and partition in self._unformed):
+            if lacks_majority or (is_cp and partition in self._unformed | self._led):
                 return True
         return False
 
     def excuses_unready(self, name: str) -> bool:
         """Return whether a limit explains that a healthy member is not ready."""
+        reasons = set(self._world.processes[name].node.unready_reasons())
+        if reasons == {"not_reached"} and self._how == "no_outbound":
+            return True
         return name in self._rebuilding or bool(self._unformed)
 
     def forbids_removal(self) -> bool:

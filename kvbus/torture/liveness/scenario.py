@@ -20,7 +20,7 @@ from kvbus.testing.lost_writes import lost_writes
 from kvbus.testing.verdict import Verdict
 from kvbus.torture.checks import invariants
 from kvbus.torture.checks.raft_invariants import assert_replica_invariants
-from kvbus.torture.liveness.clients import DEADLINE_MS, PREFIX, Attempt, Clients
+from kvbus.torture.liveness.clients import PREFIX, Attempt, Clients
 from kvbus.torture.liveness.draw import GRACE_SECONDS
 from kvbus.torture.liveness.limits import KnownLimits
 from kvbus.torture.plan import Fault, Plan
@@ -70,11 +70,20 @@ class LivenessScenario:
             timeline.at(fault.at, partial(actions.get(fault.kind, self._operator.apply), fault))
         timeline.run(max([0.0, *(fault.at for fault in plan.faults)]) + GRACE_SECONDS)
         if self._failure is not None:
-            self._check_service()
+            attempts = self._observe_service()
             problem = self._apply_remedy(str(self._failure["remedy"]))
             self._report("remedy", 1, [problem] if problem else [])
             if not problem:
+                if self._victim not in self._world.members():
+                    # The victim may still be running, and must not attract the clients again.
+                    timeline.run(_PROMPT_SECONDS)
+                    attempts += self._clients.resume(2 * _PROMPT_SECONDS)
+                    self._world.kill(self._victim)
                 self._check_writes()
+            for checker in ("members", "clients", "scans", "watches", "locks", "backups"):
+                checked = [each for each in attempts if each.checker == checker]
+                failed = [each for each in checked if each.error or each.end - each.start > _PROMPT_SECONDS]
+                self._report(checker, len(checked), [each.describe() for each in failed])
 
     def _healthy(self) -> list[str]:
         """Return the running members, except for the victim and those that are leaving."""
@@ -159,8 +168,8 @@ class LivenessScenario:
         options = BackupOptions(run_id=self._rng.randbytes(8), keyspaces=[keyspace])
         driver.run(Backup(options, lambda done, total: None).run(), finish)
 
-    def _check_service(self) -> None:
-        """Check the requests, the backups and the readiness from now until the workload ends."""
+    def _observe_service(self) -> list[Attempt]:
+        """Check the readiness until the workload ends, and return the attempts that must have succeeded meanwhile."""
         timeline, clients, limits, start = self._timeline, self._clients, self._limits, self._timeline.now
         backups, unready = dict[str, Attempt](), list[str]()
         self._back_up(list(clients.written_at), backups)
@@ -169,14 +178,9 @@ class LivenessScenario:
             unready += self._unready([name for name in self._healthy() if not limits.excuses_unready(name)])
             timeline.run(_POLL_SECONDS)
         self._report("ready", len(self._healthy()), unready)
-        timeline.poll(2 * DEADLINE_MS / 1000, lambda: not clients.in_flight)
-        timeline.run(_PROMPT_SECONDS)
+        attempts = clients.finish(start)
         timeline.poll(_BACKUP_SECONDS, lambda: all(each.end < inf for each in backups.values()))
-        attempts = [each for each in (*clients.attempts(), *backups.values()) if each.start >= start]
-        for checker in ("members", "clients", "scans", "watches", "locks", "backups"):
-            checked = [each for each in attempts if each.checker == checker and not limits.excuses(each)]
-            failed = [each for each in checked if each.error or each.end - each.start > _PROMPT_SECONDS]
-            self._report(checker, len(checked), [each.describe() for each in failed])
+        return [each for each in (*attempts, *backups.values()) if not limits.excuses(each)]
 
     def _apply_remedy(self, remedy: str) -> str:
         """Replace or force-remove the victim. Return the reason if the cluster does not become stable."""
@@ -195,8 +199,6 @@ class LivenessScenario:
             return invariants.unfinished_change(world) or "; ".join(self._unready(world.members()))
 
         self._timeline.poll(_REMEDY_SECONDS, lambda: not instability())
-        if victim not in world.members():
-            world.kill(victim)
         return instability()
 
     def _force_remove(self) -> str:

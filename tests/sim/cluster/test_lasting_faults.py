@@ -176,3 +176,13 @@ def test_scan_does_not_wait_for_the_stalled_disk_of_its_coordinator():
     client = world.client("n1", deadline_ms=1000)
     client.put(b"key", b"value")
     assert [entry.key for entry in client.scan()] == [b"key"]
+
+
+def test_clients_do_not_return_to_an_isolated_node_that_has_been_force_removed():
+    world = cluster(4)
+    shells = routing_clients(world)
+    world.partition("n4")
+    world.timeline.run(3)
+    world.client("n1").admin("leave", {"name": "n4", "lost": True})
+    world.timeline.run(5)
+    assert not failures(world, shells, put)
