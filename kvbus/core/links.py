@@ -33,6 +33,7 @@ from kvbus.core.types import NodeIndex, NodeMask
 _SAMPLES = 128
 _REFRESH_SAMPLES = 32
 _MARK_BYTES = 1 << 20
+_MIN_LAG_SECONDS, _MAX_LAG_SECONDS = 0.15, 0.55
 _CONGESTION_SECONDS = 1.0
 """How long a link counts as congested after the last report."""
 
@@ -373,6 +374,13 @@ class Links:
             bit = 1 << peer
             names[NodeIndex(peer)] = "up" if responsive & bit else "silent" if connected & bit else "down"
         return names
+
+    def lagging(self, now: float) -> list[int]:
+        """Return the peers that respond late to writes, but that may still catch up. Only plug-ins use this method."""
+        due = (min(link.stalled_at, link.silent_at if link.sent_bytes else inf) for link in self._links)
+        return [
+            peer for peer, at in enumerate(due) if _MIN_LAG_SECONDS < now - at + self.silent_after < _MAX_LAG_SECONDS
+        ]
 
     # Plug-ins may use these earlier names.
     forgiven, took, look_ahead = cancel_request, record_write_ack, poll

@@ -5,7 +5,7 @@ import pytest
 from kvbus.core import pacing
 from kvbus.core.request import ClientOrigin
 from kvbus.errors import Overloaded, ReadOnly
-from kvbus.ports import Call, Metrics
+from kvbus.ports import Call, Links, Metrics
 from kvbus.ports.disk_reserve import DiskReserve
 from kvbus.ports.range_removal import RangeRemoval
 
@@ -56,3 +56,13 @@ def test_loads_of_keyspaces_count_replies_and_refusals():
 def test_transfer_throttle_follows_its_function():
     assert pacing.TransferThrottle().charge(MIB, 5.0) == 5.0
     assert pacing.TransferThrottle(lambda: 0.05).charge(MIB, 5.0) == pytest.approx(5.8, abs=0.05)
+
+
+def test_peer_lags_while_its_write_is_late_but_not_hopeless():
+    links = Links(0, 3)
+    links.sent(1, 10.0, 100, 1)
+    links.sent(2, 10.0)
+    assert [links.lagging(now) for now in (10.1, 10.3, 10.6)] == [[], [1], []]
+    links.record_write_ack(1, 1)
+    links.settled(1)
+    assert links.lagging(10.3) == []
