@@ -176,8 +176,12 @@ class Process:
         self._pending_crash: Callable[[], None] | None = None
         # While the event loop waits for a stalled disk, this holds the rest of the interrupted steps.
         self._blocked_steps: list[Callable[[], object]] | None = None
-        # With a bound method, a deep copy of the disk would include the whole process.
-        disk.on_sync = lambda: self._block_if_stalled()  # noqa: PLW0108
+
+        def on_sync() -> None:
+            # With a bound method instead of this function, a deep copy of the disk would include the whole process.
+            self._block_if_stalled()
+
+        disk.on_sync = on_sync
         self._worker.set_stalled(self.sync_seconds == STALLED_SYNC_SECONDS)
         self._block_if_stalled()
         for job in self.assembly.jobs:

@@ -31,6 +31,8 @@ _MAX_PINS = 16
 _MAX_PIN_ID_BYTES = 32
 _PENDING_SECONDS = 1.0
 """If a pin is not prepared within this time, the node answers ``admin.pin`` with ``pending``."""
+_SYNC_SECONDS = 10.0
+"""A pin fails if its snapshot is not durable within this time, so that the backup can use another owner."""
 _SLICE_SECONDS = 0.002
 """The interval between slices of records, which limits exports to about a quarter of the event loop's time."""
 _SLICE_RECORDS, _BUSY_SLICE_RECORDS = 256, 48
@@ -167,13 +169,14 @@ class BackupHandler:
             pin.prepared, pin.unsynced = None, prepared
 
     def _check_durable(self, pin: Pin, tick: Tick) -> None:
-        """Finish the preparation of a pin once the records in its snapshot are durable or have been rolled back."""
-        if pin.snapshot is None or tick.persisted is None:
-            return
-        if pin.snapshot.lsn <= tick.persisted:
+        """Finish the preparation of a pin once the records in its snapshot are durable or cannot become so."""
+        pin.sync_deadline = min(pin.sync_deadline, tick.now + _SYNC_SECONDS)
+        if pin.snapshot is not None and tick.persisted is not None and pin.snapshot.lsn <= tick.persisted:
             pin.prepared, pin.unsynced = pin.unsynced, None
         elif tick.append_failed:
             pin.prepared, pin.unsynced = Prepared((), reason="the node's disk is full"), None
+        elif tick.now >= pin.sync_deadline:
+            pin.prepared, pin.unsynced = Prepared((), reason="the node's disk does not finish its writes"), None
 
     def _answer_waiting(self, pin: Pin, out: Effects) -> None:
         if pin.waiting is None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from heapq import merge
+from math import inf
 
 from kvbus.core.backup.page import Page
 from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES, Keyspace
@@ -97,6 +98,7 @@ class Pin:
     used_at: float
     prepared: Prepared | None = None
     unsynced: Prepared | None = None
+    sync_deadline: float = inf
     snapshot: Snapshot | None = None
     keyspaces: Mapping[str, Keyspace] = field(default_factory=dict[str, Keyspace])
     unapplied: Mapping[bytes, bytes] = field(default_factory=dict[bytes, bytes])

@@ -32,7 +32,10 @@ _LOCK_TTL_MS, _LOCK_INTERVAL_SECONDS = 10_000, 2.0
 
 
 class Attempt(NamedTuple):
-    """One use of the cluster. ``key`` is empty if it concerns all partitions, and ``error`` if it succeeded."""
+    """One use of the cluster. ``key`` is empty if it concerns all partitions, and ``error`` if it succeeded.
+
+    ``node`` is the member that received the request, and is empty if a routing client chose the member.
+    """
 
     checker: str
     keyspace: str
@@ -40,12 +43,14 @@ class Attempt(NamedTuple):
     start: float
     end: float
     error: str
-    description: str
+    op: str
+    node: str = ""
 
     def describe(self) -> str:
         """Return the attempt and its result as text."""
         result = self.error or f"it took {self.end - self.start:.3f} s"
-        return f"{self.keyspace}/{self.key.decode()}: {self.description} at {self.start:.3f} s: {result}"
+        route = f" through {self.node}" if self.node else ""
+        return f"{self.keyspace}/{self.key.decode()}: {self.op}{route} at {self.start:.3f} s: {result}"
 
 
 class Clients:
@@ -111,9 +116,9 @@ class Clients:
         for name in nodes:
             if name not in self._connections:
                 self._connections[name] = self._world.open_plain_client(name)
-        node = rng.choice(nodes) if nodes and rng.random() < 0.5 else None
+        node = rng.choice(nodes) if nodes and rng.random() < 0.5 else ""
         finish = self._begin(op, keyspace, key, node)
-        if node is None:
+        if not node:
             value = key if op == "put" else None
             operation = ScriptOperation(op, default_params(keyspace, _DEADLINE_MS), key or None, value)
             operation.resume = lambda outcome: finish(_error_of_outcome(outcome))
@@ -123,16 +128,16 @@ class Clients:
             request = {"op": op, "ks": keyspace, "deadline_ms": _DEADLINE_MS, **fields[op]}
             self._connections[node].ask(request, lambda reply: finish(_error_of(reply)), patience=_DEADLINE_MS / 1000)
 
-    def _begin(self, op: str, keyspace: str, key: bytes, node: str | None) -> Callable[[str], None]:
+    def _begin(self, op: str, keyspace: str, key: bytes, node: str) -> Callable[[str], None]:
         """Record the start of a request, and return the function that receives its error."""
         start, checker = self._timeline.now, "scans" if op == "scan" else "members" if node else "clients"
         number = self.recorder.begin(start, 0, "add", keyspace, element=key.decode()) if op == "put" else None
         self._in_flight += 1
 
         def finish(error: str) -> None:
-            now, description = self._timeline.now, f"{op} through {node or 'a routing client'}"
+            now = self._timeline.now
             self._in_flight -= 1
-            self._attempts.append(Attempt(checker, keyspace, key, start, now, error, description))
+            self._attempts.append(Attempt(checker, keyspace, key, start, now, error, op, node))
             if number is not None:
                 # A degraded write may be lost with the faulty member.
                 self.recorder.end(number, now, "unknown" if error else "ok")

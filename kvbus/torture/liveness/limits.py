@@ -1,84 +1,106 @@
-"""The documented limits of availability, which a liveness run recognises by the state of the cluster."""
+"""The known limits of availability, which a liveness run recognises by the state of the cluster.
+
+docs/internals/simulation.md lists them under "Liveness".
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import inf
 
 from kvbus.sim.world import World
 from kvbus.torture.checks.raft_invariants import raft_groups_of
-from kvbus.torture.liveness.clients import Attempt
-from kvbus.torture.plan import Plan
+from kvbus.torture.liveness.clients import DEGRADED, Attempt
+from kvbus.torture.liveness.draw import GRACE_SECONDS
 from kvbus.torture.swarm.losses import Losses
+
+_POLL_SECONDS, _ELECTION_SECONDS = 0.1, 2.0
 
 
 class KnownLimits:
-    """Decides which failures a documented limit explains. ``written_at`` has the acknowledged keys of each keyspace."""
+    """Decides which failures a limit explains. ``written_at`` has the acknowledged keys of each keyspace."""
 
-    def __init__(
-        self, plan: Plan, world: World, losses: Losses, written_at: Mapping[str, Mapping[bytes, float]]
-    ) -> None:
-        self._plan, self._world, self._losses, self._written_at = plan, world, losses, written_at
+    def __init__(self, world: World, losses: Losses, written_at: Mapping[str, Mapping[bytes, float]]) -> None:
+        self._world, self._losses, self._written_at = world, losses, written_at
         self._victim = self._how = ""
         self._has_formed = False
-        # The partitions whose Raft groups may still need all members for their first election.
+        # The Raft groups that had acknowledged no write when a member of a new cluster failed.
         self._unformed: set[int] = set()
-        # The other members that are rebuilding an emptied data directory.
-        self._rebuilding: set[str] = set()
-        # The partitions whose Raft groups a slow victim has led.
-        self._led: set[int] = set()
-        self._await_formation()
-
-    def _await_formation(self) -> None:
-        world = self._world
-        if not self._victim:
-            self._has_formed = all(each.is_up and each.node.is_ready() for each in world.processes.values())
-            if not self._has_formed:
-                world.timeline.at(world.timeline.now + 0.05, self._await_formation)
+        # When the victim's event loop blocked, and when messages began to queue on its links.
+        self._blocked_at = self._saturated_at = inf
+        # When the victim last led each Raft group, and when each other member was last rebuilding its data directory.
+        self._led_at: dict[int, float] = {}
+        self._rebuilding_at: dict[str, float] = {}
+        self._poll()
 
     def record_failure(self, victim: str, how: str) -> None:
         """Record the state of the cluster at the moment when a member fails."""
-        self._victim, self._how = victim, how
+        world, self._victim, self._how = self._world, victim, how
         if not self._has_formed:
             written = [(name, key) for name, keys in self._written_at.items() if self._is_cp(name) for key in keys]
-            self._unformed = set(range(self._plan.partitions)) - {self._world.partition_of(*each) for each in written}
-
-    def observe(self) -> None:
-        """Record the state of the cluster while the requests are checked."""
-        self._rebuilding |= {name for name in self._world.members() if self._losses.is_pending(name)} - {self._victim}
-        if self._how in ("slow_link", "narrow_link", "slow_disk"):
-            groups = raft_groups_of(self._world.processes[self._victim])
-            self._led |= {partition for partition, group in groups.items() if group.leader_state is not None}
+            self._unformed = set(world.topology.raft_group_of) - {self._group_of(*each) for each in written}
 
     def excuses(self, attempt: Attempt) -> bool:
         """Return whether a limit explains that an attempt has failed or was slow."""
-        world, topology, is_cp = self._world, self._world.topology, self._is_cp(attempt.keyspace)
-        is_single = attempt.key and attempt.checker != "watches"
-        for partition in (
-            [world.partition_of(attempt.keyspace, attempt.key)] if is_single else range(topology.partitions)
-        ):
-            replicas = set(map(world.name_of, (topology.raft_voters if is_cp else topology.owners)[partition]))
-            if self._victim not in replicas:
-                continue
-            lacks_majority = 2 * len(replicas - self._rebuilding - {self._victim}) <= len(replicas)
-            if lacks_majority or (is_cp and partition in self._unformed | self._led):
-                return True
-        return False
-
-    def excuses_unready(self, name: str) -> bool:
-        """Return whether a limit explains that a healthy member is not ready."""
-        reasons = set(self._world.processes[name].node.unready_reasons())
-        if reasons == {"not_reached"} and self._how == "no_outbound":
+        if attempt.end > self._blocked_at > attempt.start - GRACE_SECONDS:
             return True
-        return name in self._rebuilding or bool(self._unformed)
+        # A watch delivers its changes in turn, so any partition can delay the others.
+        if attempt.key and attempt.checker != "watches":
+            return self._excuses_in(self._world.partition_of(attempt.keyspace, attempt.key), attempt)
+        return any(self._excuses_in(partition, attempt) for partition in range(self._world.topology.partitions))
+
+    def excuses_unready(self, name: str, reason: str) -> bool:
+        """Return whether a limit explains that a healthy member reports ``reason`` as not ready."""
+        rebuilding = self._rebuilding(self._world.timeline.now)
+        if reason == "not_reached":
+            return self._how == "no_outbound"
+        return name in rebuilding or bool(self._unformed) or (reason == "catching_up" and bool(rebuilding))
 
     def forbids_removal(self) -> bool:
-        """Return whether the victim must be replaced, because a force-removal is refused by design."""
+        """Return whether the victim must be replaced, because its force-removal is refused by design."""
         topology = self._world.topology
-        return self._victim in topology.names(topology.witnesses) or bool(self._unformed or self._rebuilding)
+        return self._victim in topology.names(topology.witnesses) or bool(self._unformed) or self.is_second_loss()
 
-    def may_lose_writes(self, keyspace: str) -> bool:
-        """Return whether the remedy has destroyed the second replica of acknowledged writes."""
-        return bool(self._rebuilding)
+    def is_second_loss(self) -> bool:
+        """Return whether another member is still rebuilding, so that the victim may have a write's last replica."""
+        return bool(self._rebuilding(self._world.timeline.now))
+
+    def _excuses_in(self, partition: int, attempt: Attempt) -> bool:
+        topology, is_cp = self._world.topology, self._is_cp(attempt.keyspace)
+        replicas = set(map(self._world.name_of, (topology.raft_voters if is_cp else topology.owners)[partition]))
+        group, is_forwarded = topology.raft_group_of[partition], attempt.node not in replicas
+        may_pass_victim = not attempt.node or (self._victim in replicas and (is_cp or is_forwarded))
+        if attempt.end > self._saturated_at and may_pass_victim:
+            return True
+        if self._victim not in replicas:
+            return False
+        if 2 * len(replicas - self._rebuilding(attempt.start) - {self._victim}) <= len(replicas):
+            return True
+        if not is_cp:
+            is_forwarded_put = attempt.op == "put" and attempt.node != "" and is_forwarded
+            return self._how == "partly_connected" and is_forwarded_put and attempt.error == DEGRADED
+        is_led = attempt.start < self._led_at.get(group, -inf) + _ELECTION_SECONDS
+        return group in self._unformed or (is_led and self._how in ("slow_link", "slow_disk") and not attempt.error)
+
+    def _poll(self) -> None:
+        world, now = self._world, self._world.timeline.now
+        world.timeline.at(now + _POLL_SECONDS, self._poll)
+        if not self._victim:
+            self._has_formed = self._has_formed or all(each.node.is_ready() for each in world.processes.values())
+            return
+        victim = world.processes[self._victim]
+        if victim.is_hung:
+            self._blocked_at = min(self._blocked_at, now - _POLL_SECONDS)
+        if any(len(link.backlog) > 1 for link in victim.peers.values()):
+            self._saturated_at = min(self._saturated_at, now)
+        self._led_at |= {number: now for number, group in raft_groups_of(victim).items() if group.leader_state}
+        self._rebuilding_at |= {name: now for name in world.members() if self._losses.is_pending(name)}
+
+    def _rebuilding(self, since: float) -> set[str]:
+        return {name for name, at in self._rebuilding_at.items() if at + 2 * _POLL_SECONDS > since} - {self._victim}
+
+    def _group_of(self, keyspace: str, key: bytes) -> int:
+        return self._world.topology.raft_group_of[self._world.partition_of(keyspace, key)]
 
     def _is_cp(self, keyspace: str) -> bool:
         return self._world.keyspace(keyspace).mode == "cp"

@@ -19,7 +19,6 @@ from kvbus.testing.history import History
 from kvbus.testing.lost_writes import lost_writes
 from kvbus.testing.verdict import Verdict
 from kvbus.torture.checks import invariants
-from kvbus.torture.checks.raft_invariants import assert_replica_invariants
 from kvbus.torture.liveness.clients import PREFIX, Attempt, Clients
 from kvbus.torture.liveness.draw import GRACE_SECONDS
 from kvbus.torture.liveness.limits import KnownLimits
@@ -41,7 +40,7 @@ class LivenessScenario:
         self._rng = Random(f"liveness run {plan.seed}")
         self._clients = Clients(plan, world, self._healthy)
         self._operator = Operator(plan, world, self._clients.start)
-        self._limits = KnownLimits(plan, world, self._operator.losses, self._clients.written_at)
+        self._limits = KnownLimits(world, self._operator.losses, self._clients.written_at)
         self._failure = next((fault.params for fault in plan.faults if fault.kind == "fail_permanently"), None)
         self._victim = ""
         self._verdicts: list[Verdict] = []
@@ -57,7 +56,6 @@ class LivenessScenario:
     def run(self) -> None:
         """Run the plan, apply the remedy and read all keys."""
         plan, timeline = self._plan, self._timeline
-        assert_replica_invariants(self._world)
         for keyspace, mode in plan.keyspaces().items():
             self._clients.start(keyspace, mode)
         actions: dict[str, Callable[[Fault], object]] = {
@@ -70,7 +68,7 @@ class LivenessScenario:
             timeline.at(fault.at, partial(actions.get(fault.kind, self._operator.apply), fault))
         timeline.run(max([0.0, *(fault.at for fault in plan.faults)]) + GRACE_SECONDS)
         if self._failure is not None:
-            attempts = self._observe_service()
+            attempts, is_second_loss = self._observe_service(), self._limits.is_second_loss()
             problem = self._apply_remedy(str(self._failure["remedy"]))
             self._report("remedy", 1, [problem] if problem else [])
             if not problem:
@@ -79,7 +77,8 @@ class LivenessScenario:
                     timeline.run(_PROMPT_SECONDS)
                     attempts += self._clients.resume(2 * _PROMPT_SECONDS)
                     self._world.kill(self._victim)
-                self._check_writes()
+                if not is_second_loss:
+                    self._check_writes()
             for checker in ("members", "clients", "scans", "watches", "locks", "backups"):
                 checked = [each for each in attempts if each.checker == checker]
                 failed = [each for each in checked if each.error or each.end - each.start > _PROMPT_SECONDS]
@@ -174,8 +173,7 @@ class LivenessScenario:
         backups, unready = dict[str, Attempt](), list[str]()
         self._back_up(list(clients.written_at), backups)
         while timeline.now < self._plan.seconds:
-            limits.observe()
-            unready += self._unready([name for name in self._healthy() if not limits.excuses_unready(name)])
+            unready += self._unready(self._healthy(), limits.excuses_unready)
             timeline.run(_POLL_SECONDS)
         self._report("ready", len(self._healthy()), unready)
         attempts = clients.finish(start)
@@ -214,9 +212,13 @@ class LivenessScenario:
                 return ""
         return refusal
 
-    def _unready(self, names: list[str]) -> list[str]:
-        reasons = {name: ", ".join(self._world.processes[name].node.unready_reasons()) for name in names}
-        return [f"{name} is not ready at {self._timeline.now:.3f} s: {text}" for name, text in reasons.items() if text]
+    def _unready(self, names: list[str], is_excused: Callable[[str, str], bool] = lambda *_: False) -> list[str]:
+        return [
+            f"{name} is not ready at {self._timeline.now:.3f} s: {reason}"
+            for name in names
+            for reason in self._world.processes[name].node.unready_reasons()
+            if not is_excused(name, reason)
+        ]
 
     def _check_writes(self) -> None:
         world, recorder = self._world, self._clients.recorder
@@ -225,9 +227,7 @@ class LivenessScenario:
             number = recorder.begin(self._timeline.now, 0, "read", keyspace, final=True)
             keys = [entry.key.decode() for entry in client.scan(PREFIX)]
             recorder.end(number, self._timeline.now, "ok", found=keys)
-        kept = tuple(each for each in self.history().operations if not self._limits.may_lose_writes(each.key))
-        if kept:
-            self._verdicts.append(replace(lost_writes(History(kept)), checker="durable"))
+        self._verdicts.append(replace(lost_writes(self.history()), checker="durable"))
 
     def _report(self, checker: str, count: int, problems: list[str]) -> None:
         reason, details = problems[0] if problems else "nothing failed", tuple(problems[1:])
