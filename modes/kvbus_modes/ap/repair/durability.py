@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator
 
-from kvbus_modes.ap.repair.background import NEXT_STEP, PeerCannotServe, PeerRequest
+from kvbus_modes.ap.repair.background import AWAIT_SYNC, PeerCannotServe, PeerRequest
 from kvbus_modes.ap.replica.store import Replica
 
 
@@ -18,6 +18,6 @@ def until_durable(replica: Replica, rollbacks: int) -> Generator[PeerRequest | N
     """
     lsn = replica.unsynced()
     while lsn is not None and rollbacks == replica.rollbacks and not replica.is_durable(lsn):
-        yield NEXT_STEP
+        yield AWAIT_SYNC
     if rollbacks != replica.rollbacks:
         raise PeerCannotServe
