@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Container, Generator
 from functools import partial
+from math import inf
 from typing import NamedTuple, TypeAlias
 
 from kvbus.core.flow_control.storage_budget import POLL_SECONDS
@@ -55,6 +56,10 @@ POLL = PeerRequest(-1, 1, b"", waits=False)
 """A task yields this during a long wait, such as for the engine's worker. The wait does not count as work."""
 COMMIT = PeerRequest(-1, 2, b"", waits=False)
 """A task yields this instead of None after it has changed local data."""
+AWAIT_SYNC = PeerRequest(-1, 4, b"", waits=False)
+"""A task yields this instead of ``NEXT_STEP`` while it waits for an fsync."""
+_MAX_SYNC_SECONDS = 10.0
+"""A task is cancelled after such a wait, because its keep-alives would make the peer wait for a stalled disk too."""
 
 
 class PeerCannotServe(Exception):
@@ -92,6 +97,7 @@ class _Task:
         "peer",
         "request_id",
         "resume",
+        "sync_deadline",
         "work",
     )
 
@@ -103,6 +109,7 @@ class _Task:
         self.request_id = request_id
         self.last_activity_at = self.keepalive_sent_at = self.paused_until = 0.0
         self.is_fetching = False
+        self.sync_deadline = inf
         self.resume: Callable[[], PeerRequest | None] = partial(next, work)
 
 
@@ -256,6 +263,9 @@ class BackgroundTasks:
         resume, task.resume = task.resume, partial(next, task.work)
         try:
             request = resume()
+            task.sync_deadline = min(task.sync_deadline, now + _MAX_SYNC_SECONDS) if request is AWAIT_SYNC else inf
+            if now >= task.sync_deadline:
+                raise PeerCannotServe("this node's disk does not finish its writes")
         except StopIteration as end:
             self._pacer.record_work(task.kind, _SHORT_SLICES)
             if task.request_id is not None:
