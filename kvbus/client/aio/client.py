@@ -508,13 +508,18 @@ class AsyncClient:
 
     @overload
     def get_many(
-        self, keys: Iterable[Text], *, raise_on_error: Literal[True], **options: Unpack[GetOptions]
+        self, /, keys: Iterable[Text], *, raise_on_error: Literal[True], **options: Unpack[GetOptions]
     ) -> ReplyFuture[list[GetReply]]: ...
 
     @overload
     def get_many(
-        self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[GetOptions]
+        self, /, keys: Iterable[Text], *, raise_on_error: Literal[False] | None = None, **options: Unpack[GetOptions]
     ) -> ReplyFuture[list[GetReply | ClientError]]: ...
+
+    @overload
+    def get_many(
+        self, /, keys: Iterable[Text], *, raise_on_error: bool | None, **options: Unpack[GetOptions]
+    ) -> ReplyFuture[list[Any]]: ...
 
     @starts_at_once(_can_use)
     async def get_many(
@@ -539,13 +544,18 @@ class AsyncClient:
 
     @overload
     def put_many(
-        self, items: Items, *, raise_on_error: Literal[True], **options: Unpack[WriteOptions]
+        self, /, items: Items, *, raise_on_error: Literal[True], **options: Unpack[WriteOptions]
     ) -> ReplyFuture[list[PutReply]]: ...
 
     @overload
     def put_many(
-        self, items: Items, *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
+        self, /, items: Items, *, raise_on_error: Literal[False] | None = None, **options: Unpack[WriteOptions]
     ) -> ReplyFuture[list[PutReply | ClientError]]: ...
+
+    @overload
+    def put_many(
+        self, /, items: Items, *, raise_on_error: bool | None, **options: Unpack[WriteOptions]
+    ) -> ReplyFuture[list[Any]]: ...
 
     @starts_at_once(_can_use)
     async def put_many(
@@ -570,13 +580,18 @@ class AsyncClient:
 
     @overload
     def delete_many(
-        self, keys: Iterable[Text], *, raise_on_error: Literal[True], **options: Unpack[WriteOptions]
+        self, /, keys: Iterable[Text], *, raise_on_error: Literal[True], **options: Unpack[WriteOptions]
     ) -> ReplyFuture[list[PutReply]]: ...
 
     @overload
     def delete_many(
-        self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
+        self, /, keys: Iterable[Text], *, raise_on_error: Literal[False] | None = None, **options: Unpack[WriteOptions]
     ) -> ReplyFuture[list[PutReply | ClientError]]: ...
+
+    @overload
+    def delete_many(
+        self, /, keys: Iterable[Text], *, raise_on_error: bool | None, **options: Unpack[WriteOptions]
+    ) -> ReplyFuture[list[Any]]: ...
 
     @starts_at_once(_can_use)
     async def delete_many(

@@ -117,7 +117,7 @@ class Client(BlockingOperations):
             ConfigError: The URL is malformed, or the credentials file cannot be used.
         """
         if url in simulated_urls:
-            return cast("Self", simulated_urls[url].open_blocking(deadline_ms))
+            return cast("Self", simulated_urls[url].open_blocking(deadline_ms=deadline_ms))
         addresses, keyspace = parse_url(url)
         return cls(
             addresses,

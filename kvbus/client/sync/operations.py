@@ -342,8 +342,13 @@ class BlockingOperations(ABC):
 
     @overload
     def get_many(
-        self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[GetOptions]
+        self, keys: Iterable[Text], *, raise_on_error: Literal[False] | None = None, **options: Unpack[GetOptions]
     ) -> list[GetReply | ClientError]: ...
+
+    @overload
+    def get_many(
+        self, keys: Iterable[Text], *, raise_on_error: bool | None, **options: Unpack[GetOptions]
+    ) -> list[Any]: ...
 
     def get_many(
         self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[GetOptions]
@@ -372,8 +377,11 @@ class BlockingOperations(ABC):
 
     @overload
     def put_many(
-        self, items: Items, *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
+        self, items: Items, *, raise_on_error: Literal[False] | None = None, **options: Unpack[WriteOptions]
     ) -> list[PutReply | ClientError]: ...
+
+    @overload
+    def put_many(self, items: Items, *, raise_on_error: bool | None, **options: Unpack[WriteOptions]) -> list[Any]: ...
 
     def put_many(
         self, items: Items, *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
@@ -402,8 +410,13 @@ class BlockingOperations(ABC):
 
     @overload
     def delete_many(
-        self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
+        self, keys: Iterable[Text], *, raise_on_error: Literal[False] | None = None, **options: Unpack[WriteOptions]
     ) -> list[PutReply | ClientError]: ...
+
+    @overload
+    def delete_many(
+        self, keys: Iterable[Text], *, raise_on_error: bool | None, **options: Unpack[WriteOptions]
+    ) -> list[Any]: ...
 
     def delete_many(
         self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]

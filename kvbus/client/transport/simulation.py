@@ -45,7 +45,7 @@ class SimulatedUrl(NamedTuple):
     """
 
     keyspace: str
-    open_blocking: Callable[[int], object]
+    open_blocking: Callable[..., object]
     connect: Callable[[Routing, bool], Simulation]
 
 

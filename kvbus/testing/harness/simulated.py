@@ -100,7 +100,7 @@ class SimulatedCluster(Cluster):
         url = f"kvbus://{name or ','.join(self.names)}/{keyspace}{self._url_query}"
         simulated_urls[url] = SimulatedUrl(
             keyspace,
-            lambda deadline_ms: self.client(name, keyspace=keyspace, deadline_ms=deadline_ms),
+            partial(self.client, name, keyspace=keyspace),
             partial(self._connect, name),
         )
         return url
