@@ -187,6 +187,7 @@ OPERATIONS: Mapping[str, OperationSpec] = {
     "admin.flush": OperationSpec("node", "admin"),
     "admin.compact": OperationSpec("node", "admin"),
     "admin.digests": OperationSpec("node", "admin"),
+    "admin.forget_ids": OperationSpec("node", "admin"),
     "admin.slowlog": OperationSpec("node", "admin"),
     "admin.hotkeys": OperationSpec("node", "admin", ("sample", "ms")),
     "admin.repair": OperationSpec("node", "admin", ("partition",)),

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 from kvbus.cluster.change_requests import TOPOLOGY_OPERATIONS
 from kvbus.cluster.clock import ClusterClock
@@ -103,11 +103,18 @@ class NodeView(Protocol):
         ...
 
 
+@runtime_checkable
+class _KeepsIds(Protocol):
+    """A mode that remembers idempotency ids."""
+
+    def forget_ids(self, now: float) -> bool: ...
+
+
 class AdminRequests:
     """Dispatches each of ``Tick.node_requests`` to the handler of its operation.
 
     Args:
-        serves_digests: Whether clients may use ``admin.digests``, which reads all local replicas.
+        serves_digests: Whether clients may use ``admin.digests`` and ``admin.forget_ids``, which are for tests.
     """
 
     def __init__(
@@ -146,6 +153,7 @@ class AdminRequests:
             "admin.compact": self._compact,
             "admin.repair": self._repair,
             "admin.digests": self._digests,
+            "admin.forget_ids": self._forget_ids,
             "admin.slowlog": diagnostics.slow_log,
             "admin.hotkeys": diagnostics.hot_keys,
             **dict.fromkeys(TOPOLOGY_OPERATIONS, self._change_topology),
@@ -325,6 +333,17 @@ class AdminRequests:
         except CorruptionError as error:
             raise Corrupt(str(error)) from error
         return {"digests": {str(partition): digest for partition, digest in digests.items()}}
+
+    def _forget_ids(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply:
+        if not self._serves_digests:
+            raise Unsupported(
+                "forgetting idempotency ids is only allowed in test clusters; set [faults] enabled = true"
+            )
+        try:
+            pending = [mode.forget_ids(tick.now) for mode in self._node.modes.values() if isinstance(mode, _KeepsIds)]
+        except CorruptionError as error:
+            raise Corrupt(str(error)) from error
+        return {"pending": any(pending)}
 
     def _change_topology(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply | None:
         if self._membership is None:

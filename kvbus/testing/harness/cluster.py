@@ -241,7 +241,8 @@ class Cluster(ABC):
         """Prepare a shared cluster for the next test.
 
         This method closes the clients and gateways that the cluster has opened, ends all faults, starts the nodes that
-        are down, deletes all keys and clears the history. It does not undo changes of the members or the keyspaces.
+        are down, deletes all keys and idempotency ids, and clears the history. It does not undo changes of the members
+        or the keyspaces, and revisions keep growing.
 
         Raises:
             NotConverged: The cluster did not recover.
@@ -259,6 +260,9 @@ class Cluster(ABC):
                 level = "all" if settings["mode"] == "ap" else None
                 for entry in list(client.scan(keyspace=keyspace)):
                     client.delete(entry.key, keyspace=keyspace, cl=level)
+        clients = {name: self.client(name) for name in self.names}
+        self._wait(lambda: _forget_ids(clients), DEFAULT_TIMEOUT_SECONDS)
+        self._close_opened()
         self.recorder = Recorder()
 
     @abstractmethod
@@ -479,6 +483,12 @@ class Cluster(ABC):
     def _close_opened(self) -> None:
         while self._opened:
             self._opened.pop().close()
+
+
+def _forget_ids(clients: Mapping[str, Client]) -> str:
+    """Ask each node to remove idempotency ids. Describe the nodes that still have some, or return an empty string."""
+    names = [name for name, client in clients.items() if client.admin("forget_ids")["pending"]]
+    return f"idempotency ids remain on {', '.join(names)}" if names else ""
 
 
 def _pending_rebalancing(client: BlockingOperations, leaving: str | None = None) -> str:

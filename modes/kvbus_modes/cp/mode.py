@@ -231,6 +231,10 @@ class CpMode(Mode):
         ]
         return DataState.CATCHING_UP if self._catching_up else DataState.CURRENT
 
+    def forget_ids(self, now: float) -> bool:
+        """Begin to remove the idempotency ids of the led groups, and return whether any local replica still has one."""
+        return self._replicas.remove_receipts(now)
+
     def status(self) -> dict[str, int]:
         """Return counters and gauges by name."""
         return {

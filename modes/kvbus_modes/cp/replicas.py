@@ -489,6 +489,17 @@ class Replicas:
         pacer.set_backlog(WorkKind.EXPIRY, amount=slices, lateness=self.collection_lag_seconds() / _OVERDUE_LAG_SECONDS)
         return pacer.charge(now, 1 + slices, WorkKind.EXPIRY)
 
+    def remove_receipts(self, now: float) -> bool:
+        """Propose to remove a batch of receipts in each led group, and return whether any replica has receipts."""
+        has_receipts = False
+        for group_id, group in self.groups.items():
+            if keys := self._receipt_collector.find_any(group_id):
+                has_receipts = True
+                if group.accepts_proposals(now):
+                    group.propose([deletion(keys, self.confirmed_ms)], self.output)
+                    self.mark_unsynced(group_id)
+        return has_receipts
+
     def collection_lag_seconds(self) -> int:
         """Return how long the oldest expired record or obsolete receipt has waited in the led groups."""
         return (

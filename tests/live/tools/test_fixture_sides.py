@@ -129,6 +129,18 @@ def test_reset_ends_faults_and_removes_keys_and_history(cluster):
     assert not cluster.history().operations
 
 
+def test_reset_forgets_idempotency_ids(cluster):
+    for _ in range(2):
+        client = cluster.client("n1", keyspace="bank")
+        client.transact(lambda transaction: transaction.put("order", "anna"), id="order-1")
+        with client.pipeline() as batch:
+            for number in range(600):
+                batch.incr("visits", id=str(number), deadline_ms=30_000)
+        assert (client.get("order").value, client.get("visits").value) == (b"anna", b"600")
+        cluster.kill("n2")
+        cluster.reset()
+
+
 @only_simulated
 def test_simulated_cluster_names_the_mode_that_a_call_needs(cluster):
     client = cluster.client()

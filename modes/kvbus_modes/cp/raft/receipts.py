@@ -146,6 +146,12 @@ class ReceiptCollector:
         """Return how long the remaining obsolete receipts have waited for their removal."""
         return 0 if self._behind_since_ms is None else max(0, wall_ms - self._behind_since_ms)
 
+    def find_any(self, group_id: int) -> list[bytes]:
+        """Return the keys of a batch of a group's receipts, whatever their age."""
+        prefixes = (prefix for head in self._prefixes(group_id) for prefix in self._receipt_keys.prefixes(head))
+        records = chain.from_iterable(iterate(self._engine, prefix, prefix + b"\xff") for prefix in prefixes)
+        return list(islice((key for key, record in records if record), _REMOVAL_BATCH_KEYS))
+
     def find_obsolete(self, led_groups: Sequence[int], wall_ms: int) -> tuple[int, list[bytes]]:
         """Return one of the groups in ``led_groups`` and the keys of obsolete receipts in it."""
         hour = wall_ms // _HOUR_MS
