@@ -12,6 +12,7 @@ from kvbus.client.aio.client import AsyncClient
 from kvbus.client.sync.client import Client
 from kvbus.client.sync.operations import BlockingOperations
 from kvbus.config.data_centres import expand_dc_names
+from kvbus.core.capabilities import keyspace_capabilities
 from kvbus.core.faults.link_rules import PARTITION, Rule
 from kvbus.core.faults.partition_spec import LinkDirection, parse_partition
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
@@ -256,8 +257,9 @@ class Cluster(ABC):
                 self.start(name)
         self.wait_converged()
         with self.client(deadline_ms=int(DEFAULT_TIMEOUT_SECONDS * 1000)) as client:
-            for keyspace, settings in cast("Mapping[str, Mapping[str, object]]", client.hello()["keyspaces"]).items():
-                level = "all" if settings["mode"] == "ap" else None
+            hello = client.hello()
+            for keyspace in cast("Mapping[str, object]", hello["keyspaces"]):
+                level = "all" if keyspace_capabilities(hello, keyspace).uses_quorums else None
                 for entry in list(client.scan(keyspace=keyspace)):
                     client.delete(entry.key, keyspace=keyspace, cl=level)
         clients = {name: self.client(name) for name in self.names}
