@@ -97,6 +97,9 @@ class RequestQueue:
     def begin_tick(self, now: float) -> None:
         """Prepare for the requests of the next tick."""
         self.parser.now, self._room = now, self._tick_cost
+        if self.count and now > self.wake_at:
+            for window in self._windows.values():
+                window.busy_seconds += now - self.wake_at
         self._is_open = not (self.count or self.in_flight >= self._min_window or self._budget.bytes_per_second)
 
     def add(self, origin: ClientOrigin, body: bytes, now: float) -> bool:

@@ -14,6 +14,11 @@ _TARGET_SECONDS = 0.05
 """The time that started work should take. Longer queues at the replicas add latency and little throughput."""
 _SLOW_PATH_FACTOR = 1.5
 """On a slow disk or link, the target is this multiple of the fastest round."""
+_BUSY_SHARE, _BUSY_FACTOR = 0.5, 0.75
+"""If the node was too busy to poll its queue for this share of a long round, the window shrinks by this factor.
+
+Such a round is long because of the CPU and not because of a slow path, so more work would only delay light clients.
+"""
 _STALL_SHARE = 1 / 16
 """A full window that completes nothing for this share of a deadline, and for as long as its last round, doubles."""
 _MAX_DOUBLINGS = 3
@@ -32,13 +37,14 @@ class Window:
 
     Attributes:
         in_flight: The cost of the requests that have started in this window. The caller adds to it.
+        busy_seconds: The time by which the node has polled its queue late in this round. The caller adds to it.
         overloaded_until: The end of the latest overload of a flow that uses this window. The flows set it.
     """
 
     def __init__(self, min_size: int) -> None:
         self._min_size = self._size = float(min_size)
         self.in_flight = self._unfinished = self._doublings = 0
-        self._round_seconds = self._round_at = self._progress_at = 0.0
+        self._round_seconds = self._round_at = self._progress_at = self.busy_seconds = 0.0
         self._fastest_seconds, self.overloaded_until = inf, -inf
 
     def has_room(self, flow_in_flight: int, deadline_seconds: float, now: float) -> bool:
@@ -47,9 +53,9 @@ class Window:
             return True
         stall_seconds = max(deadline_seconds * _STALL_SHARE, self._round_seconds)
         if self._unfinished <= 0:
-            self._unfinished, self._doublings = self.in_flight, 0
+            self._unfinished, self._doublings, self.busy_seconds = self.in_flight, 0, 0.0
             self._round_at = self._progress_at = now
-        elif now >= self._progress_at + stall_seconds and self._doublings < _MAX_DOUBLINGS:
+        elif now >= self._progress_at + stall_seconds and self._doublings < _MAX_DOUBLINGS and not self._is_busy(now):
             # Busy replicas complete work steadily. This work waits for a link, a disk or an election instead, and the
             # queued requests can share that wait.
             self._size, self._progress_at = 2 * self._size, now
@@ -68,7 +74,11 @@ class Window:
             # If even the smallest window is far slower than its target, the path itself has become slower.
             has_slowed = self._size == self._min_size and seconds > 2 * self._target_seconds()
             self._fastest_seconds = seconds if has_slowed else min(self._fastest_seconds, seconds)
-            self._size = max(self._min_size, self._size * min(self._target_seconds() / seconds, 2.0))
+            max_factor = max(_BUSY_FACTOR, _TARGET_SECONDS / seconds) if self._is_busy(now) else inf
+            self._size = max(self._min_size, self._size * min(self._target_seconds() / seconds, max_factor, 2.0))
+
+    def _is_busy(self, now: float) -> bool:
+        return self.busy_seconds > (now - self._round_at) * _BUSY_SHARE
 
     def _target_seconds(self) -> float:
         return max(_TARGET_SECONDS, self._fastest_seconds * _SLOW_PATH_FACTOR)

@@ -252,6 +252,17 @@ def test_window_grows_on_a_slow_disk_or_link(delay):
     assert server.outcomes(burst) == {"ok": 120}
 
 
+def test_busy_node_does_not_mistake_its_long_ticks_for_a_slow_path(monkeypatch):
+    monkeypatch.setitem(globals(), "STEP", 0.05)
+    server, light = Server(rate=4000), []
+    server.busy_until = 0.2
+    for _ in range(20):
+        server.run(0.2, 8)
+        light.append(server.send(1, b"light"))
+    server.run(2)
+    assert server.slowest(light) < 0.36, "the smallest window holds 0.26 s of work"
+
+
 def test_burst_over_a_long_link_completes_within_a_short_deadline():
     server = Server(rate=100_000, delay=0.5)
     burst = [server.send(500, deadline_ms=1500) for _ in range(16)]
