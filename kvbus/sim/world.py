@@ -127,6 +127,7 @@ class World:
             storage=storage, repair_seconds=repair_seconds, tombstone_grace_seconds=tombstone_grace_seconds,
             gossip_seconds=gossip_seconds, limits=limits or Limits(), repair_far_bytes_s=repair_far_bytes_s,
             repair_cpu_share=repair_cpu_share, prunable_actors=prunable_actors, raft_log_bytes=raft_log_bytes,
+            faults_enabled=True,
         )  # fmt: skip
         first = topology_of(self._config, None)
         self._site_delay = site_delay
