@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvbus.errors import ClientError, KvbusError
+from kvbus.errors import ClientError, KvbusError, Overloaded
 
 
 class Siblings(KvbusError):
@@ -25,9 +25,16 @@ class Siblings(KvbusError):
 
 
 class Unreachable(ClientError):
-    """The request was not sent before its deadline, because no node was reachable or too many requests were queued."""
+    """The request was not sent before its deadline, because no node was reachable.
+
+    If too many requests were queued before it, the error is also an ``Overloaded``, and has that class's ``code``.
+    """
 
     code = "unreachable"
+
+
+class ClientOverloaded(Overloaded, Unreachable):
+    """The request was not sent, because it waited too long behind the client's earlier requests."""
 
 
 class LockTimeout(KvbusError):

@@ -1056,7 +1056,12 @@ class AsyncClient:
     def _sweep(self) -> None:
         self._sweep_timer = None
         self._transport.reconcile()
-        self._machine.sweep(self._caller.clock())
+        # Earlier callbacks of this iteration may have run for long, and a reply that has arrived must not time out.
+        now = self._caller.clock()
+        for connection in self._sockets.connections.values():
+            if connection.readable():
+                self._sockets.read_replies(connection)
+        self._machine.sweep(now)
         self._flush_if_needed()
         if self._machine.busy:
             self._schedule_sweep()

@@ -15,8 +15,8 @@ from kvbus.errors import BadRequest, ClientError, NoQuorum, Overloaded, ReadOnly
 MAX_TRIES = 4
 AVOID_SECONDS = 1.0
 BRIEF_AVOID_SECONDS = 0.025
-_MIN_SHARE = 0.5
-"""With less of its deadline left, a retry during a sustained overload risks turning a refusal into a timeout."""
+_MIN_SHARE_IN_OVERLOAD, _MIN_SHARE_IN_BURST = 0.5, 0.25
+"""With less of its deadline left, a retry risks turning a refusal into a timeout."""
 _TO_CONNECT_SECONDS = 0.2
 """The delay before the last attempt, which leaves time to discover other nodes and connect to them."""
 
@@ -53,8 +53,9 @@ class RetryPolicy:
             operation.due += retry_after_ms(error) * 0.001
             self._links.avoid(address, operation.due)
             # A scan or a watch has few requests in flight, and its failure would waste all its earlier work.
-            is_late = (operation.deadline - operation.due) * 1000 < operation.params.deadline_ms * _MIN_SHARE
-            if is_late and is_sustained(error) and operation.key is not None:
+            share = _MIN_SHARE_IN_OVERLOAD if is_sustained(error) else _MIN_SHARE_IN_BURST
+            is_late = (operation.deadline - operation.due) * 1000 < operation.params.deadline_ms * share
+            if is_late and operation.key is not None:
                 return False
         elif isinstance(error, ShuttingDown):
             self._links.avoid(address, now + AVOID_SECONDS)

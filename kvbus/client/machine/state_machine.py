@@ -32,7 +32,7 @@ from typing import ClassVar, Literal, NamedTuple
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
 from kvbus.client.api.operation import Operation
 from kvbus.client.failures import Unreachable
-from kvbus.client.machine.batching import FRAME_KEYS, Frame, frame_of, pack
+from kvbus.client.machine.batching import DEFAULT_DEADLINE_MS, FRAME_KEYS, Frame, frame_of, pack
 from kvbus.client.machine.coordinators import Coordinators
 from kvbus.client.machine.direct_gets import DirectGets
 from kvbus.client.machine.discovery import TopologyDiscovery
@@ -75,13 +75,17 @@ Routing = Literal["topology", "direct"]
 
 MARGIN_SECONDS = 0.25
 """How long the client waits beyond the deadline, so that the node's more informative timeout error can arrive."""
+_BURST_OPERATIONS, _BURST_MARGIN_SHARE = 1024, 0.25
+"""A request that is sent among more than this many operations gets a further share of its timeout as a margin.
+
+It may wait in socket buffers before the node starts its clock, so the node's definite refusal arrives late.
+"""
 SWEEP_SECONDS = 0.025
 """How often the I/O layer should call ``sweep`` while operations are pending."""
 REQUEST_BYTES = 16 << 20
 MAX_PENDING_OPERATIONS = 262_144
 MAX_FRAMES_IN_FLIGHT = 8192
 """The maximum number of frames in flight. A node buffers 16,384 unread replies per client."""
-_FLUSH_OPERATIONS = 16_384
 _UNTRACKED = 0
 """The ``Send.request_id`` of handshakes and direct gets. A failure to send them is handled like a missing reply."""
 
@@ -281,13 +285,16 @@ class ClientMachine:
             if waiting[0].kind != "get" or table is None or not self._send_direct_get(waiting[0], table, sends, now):
                 self._send((frame_of(waiting[0], table),), table, sends, now)
             return sends
-        count = _FLUSH_OPERATIONS if self._packing else MAX_FRAMES_IN_FLIGHT - len(self._in_flight)
+        # Packing far more operations than there is room for would only repeat the work in the next flush.
+        count = (MAX_FRAMES_IN_FLIGHT - len(self._in_flight)) * (2 if self._packing else 1)
         self._waiting = waiting[count:]
         merged = () if self._coordinators is None else self._merged(self._coordinators, now)
         frames = pack(
             waiting[:count], table, packing=self._packing, batch_keys=self.batch_keys, merged=merged, typed=self._typed
         )
         self._send(frames, table, sends, now)
+        if self._waiting and not self._has_room():
+            self._expire_waiting(now)
         return sends
 
     def _hellos(self, now: float) -> list[Send]:
@@ -330,6 +337,8 @@ class ClientMachine:
         unsent: list[Operation] = []
         too_large: list[Operation] = []
         links, in_flight, hints = self.links, self._in_flight, self._leader_hints
+        count = 0 if len(frames) == 1 else sum(len(frame.operations) for frame in frames)
+        is_burst = self._open_operations + count > _BURST_OPERATIONS
         for frame in frames:
             operations = frame.operations
             first = operations[0]
@@ -360,7 +369,10 @@ class ClientMachine:
                     operation.settle(TooLarge(f"the request has {len(body)} bytes; the limit is {REQUEST_BYTES}"))
                 too_large += operations
                 continue
-            in_flight[request_id] = _Request(address, frame, first.deadline, now, raft_group)
+            deadline = first.deadline
+            if is_burst:
+                deadline += min(first.params.deadline_ms, DEFAULT_DEADLINE_MS) / 1000 * _BURST_MARGIN_SHARE
+            in_flight[request_id] = _Request(address, frame, deadline, now, raft_group)
             self._open_operations += len(operations)
             sends.append(Send(address, request_id, body))
             if ClientMachine.on_send is not None:
@@ -515,16 +527,32 @@ class ClientMachine:
         self._admit(now)
         if self._waiting:
             self._handshakes.check_due(now)
-            due = inf if self.links.all_unauthorized else now
-            overdue = [operation for operation in self._waiting if operation.deadline <= due]
-            self._waiting = [operation for operation in self._waiting if operation.deadline > due]
-            for operation in overdue:
-                operation.settle(self._unsent_error(operation, now))
-            self._unblock_each(overdue)
+            self._expire_waiting(now)
         queued = self._key_orders.overdue(now)
         for operation in queued:
-            operation.settle(queue_timeout())
+            operation.settle(queue_timeout() if self.links.any_up else unreachable(self.links))
         self._unblock_each([operation for operation in queued if operation.kind == TXN])
+
+    def _expire_waiting(self, now: float) -> None:
+        """Fail the unsent operations that can no longer get a reply in time.
+
+        Behind a full backlog, a reply takes as long as the oldest request has been in flight. Sending an operation with
+        less time left risks an unknown outcome. Each operation may still wait for half of its deadline.
+        """
+        due = halfway_due = inf if self.links.all_unauthorized else now
+        if not self._has_room():
+            sent_at = (each.sent_at for each in self._in_flight.values() if not _is_pinned(each.frame.operations[0]))
+            due += now - next(sent_at, now)
+        overdue = dict.fromkeys(
+            each
+            for each in self._waiting
+            if each.deadline <= due and each.deadline - each.params.deadline_ms / 2000 <= halfway_due
+        )
+        if overdue:
+            self._waiting = [operation for operation in self._waiting if operation not in overdue]
+            for operation in overdue:
+                operation.settle(self._unsent_error(operation, now))
+            self._unblock_each(list(overdue))
 
     def close(self) -> None:
         """Stop all watches and fail all pending operations. Operations in flight fail with an unknown outcome."""

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from kvbus.client.api.operation import Operation
-from kvbus.client.failures import Unreachable
+from kvbus.client.failures import ClientOverloaded, Unreachable
 from kvbus.client.machine.node_selection import NodeLinks
 from kvbus.client.replies import Outcome
 from kvbus.core.operations import WRITES
 from kvbus.errors import RequestTimeout, Unauthorized
+
+_RETRY_AFTER_MS = 100
 
 
 def timeout(operation: Operation, address: str) -> Outcome:
@@ -36,7 +38,8 @@ def closed_in_flight() -> Outcome:
 
 def queue_timeout() -> Outcome:
     """Return the error for an operation that timed out in the client's queue."""
-    return Unreachable("too many operations were issued before it; issue fewer at a time or set a longer deadline_ms")
+    message = "too many operations were issued before it; issue fewer at a time or set a longer deadline_ms"
+    return ClientOverloaded(message, details={"retry_after_ms": _RETRY_AFTER_MS})
 
 
 def unreachable(links: NodeLinks) -> Outcome:

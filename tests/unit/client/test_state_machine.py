@@ -183,7 +183,7 @@ def test_no_quorum_is_retried_once_on_another_node() -> None:
 
 @pytest.mark.parametrize(
     ("details", "now", "is_retried"),
-    [({}, 4.5, True), ({"sustained": True}, 1.0, True), ({"sustained": True}, 3.0, False)],
+    [({}, 3.5, True), ({}, 4.5, False), ({"sustained": True}, 1.0, True), ({"sustained": True}, 3.0, False)],
 )
 def test_late_refusal_is_retried_only_in_a_burst(details, now, is_retried) -> None:
     machine = direct(A)
@@ -339,6 +339,35 @@ def test_timeout_behind_the_in_flight_limit_advises_issuing_fewer() -> None:
     machine.sweep(6.0)
     assert failure(last).definite
     assert "issue fewer" in failure(last).message
+
+
+def test_queued_operation_fails_as_overloaded_once_the_backlog_outlasts_its_deadline():
+    machine = introduced(packing=False)
+    late, patient = put(b"late"), put(b"patient", deadline_ms=60_000)
+    sent(machine, *(put(b"%d" % number) for number in range(MAX_FRAMES_IN_FLIGHT)), late, patient)
+    machine.sweep(2.4)
+    assert late.outcome is None
+    machine.sweep(2.6)
+    assert (failure(late).code, patient.outcome) == ("overloaded", None)
+    assert isinstance(late.outcome, Unreachable), "programs that catch the former error keep working"
+
+
+def test_operations_queued_on_one_key_are_not_overloaded_if_no_node_is_up():
+    machine, operations = ClientMachine([A]), [put(b"k"), get(b"k"), put(b"k")]
+    machine.link_changed(A, LinkState.DOWN, 0.0)
+    sent(machine, *operations)
+    machine.sweep(6.0)
+    machine.sweep(6.1)
+    assert [failure(each).code for each in operations] == ["unreachable"] * 3
+
+
+def test_burst_waits_longer_for_a_late_refusal():
+    machine, burst = direct(A), [put(b"%d" % number) for number in range(2000)]
+    first, *_ = sent(machine, *burst)
+    machine.sweep(6.4)
+    refuse(machine, first, Overloaded("busy"), 6.4)
+    machine.sweep(6.6)
+    assert (failure(burst[0]).code, failure(burst[-1]).code) == ("overloaded", "timeout")
 
 
 def test_single_frames_of_a_packing_client_are_bounded_too() -> None:
