@@ -7,12 +7,15 @@ from functools import partial
 from typing import Protocol, cast
 
 from kvbus.consensus.group import Group
+from kvbus.core.types import NodeIndex
 from kvbus.sim.process import Process
 from kvbus.sim.world import World
 from kvbus.testing.verdict import Verdict
 
 _POLL_SECONDS = 0.02
 _ASSERTION_SECONDS = 0.1
+_Replica = tuple[NodeIndex, int]
+"""A member and the number of a Raft group."""
 
 
 class _CheckedMode(Protocol):
@@ -37,7 +40,7 @@ def raft_groups_of(process: Process) -> Mapping[int, Group]:
     return cast("_RaftMode", process.node.modes["cp"]).groups if "cp" in process.node.modes else {}
 
 
-def assert_replica_invariants(world: World, checked_epoch: int = 0) -> None:
+def assert_replica_invariants(world: World, checked_epoch: int = 0, used: frozenset[_Replica] = frozenset()) -> None:
     """Make every running node check its topology and replicas, now and periodically for the rest of the run."""
     for process in world.processes.values():
         if process.is_up and process.node.topology.epoch > checked_epoch:
@@ -46,7 +49,20 @@ def assert_replica_invariants(world: World, checked_epoch: int = 0) -> None:
         for name in ("ap", "cp"):
             if process.is_up and name in process.node.modes:
                 cast("_CheckedMode", process.node.modes[name]).check_invariants()
-    world.timeline.at(world.timeline.now + _ASSERTION_SECONDS, partial(assert_replica_invariants, world, checked_epoch))
+    repeat = partial(assert_replica_invariants, world, checked_epoch, _assert_emptied_replicas_learn(world, used))
+    world.timeline.at(world.timeline.now + _ASSERTION_SECONDS, repeat)
+
+
+def _assert_emptied_replicas_learn(world: World, used: frozenset[_Replica]) -> frozenset[_Replica]:
+    """Assert that no empty voter is in ``used``, the replicas that have had durable entries. Return the updated set."""
+    for name, process in world.processes.items():
+        if process.is_up:
+            for group_id, group in raft_groups_of(process).items():
+                if (group.me, group_id) in used:
+                    assert group.log.last_index or group.log.learner_generation, f"{name} votes with an emptied log"
+                elif group.log.durable_index and group.log.applied_index:
+                    used |= {(group.me, group_id)}
+    return used
 
 
 class RaftInvariants:
