@@ -38,9 +38,9 @@ def keeps_quorums(
     working = current_peers & ~mask_of([peer for peer, report in reports.items() if report.is_rebuilding])
     replicas = topology.groups[topology.group_of[partition]]
     quorums = [replicas.mask, replicas.dc_masks.get(topology.members[target].dc, 0)]
-    if has_raft_groups:
-        # Only a commit makes the added replica a voter, and neither a learner nor a full disk helps with that commit.
-        group = topology.raft_group_of[partition]
-        working &= ~mask_of([peer for peer, report in reports.items() if report.is_full or group not in report.groups])
+    # A Raft group has the owners of its first partition.
+    if has_raft_groups and topology.raft_group_of[partition] == partition:
+        # Neither a learner nor a member with a full disk helps to commit entries.
+        working &= ~mask_of([peer for peer, each in reports.items() if each.is_full or partition not in each.groups])
         quorums.append(mask_of(topology.raft_voters[partition]))
     return all((working & each).bit_count() >= min(each.bit_count(), majority(each | 1 << target)) for each in quorums)

@@ -40,6 +40,7 @@ from kvbus.core.request import Call
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import changes
 from kvbus.core.topology.document import Document, decode_document
+from kvbus.core.topology.features import RAISE_REPLICAS
 from kvbus.core.types import NodeIndex
 from kvbus.errors import BadRequest, ClientError, NoQuorum, Overloaded, PeerProtocolError, Unsupported
 from kvbus.ports.mode import Mode, ModeContext
@@ -111,7 +112,7 @@ class Membership:
         self._change_requests = change_requests
         self._metrics = context.metrics
         self._paxos = paxos
-        self._readiness = readiness
+        self._readiness, self._peer_supports = readiness, context.peer_supports
         self._engine, self._reserve = context.engine, reserve_of(context.engine)
         # The latest report of each peer. The node asks for reports while it is about to add a replica to a partition.
         self._reports: dict[NodeIndex, Report] = {}
@@ -430,6 +431,8 @@ class Membership:
         if any(adds_replica(document, partition) for partition in to_copy):
             for node in document.current_members():
                 self._send(out, node, query_frame(0))
+        else:
+            self._reports.clear()
         if not self._is_proposing and (change := self._next_automatic_change(document, now)) is not None:
             self._is_proposing = True
             self._paxos.changes.append(Change(partial(self._apply_if_confirmed, change), self._automatic_change_done))
@@ -467,7 +470,9 @@ class Membership:
         """Return the ``partitions`` whose quorums can still be met when this node becomes an owner."""
         topology = self._topology
         peers = mask_of([peer for peer, epoch in self._peer_epochs.items() if epoch >= topology.epoch])
-        peers &= self._links.reachable()
+        # Some versions without the feature send no reports.
+        unreported = [p for p in self._peer_epochs if p not in self._reports and self._peer_supports(p, RAISE_REPLICAS)]
+        peers &= self._links.reachable() & ~mask_of(unreported)
         has_raft_groups = self._change_requests.raft_mode(topology.state) is not None
         return [
             partition

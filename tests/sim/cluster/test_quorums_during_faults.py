@@ -8,6 +8,7 @@ from tests.sim.membership import KEYS
 from tests.sim.node_requests import order
 from tests.sim.rebalancing import VALUES, assert_readable, cluster, finish, replicas_of, roles, wait_for, write
 from tests.sim.rebuilds import is_ready, wait_until_ready
+from tests.sim.worlds import settled_world
 
 NEW_VALUES = dict.fromkeys(KEYS, b"new")
 
@@ -100,3 +101,12 @@ def test_crash_and_return_of_a_follower_change_no_leader():
     wait_until_ready(world, second)
     world.timeline.run(10)
     assert log.term == term
+
+
+def test_partitions_grow_although_their_raft_group_has_other_owners():
+    world = settled_world(
+        7, partitions=8, raft_groups=2, copysets=True, keyspaces={"default": Keyspace(name="default", mode="cp")}
+    )
+    order(world, "n1", "replicas", replicas=4)
+    finish(world, 20)
+    assert {len(row) for row in world.topology.owners} == {4}
