@@ -17,7 +17,7 @@ from kvbus.core.quorum import ReplicaSet
 from kvbus.core.request import Receipt, RequestColumns
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
-from kvbus.core.types import BatchId, NodeIndex
+from kvbus.core.types import BatchId, Epoch, NodeIndex
 from kvbus.errors import Corrupt, NoQuorum, PeerProtocolError, ReadOnly, RequestTimeout, error_from_map
 from kvbus.ports.mode import Limits
 from kvbus.wire.cbor import CborError, decode_map, dumps
@@ -49,7 +49,7 @@ class ForwardedBatch:
     started: float
     deadline: float
     space: int
-    epoch: int
+    epoch: Epoch
     substitute: NodeIndex | None
 
 
