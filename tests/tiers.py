@@ -36,6 +36,7 @@ _SAMPLES = (
 )
 # Long simulations that check the torture runs themselves, run all cases of disk faults, or fuzz the peer protocol.
 _NIGHTLY = (
+    "tidy/test_example_types.py",  # mypy starts without a cache.
     "sim/torture/test_campaign.py",
     "sim/torture/test_cp_campaign.py",
     "sim/disks/test_damage_matrix.py",
