@@ -23,6 +23,11 @@ jobs:
       options: --init --privileged
     steps:
       - uses: actions/checkout@v7
+      - &micromamba
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - run: .ci/run
 
   python:
@@ -83,12 +88,7 @@ jobs:
       # The runner's user owns the workspace, so git would refuse to read it as the container's root.
       - &trust-workspace
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      # .ci/nightly installs a Kubernetes API server with micromamba.
-      - &micromamba
-        uses: mamba-org/setup-micromamba@v2
-        with:
-          micromamba-binary-path: /usr/local/bin/micromamba
-          init-shell: none
+      - *micromamba
       - run: .ci/nightly
 
   weekly:
