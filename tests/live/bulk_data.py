@@ -1,4 +1,4 @@
-"""Enough data in the keyspaces ``default`` (AP) and ``bank`` (CP) that filling a node takes streams and snapshots."""
+"""Enough data in the keyspaces ``default`` (AP) and ``bank`` (CP) that a rebuild takes streams and snapshots."""
 
 import shutil
 from pathlib import Path

@@ -47,7 +47,7 @@ def cluster(mode, event, **options):
 
 
 def begin(world, event):
-    """Start filling a node, and return its name."""
+    """Start a transfer to a node, and return that node's name."""
     if event == "rebuild":
         emptied(world, "n3")
         return "n3"
