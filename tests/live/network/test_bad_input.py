@@ -43,7 +43,7 @@ CODES = {
 }
 
 
-class Siege:
+class Fuzzer:
     """The cluster under test, its initial state and the number of invalid messages sent."""
 
     def __init__(self, cluster: LocalCluster) -> None:
@@ -53,7 +53,7 @@ class Siege:
         self.cases = 0
         self.echoed: object = None
 
-    def throw(self, wire: WireSocket, request: bytes) -> str:
+    def send(self, wire: WireSocket, request: bytes) -> str:
         """Send one body, check the reply and return its code. Store the reply's id in ``echoed``."""
         self.cases += 1
         wire.send_frames([request])
@@ -112,7 +112,7 @@ def _settled_memory_kib(cluster: LocalCluster) -> int:
 
 
 @pytest.fixture(scope="module")
-def siege(unharmed_cluster: LocalCluster) -> Iterator[Siege]:
+def fuzzer(unharmed_cluster: LocalCluster) -> Iterator[Fuzzer]:
     cluster = unharmed_cluster
     with cluster.connect(NODE) as wire:
         for begin in range(0, len(BIG_KEYS), 256):
@@ -124,75 +124,77 @@ def siege(unharmed_cluster: LocalCluster) -> Iterator[Siege]:
         # reserves.
         assert wire.code(op="get", key=b"k" * ((16 << 20) - 100)) == "too_large"
         _most_memory_for_deaf_client(cluster, wire, 100)
-        yield Siege(cluster)
+        yield Fuzzer(cluster)
 
 
 @pytest.fixture
-def wire(siege: Siege) -> Iterator[WireSocket]:
+def wire(fuzzer: Fuzzer) -> Iterator[WireSocket]:
     """Yield a connection. Afterwards, check that it still serves valid requests and that no node has restarted."""
-    with siege.cluster.connect(NODE) as connection:
+    with fuzzer.cluster.connect(NODE) as connection:
         yield connection
         ctx = connection.ask(op="get", key=b"good").get("ctx")
         assert connection.code(op="put", key=b"good", value=b"still here", ctx=ctx) == "ok"
         assert connection.ask(op="get", key=b"good")["values"] == [b"still here"]
-    siege.cluster.assert_unharmed(siege.pids)
+    fuzzer.cluster.assert_unharmed(fuzzer.pids)
 
 
-def test_truncated_bodies_and_trailing_bytes_are_rejected(siege: Siege, wire: WireSocket) -> None:
+def test_truncated_bodies_and_trailing_bytes_are_rejected(fuzzer: Fuzzer, wire: WireSocket) -> None:
     for request in cut_short():
-        assert siege.throw(wire, request) == "bad_request", request
+        assert fuzzer.send(wire, request) == "bad_request", request
 
 
-def test_flipped_bits_and_noise_get_one_coded_reply_each(siege: Siege, wire: WireSocket) -> None:
+def test_flipped_bits_and_noise_get_one_coded_reply_each(fuzzer: Fuzzer, wire: WireSocket) -> None:
     random = Random(SEED)
     for request in (*flipped(random, 4000), *noise(random, 2500)):
-        siege.throw(wire, request)
+        fuzzer.send(wire, request)
 
 
-def test_a_value_of_the_wrong_type_is_refused_in_every_field_of_every_operation(siege: Siege, wire: WireSocket) -> None:
+def test_a_value_of_the_wrong_type_is_refused_in_every_field_of_every_operation(
+    fuzzer: Fuzzer, wire: WireSocket
+) -> None:
     for op in FIELDS:
-        assert siege.throw(wire, body(op)) == "ok"
+        assert fuzzer.send(wire, body(op)) == "ok"
     accepted: dict[tuple[str, str], int] = {}
     for op, name, value, request in wrong_types():
         is_text = name in ("client", "cl") and value == b""  # These fields accept a byte string as text.
-        if siege.throw(wire, request) == "ok" and not is_text:
+        if fuzzer.send(wire, request) == "ok" and not is_text:
             accepted[op, name] = accepted.get((op, name), 0) + 1
             fits = type(value) is type(FIELDS[op].get(name, b"")) or (name == "id" and value == b"")
             assert fits, f"{op} took {name} = {value!r}"
     assert all(count <= 2 for count in accepted.values()), accepted
 
 
-def test_a_field_that_the_operation_does_not_have_is_refused(siege: Siege, wire: WireSocket) -> None:
+def test_a_field_that_the_operation_does_not_have_is_refused(fuzzer: Fuzzer, wire: WireSocket) -> None:
     names = {name: value for fields in FIELDS.values() for name, value in fields.items()} | {"": 0, "KEY": b"k", "é": 1}
     for op, fields in FIELDS.items():
         for name, value in names.items():
             if name not in fields and name != "ks":
-                assert siege.throw(wire, body(op, **{name: value})) == "bad_request", (op, name)
+                assert fuzzer.send(wire, body(op, **{name: value})) == "bad_request", (op, name)
         for name in ("rev", "stale", "session", "seq"):
-            assert siege.throw(wire, body(op, **{name: 1})) in ("unsupported", "bad_request"), (op, name)
+            assert fuzzer.send(wire, body(op, **{name: 1})) in ("unsupported", "bad_request"), (op, name)
 
 
-def test_unknown_tags_are_refused_everywhere(siege: Siege, wire: WireSocket) -> None:
+def test_unknown_tags_are_refused_everywhere(fuzzer: Fuzzer, wire: WireSocket) -> None:
     for request in tagged():
-        assert siege.throw(wire, request) == "bad_request", request
-        assert siege.echoed is None, "the decoder refuses a tag, not whoever meets its value later"
-    assert siege.throw(wire, body("put", key=CBORTag(64, b"js"), value=CBORTag(64, b"typed array"))) == "ok"
+        assert fuzzer.send(wire, request) == "bad_request", request
+        assert fuzzer.echoed is None, "the decoder refuses a tag, not whoever meets its value later"
+    assert fuzzer.send(wire, body("put", key=CBORTag(64, b"js"), value=CBORTag(64, b"typed array"))) == "ok"
     assert wire.ask(op="get", key=b"js")["values"] == [b"typed array"]
-    assert siege.throw(wire, body("get", key=CBORTag(64, "text"))) == "bad_request"
+    assert fuzzer.send(wire, body("get", key=CBORTag(64, "text"))) == "bad_request"
 
 
-def test_body_that_is_not_a_strict_cbor_map_is_rejected(siege: Siege, wire: WireSocket) -> None:
+def test_body_that_is_not_a_strict_cbor_map_is_rejected(fuzzer: Fuzzer, wire: WireSocket) -> None:
     for request in unstructured():
-        assert siege.throw(wire, request) == "bad_request", request[:100]
+        assert fuzzer.send(wire, request) == "bad_request", request[:100]
 
 
-def test_byte_strings_are_read_as_text_where_perl_and_ruby_send_them(siege: Siege, wire: WireSocket) -> None:
+def test_byte_strings_are_read_as_text_where_perl_and_ruby_send_them(fuzzer: Fuzzer, wire: WireSocket) -> None:
     put = {b"id": REQUEST_ID, b"op": b"put", b"ks": b"default", b"cl": b"all", "key": b"perl", b"value": b"5"}
-    assert siege.throw(wire, dumps(put)) == "ok"
+    assert fuzzer.send(wire, dumps(put)) == "ok"
     assert wire.ask(op="get", key=b"perl")["values"] == [b"5"]
 
 
-def test_exceeded_limits_and_invalid_requests_have_distinct_codes(siege: Siege, wire: WireSocket) -> None:
+def test_exceeded_limits_and_invalid_requests_have_distinct_codes(fuzzer: Fuzzer, wire: WireSocket) -> None:
     for request, code in (
         (body("put", key=b"k" * 1024, value=b"v" * 10_240), "ok"),
         (body("put", key=b"k" * 1025), "too_large"),
@@ -224,13 +226,13 @@ def test_exceeded_limits_and_invalid_requests_have_distinct_codes(siege: Siege, 
         (body("get", op="cas"), "unsupported"),
         (body("hello", v=2), "bad_request"),
     ):
-        assert siege.throw(wire, request) == code, request[:100]
+        assert fuzzer.send(wire, request) == code, request[:100]
 
 
-def test_invalid_framing_is_rejected_with_a_matching_envelope(siege: Siege, wire: WireSocket) -> None:
+def test_invalid_framing_is_rejected_with_a_matching_envelope(fuzzer: Fuzzer, wire: WireSocket) -> None:
     ping = dumps({"id": 1, "op": "ping"})
     for frames in ([ping, ping], [b"", ping, b""], [b"x", ping], [b"", b"", ping], [ping, b""], [b""] * 10_000):
-        siege.cases += 1
+        fuzzer.cases += 1
         wire.send_frames(frames)
         reply = wire.receive_frames()
         assert len(reply) == (2 if frames[0] == b"" else 1)
@@ -241,11 +243,11 @@ def test_invalid_framing_is_rejected_with_a_matching_envelope(siege: Siege, wire
         assert loads(wire.receive_frames()[-1])["error"]["code"] == "bad_request"
     wire.send_frames([b"", ping])
     assert wire.receive_frames() == [b"", dumps({"id": 1, "ok": True})]
-    with WireSocket(siege.cluster.node(NODE).client, kind=zmq.REQ) as request_socket:
+    with WireSocket(fuzzer.cluster.node(NODE).client, kind=zmq.REQ) as request_socket:
         assert request_socket.code(op="get", key=b"fuzz") == "ok"
 
 
-def test_good_requests_between_bad_ones_are_all_served(siege: Siege, wire: WireSocket) -> None:
+def test_good_requests_between_bad_ones_are_all_served(fuzzer: Fuzzer, wire: WireSocket) -> None:
     random, good = Random(SEED), 300
     bad = [b"", b"\xff", dumps({"id": 1}), dumps([1]), body("get", key=1)]
     for number in range(good):
@@ -260,18 +262,18 @@ def test_good_requests_between_bad_ones_are_all_served(siege: Siege, wire: WireS
     assert served == {10_000 + number for number in range(good)}
 
 
-def test_every_request_of_an_invalid_flood_is_answered_and_counted(siege: Siege, wire: WireSocket) -> None:
-    refused_before = siege.cluster.metric(NODE, "kvbus_bad_requests_total")
+def test_every_request_of_an_invalid_flood_is_answered_and_counted(fuzzer: Fuzzer, wire: WireSocket) -> None:
+    refused_before = fuzzer.cluster.metric(NODE, "kvbus_bad_requests_total")
     for _ in range(5000):
         wire.send_frames([b"\xff"])
     for _ in range(5000):
         assert code_of(wire.receive()) == "bad_request"
-    siege.cases += 5000
-    assert siege.cluster.metric(NODE, "kvbus_bad_requests_total") - refused_before == 5000
+    fuzzer.cases += 5000
+    assert fuzzer.cluster.metric(NODE, "kvbus_bad_requests_total") - refused_before == 5000
 
 
-def test_oversized_message_closes_only_its_own_connection(siege: Siege, wire: WireSocket) -> None:
-    with siege.cluster.connect(NODE) as loud:
+def test_oversized_message_closes_only_its_own_connection(fuzzer: Fuzzer, wire: WireSocket) -> None:
+    with fuzzer.cluster.connect(NODE) as loud:
         assert loud.code(op="ping") == "ok"
         loud.send_frames([b"x" * ((16 << 20) + 1)])
         reply = loud.receive()
@@ -282,9 +284,9 @@ def test_oversized_message_closes_only_its_own_connection(siege: Siege, wire: Wi
         assert loud.code(op="ping") == "ok", "a new connection of the same client is welcome"
 
 
-def test_non_zeromq_bytes_do_not_affect_other_clients(siege: Siege, wire: WireSocket) -> None:
+def test_non_zeromq_bytes_do_not_affect_other_clients(fuzzer: Fuzzer, wire: WireSocket) -> None:
     random = Random(SEED)
-    host, _, port = siege.cluster.node(NODE).client.removeprefix("tcp://").rpartition(":")
+    host, _, port = fuzzer.cluster.node(NODE).client.removeprefix("tcp://").rpartition(":")
     greeting = b"\xff" + b"\x00" * 8 + b"\x7f\x03\x00NULL" + b"\x00" * 48
     openings = [
         *(b"GET /metrics HTTP/1.1\r\nHost: kvbus\r\n\r\n", b"", b"\x00", greeting, greeting[:20]),
@@ -295,15 +297,15 @@ def test_non_zeromq_bytes_do_not_affect_other_clients(siege: Siege, wire: WireSo
     ]
     with ExitStack() as open_sockets:
         for opening in openings * 4:
-            siege.cases += 1
+            fuzzer.cases += 1
             raw = open_sockets.enter_context(socket.create_connection((host, int(port)), timeout=5))
             raw.sendall(opening)
         assert wire.code(op="ping") == "ok"
 
 
-def test_node_keeps_serving_during_a_connection_storm(siege: Siege, wire: WireSocket) -> None:
+def test_node_keeps_serving_during_a_connection_storm(fuzzer: Fuzzer, wire: WireSocket) -> None:
     for number in range(300):
-        with siege.cluster.connect(NODE) as visitor:
+        with fuzzer.cluster.connect(NODE) as visitor:
             if number % 3 == 0:
                 visitor.send(op="ping")
             elif number % 3 == 1:
@@ -312,28 +314,28 @@ def test_node_keeps_serving_during_a_connection_storm(siege: Siege, wire: WireSo
             assert wire.code(op="ping") == "ok"
 
 
-def test_node_survives_a_client_that_floods_and_disconnects(siege: Siege, wire: WireSocket) -> None:
+def test_node_survives_a_client_that_floods_and_disconnects(fuzzer: Fuzzer, wire: WireSocket) -> None:
     """This floods a whole node. ``test_flooded_sockets`` reproduces the cause independently of the node's speed."""
-    with siege.cluster.connect(NODE) as flood:
+    with fuzzer.cluster.connect(NODE) as flood:
         request = dumps({"id": 1, "op": "mget", "keys": [b"absent-%d" % number for number in range(64)]})
         for _ in range(4000):
             flood.send_frames([request])
         sleep(0.1)
-    siege.cases += 4000
+    fuzzer.cases += 4000
     sleep(2 * HEARTBEAT_SECONDS)
     assert wire.code(op="ping") == "ok"
 
 
-def test_reply_memory_is_bounded_for_a_client_that_never_reads(siege: Siege, wire: WireSocket) -> None:
+def test_reply_memory_is_bounded_for_a_client_that_never_reads(fuzzer: Fuzzer, wire: WireSocket) -> None:
     """600 requests of 3 KB ask for 2.4 GB of replies."""
-    before = siege.cluster.memory_kib(NODE)
-    most = _most_memory_for_deaf_client(siege.cluster, wire, 600)
-    siege.cases += 600
+    before = fuzzer.cluster.memory_kib(NODE)
+    most = _most_memory_for_deaf_client(fuzzer.cluster, wire, 600)
+    fuzzer.cases += 600
     print(f"deaf client: memory rose by at most {(most - before) / 1024:.1f} MiB")
     assert most - before < 64 << 10
 
 
-def test_scan_over_many_tombstones_terminates(siege: Siege, wire: WireSocket) -> None:
+def test_scan_over_many_tombstones_terminates(fuzzer: Fuzzer, wire: WireSocket) -> None:
     keys = [b"gone-%04d" % number for number in range(1000)]
     reply = wire.ask(op="mput", keys=keys, values=[b""] * len(keys))
     for key, ctx in zip(keys, cast("list[bytes]", reply["ctxs"]), strict=True):
@@ -344,9 +346,9 @@ def test_scan_over_many_tombstones_terminates(siege: Siege, wire: WireSocket) ->
         assert wire.ask(op="scan", prefix=b"gone-", limit=1, r=quorum)["keys"] == []
 
 
-def test_all_invalid_input_grows_memory_by_less_than_20_mb(siege: Siege) -> None:
-    grown_kib = _settled_memory_kib(siege.cluster) - siege.memory_kib
-    print(f"{siege.cases} hostile messages, {grown_kib} KiB")
-    assert siege.cases > 10_000
-    assert grown_kib < 20_000, siege.cluster.largest_mappings(NODE)
+def test_all_invalid_input_grows_memory_by_less_than_20_mb(fuzzer: Fuzzer) -> None:
+    grown_kib = _settled_memory_kib(fuzzer.cluster) - fuzzer.memory_kib
+    print(f"{fuzzer.cases} hostile messages, {grown_kib} KiB")
+    assert fuzzer.cases > 10_000
+    assert grown_kib < 20_000, fuzzer.cluster.largest_mappings(NODE)
     assert len(WRONG) > 15
