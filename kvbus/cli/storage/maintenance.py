@@ -244,7 +244,8 @@ def _state_text(progress: JobProgress) -> str:
         problems += f"; corrupt tables skipped: {progress.corrupt_tables}, see kvbus verify"
     if progress.unreached:
         problems += f"; not compared with {', '.join(progress.unreached)}, which this node cannot reach"
-    return f"{progress.state}{after}{problems}"
+    state = "still running" if progress.state == "goes on" else progress.state
+    return f"{state}{after}{problems}"
 
 
 def _as_map(progress: JobProgress) -> dict[str, object]:

@@ -6,7 +6,7 @@ from typing import Any, cast
 
 import pytest
 
-from kvbus.cli.storage.maintenance import is_compacted, is_flushed
+from kvbus.cli.storage.maintenance import JobProgress, _as_map, _state_text, is_compacted, is_flushed
 from kvbus.core.request import Call, ClientOrigin, NodeRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.node.machine import Node
@@ -92,3 +92,9 @@ def test_an_engine_without_tables_is_done_at_once(op: str) -> None:
     now = asked(machine, "stats")
     assert is_flushed(before, now)
     assert is_compacted(before, now)
+
+
+def test_unfinished_job_is_shown_as_still_running_and_keeps_its_json_state() -> None:
+    job = JobProgress("n1", {}, {}, "goes on", 2.0)
+    assert _state_text(job) == "still running after 2.0 s"
+    assert _as_map(job)["state"] == "goes on"
