@@ -78,11 +78,23 @@ def test_minority_rejects_requests_and_catches_up_after_the_heal() -> None:
         begun = world.time.now
         refused = world.ask(0, op, key=b"k", **fields)["error"]
         assert (refused["code"], refused["definite"]) == ("no_quorum", True)
+        assert refused["message"] == (
+            "no quorum: 1 of 3 replicas is reachable and 2 are needed; the request was not applied"
+        )
         assert world.time.now - begun < 0.1
     cut_off(world, 0, True)
     world.time.run(3)
     assert world.ask(0, "get", key=b"k")["values"] == [b"new"]
     assert world.ask(0, "get", key=b"k", stale=True)["values"] == [b"new"]
+
+
+def test_write_of_an_isolated_leader_times_out_with_the_released_cause() -> None:
+    world = cluster()
+    leader = world.topology.raft_owners[partition_of(key_hash("default", b"k"), world.topology.shift)][0]
+    cut_off(world, leader, False)
+    error = world.ask(leader, "put", key=b"k", value=b"new")["error"]
+    assert (error["code"], error["cause"]) == ("timeout", "too few members of the partition can be reached")
+    assert error["message"].endswith("1 of 3 replicas is reachable and 2 are needed; the write may still be applied")
 
 
 def test_majority_elects_all_leaders_at_the_first_attempt() -> None:

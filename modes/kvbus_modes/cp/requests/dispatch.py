@@ -46,6 +46,8 @@ from kvbus_modes.cp.requests.proposals import LimitsOf, Proposal, ProposalBuilde
 
 LEADERLESS_SECONDS = 3 * TIMING.election_seconds
 _RETRY_SECONDS = 0.02
+_NO_LEADER = "too few members of the partition can be reached"
+"""Programs may compare a timeout's ``cause`` with this text, so it must not change."""
 
 
 class Dispatcher:
@@ -325,7 +327,7 @@ class Dispatcher:
             elif request.phase is not Phase.FORWARDED and (
                 self._is_leaderless(request.group_request.group, now) or self._is_stranded(request)
             ):
-                self._abort(request, "too few members of the partition can be reached", now, out)
+                self._abort(request, _NO_LEADER, now, out)
 
     def _note_late_replicas(self, now: float) -> None:
         """Record for the slow log which nodes each request that has become slow, or has timed out, is waiting for."""
@@ -500,7 +502,7 @@ class Dispatcher:
             may_relay = hint not in candidates and (hint >= 0 or self._me in owners)
             self._forward(request, hint if hint in candidates else candidates[0], now, out, may_relay=may_relay)
         else:
-            self._abort(request, "too few members of the partition can be reached", now, out)
+            self._abort(request, _NO_LEADER, now, out)
 
     def _forward(
         self, request: PendingRequest, peer: NodeIndex, now: float, out: Effects, *, may_relay: bool = False
@@ -530,17 +532,18 @@ class Dispatcher:
 
     def _abort(self, request: PendingRequest, cause: str, now: float, out: Effects) -> None:
         group_id = request.group_request.group
-        # The members are reachable in this case, so the usual cause would mislead.
-        lacks_space = self._full_disks.majority_error(group_id, self._replicas.groups.get(group_id))
-        reason = self._full_disks.describe(group_id) if lacks_space else cause
+        voters, responsive = self._topology.raft_voters[group_id], self._links.responsive(now)
+        needed = len(voters) // 2 + 1
+        alive = sum(responsive >> voter & 1 for voter in voters)
+        if self._full_disks.majority_error(group_id, self._replicas.groups.get(group_id)):
+            # The members are reachable in this case, so the usual cause would mislead.
+            reason = self._full_disks.describe(group_id)
+        else:
+            reason = _describe_no_leader(alive, len(voters), needed) if cause == _NO_LEADER else cause
         if request.is_write and request.phase is not Phase.WAITING:
             self._fail(request, _unknown_outcome(cause, reason), now, out)
             return
-        owners = self._topology.raft_voters[group_id]
-        needed = len(owners) // 2 + 1
-        responsive = self._links.responsive(now)
-        alive = sum(responsive >> owner & 1 for owner in owners)
-        error = NoQuorum(f"{reason}, and nothing was done", details={"required": needed, "alive": alive})
+        error = NoQuorum(f"{reason}; the request was not applied", details={"required": needed, "alive": alive})
         self._fail(request, error, now, out)
 
     def _fail(self, request: PendingRequest, error: ClientError, now: float, out: Effects) -> None:
@@ -554,6 +557,13 @@ class Dispatcher:
 
     def _forget(self, request: PendingRequest) -> None:
         del self.in_flight[request.request_id]
+
+
+def _describe_no_leader(alive: int, voters: int, needed: int) -> str:
+    reachable = f"{alive} of {voters} replicas {'is' if alive == 1 else 'are'} reachable"
+    if alive >= needed:
+        return f"{reachable}, but no Raft leader is known"
+    return f"no quorum: {reachable} and {needed} {'is' if needed == 1 else 'are'} needed"
 
 
 def _unknown_outcome(cause: str, reason: str = "") -> RequestTimeout:
