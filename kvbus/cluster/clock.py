@@ -130,7 +130,11 @@ class ClusterClock:
         """
         queries, malformed = self._receive(tick)
         if tick.now >= self.poll_at or tick.links or self._samples:
+            had_agreed_time = self._has_agreed_time
             self._agree_on_time(tick.now)
+            if self._has_agreed_time and not had_agreed_time:
+                # The peers need this time before they coordinate the writes that this node may now forward.
+                self.poll_at = -inf
             self._log_wrong_clock(out)
         for peer, queried_at in queries:
             if self._links.reachable() >> peer & 1:
