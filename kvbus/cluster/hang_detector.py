@@ -46,7 +46,7 @@ class HangDetector:
     """Maintains ``Links.hung`` and ``Links.slow``. The probes are the queries of ``clock``.
 
     Attributes:
-        check_at: The time of the next check. The detector sets no timer, because an idle node steps for gossip.
+        check_at: The time of the next check. Healthy links need no timer, because an idle node steps for gossip.
     """
 
     def __init__(self, topology: Topology, links: Links, clock: ClusterClock) -> None:
@@ -75,6 +75,10 @@ class HangDetector:
             else:
                 out.trace("link_down", peer=self._topology.members[peer].name, reason="it has stopped responding")
         return tick.replace(links=tick.links + events) if events else tick
+
+    def keep_probing(self, out: Effects) -> None:
+        """Request a step for the next probes. Two nodes that consider each other hung exchange nothing else."""
+        out.wake(self._checked_at + _MAX_GAP_SECONDS)
 
     def _check(self, now: float, out: Effects) -> list[NodeIndex]:
         """Send the probes that are due, and return the peers that have just timed out."""
