@@ -8,6 +8,7 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.errors import ClientError
 from kvbus.sim.network import BadLine
 from tests.machine_steps import get, put
+from tests.sim.backups import back_up, fill
 from tests.sim.node_requests import ask, concurrently
 from tests.sim.watchers import read, start
 from tests.sim.worlds import settled_world
@@ -186,3 +187,14 @@ def test_clients_do_not_return_to_an_isolated_node_that_has_been_force_removed()
     world.client("n1").admin("leave", {"name": "n4", "lost": True})
     world.timeline.run(5)
     assert not failures(world, shells, put)
+
+
+@pytest.mark.parametrize("is_isolated", [False, True])
+def test_backup_leaves_an_owner_whose_disk_has_stalled(is_isolated):
+    world = cluster()
+    world.stall_disk("n1")
+    rows = fill(world, "default", 8)
+    if is_isolated:
+        world.partition("n1")
+        world.timeline.run(3)
+    assert back_up(world, allows_stale=is_isolated)[1] == {"default": rows}

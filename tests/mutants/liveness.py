@@ -1,0 +1,40 @@
+"""Mutants that stop serving while one member stays faulty. Only the liveness theme detects them."""
+
+from __future__ import annotations
+
+from kvbus.client.machine.node_selection import NodeLinks
+from kvbus.cluster.growth import keeps_quorums
+from kvbus.cluster.hang_detector import HangDetector
+from kvbus.cluster.readiness import Readiness
+from kvbus.torture.plan import LIVENESS
+from tests.mutants.planting import Mutant, replace_function, replace_method
+
+
+def trusts_open_connections() -> None:
+    """A link stays up for as long as its connection is open."""
+    replace_method(HangDetector, "step", lambda detector, tick, out: tick)
+
+
+def uses_faulty_nodes() -> None:
+    """A client keeps choosing a node that is hung or isolated."""
+    replace_method(NodeLinks, "set_faulty", lambda links, addresses: None)
+
+
+def grows_any_quorum() -> None:
+    """A partition gains a replica even if the working members cannot form the larger quorum."""
+    replace_function(keeps_quorums, lambda *arguments, **options: True)
+
+
+def starts_as_learner() -> None:
+    """The replicas of the first CP keyspace start as learners, so their first election needs all of them."""
+    replace_method(Readiness, "record_document", lambda *arguments: None)
+
+
+MUTANTS = [
+    Mutant("hung-link-stays-up", "nodes forward to a hung peer", trusts_open_connections, ("members",), theme=LIVENESS),
+    Mutant("faulty-node-chosen", "clients stay on a faulty node", uses_faulty_nodes, ("clients",), theme=LIVENESS),
+    Mutant("quorum-outgrows", "a quorum needs a failed member", grows_any_quorum, ("members",), theme=LIVENESS),
+    Mutant(
+        "new-replica-learns", "a new CP keyspace needs all members", starts_as_learner, ("members",), theme=LIVENESS
+    ),
+]
