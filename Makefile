@@ -49,12 +49,14 @@ test-data: $(TOOLS)
 	@$(BIN)/kvbus torture --mode ap --seeds 1-60 --seconds 4
 	@$(BIN)/kvbus torture --mode cp --seeds 1-40 --seconds 4
 	@$(BIN)/kvbus torture --theme swarm --seeds 1-30
+	@$(BIN)/kvbus torture --theme liveness --seeds 4,7,12,38,82
 
 # Some of the slow tests measure time, so they run alone.
 test-nightly: $(TOOLS)
 	@$(PYTEST) $(PARALLEL) --tier nightly
 	@$(PYTEST) -m slow
 	@$(BIN)/kvbus torture --theme swarm --seeds 31-60
+	@$(BIN)/kvbus torture --theme liveness --seeds 1-60
 
 test-all: test-data test-nightly
 

@@ -44,6 +44,8 @@ class KnownLimits:
         """Return whether a limit explains that an attempt has failed or was slow."""
         if attempt.end > self._blocked_at > attempt.start - GRACE_SECONDS:
             return True
+        if self._how == "slow_link" and not (attempt.error or attempt.node or self._is_marked_slow()):
+            return True
         # A watch delivers its changes in turn, so any partition can delay the others.
         if attempt.key and attempt.checker != "watches":
             return self._excuses_in(self._world.partition_of(attempt.keyspace, attempt.key), attempt)
@@ -65,6 +67,13 @@ class KnownLimits:
         """Return whether another member is still rebuilding, so that the victim may have a write's last replica."""
         return bool(self._rebuilding(self._world.timeline.now))
 
+    def has_slow_leader(self) -> bool:
+        """Return whether the victim is slow and has led a Raft group, which a backup then cannot pause in time."""
+        return self._how in ("slow_link", "slow_disk") and bool(self._led_at)
+
+    def _is_marked_slow(self) -> bool:
+        return bool(self._world.processes[self._victim].node.links.slow)
+
     def _excuses_in(self, partition: int, attempt: Attempt) -> bool:
         topology, is_cp = self._world.topology, self._is_cp(attempt.keyspace)
         replicas = set(map(self._world.name_of, (topology.raft_voters if is_cp else topology.owners)[partition]))
@@ -80,7 +89,7 @@ class KnownLimits:
             is_forwarded_put = attempt.op == "put" and attempt.node != "" and is_forwarded
             return self._how == "partly_connected" and is_forwarded_put and attempt.error == DEGRADED
         is_led = attempt.start < self._led_at.get(group, -inf) + _ELECTION_SECONDS
-        return group in self._unformed or (is_led and self._how in ("slow_link", "slow_disk") and not attempt.error)
+        return group in self._unformed or (is_led and self.has_slow_leader() and not attempt.error)
 
     def _poll(self) -> None:
         world, now = self._world, self._world.timeline.now

@@ -164,7 +164,9 @@ class LivenessScenario:
             if keyspaces[:-1]:
                 self._back_up(keyspaces[:-1], results)
 
-        options = BackupOptions(run_id=self._rng.randbytes(8), keyspaces=[keyspace])
+        options = BackupOptions(
+            run_id=self._rng.randbytes(8), keyspaces=[keyspace], each_group=self._limits.has_slow_leader()
+        )
         driver.run(Backup(options, lambda done, total: None).run(), finish)
 
     def _observe_service(self) -> list[Attempt]:
