@@ -31,7 +31,7 @@ def starts_as_learner() -> None:
 
 
 MUTANTS = [
-    Mutant("hung-link-stays-up", "nodes forward to a hung peer", trusts_open_connections, ("members",), theme=LIVENESS),
+    Mutant("hung-link-stays-up", "requests go to a hung node", trusts_open_connections, ("clients",), theme=LIVENESS),
     Mutant("faulty-node-chosen", "clients stay on a faulty node", uses_faulty_nodes, ("clients",), theme=LIVENESS),
     Mutant("quorum-outgrows", "a quorum needs a failed member", grows_any_quorum, ("members",), theme=LIVENESS),
     Mutant(

@@ -27,7 +27,7 @@ class KnownLimits:
         # The Raft groups that had acknowledged no write when a member of a new cluster failed.
         self._unformed: set[int] = set()
         # When the victim's event loop blocked, and when messages began to queue on its links.
-        self._blocked_at = self._saturated_at = inf
+        self.blocked_at = self._saturated_at = inf
         # When the victim last led each Raft group, and when each other member was last rebuilding its data directory.
         self._led_at: dict[int, float] = {}
         self._rebuilding_at: dict[str, float] = {}
@@ -42,7 +42,7 @@ class KnownLimits:
 
     def excuses(self, attempt: Attempt) -> bool:
         """Return whether a limit explains that an attempt has failed or was slow."""
-        if attempt.end > self._blocked_at > attempt.start - GRACE_SECONDS:
+        if attempt.end > self.blocked_at > attempt.start - GRACE_SECONDS:
             return True
         if self._how == "slow_link" and not (attempt.error or attempt.node or self._is_marked_slow()):
             return True
@@ -99,7 +99,7 @@ class KnownLimits:
             return
         victim = world.processes[self._victim]
         if victim.is_hung:
-            self._blocked_at = min(self._blocked_at, now - _POLL_SECONDS)
+            self.blocked_at = min(self.blocked_at, now - _POLL_SECONDS)
         if any(len(link.backlog) > 1 for link in victim.peers.values()):
             self._saturated_at = min(self._saturated_at, now)
         self._led_at |= {number: now for number, group in raft_groups_of(victim).items() if group.leader_state}

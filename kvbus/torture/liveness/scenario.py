@@ -12,7 +12,7 @@ from kvbus.backup.manifest import KeyspaceBackup
 from kvbus.backup.procedure import Backup, BackupOptions
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError
-from kvbus.sim.network import BadLine
+from kvbus.sim.network import BadLine, Direction
 from kvbus.sim.world import World
 from kvbus.switch.procedure import ModeSwitch, SwitchOptions
 from kvbus.testing.history import History
@@ -75,6 +75,8 @@ class LivenessScenario:
                 if self._victim not in self._world.members():
                     # The victim may still be running, and must not attract the clients again.
                     timeline.run(_PROMPT_SECONDS)
+                    if self._limits.blocked_at < inf:
+                        timeline.run(max(0.0, self._limits.blocked_at + GRACE_SECONDS - timeline.now))
                     attempts += self._clients.resume(2 * _PROMPT_SECONDS)
                     self._world.kill(self._victim)
                 if not is_second_loss:
@@ -112,7 +114,8 @@ class LivenessScenario:
         else:
             # The fault also affects the links to the nodes that join later.
             peers = [peer for peer in range(2 * len(self._plan.names())) if peer != me]
-        outbound, inbound = [(me, peer) for peer in peers], [(peer, me) for peer in peers]
+        outbound: list[Direction] = [(me, peer) for peer in peers]
+        inbound: list[Direction] = [(peer, me) for peer in peers]
 
         def apply(kind: str, **params: object) -> None:
             self._operator.apply(Fault(0.0, kind, {"node": self._victim, **params}))
