@@ -65,6 +65,7 @@ class NodeHealth:
 
     def subscribe(self, address: str, now: float) -> None:
         """Ask a node to report the next change of its links."""
+        self._reports.setdefault(address, _Report(0, 0, [], [], []))
         self._await_at[address] = self.due_at = now
         self.is_due = True
 
@@ -95,7 +96,7 @@ class NodeHealth:
                 self._reports[address] = report
                 self.subscribe(address, now)
                 for other, name in self._names().items():
-                    if name in report.hung:
+                    if self._accuses(report, other, name):
                         self.suspect(other, now)
             case _:
                 # The node is overloaded, for example. Its last report would become outdated.
@@ -107,7 +108,11 @@ class NodeHealth:
     def is_reported_as_hung(self, address: str) -> bool:
         """Return whether another node reports that ``address`` hangs."""
         name = self._names().get(address)
-        return any(name in report.hung for report in self._reports.values())
+        return any(self._accuses(report, address, name) for report in self._reports.values())
+
+    def _accuses(self, report: _Report, address: str, name: str | None) -> bool:
+        # No member reports on a node that has been removed, so such a node counts as hung if it is silent.
+        return name in report.hung or self._reports.get(address, report).removals < report.removals
 
     def due_requests(self, now: float) -> list[tuple[str, bytes]]:
         """Return the probes and subscriptions to send now, each with its address."""

@@ -179,10 +179,11 @@ def test_scan_does_not_wait_for_the_stalled_disk_of_its_coordinator():
     assert [entry.key for entry in client.scan()] == [b"key"]
 
 
-def test_clients_do_not_return_to_an_isolated_node_that_has_been_force_removed():
+@pytest.mark.parametrize("fault", ["partition", "stall_disk"])
+def test_clients_avoid_a_faulty_node_that_has_been_force_removed(fault):
     world = cluster(4)
     shells = routing_clients(world)
-    world.partition("n4")
+    getattr(world, fault)("n4")
     world.timeline.run(3)
     world.client("n1").admin("leave", {"name": "n4", "lost": True})
     world.timeline.run(5)

@@ -215,8 +215,10 @@ class Rebalancer:
         if (source := self._ownership.pending_takeovers[partition]) is not None:
             return bool(progress.complete_peers >> source & 1)
         others = self._topology.groups[self._topology.group_of[partition]].without(self._me)
-        # An added replica leaves all former owners in place, unlike the replacement of a lost one.
-        return others.mask == progress.former_owners and all(
+        # An added replica leaves all former owners in place, unlike the replacement of a lost one. A restart loses
+        # the list of former owners, but none can be missing if the cluster has never lost a member.
+        has_lost_members = self._topology.member_mask.bit_count() < len(self._topology.members)
+        return (others.mask == progress.former_owners or not has_lost_members) and all(
             (progress.complete_peers & owners).bit_count() >= majority(owners)
             for owners in (others.mask, others.dc_masks.get(self._links.dc) or others.mask)
         )
