@@ -147,7 +147,11 @@ def last_line(log: Path, start: int) -> str:
     """Return the last non-blank line of ``log`` after offset ``start``. Ignore the offset if the log was rotated."""
     try:
         with log.open("rb") as file:
-            file.seek(start if start <= file.seek(0, os.SEEK_END) else 0)
+            size = file.seek(0, os.SEEK_END)
+            if start and not size:
+                # The last line has caused the rotation.
+                return last_line(Path(f"{log}.old"), start)
+            file.seek(start if start <= size else 0)
             lines = file.read().decode(errors="replace").split("\n")
     except OSError:
         return ""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import runpy
+import sys
 
 from tests.tidy.tree import CHECKOUT
 
@@ -23,7 +24,7 @@ def test_kubernetes_and_docs_packages_are_locked_but_installed_separately() -> N
     tools, kubernetes, docs = (set(script["needed"](lock, pyproject, each)) for each in ("all", "kubernetes", "docs"))
     assert {"kubernetes", "kubernetes-validate"} <= kubernetes - tools
     assert {"zensical", "mkdocstrings-python"} <= docs - tools
-    assert tools | kubernetes | docs == set(lock)
+    assert set(lock) - tools - kubernetes - docs == ({"rocksdict"} if sys.version_info >= (3, 15) else set())
 
 
 def test_package_with_a_version_for_each_python_keeps_both_entries() -> None:

@@ -115,7 +115,7 @@ def test_dump_output_round_trips(key: bytes, versions: list[tuple[bytes, int | N
         ("nope", "not JSON"),
         ("[]", '{"key": "…", "value": …}'),
         ('{"key": "k"}', '{"key": "…", "value": …}'),
-        ('{"key": "k", "value": "1",}', "column 27"),
+        ('{"key": "k", "value": "1",x}', "column 27"),
         ('{"key": 1, "value": 2}', "key must be text"),
         ('{"key": "", "value": 2}', "at least one"),
         ('{"key": "\\ud800", "value": 2}', "surrogate"),
