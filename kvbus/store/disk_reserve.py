@@ -41,7 +41,8 @@ class WriteKind(Enum):
         REPLICATED_DATA: Such a write from another member.
         DELETE: A client's delete or touch.
         URGENT: Another member's write that lets this node free space, or for which a Raft group waits.
-        APPLY: The records of a committed touch. Later entries cannot be applied before it, so they need no space yet.
+        APPLY: The records of a committed touch. Later entries wait for it, so it may take their space, but only while
+            little else awaits a flush. Otherwise the memtable could outgrow the space for its flush.
     """
 
     NEW_DATA = 1, 1 / 4
@@ -135,8 +136,10 @@ class DiskReserve:
 
     def admit(self, size_bytes: int, kind: WriteKind = WriteKind.NEW_DATA) -> bool:
         """Return whether a write fits, and count it if it does. Coordinators, leaders and replicas all call this."""
-        pending_bytes = self.flush_bytes + (0 if kind is WriteKind.APPLY else self.unapplied_bytes)
-        needed_bytes = pending_bytes + (self._admitted_bytes + size_bytes) * _WRITE_FACTOR
+        pending_bytes = self.flush_bytes + self._admitted_bytes * _WRITE_FACTOR
+        if kind is not WriteKind.APPLY or pending_bytes > self.size_bytes * kind.value[1]:
+            pending_bytes += self.unapplied_bytes
+        needed_bytes = pending_bytes + size_bytes * _WRITE_FACTOR
         is_too_large = size_bytes and self.free_bytes - needed_bytes < self.size_bytes * kind.value[1]
         if self.size_bytes and (is_too_large or self.refuses(kind)):
             return False

@@ -357,3 +357,13 @@ def test_failed_writes_of_whole_files_leave_no_partial_file():
         with pytest.raises(OSError, match="No space"):
             write_file()
         assert disk.list() == []
+
+
+def test_run_of_touches_leaves_room_to_apply_and_flush_the_other_entries():
+    reserve, record_bytes, put_bytes = DiskReserve(), 7000, 38_000
+    reserve.update(244_000, 1_680_000)
+    reserve.flush_bytes, reserve.unapplied_bytes = 14_000, 3 * put_bytes
+    touches = sum(reserve.admit(record_bytes // 2, WriteKind.APPLY) for _ in range(20))
+    assert touches
+    # Each record is written to the log and then to a table.
+    assert reserve.flush_bytes + 2 * (touches * record_bytes + put_bytes) < reserve.free_bytes
