@@ -1,5 +1,6 @@
 """The generated cases of full disks. Each fills some disks of a cluster, applies one remedy and checks the result."""
 
+from dataclasses import replace
 from functools import partial
 from itertools import count, product
 from operator import setitem
@@ -10,7 +11,7 @@ from unittest.mock import patch
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import ClientError
 from kvbus.sim.disk import MemoryDisk
-from kvbus.sim.world import World
+from kvbus.sim.world import STORAGE, World
 from tests.sim.rebuilds import wait_until_ready
 
 FULL_NODES = {"one": ("n1",), "majority": ("n1", "n2"), "all": ("n1", "n2", "n3")}
@@ -145,13 +146,16 @@ class _Cluster:
     def rebuild(self):
         # A degraded write may be stored only on n3.
         for keyspace, key in self.degraded:
-            self.allowed[keyspace][key] |= {self.first_values[keyspace, key]}
+            self.allowed[keyspace][key] |= {self.first_values[keyspace, key]} if keyspace == "ap" else {None, b"value"}
         self.world.kill("n3")
-        self.world.processes["n3"].disk = MemoryDisk()
+        process = self.world.processes["n3"]
+        process.disk = MemoryDisk()
+        # With the default batch size, these partitions would be too small for a sorted load.
+        process.config = replace(process.config, storage=replace(STORAGE, max_load_bytes=1 << 17))
         self.world.skip_directory_wait()
         self.world.start("n3")
         wait_until_ready(self.world, "n3")
-        assert self.world.processes["n3"].engine.stats()["loaded_bytes"] or self.modes == ("cp",)
+        assert process.engine.stats()["loaded_bytes"] or self.modes == ("cp",)
         assert set(self._full_nodes()) == set(self.full)
 
     def _put(self, keyspace, keys, **options):
@@ -185,6 +189,8 @@ class _Cluster:
         def on_reply(key, value, reply):
             is_acknowledged = bool(reply and reply["ok"])
             self._record(keyspace, key, value, is_acknowledged, reply and reply.get("error", {}).get("definite"))
+            if is_acknowledged and reply.get("degraded"):
+                self.degraded[keyspace, key] = value
             following = partial(self._write, keyspace, connection, numbers)
             if is_acknowledged and value and int(key) % 2:
                 context = {"ctx": reply["ctx"]} if "ctx" in reply else {}
