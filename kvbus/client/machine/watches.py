@@ -62,7 +62,7 @@ _REPEAT_SECONDS = 0.02
 """The minimum interval between two requests for the topology."""
 _PAUSE_SECONDS = 0.1
 _AVOID_SECONDS = 2.0
-"""How long a watch avoids a failed node. This is also the longest backoff after repeated failures."""
+"""How long a watch avoids a failed node after its backoff. This is also the longest backoff after repeated failures."""
 _CONNECT_SECONDS = 0.3
 """How long a new client's watches wait for connections to the members before they use a relay."""
 _REUSE_SECONDS = 1.0
@@ -468,12 +468,12 @@ class Watches:
             running.watch.fail(error)
             return
         running.feeds.remove(feed)
-        running.error, running.avoided[name] = error, now + _AVOID_SECONDS
         # Back off, because every new feed reads all of its keys again.
         # A watch that is starting retries quickly, because its caller is waiting.
         is_repeated = running.watch.has_started and now - feed.started_at < _AVOID_SECONDS
         running.pause = min(2 * running.pause, _AVOID_SECONDS) if is_repeated else _PAUSE_SECONDS
         running.plan_at = running.plan_at or now + running.pause
+        running.error, running.avoided[name] = error, now + running.pause + _AVOID_SECONDS
 
 
 def _is_older(mode: str, one: bytes | None, other: bytes | None) -> bool:

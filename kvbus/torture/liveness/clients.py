@@ -27,7 +27,7 @@ _DEADLINE_MS = 5000
 DEGRADED = "degraded"
 PREFIX = b"item/"
 _ROUTING_CLIENTS = 3
-_DELIVERY_SECONDS = 0.5
+_CONNECT_SECONDS, _DELIVERY_SECONDS = 0.3, 0.5
 _LOCK_TTL_MS, _LOCK_INTERVAL_SECONDS = 10_000, 2.0
 
 
@@ -65,6 +65,7 @@ class Clients:
         self._rng = Random(f"liveness clients {plan.seed}")
         self._shells = [world.open_shell(routing="topology") for _ in range(_ROUTING_CLIENTS)]
         self._connections: dict[str, PlainClient] = {}
+        self._connected_at: dict[str, float] = {}
         self._attempts: list[Attempt] = []
         self._watched_at: dict[tuple[str, bytes | None], float] = {}
         self.recorder = Recorder({"seed": plan.seed, "mode": plan.mode, "theme": plan.theme})
@@ -116,6 +117,8 @@ class Clients:
         for name in nodes:
             if name not in self._connections:
                 self._connections[name] = self._world.open_plain_client(name)
+                self._connected_at[name] = now + _CONNECT_SECONDS
+        nodes = [name for name in nodes if now >= self._connected_at[name]]
         node = rng.choice(nodes) if nodes and rng.random() < 0.5 else ""
         finish = self._begin(op, keyspace, key, node)
         if not node:

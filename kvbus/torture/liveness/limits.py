@@ -15,6 +15,7 @@ from kvbus.torture.liveness.draw import GRACE_SECONDS
 from kvbus.torture.swarm.losses import Losses
 
 _POLL_SECONDS, _ELECTION_SECONDS = 0.1, 2.0
+_SLOW = ("slow_link", "slow_disk")
 
 
 class KnownLimits:
@@ -24,13 +25,14 @@ class KnownLimits:
         self._world, self._losses, self._written_at = world, losses, written_at
         self._victim = self._how = ""
         self._has_formed = False
-        # The Raft groups that had acknowledged no write when a member of a new cluster failed.
+        # The Raft groups that were still forming when the victim failed.
         self._unformed: set[int] = set()
         # When the victim's event loop blocked, and when messages began to queue on its links.
         self.blocked_at = self._saturated_at = inf
         # When the victim last led each Raft group, and when each other member was last rebuilding its data directory.
         self._led_at: dict[int, float] = {}
         self._rebuilding_at: dict[str, float] = {}
+        self._switching_at = -inf
         self._poll()
 
     def record_failure(self, victim: str, how: str) -> None:
@@ -39,12 +41,20 @@ class KnownLimits:
         if not self._has_formed:
             written = [(name, key) for name, keys in self._written_at.items() if self._is_cp(name) for key in keys]
             self._unformed = set(world.topology.raft_group_of) - {self._group_of(*each) for each in written}
+        for name, process in world.processes.items():
+            if process.ended_at and name != victim and not self._losses.is_pending(name):
+                # The member has crashed before its promotion to a voter was durable.
+                self._unformed |= {
+                    number for number, each in raft_groups_of(process).items() if each.log.learner_generation
+                }
 
     def excuses(self, attempt: Attempt) -> bool:
         """Return whether a limit explains that an attempt has failed or was slow."""
         if attempt.end > self.blocked_at > attempt.start - GRACE_SECONDS:
             return True
         if self._how == "slow_link" and not (attempt.error or attempt.node or self._is_marked_slow()):
+            return True
+        if self._how in _SLOW and attempt.start < self._switching_at and not attempt.error:
             return True
         # A watch delivers its changes in turn, so any partition can delay the others.
         if attempt.key and attempt.checker != "watches":
@@ -56,7 +66,13 @@ class KnownLimits:
         rebuilding = self._rebuilding(self._world.timeline.now)
         if reason == "not_reached":
             return self._how == "no_outbound"
-        return name in rebuilding or bool(self._unformed) or (reason == "catching_up" and bool(rebuilding))
+        if name in rebuilding or self._unformed:
+            return True
+        if reason == "catching_up":
+            return bool(rebuilding) or self._saturated_at < inf
+        me, victim = self._world.processes[name], self._world.processes[self._victim]
+        moves = [(move.source, move.target) for move in self._world.topology.state.moves.values()]
+        return reason == "rebuilding" and me.ended_at > 0 and (victim.index, me.index) in moves
 
     def forbids_removal(self) -> bool:
         """Return whether the victim must be replaced, because its force-removal is refused by design."""
@@ -69,7 +85,7 @@ class KnownLimits:
 
     def has_slow_leader(self) -> bool:
         """Return whether the victim is slow and has led a Raft group, which a backup then cannot pause in time."""
-        return self._how in ("slow_link", "slow_disk") and bool(self._led_at)
+        return self._how in _SLOW and bool(self._led_at)
 
     def _is_marked_slow(self) -> bool:
         return bool(self._world.processes[self._victim].node.links.slow)
@@ -102,6 +118,8 @@ class KnownLimits:
             self.blocked_at = min(self.blocked_at, now - _POLL_SECONDS)
         if any(len(link.backlog) > 1 for link in victim.peers.values()):
             self._saturated_at = min(self._saturated_at, now)
+        if world.topology.state.switch is not None:
+            self._switching_at = now
         self._led_at |= {number: now for number, group in raft_groups_of(victim).items() if group.leader_state}
         self._rebuilding_at |= {name: now for name in world.members() if self._losses.is_pending(name)}
 

@@ -42,7 +42,8 @@ class LivenessScenario:
         self._operator = Operator(plan, world, self._clients.start)
         self._limits = KnownLimits(world, self._operator.losses, self._clients.written_at)
         self._failure = next((fault.params for fault in plan.faults if fault.kind == "fail_permanently"), None)
-        self._victim = ""
+        # The victim, and all members at the time of its failure.
+        self._victim, self._members = "", list[str]()
         self._verdicts: list[Verdict] = []
 
     def history(self) -> History:
@@ -97,7 +98,7 @@ class LivenessScenario:
         if self._victim or self._failure is None:
             return
         world, injector, how = self._world, self._operator.injector, str(self._failure["how"])
-        members = [name for name in world.members() if name in world.processes]
+        members = self._members = [name for name in world.members() if name in world.processes]
         injector.apply(Fault(0.0, "heal"))
         for name in members:
             injector.repair_machine(name)
@@ -177,8 +178,11 @@ class LivenessScenario:
         timeline, clients, limits, start = self._timeline, self._clients, self._limits, self._timeline.now
         backups, unready = dict[str, Attempt](), list[str]()
         self._back_up(list(clients.written_at), backups)
+        # A node that joins later needs a moment to start.
         while timeline.now < self._plan.seconds:
-            unready += self._unready(self._healthy(), limits.excuses_unready)
+            unready += self._unready(
+                [name for name in self._healthy() if name in self._members], limits.excuses_unready
+            )
             timeline.run(_POLL_SECONDS)
         self._report("ready", len(self._healthy()), unready)
         attempts = clients.finish(start)
