@@ -97,6 +97,9 @@ class NodeHealth:
                 self.subscribe(address, now)
                 for other, name in self._names().items():
                     if self._accuses(report, other, name):
+                        if name not in report.hung and other not in self.suspects:
+                            # A healthy node is about to report the removal too, so its silence counts from now.
+                            self.heard_at[other] = now
                         self.suspect(other, now)
             case _:
                 # The node is overloaded, for example. Its last report would become outdated.

@@ -354,6 +354,10 @@ class Watches:
         running.plan_at = None
         for source in sources:
             name = source.member.name
+            if name in self._leave_at:
+                # Try again when a better node is no longer avoided.
+                ends = [end for each, end in running.avoided.items() if end > now and each not in self._leave_at]
+                self._leave_at[name] = min([self._leave_at[name], *ends])
             address = connected.get(name) or connected[relays[0]]
             feed = _Feed(running, source, address, is_relayed=name not in connected, now=now)
             delivers = watch.is_initial or not running.synced_partitions.isdisjoint(source.partitions)

@@ -54,7 +54,7 @@ class KnownLimits:
             return True
         if self._how == "slow_link" and not (attempt.error or attempt.node or self._is_marked_slow()):
             return True
-        if self._how in _SLOW and attempt.start < self._switching_at and not attempt.error:
+        if self._how in (*_SLOW, "narrow_link") and attempt.start < self._switching_at and not attempt.error:
             return True
         # A watch delivers its changes in turn, so any partition can delay the others.
         if attempt.key and attempt.checker != "watches":
