@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvbus.core.metrics import Metrics
 from kvbus.core.pacing import Pacer
 from kvbus.runtime.disk import os_disk
 from kvbus.runtime.driver import Driver
@@ -30,7 +31,7 @@ class WritingNode:
 
     def __init__(self, engine):
         self.modes, self.engine, self.persisted, self.errors = {}, engine, 0, []
-        self.changed, self.pacer = asyncio.Event(), Pacer()
+        self.changed, self.pacer, self.metrics = asyncio.Event(), Pacer(), Metrics()
 
     def step(self, tick, out):
         for job in tick.jobs:

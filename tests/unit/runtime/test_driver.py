@@ -10,6 +10,7 @@ from time import sleep
 from types import SimpleNamespace
 from typing import cast
 
+from kvbus.core.metrics import Metrics
 from kvbus.core.tick import Tick
 from kvbus.node.machine import Node
 from kvbus.ports.engine import Engine
@@ -72,7 +73,7 @@ def readable() -> Iterator[int]:
 async def _rounds_between_turns(transport: EndlessTransport) -> list[int]:
     """Run the driver for some loop iterations and return the number of rounds that it made in each."""
     driver = Driver(
-        cast("Node", SimpleNamespace(modes={})),
+        cast("Node", SimpleNamespace(modes={}, metrics=Metrics())),
         cast("ZmqTransport", transport),
         cast("Engine", IdleEngine()),
         trace=lambda event, fields: None,

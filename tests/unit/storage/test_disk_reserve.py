@@ -233,7 +233,7 @@ def test_drop_is_accepted_within_the_reserve_after_a_write_found_no_space():
 
 
 def test_flush_that_cannot_be_installed_pins_no_table_until_a_garbage_collection(monkeypatch):
-    def fail(*_):
+    def fail(*_, **options):
         raise OSError(ENOSPC, "No space left on device")
 
     disk, clock = MemoryDisk(), Clock()
