@@ -11,13 +11,11 @@ import asyncio
 import sys
 from random import randrange
 from time import perf_counter
-from typing import cast
 
 from benchmarks.harness.event_loop import run
 from benchmarks.harness.measurement import KEYS, VALUE_BYTES, WARMUP_SECONDS, BenchmarkError, Sample
 from benchmarks.loads.command_loop import Request, number, serve_requests
 from kvbus import AsyncClient
-from kvbus.client.replies import PutReply
 from kvbus.errors import ClientError
 
 _VALUE = b"v" * VALUE_BYTES
@@ -44,7 +42,7 @@ class TagsLoad:
         keys = [*(key for pair in self._pairs for key in pair), *self._orders]
         items = dict.fromkeys(keys, _VALUE)
         replies = await self._client.put_many(items, raise_on_error=True, deadline_ms=_FILL_DEADLINE_MS)
-        for key, reply in zip(keys, cast("list[PutReply]", replies), strict=True):
+        for key, reply in zip(keys, replies, strict=True):
             self._revisions[key] = reply.rev or 0
 
     async def measure(self, op: str, outstanding: int, seconds: float) -> Sample:

@@ -30,7 +30,8 @@ from tests.tidy.tree import CHECKOUT
 
 pytestmark = pytest.mark.timeout(300)
 
-LATEST_RELEASE = "d7f1b7ea"
+LATEST_RELEASE = "48741ce0"
+WITHOUT_SORTED_LOADS = "d7f1b7ea"
 WITHOUT_FRAGMENTS = "ae043fd9"
 WITHOUT_SWITCHES = "11d66297"
 PREVIOUS = "6b94003"
@@ -72,8 +73,8 @@ def sees_all_members(cluster, name):
 
 
 def is_upgraded(cluster, name):
-    """Earlier releases have no sorted loads."""
-    return "engine_loaded_bytes" in stats(cluster, name)
+    """Earlier releases do not report the fsync in flight."""
+    return "fsync_wait_seconds" in stats(cluster, name)
 
 
 def upgrade(cluster, name, *, empty=False):
@@ -143,7 +144,10 @@ def upgrade_all(cluster):
     "release",
     [
         pytest.param(LATEST_RELEASE, marks=pytest.mark.slow),
-        *(pytest.param(each, marks=pytest.mark.long) for each in (WITHOUT_FRAGMENTS, WITHOUT_SWITCHES, PREVIOUS)),
+        *(
+            pytest.param(each, marks=pytest.mark.long)
+            for each in (WITHOUT_SORTED_LOADS, WITHOUT_FRAGMENTS, WITHOUT_SWITCHES, PREVIOUS)
+        ),
     ],
 )
 def test_no_operation_fails_during_a_rolling_upgrade(tmp_path, release):
