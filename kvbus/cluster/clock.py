@@ -36,6 +36,7 @@ _ADJUSTMENT_MS = 1000
 _SAMPLE_SECONDS = 1.0
 """How long after its query a sample counts. This also limits the round-trip time, and so the error of a sample."""
 _POLL_SECONDS, _FAST_POLL_SECONDS = 5.0, 1.0
+_DISPUTE_MS = 1_800_000
 _QUERIES_PER_SECOND = 2
 """The average rate that a node with a correct clock does not exceed, however large the cluster is."""
 
@@ -76,6 +77,7 @@ class ClusterClock:
         # A sample from before the last jump of this node's clock does not count. Otherwise two clocks that were wrong
         # one after the other could form a majority.
         self._jumped_at = -inf
+        self._sampled_spread_ms = 0.0
         self._samples: dict[NodeIndex, _Sample] = {}
         self._has_agreed_time = self._has_older_members = self._has_logged_wrong_clock = False
         # If the clocks of a majority have been sampled and disagree, the offset of the latest time that all of them
@@ -99,6 +101,11 @@ class ClusterClock:
     def awaits_samples(self) -> bool:
         """Whether the time is unconfirmed, and too few members have responded to tell if it can be confirmed."""
         return not self.is_confirmed and self._lower_bound_offset_ms is None and bool(self._peer_features())
+
+    @property
+    def is_disputed(self) -> bool:
+        """Whether the time is unconfirmed, and the clocks that were sampled last differ by half an hour or more."""
+        return self._sampled_spread_ms >= _DISPUTE_MS and not self.is_confirmed
 
     def confirmed_ms(self, time_ms: int) -> int:
         """Return the latest time that has certainly passed when this node's time is ``time_ms``, or 0 if none has."""
@@ -182,6 +189,8 @@ class ClusterClock:
         }
         needed = majority(living)
         offsets = sorted([self._wall_offset_ms, *(sample.wall_offset_ms for sample in self._samples.values())])
+        if self._samples:
+            self._sampled_spread_ms = offsets[-1] - offsets[0]
         groups = [offsets[first : first + needed] for first in range(len(offsets) - needed + 1)]
         if agreeing := [group for group in groups if group[-1] - group[0] <= TOLERANCE_MS]:
             includes_local_clock = any(self._wall_offset_ms in group for group in agreeing)

@@ -333,6 +333,9 @@ def assemble(
     def confirmed_ms(time_ms: int) -> int:
         return time_ms if clock is None else clock.confirmed_ms(time_ms)
 
+    def is_time_disputed() -> bool:
+        return clock is not None and clock.is_disputed
+
     def take_shutdown_state(mode: str) -> bytes:
         return (shutdown_states or {}).pop(mode, b"")
 
@@ -342,6 +345,7 @@ def assemble(
         all_support=all_support,
         peer_supports=peer_supports,
         confirmed_ms=confirmed_ms,
+        is_time_disputed=is_time_disputed,
         take_shutdown_state=take_shutdown_state,
     )
     registry = ModeRegistry(context, keyspaces, find_mode, readiness, installed_modes())

@@ -70,6 +70,7 @@ class Replicas:
         self._me = context.me
         self.engine = context.engine
         self._links = context.links
+        self.is_time_disputed = context.is_time_disputed
         # The output of all groups, which accumulates until the end of the step.
         self.output = Output()
         self._outbox = Outbox(context.engine, context.topology, context.links)

@@ -173,6 +173,22 @@ def test_members_that_disagree_after_a_restart_destroy_nothing():
     assert [count(world, "n1", keyspace) for keyspace in ("default", "cp")] == [40, 40]
 
 
+@pytest.mark.parametrize("by_ms", [YEAR_MS, -YEAR_MS])
+def test_id_counts_once_although_the_leader_had_a_wrong_time(by_ms):
+    world = cluster(2)
+    jump(world, "n1", by_ms)
+    restart(world, "n1", "n2")
+    world.timeline.run(6)
+    for key in KEYS[:6]:
+        ask(world, "n2", "incr", ks="cp", key=key, once=b"id")
+        ask(world, "n2", "txn", ks="cp", put=[[key + b"t", b"v"]], once=b"id")
+        assert ask(world, "n2", "incr", ks="cp", key=b"without an id")["ok"]
+    assert count(world, "n2", "cp", [key + b"t" for key in KEYS[:6]]) == 0
+    jump(world, "n1", -by_ms)
+    world.timeline.run(3)
+    assert [ask(world, "n2", "incr", ks="cp", key=key, once=b"id")["number"] for key in KEYS[:6]] == [1] * 6
+
+
 def test_members_that_disagree_by_seconds_still_expire_keys():
     world = cluster(2)
     jump(world, "n1", 5000)

@@ -441,8 +441,8 @@ class Dispatcher:
 
     def _append(self, group: Group, requests: Sequence[PendingRequest], now: float, out: Effects) -> None:
         try:
-            if self._replicas.confirmed_ms < self._replicas.wall_ms:
-                requests = self._reject_unconfirmed_expiries(group, requests, now, out)
+            if self._replicas.confirmed_ms < self._replicas.wall_ms or self._replicas.is_time_disputed():
+                requests = self._reject_time_dependent(group, requests, now, out)
                 if not requests:
                     return
             entries, proposals = self._builder.build(requests, group, self._replicas.wall_ms)
@@ -469,10 +469,12 @@ class Dispatcher:
         for request in requests:
             request.phase = Phase.PROPOSED
 
-    def _reject_unconfirmed_expiries(
+    def _reject_time_dependent(
         self, group: Group, requests: Sequence[PendingRequest], now: float, out: Effects
     ) -> list[PendingRequest]:
-        """Fail the writes that depend on an unconfirmed expiry, and return the others.
+        """Fail the writes that depend on an unconfirmed expiry or a disputed time, and return the others.
+
+        A receipt is stored under the current hour, so a leader with a wrong time would apply an id a second time.
 
         Raises:
             CorruptionError: A record is corrupt. No write has been failed.
@@ -486,6 +488,9 @@ class Dispatcher:
         ]
         for request in rejected:
             self._fail(request, _unconfirmed_expiry(), now, out)
+        for request in requests if self._replicas.is_time_disputed() else ():
+            if request.request_id in self.in_flight and _has_id(request.group_request):
+                self._fail(request, _unconfirmed_time("the request has an idempotency id"), now, out)
         return [request for request in requests if request.request_id in self.in_flight]
 
     def _redirect(self, request: PendingRequest, leader: NodeIndex | None, now: float, out: Effects) -> None:
@@ -575,8 +580,19 @@ def _reads_records(request: GroupRequest) -> bool:
     return request.kind != "put" or any(request.expected)
 
 
+def _has_id(request: GroupRequest) -> bool:
+    """Return whether a write has an idempotency id."""
+    if request.kind == "txn":
+        return request.values[-1] is not None
+    return request.kind in ("incr", "update") and any(each is not None for each in request.expected)
+
+
 def _unconfirmed_expiry() -> NoQuorum:
+    return _unconfirmed_time("a key looks expired")
+
+
+def _unconfirmed_time(reason: str) -> NoQuorum:
     return NoQuorum(
-        "a key looks expired, but no majority of the members agrees on the time; the request was not applied; "
+        f"{reason}, but no majority of the members agrees on the time; the request was not applied; "
         "correct the clocks, or start the members that are down"
     )
