@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from math import inf
 
+from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.sim.world import World
 from kvbus.torture.checks.raft_invariants import raft_groups_of
 from kvbus.torture.liveness.clients import DEGRADED, Attempt
@@ -32,7 +33,9 @@ class KnownLimits:
         # When the victim last led each Raft group, and when each other member was last rebuilding its data directory.
         self._led_at: dict[int, float] = {}
         self._rebuilding_at: dict[str, float] = {}
-        self._switching_at = -inf
+        # When a switch was last in progress, and when one of the members that were not leaving was force-removed.
+        self._switching_at = self._removed_at = -inf
+        self._staying: set[str] = set()
         self._poll()
 
     def record_failure(self, victim: str, how: str) -> None:
@@ -50,7 +53,7 @@ class KnownLimits:
 
     def excuses(self, attempt: Attempt) -> bool:
         """Return whether a limit explains that an attempt has failed or was slow."""
-        if attempt.end > self.blocked_at > attempt.start - GRACE_SECONDS:
+        if any(attempt.end > at > attempt.start - GRACE_SECONDS for at in (self.blocked_at, self._removed_at)):
             return True
         if self._how == "slow_link" and not (attempt.error or attempt.node or self._is_marked_slow()):
             return True
@@ -101,6 +104,11 @@ class KnownLimits:
             return False
         if 2 * len(replicas - self._rebuilding(attempt.start) - {self._victim}) <= len(replicas):
             return True
+        if not is_cp and attempt.op == "backup":
+            # The victim and the removed members may have formed a write quorum on their own.
+            w = self._world.keyspace(attempt.keyspace).w
+            removed = len(topology.members) - topology.member_mask.bit_count()
+            return isinstance(w, int) and w <= 1 + min(removed, total_replicas(topology.replicas) - len(replicas))
         if not is_cp:
             is_forwarded_put = attempt.op == "put" and attempt.node != "" and is_forwarded
             return self._how == "partly_connected" and is_forwarded_put and attempt.error == DEGRADED
@@ -120,6 +128,9 @@ class KnownLimits:
             self._saturated_at = min(self._saturated_at, now)
         if world.topology.state.switch is not None:
             self._switching_at = now
+        if self._staying.difference(world.members()):
+            self._removed_at = now - _POLL_SECONDS
+        self._staying = set(world.members()).difference(world.leaving())
         self._led_at |= {number: now for number, group in raft_groups_of(victim).items() if group.leader_state}
         self._rebuilding_at |= {name: now for name in world.members() if self._losses.is_pending(name)}
 

@@ -199,3 +199,18 @@ def test_backup_leaves_an_owner_whose_disk_has_stalled(is_isolated):
         world.partition("n1")
         world.timeline.run(3)
     assert back_up(world, allows_stale=is_isolated)[1] == {"default": rows}
+
+
+def test_added_replica_that_restarts_does_not_wait_for_a_dead_owner():
+    keyspaces = {"default": Keyspace(name="default", r="quorum", w="quorum")}
+    world = settled_world(4, seed=1, partitions=1, keyspaces=keyspaces)
+    world.client().put(b"key", b"value")
+    owners = world.owners("default", b"key")
+    (added,) = set(world.names) - set(owners)
+    world.change_members("admin.replicas", {"replicas": 4})
+    world.timeline.run(20, until=lambda: bool(world.processes[added].topology.state.moves))
+    world.kill(owners[0])
+    world.kill(added)
+    world.start(added)
+    world.timeline.run(8)
+    assert world.client(owners[1]).get(b"key", cl="quorum").value == b"value"
