@@ -33,6 +33,7 @@ from kvbus.errors import (
     Unsupported,
 )
 from kvbus.node.watch.waiting import PartitionPrefixes, WaitingWatches, Watch, partition_mask
+from kvbus.ports.background_sync import BackgroundSync
 from kvbus.ports.engine import Engine
 from kvbus.store.disk_reserve import WriteKind, reserve_of
 
@@ -41,6 +42,9 @@ _NO_LEADER = "this node knows no leader for some partitions and may miss changes
 _PAGE_KEYS = 1000
 _LEADER_CHECK_SECONDS = 2.0
 """The interval between leader checks. A watch fails if its partitions lack a leader at two consecutive checks."""
+_STALLED = "this node's disk is stalled, so it may miss changes; try another node"
+_STALL_SECONDS = 2.0
+"""Watches of Raft groups fail after an fsync of this duration, because a leader stops sending to such a follower."""
 _IDLE_SECONDS = 60.0
 """The node stops recording changes after this long without a watch request."""
 
@@ -80,6 +84,9 @@ class WatchHandler:
         # No change up to this sequence number concerns a waiting watch.
         self._checked_up_to: int = 0
         self._leader_check_at = 0.0
+        self._background_sync = engine if isinstance(engine, BackgroundSync) else None
+        # The durable LSN at the latest step, and when the fsync in flight counts as stalled.
+        self._durable_lsn, self._stalled_at = engine.durable_lsn, inf
         # The generation of each switched keyspace, and the first sequence number that this node issued for it.
         self._switched_at: dict[str, tuple[int, int]] = {}
         # When the recording of changes stops, and the time of the next timeout or periodic check.
@@ -158,6 +165,9 @@ class WatchHandler:
         if waiting and tick.now >= self._leader_check_at:
             self._leader_check_at = tick.now + _LEADER_CHECK_SECONDS
             self._fail_leaderless(out)
+        if waiting.needing_leader and self._is_stalled(tick.now):
+            for watch in [each for each in waiting.all() if self._capabilities[each.keyspace.mode].uses_raft_groups]:
+                self._fail(watch, NoQuorum(_STALLED), out)
         if waiting and (error := self._unavailable_error(is_stopping)):
             for watch in waiting.all():
                 self._fail(watch, error, out)
@@ -176,6 +186,14 @@ class WatchHandler:
             self._idle_at = self._wake_at = inf
         if self._wake_at < inf:
             out.wake(self._wake_at)
+
+    def _is_stalled(self, now: float) -> bool:
+        is_syncing = self._background_sync is not None and self._background_sync.is_syncing
+        if is_syncing and self._engine.durable_lsn == self._durable_lsn:
+            self._stalled_at = min(self._stalled_at, now + _STALL_SECONDS)
+        else:
+            self._durable_lsn, self._stalled_at = self._engine.durable_lsn, inf
+        return now >= self._stalled_at
 
     def _unavailable_error(self, is_stopping: bool) -> ClientError | None:
         """Return an error if this node may miss changes, and None otherwise."""

@@ -214,3 +214,20 @@ def test_added_replica_that_restarts_does_not_wait_for_a_dead_owner():
     world.start(added)
     world.timeline.run(8)
     assert world.client(owners[1]).get(b"key", cl="quorum").value == b"value"
+
+
+def test_cp_watch_leaves_a_node_whose_disk_has_stalled():
+    world = cluster(mode="cp", run_seconds=8)
+    watch = start(world.open_shell(routing="topology"))
+    world.timeline.run(1)
+    world.stall_disk("n1")
+    client = world.client("n2")
+    client.put_many(dict.fromkeys(KEYS, b"old"))
+    # A new leader sends no further entries until the follower has acknowledged its first ones.
+    world.hang("n1")
+    world.timeline.run(1.9)
+    world.resume("n1")
+    world.timeline.run(5)
+    client.put_many(dict.fromkeys(KEYS, b"new"))
+    world.timeline.run(1)
+    assert dict(read(watch)) == dict.fromkeys(KEYS, b"new")
