@@ -32,19 +32,20 @@ class Report(NamedTuple):
     """A member's report on its replicas under the topology of ``epoch``.
 
     The report says whether the member's AP replicas are being rebuilt and whether its disk is full. It also gives the
-    state of the member's replica in each Raft group.
+    state of the member's replica in each Raft group, and the members that it cannot reach.
     """
 
     epoch: int
     is_rebuilding: bool
     groups: Mapping[int, ReplicaState]
     is_full: bool = False
+    unreachable: NodeMask = 0
 
     def encode(self, query_id: int) -> bytes:
         """Return the frame that answers the query with the id ``query_id``."""
         groups = [[group_number, *state] for group_number, state in self.groups.items()]
         fields = {"id": query_id, "epoch": self.epoch, "rebuilding": self.is_rebuilding, "groups": groups}
-        return bytes([REPORT]) + json.dumps({**fields, "full": self.is_full}).encode()
+        return bytes([REPORT]) + json.dumps({**fields, "full": self.is_full, "unreachable": self.unreachable}).encode()
 
 
 def query_frame(query_id: int) -> bytes:
@@ -60,7 +61,13 @@ def decode_report(frame: bytes) -> tuple[int, Report]:
     """
     fields = json.loads(frame[1:])
     groups = {int(group_number): ReplicaState(*map(int, state)) for group_number, *state in fields["groups"]}
-    return int(fields["id"]), Report(int(fields["epoch"]), bool(fields["rebuilding"]), groups, bool(fields.get("full")))
+    return int(fields["id"]), Report(
+        int(fields["epoch"]),
+        bool(fields["rebuilding"]),
+        groups,
+        bool(fields.get("full")),
+        int(fields.get("unreachable", 0)),
+    )
 
 
 def local_report(epoch: int, modes: Mapping[str, Mode], *, is_full: bool = False) -> Report:

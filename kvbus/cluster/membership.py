@@ -358,6 +358,7 @@ class Membership:
             elif frame[0] == QUERY:
                 is_full = self._engine.read_only or self._reserve.is_reached or self._reserve.is_exhausted
                 report = local_report(self._topology.epoch, self._modes, is_full=is_full)
+                report = report._replace(unreachable=self._topology.member_mask & ~self._links.reachable())
                 self._send(out, peer, report.encode(int(json.loads(frame[1:]))))
             elif frame[0] == REPORT:
                 query_id, report = decode_report(frame)

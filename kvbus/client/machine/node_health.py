@@ -98,7 +98,7 @@ class NodeHealth:
                 for other, name in self._names().items():
                     if self._accuses(report, other, name):
                         if name not in report.hung and other not in self.suspects:
-                            # A healthy node is about to report the removal too, so its silence counts from now.
+                            # The node may be healthy and idle, so its silence counts from now.
                             self.heard_at[other] = now
                         self.suspect(other, now)
             case _:
@@ -115,7 +115,9 @@ class NodeHealth:
 
     def _accuses(self, report: _Report, address: str, name: str | None) -> bool:
         # No member reports on a node that has been removed, so such a node counts as hung if it is silent.
-        return name in report.hung or self._reports.get(address, report).removals < report.removals
+        is_outdated = self._reports.get(address, report).removals < report.removals
+        # A member that has restarted cannot connect to a hung node, and reports it only as unreachable.
+        return name in report.hung or is_outdated or report.unreachable == [name]
 
     def due_requests(self, now: float) -> list[tuple[str, bytes]]:
         """Return the probes and subscriptions to send now, each with its address."""

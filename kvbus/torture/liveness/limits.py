@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from math import inf
 
+from kvbus.consensus.group import Role
 from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.sim.world import World
 from kvbus.torture.checks.raft_invariants import raft_groups_of
@@ -30,7 +31,7 @@ class KnownLimits:
         self._unformed: set[int] = set()
         # When the victim's event loop blocked, and when messages began to queue on its links.
         self.blocked_at = self._saturated_at = inf
-        # When the victim last led each Raft group, and when each other member was last rebuilding its data directory.
+        # When the victim last led or tried to lead each Raft group, and when each other member was last rebuilding.
         self._led_at: dict[int, float] = {}
         self._rebuilding_at: dict[str, float] = {}
         # When a switch was last in progress, and when one of the members that were not leaving was force-removed.
@@ -131,7 +132,9 @@ class KnownLimits:
         if self._staying.difference(world.members()):
             self._removed_at = now - _POLL_SECONDS
         self._staying = set(world.members()).difference(world.leaving())
-        self._led_at |= {number: now for number, group in raft_groups_of(victim).items() if group.leader_state}
+        self._led_at |= {
+            number: now for number, group in raft_groups_of(victim).items() if group.role is not Role.FOLLOWER
+        }
         self._rebuilding_at |= {name: now for name in world.members() if self._losses.is_pending(name)}
 
     def _rebuilding(self, since: float) -> set[str]:

@@ -231,3 +231,14 @@ def test_cp_watch_leaves_a_node_whose_disk_has_stalled():
     client.put_many(dict.fromkeys(KEYS, b"new"))
     world.timeline.run(1)
     assert dict(read(watch)) == dict.fromkeys(KEYS, b"new")
+
+
+def test_clients_avoid_a_hung_node_whose_peers_have_restarted():
+    world = cluster()
+    shells = routing_clients(world)
+    world.hang("n3")
+    for name in ("n1", "n2"):
+        world.kill(name)
+        world.start(name)
+    world.timeline.run(5)
+    assert not failures(world, shells, put)
