@@ -221,7 +221,9 @@ class LivenessScenario:
                 return ""
         return refusal
 
-    def _unready(self, names: list[str], is_excused: Callable[[str, str], bool] = lambda *_: False) -> list[str]:
+    def _unready(
+        self, names: list[str], is_excused: Callable[[str, str], bool] = lambda name, reason: False
+    ) -> list[str]:
         return [
             f"{name} is not ready at {self._timeline.now:.3f} s: {reason}"
             for name in names
