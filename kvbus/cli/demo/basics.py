@@ -16,7 +16,7 @@ from kvbus.cli.data.keys import clock_text
 from kvbus.cli.demo.availability import KEYSPACES, AvailabilityTable
 from kvbus.cli.demo.dataset import records
 from kvbus.cli.demo.results import DemoFailed, Measurement, check
-from kvbus.client import Client, GetReply
+from kvbus.client import Client
 from kvbus.errors import ClientError
 from kvbus.local.temporary import TemporaryCluster
 from kvbus.plugins import token_clock
@@ -44,7 +44,7 @@ def load_and_verify(cluster: TemporaryCluster, console: Console) -> list[Measure
             for (key, value), reply in zip(
                 chunk, reader.get_many([key for key, _ in chunk], raise_on_error=True), strict=True
             ):
-                check(isinstance(reply, GetReply) and reply.values == [value], f"{key!r} is read back unchanged")
+                check(reply.values == [value], f"{key!r} is read back unchanged")
             progress.advance(task, len(chunk))
         reading = perf_counter() - started_at
     console.print("   all records were read back unchanged\n")
@@ -123,12 +123,12 @@ def restart_node(cluster: TemporaryCluster, console: Console) -> list[Measuremen
         for (key, value), reply in zip(
             sample, client.get_many([key for key, _ in sample], raise_on_error=True), strict=True
         ):
-            check(isinstance(reply, GetReply) and reply.values == [value], f"{key!r} can be read through n3")
+            check(reply.values == [value], f"{key!r} can be read through n3")
         missed = client.get_many(
             [f"while-dead-{number}".encode() for number in range(_WHILE_DEAD // 2)], raise_on_error=True
         )
         check(
-            all(isinstance(each, GetReply) and each.values for each in missed),
+            all(each.values for each in missed),
             "reads through n3 return the writes that it missed",
         )
     console.print(
@@ -146,7 +146,7 @@ def _probe_with_node_down(cluster: TemporaryCluster, availability: AvailabilityT
     started_at = perf_counter()
     with cluster.cluster_client(keyspace=KEYSPACES["CP"]) as client:
         replies = client.get_many([b"%d" % number for number in range(500)], raise_on_error=True)
-        check(all(isinstance(each, GetReply) for each in replies), "every partition of the CP keyspace answers")
+        check(len(replies) == 500, "every partition of the CP keyspace answers")
     elected = perf_counter() - started_at
     for mode, keyspace in KEYSPACES.items():
         with cluster.cluster_client(keyspace=keyspace) as client:

@@ -7,7 +7,7 @@ from threading import Event, Thread
 from time import monotonic
 
 from kvbus.cli.demo.results import check
-from kvbus.client import Client, GetReply
+from kvbus.client import Client
 
 _CLIENTS = 4
 _BATCH = 5
@@ -74,4 +74,4 @@ class Traffic:
 
 def _read(client: Client, expected: dict[bytes, bytes]) -> None:
     for (key, value), reply in zip(expected.items(), client.get_many(list(expected), raise_on_error=True), strict=True):
-        check(isinstance(reply, GetReply) and reply.values == [value], f"{key!r} has the latest value")
+        check(reply.values == [value], f"{key!r} has the latest value")
