@@ -27,6 +27,8 @@ _PROBES_PER_SECOND = 4
 """The average rate of probes on healthy links, which does not grow with the cluster."""
 _LATE_PROBES = 3
 """A peer is slow after this many consecutive probes that it did not answer before the next check."""
+_SLOW_SECONDS = 3.0
+"""A peer stays slow for this long, because a saturated link drains as soon as requests avoid it."""
 _MAX_PAUSE_SECONDS, _PAUSE_MEMORY_SECONDS = 8.0, 60.0
 """A peer that has recovered from a short pause is allowed that much more time for a while, so a link does not flap."""
 
@@ -40,6 +42,7 @@ class _Peer:
     paused_at: float = 0.0
     probed_at: float = -inf
     late_probes: int = 0
+    slow_until: float = -inf
 
 
 class HangDetector:
@@ -89,6 +92,8 @@ class HangDetector:
         for peer, state in self._peers.items():
             state.late_probes = state.late_probes + 1 if peer in self._unanswered else 0
             if state.late_probes >= _LATE_PROBES:
+                state.slow_until = now + _SLOW_SECONDS
+            if now < state.slow_until:
                 links.slow |= links.reachable() & 1 << peer
             is_in_use = state.probed_at < min(due_before, links.requested_at(peer))
             is_due = state.late_probes or is_in_use or links.heard_at(peer) <= due_before or not responding >> peer & 1

@@ -59,6 +59,8 @@ class NodeHealth:
         self.isolated: list[str] = []
         self.missing_writes: list[str] = []
         self.due_at, self.is_due = inf, False
+        # The suspected nodes that have let a request time out.
+        self._timed_out: dict[str, None] = {}
         self._reports: dict[str, _Report] = {}
         # The time of the next ``await_links`` for each node that has none in flight.
         self._await_at: dict[str, float] = {}
@@ -75,14 +77,22 @@ class NodeHealth:
             self.suspects[address], self.due_at = probe_at, min(self.due_at, probe_at)
             self._update()
 
+    def record_timeout(self, address: str, probe_at: float) -> None:
+        """Suspect a node that has not replied within a request's deadline."""
+        self.suspect(address, probe_at)
+        if address in self.suspects and address not in self._timed_out:
+            self._timed_out[address] = None
+            self._update()
+
     def clear_suspicion(self, address: str) -> None:
         """Record that a suspected node has replied."""
         del self.suspects[address]
+        self._timed_out.pop(address, None)
         self._update()
 
     def lost(self, address: str) -> None:
         """Forget a connection."""
-        for by_address in (self.heard_at, self.suspects, self._reports, self._await_at):
+        for by_address in (self.heard_at, self.suspects, self._timed_out, self._reports, self._await_at):
             by_address.pop(address, None)
         self._update()
 
@@ -134,10 +144,12 @@ class NodeHealth:
     def _update(self) -> None:
         names = self._names()
         local = {name for address, name in names.items() if address in (self._links.local or names)}
+        # Any other suspect may only be working on a slow request, so it is a better choice than an isolated node.
+        hung = [each for each in self.suspects if each in self._timed_out or self.is_reported_as_hung(each)]
         lost = {
             address: each.unreachable + [name for name in each.slow if {name, names.get(address)} <= local]
             for address, each in self._reports.items()
-            if address not in self.suspects
+            if address not in hung
         }
         self.isolated = [
             address
@@ -153,4 +165,5 @@ class NodeHealth:
         working = [own for address, own in lost.items() if address not in self.isolated and 2 * len(own) <= len(names)]
         unreached = {name for own in working for name in own}
         self.missing_writes = [name for address, name in names.items() if name in unreached or address in self.isolated]
-        self._links.set_faulty((*self.isolated, *self.suspects))
+        has_others = any(address not in self.suspects and address not in self.isolated for address in names)
+        self._links.set_faulty((*self.isolated, *(self.suspects if has_others else hung)))

@@ -516,7 +516,7 @@ class ClientMachine:
             request = self._close(request_id)
             self.links.avoid(request.address, now + AVOID_SECONDS)
             if self._has_choice:
-                self._health.suspect(request.address, now + AVOID_SECONDS)
+                self._health.record_timeout(request.address, now + AVOID_SECONDS)
             for operation in request.frame.operations:
                 operation.settle(timeout(operation, request.address))
             self._waiting += self._key_orders.ended(request.frame.operations)

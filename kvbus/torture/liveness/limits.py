@@ -54,7 +54,8 @@ class KnownLimits:
 
     def excuses(self, attempt: Attempt) -> bool:
         """Return whether a limit explains that an attempt has failed or was slow."""
-        if any(attempt.end > at > attempt.start - GRACE_SECONDS for at in (self.blocked_at, self._removed_at)):
+        onsets = self.blocked_at, self._saturated_at, self._removed_at
+        if any(attempt.end > at > attempt.start - GRACE_SECONDS for at in onsets):
             return True
         if self._how == "slow_link" and not (attempt.error or attempt.node or self._is_marked_slow()):
             return True
@@ -98,8 +99,10 @@ class KnownLimits:
         topology, is_cp = self._world.topology, self._is_cp(attempt.keyspace)
         replicas = set(map(self._world.name_of, (topology.raft_voters if is_cp else topology.owners)[partition]))
         group, is_forwarded = topology.raft_group_of[partition], attempt.node not in replicas
+        is_led = attempt.start < self._led_at.get(group, -inf) + _ELECTION_SECONDS
         may_pass_victim = not attempt.node or (self._victim in replicas and (is_cp or is_forwarded))
-        if attempt.end > self._saturated_at and may_pass_victim:
+        is_served = not attempt.error or attempt.error == DEGRADED
+        if attempt.end > self._saturated_at and may_pass_victim and (is_served or (is_cp and is_led)):
             return True
         if self._victim not in replicas:
             return False
@@ -113,7 +116,6 @@ class KnownLimits:
         if not is_cp:
             is_forwarded_put = attempt.op == "put" and attempt.node != "" and is_forwarded
             return self._how == "partly_connected" and is_forwarded_put and attempt.error == DEGRADED
-        is_led = attempt.start < self._led_at.get(group, -inf) + _ELECTION_SECONDS
         return group in self._unformed or (is_led and self.has_slow_leader() and not attempt.error)
 
     def _poll(self) -> None:

@@ -242,3 +242,29 @@ def test_clients_avoid_a_hung_node_whose_peers_have_restarted():
         world.start(name)
     world.timeline.run(5)
     assert not failures(world, shells, put)
+
+
+def test_slow_requests_do_not_drive_a_client_to_an_isolated_node():
+    world = cluster()
+    shell = routing_clients(world)[0]
+    world.partition("n3 | n1,n2")
+    world.timeline.run(4)
+    for name in ("n1", "n2"):
+        world.processes[name].set_sync_seconds((4.0, 4.0))
+    for key in KEYS[:2]:
+        shell.submit(put(key))
+        world.timeline.run(1.2)
+    assert "n3" in shell.machine.faulty_members()
+    assert len(shell.machine.faulty_members()) < 3
+
+
+def test_cp_requests_are_not_forwarded_to_a_slow_former_leader():
+    world = cluster(5, "cp")
+    healthy = world.names[1:]
+    world.hang("n1")
+    world.timeline.run(4)
+    world.rule([way for name in healthy for way in (("n1", name), (name, "n1"))], BadLine(delay=0.6))
+    world.resume("n1")
+    world.timeline.run(4)
+    keys = [b"k%d" % number for number in range(40)]
+    assert not errors_through(world, healthy, "put", keys, value=b"v", deadline_ms=1000)

@@ -501,6 +501,8 @@ class Dispatcher:
         owners = self._topology.raft_owners[request.group_request.group]
         reachable = self._links.reachable() & ~(1 << self._me | request.leaderless_peers)
         candidates = [owner for owner in owners if reachable >> owner & 1]
+        if slow := self._links.slow:
+            candidates = [owner for owner in candidates if not slow >> owner & 1] or candidates
         hint = NodeIndex(self._leader_hints.get(request.group_request.group, -1))
         if candidates:
             # If this node cannot reach the leader, another member may relay the operations.
