@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from kvbus.cluster.readiness import Readiness
 from kvbus.core.capabilities import Capabilities
 from kvbus.core.keyspace import DroppedKeyspace, Keyspace
+from kvbus.core.types import NodeIndex
 from kvbus.plugins import capabilities_of
 from kvbus.ports.mode import Mode, ModeContext, ModePlugin
 from kvbus.wire.client_requests import ServedKeyspace
@@ -109,8 +110,8 @@ class ModeRegistry:
         # A mode that does not inherit from the ``Mode`` protocol may have no such method.
         return mode.jobs() if hasattr(mode, "jobs") else {}
 
-    def leaders(self, keyspace: Keyspace) -> Collection[int] | None:
-        """Return the partitions whose leader this node knows, or None if the keyspace's mode has no leaders."""
+    def leaders(self, keyspace: Keyspace) -> Mapping[int, NodeIndex] | None:
+        """Return the known leader of each partition, or None if the keyspace's mode has no leaders."""
         return self.modes[keyspace.mode].leaders() if self.capabilities[keyspace.mode].uses_raft_groups else None
 
     def frame_conflict(self, mode: str) -> str | None:

@@ -8,7 +8,7 @@ Each reply has a *position* in the node's log of recent changes. The client's ne
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from itertools import count
 from math import inf
 from struct import pack
@@ -54,7 +54,7 @@ class WatchHandler:
 
     Args:
         operations: The operations that each mode supports.
-        leaders: A function that returns the partitions of a keyspace that have a leader, or None if the keyspace needs
+        leaders: A function that returns the known leader of each partition of a keyspace, or None if the keyspace needs
             no leaders.
     """
 
@@ -68,7 +68,7 @@ class WatchHandler:
         operations: Mapping[str, Container[str]],
         engine: Engine,
         changes: ChangeLog,
-        leaders: Callable[[Keyspace], Collection[int] | None],
+        leaders: Callable[[Keyspace], Mapping[int, NodeIndex] | None],
         capabilities: Mapping[str, Capabilities] = BUILT_IN,
     ) -> None:
         self._capabilities = capabilities
@@ -110,7 +110,7 @@ class WatchHandler:
         if WATCH not in self._operations[keyspace.mode]:
             raise Unsupported(f"keyspaces of mode {keyspace.mode} cannot be watched")
         _check_placement(keyspace, fields.get("placement"))
-        if lacks_data(keyspace.mode):
+        if lacks_data(keyspace.mode) and not self._leads(keyspace, fields.get("partitions")):
             raise NoQuorum("this node's replicas are incomplete and are being rebuilt; try another node")
         partitions = self._partitions(keyspace, fields.get("partitions"))
         prefix = cast("bytes", fields.get("prefix", b""))
@@ -269,6 +269,11 @@ class WatchHandler:
         if partition_mask(partitions) & self._leaderless(keyspace):
             raise NoQuorum(_NO_LEADER)
         return sorted(partitions)
+
+    def _leads(self, keyspace: Keyspace, partitions: object) -> bool:
+        """Return whether this node leads all ``partitions``, whose replicas are then complete."""
+        leaders = self._leaders(keyspace) or {}
+        return bool(partitions) and all(leaders.get(each) == self._me for each in cast("list[int]", partitions))
 
     def _local_partitions(self, keyspace: Keyspace) -> set[int]:
         capabilities = self._capabilities[keyspace.mode]

@@ -245,6 +245,9 @@ class ScanCoordinator:
         while last + 1 < partition_limit and topology.group_of[last + 1] == group:
             if batch.request.next_partition(last + 1) != last + 1:
                 break
+            # A replica answers for a whole run or not at all, and each moving partition has an incomplete replica.
+            if last in topology.state.moves or last + 1 in topology.state.moves:
+                break
             last += 1
         self._work += last + 1 - partition
         replicas = topology.groups[group]
