@@ -135,6 +135,7 @@ class Image:
 
     def _make_drop(self, world):
         world.change_members("admin.keyspace", {"name": "scratch", "mode": self.directory.mode})
+        world.timeline.run(30, until=lambda: not world.pending_admin_commands)
         world.timeline.run(2)
         with world.client(VICTIM, keyspace="scratch") as client:
             client.put_many({b"%d" % number: b"v" for number in range(600)}, raise_on_error=True)

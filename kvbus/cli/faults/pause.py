@@ -27,7 +27,7 @@ def resume(name: NameArgument, folder: FolderOption, output: OutputOption = Outp
     with report_errors(output):
         cluster_folder = ClusterFolder(folder)
         node = _running(cluster_folder, name)
-        message = f"resumed {name}" if node.is_paused() else f"{name} was not paused; any injected hang has ended"
+        message = f"resumed {name}" if node.is_paused() else f"{name} was not paused"
         node.resume()
         print_node_result(cluster_folder, name, message, output)
 

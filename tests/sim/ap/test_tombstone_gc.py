@@ -6,11 +6,11 @@ import pytest
 
 from kvbus.core import pacing
 from kvbus.core.topology.features import EMPTY_PARTITIONS, FEATURES
-from kvbus.ports import expiry_spans, time_index
 from kvbus.ports.engine import EngineSettings
 from kvbus.sim.disk import MemoryReadFile
 from kvbus.sim.network import BadLine
 from kvbus.sim.world import World
+from kvbus.store import expiry_spans, time_index
 from kvbus_modes.ap.repair import anti_entropy_frames, background, merkle_trees, tombstone_gc, two_rounds
 from kvbus_modes.ap.repair.clock_pruning import ClockPruner
 from kvbus_modes.ap.repair.hinted_handoff import HintedHandoff

@@ -336,13 +336,15 @@ def test_frozen_keyspace_declines_and_the_switched_one_serves_direct_gets(monkey
 def test_faulty_replica_delays_less_than_one_percent_of_the_gets(mode, fault):
     world = Cluster(mode)
     client = world.connect()
-    client.get(b"k", receipt=True)
+    # The coordinator hedges only after 50 ms until it has measured the response times of both peers.
+    for _ in range(80):
+        client.get(b"k", receipt=True)
     needed = (world.receivers[0], mode == "cp" and world.leader())
     fault(world, next(name for name in world.names if name not in needed))
     client.put(b"k", b"new")
     seconds = world.time_gets(client, 400)
     assert seconds[-1] < 0.06
-    assert world.ops.count("direct_get") // 2 + world.ops.count("get") - 401 < 4
+    assert world.ops.count("direct_get") // 2 + world.ops.count("get") - 480 < 4
     assert world.shell.machine.unmatched_replies == 0
 
 

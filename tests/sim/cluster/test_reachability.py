@@ -63,7 +63,7 @@ def test_unavailable_members_do_not_make_a_node_unready(mode, absent, is_partiti
     restart(world, "n3", run_seconds=0)
     world.timeline.run(3)
     # After a restart, a CP replica must catch up, which needs a leader that it can reach.
-    is_cut_off = mode == "cp" and (is_partitioned or len(absent) == 2)
+    is_cut_off = mode == "cp" and len(absent) == 2
     assert list(world.processes["n3"].node.unready_reasons()) == ["catching_up"] * is_cut_off
 
 

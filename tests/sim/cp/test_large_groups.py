@@ -6,9 +6,9 @@ from kvbus.core.keyspace import Keyspace, key_range
 from kvbus.node import dropped_data
 from kvbus.node.machine import Node
 from kvbus.plugins import engine_plugin
-from kvbus.ports import range_removal
 from kvbus.ports.engine import EngineSettings
 from kvbus.sim import process
+from kvbus.store import range_removal
 from kvbus_modes.cp import replicas
 from kvbus_modes.cp.raft import expiry, group_store, snapshots
 from kvbus_modes.cp.requests import engine_reads

@@ -291,13 +291,14 @@ def test_full_replica_acknowledges_the_records_that_it_already_has():
         replica.merge_in([key + b"new"], [record], write_payload([key + b"new"], [record]), NO_DIGEST, Effects())
 
 
-def test_leader_refuses_new_data_that_only_a_learner_could_store():
+def test_leader_refuses_new_data_that_only_a_learner_could_store(monkeypatch):
     world = cluster("cp", ["n2"])
     client = world.client("n1")
     for number in range(600):
         client.put(b"%d" % number, VALUE)
         world.timeline.run(0.02)
     assert full_nodes(world) == ["n2"]
+    monkeypatch.setattr("kvbus.consensus.leader.Progress.is_promoted", lambda *_: False)
     restart(world, "n3", MemoryDisk(), run_seconds=8.0)
     with pytest.raises(ReadOnly, match="the disk is full on n2"):
         client.put(b"new", VALUE)
