@@ -371,7 +371,7 @@ class MeasuringEngine(Protocol):
 
 @runtime_checkable
 class SizedEngine(Protocol):
-    """An optional extension of :class:`Engine`, with which a node can tell beforehand that a copy will not fit."""
+    """An optional extension of :class:`Engine`, with which a node can predict that a replica will not fit."""
 
     def range_bytes(self, start: bytes, end: bytes) -> int:
         """Return the size of the tables whose keys all lie between ``start``, inclusive, and ``end``, exclusive."""

@@ -133,7 +133,7 @@ class ModeContext:
     unused_in_epoch: int = 0
     """If this member has certainly never run the mode, the epoch of its last topology without the mode, or else 0."""
     is_time_disputed: Callable[[], bool] = lambda: False
-    """Returns whether the members' clocks differ by half an hour or more, and this node cannot tell which is right."""
+    """Returns whether the members' clocks differ by half an hour or more, while this node's time is unconfirmed."""
 
     @property
     def is_rebuilding(self) -> bool:

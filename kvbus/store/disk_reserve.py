@@ -1,6 +1,6 @@
 """The disk reserve, which is the free space that a node needs in order to free more space.
 
-The engine measures the disk. The modes decide what to refuse, because only they can tell a delete from a put.
+The engine measures the disk. The modes decide what to refuse, because only they distinguish deletes from puts.
 
 ==================  =========================================================================================
 free space below    consequence

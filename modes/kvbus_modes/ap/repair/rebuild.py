@@ -5,7 +5,7 @@ because some records may exist on only one of them. Progress is tracked per keys
 topology may add either while the rebuild runs. The node only fetches, so its peers need no free space.
 
 A corrupt replica cannot be compared, and it may hold the last copy of an acknowledged write. The node fetches its
-readable records and then names the peer. Only the operator may give up the other records, by emptying that peer.
+readable records and then names the peer. Only the operator may discard the other records, by emptying that peer.
 """
 
 from __future__ import annotations
