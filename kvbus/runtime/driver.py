@@ -47,13 +47,14 @@ class Driver:
         node: Node,
         transport: ZmqTransport,
         engine: Engine,
+        syncer: SyncThread,
         *,
         trace: Trace,
         fatal: Callable[[BaseException], None],
     ) -> None:
         self._node = node
         self._transport = transport
-        self._syncer = SyncThread()
+        self._syncer = syncer
         self._group_commit = GroupCommit(engine, node.modes, self._syncer)
         self._trace = trace
         self._fatal = fatal

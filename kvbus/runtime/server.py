@@ -7,7 +7,7 @@ import gc
 import os
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from socket import socket
@@ -28,6 +28,7 @@ from kvbus.node.machine import Node
 from kvbus.plugins import engine_plugin
 from kvbus.ports.engine import Engine
 from kvbus.runtime.disk.os_disk import OsDisk
+from kvbus.runtime.disk.sync_thread import SyncThread
 from kvbus.runtime.driver import Driver
 from kvbus.runtime.http import HttpServer, http_app, listen_http
 from kvbus.runtime.joining import join_cluster
@@ -130,7 +131,7 @@ class Server:
         check_addresses({"client": listen.client, "peer": listen.peer, "gossip": listen.gossip}, *configurators)
         return listen_http(listen.http)
 
-    async def run(self) -> int:
+    async def run(self, open_syncer: Callable[[], SyncThread] = SyncThread) -> int:
         """Serve until a stop signal arrives, and return the exit status."""
         config = self._config
         listen = Addresses(client=config.listen.client, peer=config.listen.peer, gossip=config.listen.gossip)
@@ -157,7 +158,7 @@ class Server:
             shutdown_states=directory.take_shutdown_states(engine),
         )
         node, transport = assembly.node, self._open_transport(assembly, listen)
-        driver = Driver(node, transport, engine, trace=self._log_event, fatal=self._fatal)
+        driver = Driver(node, transport, engine, open_syncer(), trace=self._log_event, fatal=self._fatal)
         step_jobs = [
             Job(name=name, every_seconds=every, run=partial(driver.run_job, name))
             for name, every in assembly.step_jobs.items()

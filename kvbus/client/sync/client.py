@@ -20,7 +20,7 @@ from kvbus.client.machine.timeouts import unknown_outcome
 from kvbus.client.naming import new_client_name
 from kvbus.client.sync.lock import Lock
 from kvbus.client.sync.operations import BlockingOperations
-from kvbus.client.sync.read_poller import POLLIN, open_poller
+from kvbus.client.sync.read_poller import POLLIN, SelectPoller, open_poller
 from kvbus.client.sync.shared_polling import Call, ConditionCall, SharedPoller
 from kvbus.client.sync.watch import Changes
 from kvbus.client.transport.connection import DealerConnection
@@ -225,13 +225,17 @@ class Client(BlockingOperations):
             expected=self._expected,
         )
         # Poll the raw descriptors, because ZeroMQ sockets may be used only while the lock is held.
-        self._poller = open_poller()
+        self._poller = self._open_poller()
         self._handlers: dict[int, tuple[Callable[[DealerConnection], None], DealerConnection]] = {}
         self._sweep_at = 0.0
         self._opened: list[DealerConnection] = []
         self._sockets = SocketPool(self._machine, self._register, self._unregister, Credentials(self._key))
         # Set these last, because a signal handler may raise during the statements above.
         self._process, self._is_changing = os.getpid(), False
+
+    def _open_poller(self) -> SelectPoller:
+        """Return the poller in which calls wait. ``benchmarks.request_cost`` overrides it to wait in virtual time."""
+        return open_poller()
 
     def _begin_change(self, shared_poller: SharedPoller) -> None:
         """Mark the start of an update to the client's state. The caller resets ``_is_changing`` afterwards.

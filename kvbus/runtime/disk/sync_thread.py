@@ -10,20 +10,16 @@ from queue import Empty, SimpleQueue
 from threading import Thread
 from time import monotonic
 
-_FAST_SECONDS = 0.002
-"""The longest time for which the event loop blocks on an fsync.
-
-The loop blocks only if the previous fsync took less than this time.
-"""
-
 
 class SyncThread:
     """A :class:`~kvbus.ports.background_sync.Syncer`. The thread starts with the first fsync.
 
     ``descriptor`` becomes readable when an fsync finishes, unless :meth:`wait_briefly` is waiting for that fsync.
+    The event loop blocks on an fsync for at most ``fast_seconds``, and only if the previous fsync took less time.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, fast_seconds: float = 0.002) -> None:
+        self._fast_seconds = fast_seconds
         self.descriptor, self._signal = os.pipe()
         os.set_blocking(self.descriptor, False)
         os.set_blocking(self._signal, False)
@@ -42,7 +38,7 @@ class SyncThread:
         if self._thread is None:
             self._thread = Thread(target=self._run, name="fsync", daemon=True)
             self._thread.start()
-        self._is_worth_waiting = self._last_seconds < _FAST_SECONDS
+        self._is_worth_waiting = self._last_seconds < self._fast_seconds
         self._requests.put(sync)
 
     @property
@@ -67,7 +63,7 @@ class SyncThread:
             return False
         self._is_worth_waiting, self._is_awaited = False, True
         try:
-            self._completions.put(self._completions.get(timeout=_FAST_SECONDS))
+            self._completions.put(self._completions.get(timeout=self._fast_seconds))
         except Empty:
             pass
         else:

@@ -10,6 +10,7 @@ import pytest
 from kvbus.core.metrics import Metrics
 from kvbus.core.pacing import Pacer
 from kvbus.runtime.disk import os_disk
+from kvbus.runtime.disk.sync_thread import SyncThread
 from kvbus.runtime.driver import Driver
 from kvbus_storage import EngineOptions, open_lsm
 from tests.workers import HandWorker
@@ -57,7 +58,7 @@ def run(tmp_path):
 
     async def serve(engine, scenario):
         node = WritingNode(engine)
-        driver = Driver(node, NO_TRANSPORT, engine, trace=lambda event, fields: None, fatal=node.fatal)
+        driver = Driver(node, NO_TRANSPORT, engine, SyncThread(), trace=lambda event, fields: None, fatal=node.fatal)
         driver.start()
         try:
             driver.run_job("first")

@@ -14,6 +14,7 @@ from kvbus.core.metrics import Metrics
 from kvbus.core.tick import Tick
 from kvbus.node.machine import Node
 from kvbus.ports.engine import Engine
+from kvbus.runtime.disk.sync_thread import SyncThread
 from kvbus.runtime.driver import Driver
 from kvbus.runtime.transport.zmq_transport import ZmqTransport
 
@@ -76,6 +77,7 @@ async def _rounds_between_turns(transport: EndlessTransport) -> list[int]:
         cast("Node", SimpleNamespace(modes={}, metrics=Metrics())),
         cast("ZmqTransport", transport),
         cast("Engine", IdleEngine()),
+        SyncThread(),
         trace=lambda event, fields: None,
         fatal=lambda error: None,
     )
