@@ -112,7 +112,7 @@ def test_another_clusters_data_directory_is_refused(used_data: Path) -> None:
 def test_directory_with_unrelated_files_is_refused(data: Path) -> None:
     (data / "holiday.jpg").write_bytes(b"")
     message = complaint("node", "--config", str(config(data.parent)))
-    assert "give the node its own data directory or an empty one" in message
+    assert "has files but no node.json; restore that file, or give the node its own data directory" in message
 
 
 def test_a_directory_that_is_in_use_is_refused(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:
