@@ -51,10 +51,12 @@ test-data: $(TOOLS)
 	@$(BIN)/kvbus torture --theme swarm --seeds 1-30
 	@$(BIN)/kvbus torture --theme liveness --seeds 4,7,12,38,82
 
-# Some of the slow tests measure time, so they run alone.
+# Some of the slow tests measure time, so they run alone. The matrix takes too long for one worker.
+MATRIX := tests/sim/disks/test_full_disk_matrix.py
 test-nightly: $(TOOLS)
-	@$(PYTEST) $(PARALLEL) --tier nightly
+	@$(PYTEST) $(PARALLEL) --ignore $(MATRIX) --tier nightly
 	@$(PYTEST) -m slow
+	@$(PYTEST) --numprocesses $(WORKERS) --dist worksteal $(MATRIX)
 	@$(BIN)/kvbus torture --theme swarm --seeds 31-60
 	@$(BIN)/kvbus torture --theme liveness --seeds 1-60
 

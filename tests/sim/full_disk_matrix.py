@@ -1,8 +1,9 @@
 """The generated cases of full disks. Each fills some disks of a cluster, applies one remedy and checks the result."""
 
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from itertools import count, product
+from multiprocessing import get_context
 from operator import setitem
 from random import Random
 from typing import NamedTuple
@@ -24,6 +25,7 @@ _KEYS, _VALUE_BYTES, _BATCH_KEYS = 256, 7000, 8
 _SMALL_DISK_BYTES, _LARGE_DISK_BYTES = 3_200_000, 20_000_000
 _TTL_SECONDS, _TOUCH_SECONDS, _RECOVERY_SECONDS, _REFUSAL_SECONDS = 18, 1, 120, 8
 _WRITE_SECONDS = 0.4
+_with_short_jobs = patch("kvbus.sim.worker._JOB_SECONDS", (0.002, 0.03))
 
 
 class Case(NamedTuple):
@@ -53,12 +55,37 @@ REBUILD_CASES = [
 """In these cases, n3 loses its data directory and must be rebuilt while its peers are still full."""
 
 
-@patch("kvbus.sim.worker._JOB_SECONDS", (0.002, 0.03))
 def run(case):
     """Run one case. An assertion fails unless the cluster recovers with exactly the acknowledged data."""
+    _recover(_filled(case), case)
+
+
+def run_forked(case):
+    """Run one case in a child process. Neighbouring cases share the filling of the disks, which takes half the time."""
+    cluster = _shared_filled(case._replace(before="", remedy="expire" if case.remedy == "expire" else ""))
+    child = get_context("fork").Process(target=_recover, args=(cluster, case))
+    child.start()
+    try:
+        child.join()
+    finally:
+        child.kill()
+    assert child.exitcode == 0, "the case has failed; its traceback is in the captured stderr"
+
+
+@_with_short_jobs
+def _filled(case):
     cluster = _Cluster(case)
     cluster.fill()
     cluster.check_reads()
+    return cluster
+
+
+_shared_filled = lru_cache(maxsize=2)(_filled)
+
+
+@_with_short_jobs
+def _recover(cluster, case):
+    cluster.case = case
     if case.before == "rebuilt":
         cluster.rebuild()
     else:

@@ -2,9 +2,11 @@
 
 import pytest
 
-from tests.sim.full_disk_matrix import CASES, REBUILD_CASES, run
+from tests.sim.full_disk_matrix import CASES, REBUILD_CASES, run_forked
 
 
+# The child does not use the connection that the other thread of an xdist worker serves.
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 @pytest.mark.parametrize("case", CASES + REBUILD_CASES, ids=str)
 def test_cluster_recovers_with_exactly_the_acknowledged_data(case):
-    run(case)
+    run_forked(case)
