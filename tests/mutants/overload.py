@@ -21,7 +21,7 @@ def prolongs_overload() -> None:
 
     def planted(flow: Flow, *arguments: int) -> bool:
         if is_refused := refuses(flow, *arguments):
-            flow._overloaded_until = flow.check_at + 2.0
+            flow.state.until = flow.check_at + 2.0
         return is_refused
 
     replace_method(Flow, "refuses", planted)

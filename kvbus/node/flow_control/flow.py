@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from itertools import islice
 from math import inf
 from typing import NamedTuple
@@ -46,6 +47,34 @@ class QueuedRequest(NamedTuple):
     encoded_id: bytes | None
 
 
+@dataclass(slots=True)
+class Accepting:
+    """The state in which a flow refuses nothing early, and each check looks for growth.
+
+    Attributes:
+        peak_cost: The highest queued cost that a check has found.
+        growths: The number of checks that found growth, minus the number of the other checks.
+    """
+
+    peak_cost: int = 0
+    growths: int = 0
+    max_cost = inf
+
+
+@dataclass(slots=True)
+class Overloaded:
+    """The state in which a flow refuses the requests beyond ``max_cost``. The first check after ``until`` ends it."""
+
+    max_cost: float
+    until: float
+
+
+class Recovering:
+    """The state for one check after an overload, in which the queue takes in the retries of the refused requests."""
+
+    max_cost = inf
+
+
 class Flow:
     """The queued requests of one connection to one keyspace, in the order of their arrival.
 
@@ -55,20 +84,18 @@ class Flow:
         limit: The limit for which the flow has last waited.
         check_at: The time at which :meth:`check_growth` is due.
         has_overflowed: Whether a request has found no room, or has run out of time, since the last check.
-        max_cost: The cost that may be queued. It is infinite unless the flow is overloaded.
+        state: Whether the flow is overloaded. Its ``max_cost`` is the cost that may be queued.
         started_cost: The cost of the requests that have started since the last check.
     """
 
     def __init__(self, client: bytes, keyspace: str, window: Window) -> None:
         self.client, self.keyspace, self.window = client, keyspace, window
         self.requests: deque[QueuedRequest] = deque()
-        self.in_flight = self.started_cost = self._cost = self._growths = 0
+        self.in_flight = self.started_cost = self._cost = 0
         self.limit = Limit.CPU
-        self.check_at = self._overloaded_until = -inf
+        self.check_at = -inf
         self.has_overflowed = False
-        self.max_cost = inf
-        # The highest queued cost that a check has found, or None if the next check must only measure it.
-        self._peak_cost: int | None = 0
+        self.state: Accepting | Overloaded | Recovering = Accepting()
         # The keys that each of the first requests writes, and the number of those requests that write each key.
         self._indexed: deque[Sequence[bytes]] = deque()
         self._written_keys: dict[bytes, int] = {}
@@ -77,11 +104,12 @@ class Flow:
         """Add the newest request."""
         if not self.requests and request.received_at >= self.check_at:
             # The queue was empty when its check was due.
+            assert self._cost == len(self._indexed) == len(self._written_keys) == 0
             self.check_at = request.received_at + request.deadline_seconds * _CHECK_SHARE
-            self._peak_cost = self.started_cost = 0
+            self.limit, self.has_overflowed, self.started_cost = Limit.CPU, False, 0
             # Refused clients pause or move between nodes, so a new queue needs less proof during an overload.
-            self._growths = _OVERLOAD_GROWTHS - 2 if request.received_at < self.window.overloaded_until else 0
-            self.limit, self.has_overflowed, self.max_cost = Limit.CPU, False, inf
+            is_suspect = request.received_at < self.window.overloaded_until
+            self.state = Accepting(growths=_OVERLOAD_GROWTHS - 2 if is_suspect else 0)
         self.requests.append(request)
         self._cost += request.cost
 
@@ -100,30 +128,38 @@ class Flow:
 
         A queue that has overflowed also counts as growing.
         """
+        assert len(self._indexed) <= len(self.requests) <= self._cost, "each request costs at least one unit"
+        assert self.in_flight >= 0
         deadline_seconds = self.requests[0].deadline_seconds
         short_cost = self.started_cost / _EXCESS_FACTOR
-        if self.max_cost < inf:
-            self.max_cost = max(self.max_cost, short_cost) if now < self._overloaded_until else inf
-        elif self._peak_cost is None:
-            # The queue has just taken in the retries of the refused requests.
-            self._peak_cost = self._cost
-        elif self._cost > self._peak_cost * _GROWTH_FACTOR or self.has_overflowed:
-            self._growths, self._peak_cost = min(self._growths + 1, _OVERLOAD_GROWTHS), max(self._peak_cost, self._cost)
-            if self._growths == _OVERLOAD_GROWTHS and self._cost > _EXCESS_FACTOR * self.started_cost:
-                self.max_cost, self._overloaded_until, self._peak_cost = short_cost, now + deadline_seconds, None
-                self.window.overloaded_until = self._overloaded_until
-        else:
-            self._growths = max(self._growths - 1, 0)
+        match state := self.state:
+            case Overloaded() if now < state.until:
+                state.max_cost = max(state.max_cost, short_cost)
+            case Overloaded():
+                self.state = Recovering()
+            case Recovering():
+                self.state = Accepting(self._cost, _OVERLOAD_GROWTHS)
+            case Accepting() if self._cost > state.peak_cost * _GROWTH_FACTOR or self.has_overflowed:
+                state.peak_cost = max(state.peak_cost, self._cost)
+                state.growths = min(state.growths + 1, _OVERLOAD_GROWTHS)
+                if state.growths == _OVERLOAD_GROWTHS and self._cost > _EXCESS_FACTOR * self.started_cost:
+                    self.state = Overloaded(short_cost, until=now + deadline_seconds)
+                    self.window.overloaded_until = self.state.until
+            case Accepting():
+                state.growths = max(state.growths - 1, 0)
         self.check_at, self.started_cost, self.has_overflowed = now + deadline_seconds * _CHECK_SHARE, 0, False
 
     def refuses(self, cost: int) -> bool:
         """Return whether the flow is overloaded and has no room for a request of ``cost``."""
-        return self._cost > self.max_cost and cost * len(self.requests) >= self._cost * _SMALL_SHARE
+        return self._cost > self.state.max_cost and cost * len(self.requests) >= self._cost * _SMALL_SHARE
 
     def sheds_oldest(self) -> bool:
         """Return whether the flow is overloaded and its queue is far too long, as it is when an overload begins."""
-        is_far_too_long = self._cost > _EXCESS_FACTOR * self.max_cost and len(self.requests) > 1
-        return is_far_too_long and self.refuses(self.requests[0].cost)
+        return (
+            self._cost > _EXCESS_FACTOR * self.state.max_cost
+            and len(self.requests) > 1
+            and self.refuses(self.requests[0].cost)
+        )
 
     def advance_read(self, keys_of: Callable[[bytes], Sequence[bytes]]) -> bool:
         """Move the oldest read whose keys have no earlier queued write to the front. Return False if there is none.
