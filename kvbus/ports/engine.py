@@ -298,7 +298,10 @@ class Engine(Protocol):
 
     @property
     def rest_seconds(self) -> float:
-        """How long the node should delay further writes after a commit. It is 0 unless the worker has fallen behind."""
+        """The time that the engine needs for each 64 KiB of writes, or 0 if their rate is unlimited.
+
+        The node and the other replicas limit clients' writes and incoming transfers to that rate. Reads do not wait.
+        """
         ...
 
     def flush_due(self) -> bool:

@@ -34,6 +34,7 @@ from kvbus_storage.lsm.memtables import Memtables
 from kvbus_storage.lsm.range_deletions import RangeTombstone
 from kvbus_storage.lsm.reclamation import live_bytes
 from kvbus_storage.lsm.snapshot import LsmSnapshot, iterate_all, scan_all
+from kvbus_storage.lsm.throttling import Reason
 from kvbus_storage.lsm.time_search import run_searches
 from kvbus_storage.memtable import Undo
 from kvbus_storage.options import EngineOptions
@@ -382,8 +383,8 @@ class LsmEngine(LoggedEngine[CommitLog]):
 
     @property
     def rest_seconds(self) -> float:
-        """The time that writers should pause after a commit. It is 0 unless the worker has fallen behind."""
-        return self._maintenance.rest_seconds
+        """The time that the engine needs for each 64 KiB of writes, or 0 if their rate is unlimited."""
+        return self._maintenance.write_limit.rest_seconds
 
     def flush_due(self) -> bool:
         """Commit, freeze the memtable if its log segment is old, and return whether a flush was started."""
@@ -454,6 +455,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
             "raft_archive_bytes": self._raft_log.archive_bytes,
             "level0_depth": maintenance.depth,
             **{f"level{level}_bytes": size for level, size in levels.sizes().items()},
+            **{f"throttled_by_{reason}": int(reason is maintenance.write_limit.reason) for reason in Reason},
             "flushes": maintenance.flushes,
             "flushed_bytes": maintenance.flushed_bytes,
             "loaded_bytes": maintenance.loaded_bytes,

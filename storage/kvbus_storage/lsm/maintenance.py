@@ -59,7 +59,7 @@ from kvbus_storage.lsm.memtables import FrozenMemtable, Memtables
 from kvbus_storage.lsm.obsolete_files import Sweeper, SweepTask, sweep
 from kvbus_storage.lsm.range_deletions import RangeTombstone, ranges_deleted_by
 from kvbus_storage.lsm.reclamation import Reclaimer
-from kvbus_storage.lsm.throttling import Throttle, space_pause_seconds
+from kvbus_storage.lsm.throttling import Throttle, WriteLimit
 from kvbus_storage.options import MANY_TOMBSTONES, EngineOptions
 from kvbus_storage.raft_log import SegmentRaftLog
 from kvbus_storage.table.format import table_number
@@ -146,17 +146,12 @@ class Maintenance:
         return self._picker.depth(self._catalog.levels)
 
     @property
-    def rest_seconds(self) -> float:
-        """The time that writers should pause after a commit."""
-        reserve = self._log.reserve
+    def write_limit(self) -> WriteLimit:
+        """The current rate of writes and its reason. Low disk space counts only while space is being freed."""
         # While level 0 is deep, its compactions take the place of rewrites.
-        if (
-            reserve.is_low
-            and (self._reclaimer.is_freeing or self.throttle.is_far_behind)
-            and (room_bytes := reserve.room_bytes)
-        ):
-            return max(self.throttle.rest_seconds, space_pause_seconds(room_bytes))
-        return self.throttle.rest_seconds
+        if self._log.reserve.is_low and (self._reclaimer.is_freeing or self.throttle.is_far_behind):
+            return self.throttle.write_limit(self._log.reserve.room_bytes)
+        return self.throttle.backlog_limit
 
     def measure_space(self) -> None:
         """Update the disk reserve."""

@@ -1,11 +1,14 @@
 """Throttling of flushes, compactions and writers, so that none starves the others. This module performs no I/O.
 
-The *depth* of level 0 is the number of its sorted runs that overlap.
+The *depth* of level 0 is the number of its sorted runs that overlap. A rate is expressed as a *pause*, which is the
+time for each 64 KiB of writes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from enum import StrEnum
+from typing import NamedTuple
 
 from kvbus_storage.options import EngineOptions
 
@@ -39,10 +42,26 @@ Taking turns is not always enough, because a flush deepens every guard interval 
 """
 
 
+class Reason(StrEnum):
+    """The backlog or shortage that limits the rate of writes."""
+
+    MEMTABLES = "memtables"
+    LEVEL0 = "level0"
+    MEMORY = "memory"
+    DISK_SPACE = "disk_space"
+
+
+class WriteLimit(NamedTuple):
+    """The value of ``Engine.rest_seconds``, and its reason unless the rate is unlimited."""
+
+    rest_seconds: float = 0.0
+    reason: Reason | None = None
+
+
 class Throttle:
     """The write throttle and the compaction rate limiter.
 
-    ``rest_seconds`` is the time that writers should pause after a commit. While ``is_low_impact`` is true, the worker
+    ``backlog_limit`` is the :meth:`write_limit` on a disk with room. While ``is_low_impact`` is true, the worker
     uses slower I/O patterns that avoid delaying the log's fsyncs. While ``is_far_behind`` is true, the worker does not
     yield the CPU or recycle log segments, because its speed then limits the writers.
     """
@@ -53,28 +72,39 @@ class Throttle:
         self._rate_limited_until = self._retry_at = self._compaction_retry_at = 0.0
         # The input size of the last compaction, and the size of the tables that have been flushed since it started.
         self._compaction_bytes = self._flushed_bytes = 0
-        self.rest_seconds = 0.0
+        self._backlog = 0, 0, 0.0
+        self.backlog_limit = WriteLimit()
         self.is_low_impact = options.sync == "batch"
         self.is_far_behind = False
 
     def update(self, frozen: int, depth: int, memory_fraction: float = 0.0) -> None:
-        """Recompute the writers' pause from the number of ``frozen`` memtables and the ``depth`` of level 0.
+        """Record the number of ``frozen`` memtables and the ``depth`` of level 0.
 
-        The pause roughly doubles with each additional memtable, and with each additional ``level0_runs`` runs.
-        A waiting batch of a sorted load counts as a frozen memtable.
-        ``memory_fraction`` is the used fraction of the memory budget for frozen memtables. The pause also grows as this
-        fraction approaches 1, so that a few large writes cannot exhaust the budget.
+        A waiting batch of a sorted load counts as a frozen memtable. ``memory_fraction`` is the used fraction of the
+        memory budget for frozen memtables.
         """
         is_behind = frozen > 1 or depth > self._options.level0_runs
         self.is_low_impact = self._options.sync == "batch" and not is_behind
-        self.rest_seconds = max(
-            _pause_seconds(frozen - _SLOWDOWN_MEMTABLES),
-            _pause_seconds(depth / self._options.level0_runs - _SLOWDOWN_DEPTH_FACTOR),
-            _FULL_MEMORY_PAUSE_SECONDS
-            * (min(memory_fraction, 1) - _SLOWDOWN_MEMORY_FRACTION)
-            / (1 - _SLOWDOWN_MEMORY_FRACTION),
+        self._backlog = frozen, depth, memory_fraction
+        self.backlog_limit = self.write_limit(room_bytes=None)
+        self.is_far_behind = self.backlog_limit.rest_seconds > 0 or self.is_compaction_starved(depth)
+
+    def write_limit(self, room_bytes: int | None) -> WriteLimit:
+        """Return the rate of writes and its reason.
+
+        The pause roughly doubles with each additional memtable, and with each additional ``level0_runs`` runs. It also
+        grows as the memory budget fills, so that a few large writes cannot exhaust the budget. If ``room_bytes`` is
+        given, the pause gives compactions the time to free disk space before that room is used up.
+        """
+        frozen, depth, memory_fraction = self._backlog
+        excess_memory = min(memory_fraction, 1) - _SLOWDOWN_MEMORY_FRACTION
+        seconds, reason = max(
+            (_pause_seconds(frozen - _SLOWDOWN_MEMTABLES), Reason.MEMTABLES),
+            (_pause_seconds(depth / self._options.level0_runs - _SLOWDOWN_DEPTH_FACTOR), Reason.LEVEL0),
+            (_FULL_MEMORY_PAUSE_SECONDS * excess_memory / (1 - _SLOWDOWN_MEMORY_FRACTION), Reason.MEMORY),
+            (min(_SPACE_PAUSE_BYTES / room_bytes, _MAX_PAUSE_SECONDS) if room_bytes else 0.0, Reason.DISK_SPACE),
         )
-        self.is_far_behind = self.rest_seconds > 0 or self.is_compaction_starved(depth)
+        return WriteLimit(seconds, reason if seconds else None)
 
     def charge_compaction(self, read_bytes: int) -> None:
         """Charge a new compaction's ``read_bytes`` against the rate limit."""
@@ -120,11 +150,6 @@ class Throttle:
         now = self._clock()
         is_allowed = now >= self._rate_limited_until or depth >= _URGENT_DEPTH_FACTOR * self._options.level0_runs
         return is_allowed and now >= self._compaction_retry_at
-
-
-def space_pause_seconds(room_bytes: int) -> float:
-    """Return the pause that gives compactions the time to free space before ``room_bytes`` are used up."""
-    return min(_SPACE_PAUSE_BYTES / room_bytes, _MAX_PAUSE_SECONDS)
 
 
 def _pause_seconds(excess: float) -> float:

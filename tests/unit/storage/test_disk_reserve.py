@@ -348,7 +348,10 @@ def test_writers_pause_near_the_reserve_only_while_space_is_being_freed(overwrit
     if not overwrites:
         # This depth makes compactions urgent, but would not pause the writers on a disk with room.
         engine._maintenance.throttle.update(frozen=0, depth=3 * OPTIONS.level0_runs)
-        assert engine.rest_seconds > 0 == engine._maintenance.throttle.rest_seconds
+        assert engine.rest_seconds > 0 == engine._maintenance.throttle.backlog_limit.rest_seconds
+        assert [name for name, value in engine.stats().items() if value and "throttled" in name] == [
+            "throttled_by_disk_space"
+        ]
 
 
 def test_failed_writes_of_whole_files_leave_no_partial_file():
