@@ -157,14 +157,15 @@ class Node:
         self._open_keyspace, self._drop_keyspace = mode_table.open_keyspace, mode_table.drop_keyspace
         self._open_target = mode_table.open_target
         self._frame_modes, self._served_keyspaces = mode_table.frame_modes, mode_table.served_keyspaces
-        self._storage_backlog = StorageBacklog(context, can_report=BACKLOG[0] not in self._frame_modes)
+        can_report = BACKLOG[0] not in self._frame_modes
+        self._storage_backlog = StorageBacklog(context, self.capabilities, can_report=can_report)
         # The first bytes of the peer frames that the node handles itself and does not pass on to the modes.
         handlers = (
             (self._membership, TOPOLOGY_FRAME_KINDS),
             (watch_relay, RELAY_FRAME_KINDS),
             (self.clock, CLOCK_FRAME_KINDS),
             (None if CONGESTION[0] in self._frame_modes else self.links, (CONGESTION,)),
-            (None if BACKLOG[0] in self._frame_modes else self._storage_backlog, (BACKLOG,)),
+            (self._storage_backlog if can_report else None, (BACKLOG,)),
         )
         self._node_frame_kinds = frozenset(kind for handler, kinds in handlers if handler is not None for kind in kinds)
         # The newest log sequence number (LSN) when each mode finished rebuilding. The mode's rebuild is complete once
@@ -226,7 +227,7 @@ class Node:
         if self._has_observers:
             self._step_observers(tick, out)
         if out.commit or self._storage_backlog.is_active:
-            self._storage_backlog.step(now, out, is_stopping=self.stopping)
+            self._storage_backlog.step(tick, out, is_stopping=self.stopping)
 
     def _step_control(self, tick: Tick, has_cluster_input: bool, out: Effects) -> Tick:
         """Step the cluster protocols, the admin requests and the admission control. Return the tick for the modes."""

@@ -13,6 +13,7 @@ from tests.sim.worlds import settled_world
 
 KEYS = {"ap": 1000, "cp": 400}
 """Each partition needs several acknowledgements. An AP stream waits for fewer of them than a Raft snapshot."""
+SMALL_KEYS = [b"%d" % number for number in range(100)]
 
 
 def transfer_seconds(monkeypatch, mode, event, rest_seconds):
@@ -46,17 +47,20 @@ def test_transfer_waits_for_a_throttled_receiver_without_timing_out(monkeypatch,
     assert unthrottled_seconds + 3 < transfer_seconds(monkeypatch, mode, event, 0.5) < 40
 
 
-def write_seconds(monkeypatch, mode, behind, rest_seconds):
-    """Return the time for 2 MB of writes through n1 while the engines of the nodes ``behind`` have a backlog."""
-    world = settled_world(3, seed=1, keyspaces={"default": Keyspace(name="default", mode=mode)})
+def write_seconds(monkeypatch, world, behind, through, keys):
+    """Return the time for 2 MB of writes to ten ``keys`` while the engines of the nodes ``behind`` have a backlog."""
     slow = [world.processes[name].engine for name in behind]
-    monkeypatch.setattr(LsmEngine, "rest_seconds", property(lambda engine: rest_seconds * (engine in slow)))
-    client = world.client("n1")
-    client.put("first", "v")
+    monkeypatch.setattr(LsmEngine, "rest_seconds", property(lambda engine: 0.1 * (engine in slow)))
+    # A node notices its backlog at a commit.
+    for name in behind:
+        key = next(key for key in SMALL_KEYS if name in world.owners("default", key))
+        world.client(name).put(key, "v")
+    client = world.client(through)
+    client.put(keys[0], "v")
     world.timeline.run(0.1)
     started_at = world.timeline.now
-    for batch in range(20):
-        client.put_many({f"{batch}/{at}": bytes(10_000) for at in range(10)}, raise_on_error=True)
+    for _ in range(20):
+        client.put_many(dict.fromkeys(keys, bytes(10_000)), raise_on_error=True)
     seconds = world.timeline.now - started_at
     slow.clear()
     world.timeline.run(0.5)
@@ -66,6 +70,44 @@ def write_seconds(monkeypatch, mode, behind, rest_seconds):
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 def test_writes_follow_the_backlog_of_other_replicas_but_one_hung_worker_does_not_stop_them(monkeypatch, mode):
-    assert write_seconds(monkeypatch, mode, [], 0.1) < 0.2
-    assert 0.3 < write_seconds(monkeypatch, mode, ["n3"], 0.1) < 0.7
-    assert 2.5 < write_seconds(monkeypatch, mode, ["n2", "n3"], 0.1) < 3.5
+    world = settled_world(3, seed=1, keyspaces={"default": Keyspace(name="default", mode=mode)})
+    assert write_seconds(monkeypatch, world, [], "n1", SMALL_KEYS[:10]) < 0.2
+    assert 0.3 < write_seconds(monkeypatch, world, ["n3"], "n1", SMALL_KEYS[:10]) < 0.7
+    assert 2.5 < write_seconds(monkeypatch, world, ["n2", "n3"], "n1", SMALL_KEYS[:10]) < 3.5
+
+
+def copyset_write_seconds(monkeypatch, mode, behind, written):
+    """Return the time for 2 MB of writes to the copyset ``written`` through a healthy node of copyset 0.
+
+    ``behind`` is the number of engines with a backlog in each of the two copysets.
+    """
+    spaces = {"default": Keyspace(name="default", mode=mode)}
+    world = settled_world(6, seed=1, keyspaces=spaces, partitions=4, raft_groups=2, copysets=True)
+    copysets = [world.topology.names(group.mask) for group in world.topology.groups]
+    slow = [name for names, count in zip(copysets, behind, strict=True) for name in names[:count]]
+    keys = [key for key in SMALL_KEYS if world.owners("default", key)[0] in copysets[written]]
+    return write_seconds(monkeypatch, world, slow, copysets[0][-1], keys[:10])
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_slow_nodes_do_not_throttle_another_copyset(monkeypatch, mode):
+    assert copyset_write_seconds(monkeypatch, mode, (0, 2), written=0) < 0.2
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_slow_nodes_of_different_copysets_are_each_a_minority(monkeypatch, mode):
+    assert 0.3 < copyset_write_seconds(monkeypatch, mode, (1, 1), written=0) < 0.7
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_forwarded_writes_follow_the_backlog_of_their_copyset(monkeypatch, mode):
+    assert 2.5 < copyset_write_seconds(monkeypatch, mode, (0, 2), written=1) < 3.5
+
+
+def test_forwarded_cp_write_counts_for_the_replicas_of_its_raft_group(monkeypatch):
+    spaces = {"default": Keyspace(name="default", mode="cp")}
+    world = settled_world(6, seed=1, keyspaces=spaces, partitions=2, raft_groups=1)
+    owners = world.owners("default", b"any")
+    outsider = next(name for name in world.processes if name not in owners)
+    keys = [key for key in SMALL_KEYS if world.partition_of("default", key) == 1]
+    assert 2.5 < write_seconds(monkeypatch, world, owners[:2], outsider, keys[:10]) < 3.5
