@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import signal
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -80,6 +82,17 @@ def _take_the_place_of(cluster: LocalCluster, socket: WireSocket, name: str) -> 
     assert answer.startswith(WELCOME)
 
 
+@contextmanager
+def _in_place_of(cluster: LocalCluster, socket: WireSocket, name: str) -> Iterator[None]:
+    """Pause the real node meanwhile, because it would regain its link with its next frame."""
+    cluster.signal(name, signal.SIGSTOP)
+    try:
+        _take_the_place_of(cluster, socket, name)
+        yield
+    finally:
+        cluster.signal(name, signal.SIGCONT)
+
+
 def _engine_key(cluster: LocalCluster, key: bytes) -> bytes:
     keyspace = load_config(Path(cluster.node("n1").config), {}).keyspaces["default"]
     return keyspace.engine_head(key_hash("default", key) >> 58) + key
@@ -135,10 +148,10 @@ def test_messages_with_too_many_frames_or_bytes_are_dropped(cluster: LocalCluste
     with WireSocket(cluster.node("n1").peer) as loud:
         loud.send_frames([b"\x10" * (MAX_FRAME_BYTES + 1)])
         assert loud.is_silent(0.5), "the connection ends and nothing is answered"
-    _take_the_place_of(cluster, stranger, "n2")
-    dropped = cluster.metric("n1", "kvbus_dropped_peer_messages_total")
-    stranger.send_frames([b"x"] * (MAX_FRAMES + 1))
-    assert _count_after(cluster, "kvbus_dropped_peer_messages_total", dropped, 1) >= 1
+    with _in_place_of(cluster, stranger, "n2"):
+        dropped = cluster.metric("n1", "kvbus_dropped_peer_messages_total")
+        stranger.send_frames([b"x"] * (MAX_FRAMES + 1))
+        assert _count_after(cluster, "kvbus_dropped_peer_messages_total", dropped, 1) >= 1
 
 
 def test_peer_regains_its_link_from_an_impostor(cluster: LocalCluster, stranger: WireSocket) -> None:
@@ -154,17 +167,17 @@ def test_peer_regains_its_link_from_an_impostor(cluster: LocalCluster, stranger:
 
 def test_each_invalid_frame_from_an_accepted_peer_is_counted(cluster: LocalCluster, stranger: WireSocket) -> None:
     random = Random(SEED)
-    _take_the_place_of(cluster, stranger, "n2")
-    before = cluster.metric("n1", "kvbus_peer_protocol_errors_total")
-    frames = [random.randbytes(random.randrange(24)) for _ in range(500)]
-    frames = [frame for frame in frames if frame[:1] != b"\x01"]
-    for kind in (WRITE, WRITE_ACK, READ, READ_ANSWER, SCAN, SCAN_ANSWER, 0x18, 0x1F, 0x20, 0xFF):
-        head = pack_head(kind, space=0, batch=random.getrandbits(64), epoch=Epoch(1))
-        # The first four bytes are a count that does not match the payload.
-        frames += [head + b"\xff\xff\xff\x7f" + random.randbytes(random.randrange(64)) for _ in range(100)]
-    for begin in range(0, len(frames), 100):
-        stranger.send_frames(frames[begin : begin + 100])
-    assert _count_after(cluster, "kvbus_peer_protocol_errors_total", before, len(frames)) == len(frames)
+    with _in_place_of(cluster, stranger, "n2"):
+        before = cluster.metric("n1", "kvbus_peer_protocol_errors_total")
+        frames = [random.randbytes(random.randrange(24)) for _ in range(500)]
+        frames = [frame for frame in frames if frame[:1] != b"\x01"]
+        for kind in (WRITE, WRITE_ACK, READ, READ_ANSWER, SCAN, SCAN_ANSWER, 0x18, 0x1F, 0x20, 0xFF):
+            head = pack_head(kind, space=0, batch=random.getrandbits(64), epoch=Epoch(1))
+            # The first four bytes are a count that does not match the payload.
+            frames += [head + b"\xff\xff\xff\x7f" + random.randbytes(random.randrange(64)) for _ in range(100)]
+        for begin in range(0, len(frames), 100):
+            stranger.send_frames(frames[begin : begin + 100])
+        assert _count_after(cluster, "kvbus_peer_protocol_errors_total", before, len(frames)) == len(frames)
 
 
 def _one_sibling(context: bytes, *, flags: int = 0, counter: int = 1, value: bytes = b"v") -> bytes:
@@ -180,12 +193,13 @@ def test_a_broken_record_is_refused_and_its_key_stays_readable(cluster: LocalClu
     records += [b"", b"\x01", b"\x01\x02\x00", b"\xff" * 60, _one_sibling(b"", counter=0), _one_sibling(b"", flags=9)]
     records += [_one_sibling(b"") + b"more", _one_sibling(b"")[:-1], b"\x01\xff\xff" + b"\x00" * 60]
     before = cluster.metric("n1", "kvbus_peer_protocol_errors_total")
-    _take_the_place_of(cluster, stranger, "n3")
-    for number, record in enumerate(records):
-        key = _engine_key(cluster, b"poison-%d" % number)
-        head = pack_head(WRITE, space=0, batch=number, epoch=Epoch(1)) + bytes(16)
-        frame = head + pack_column([key]) + pack_column([record])
-        stranger.send_frames([frame])
+    with _in_place_of(cluster, stranger, "n3"):
+        for number, record in enumerate(records):
+            key = _engine_key(cluster, b"poison-%d" % number)
+            head = pack_head(WRITE, space=0, batch=number, epoch=Epoch(1)) + bytes(16)
+            frame = head + pack_column([key]) + pack_column([record])
+            stranger.send_frames([frame])
+        assert _count_after(cluster, "kvbus_peer_protocol_errors_total", before, len(records)) == len(records)
     with cluster.connect("n1") as wire:
         for number in range(len(records)):
             assert wire.code(op="get", key=b"poison-%d" % number, r=1) == "ok"
@@ -197,11 +211,11 @@ def test_a_broken_record_is_refused_and_its_key_stays_readable(cluster: LocalClu
 
 def test_an_engine_key_without_a_user_key_is_refused(cluster: LocalCluster, stranger: WireSocket) -> None:
     errors = cluster.metric("n1", "kvbus_peer_protocol_errors_total")
-    _take_the_place_of(cluster, stranger, "n2")
-    for key in (b"", b"abc", _engine_key(cluster, b"")):
-        payload = pack_column([key]) + pack_column([_one_sibling(b"")])
-        stranger.send_frames([pack_head(WRITE, space=0, batch=1, epoch=Epoch(1)) + bytes(16) + payload])
-    assert _count_after(cluster, "kvbus_peer_protocol_errors_total", errors, 3) == 3
+    with _in_place_of(cluster, stranger, "n2"):
+        for key in (b"", b"abc", _engine_key(cluster, b"")):
+            payload = pack_column([key]) + pack_column([_one_sibling(b"")])
+            stranger.send_frames([pack_head(WRITE, space=0, batch=1, epoch=Epoch(1)) + bytes(16) + payload])
+        assert _count_after(cluster, "kvbus_peer_protocol_errors_total", errors, 3) == 3
     with Client(cluster.node("n1").client, routing="direct") as client:
         assert b"" not in [entry.key for entry in client.scan(r=1)]
 
