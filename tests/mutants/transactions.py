@@ -5,6 +5,7 @@ from __future__ import annotations
 from kvbus.torture.plan import SWARM
 from kvbus_modes.cp.requests import counters, transactions
 from kvbus_modes.cp.requests.dispatch import Dispatcher
+from kvbus_modes.cp.requests.group_request import Txn
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
 
@@ -27,7 +28,7 @@ def replies_before_the_commit() -> None:
     def append(self, group, requests, now, out):
         original(self, group, requests, now, out)
         for request in requests:
-            if request.group_request.kind == "txn" and request.results and request.request_id in self.in_flight:
+            if isinstance(request.group_request, Txn) and request.results and request.request_id in self.in_flight:
                 self._complete(request, request.results, group.log.term, now, out)
 
     replace_method(Dispatcher, "_append", append)
@@ -35,7 +36,7 @@ def replies_before_the_commit() -> None:
 
 def ignores_the_id() -> None:
     """A node drops the id of a transaction, so a retry is applied a second time."""
-    original = transactions.request_rows
+    original = transactions.build_request
     replace_function(original, lambda transaction, *rest: original(transaction._replace(once=None), *rest))
 
 

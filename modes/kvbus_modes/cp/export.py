@@ -28,10 +28,13 @@ from kvbus.core.tick import Effects
 from kvbus.errors import ClientError, Overloaded
 from kvbus.ports.export import PinRequest, Prepared
 from kvbus.ports.mode import ModeContext
-from kvbus_modes.cp.frames import GroupRequest, NotLeader, OperationResult
+from kvbus_modes.cp.frames import NotLeader, OperationResult
 from kvbus_modes.cp.raft.entries import apply, expiry_of, read_record
 from kvbus_modes.cp.replicas import Replicas
 from kvbus_modes.cp.requests.dispatch import Dispatcher
+from kvbus_modes.cp.requests.group_request import (
+    Gets,
+)
 
 PAUSE_SECONDS = 0.25
 _CONFIRMATION_MS = 2000
@@ -87,8 +90,10 @@ class CpExporter:
             # No user key is empty, so the read finds nothing. The read is marked as coming from a peer, so that it is
             # not forwarded if this node is no longer the leader.
             key = request.keyspace.engine_head(group)
-            read = GroupRequest("get", request.keyspace.space, group, [key], [None], [None], _CONFIRMATION_MS)
-            self._dispatcher.begin(read, partial(self._confirmed, confirmation), now, out, from_peer=True)
+            read = Gets(request.keyspace.space, group, _CONFIRMATION_MS, [key])
+            self._dispatcher.begin(
+                read, partial(self._confirmed, confirmation), now, out, from_peer=True, may_forward=False
+            )
 
     def add_rows(self, page: Page, keyspace: Keyspace, pairs: Sequence[tuple[bytes, bytes]], wall_ms: int) -> None:
         """Add each record that exists, even if it looks expired."""

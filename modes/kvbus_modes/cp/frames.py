@@ -29,8 +29,6 @@ TRANSACTION = 0x2D
 REBUILD_REQUEST = 0x2E
 REBUILD_GRANT = 0x2F
 
-LOAD = "load"
-"""The kind of the writes that fill the target of a switch of modes."""
 FORWARD_KINDS = {
     "incr": INCREMENT,
     "update": INCREMENT,
@@ -53,17 +51,12 @@ On a FORWARD, the flag means that the sender accepts a short response. On a FORW
 response is short.
 """
 _SHORT_RESPONSE = Struct("<QQ")
-_FORWARD_TYPES = [str, int, int, list, list, list, int, bool, int]
-_BYTES, _OPTIONAL_BYTES = {bytes}, {bytes, type(None)}
 
 BATCH_COUNTER_BITS = 38
 """The low bits of a batch id, which count a node's requests. The higher bits hold the node's incarnation."""
 
 MAX_SCAN_PARTITIONS = 64
 """The maximum number of partitions that a scan reads in one step. The node serves no other requests meanwhile."""
-
-WITH_TTL = b"life"
-"""A ``get`` puts this marker in its ``values`` to request the remaining TTLs."""
 
 Success: TypeAlias = tuple[int, list[bytes]]
 """The result of an operation: a revision and a list of values.
@@ -72,50 +65,6 @@ In the result of a scan, the number is not a revision. It counts the partitions 
 """
 
 OperationResult: TypeAlias = Success | ClientError
-
-
-class GroupRequest(NamedTuple):
-    """Operations of one kind on one Raft group, in the form in which they are sent to its leader.
-
-    ``kind`` is ``get``, ``put``, ``keep_ttl``, ``touch``, ``incr``, ``update``, ``txn`` or ``scan``. A put whose value
-    is None is a delete. ``keep_ttl`` is a put of one key that keeps the key's expiry time. A touch has no values.
-
-    Increments all have the same key. ``values`` holds their amounts as text, and ``expected`` holds their idempotency
-    ids. In a typed keyspace, increments and edits have the kind ``update``, and ``values`` holds the encoded writes.
-
-    A ``load`` is a put whose ``expected`` holds the expiry time of each key (u64), or None if the key has no TTL.
-
-    A transaction has the rows that :mod:`kvbus_modes.cp.requests.transactions` describes.
-
-    A scan has one key, at which it starts. ``values`` holds the prefix, and ``expected`` holds the key limit as text.
-    A scan reuses ``ttl_ms`` for the number of further partitions that it may read after the first. Older releases read
-    only the first partition.
-    """
-
-    kind: str
-    space: int
-    group: int
-    keys: Sequence[bytes]
-    values: Sequence[bytes | None]
-    expected: Sequence[bytes | None]
-    deadline_ms: int
-    may_relay: bool = False
-    """Whether a receiver that is not the leader may forward the request to the leader."""
-    ttl_ms: int = 0
-    """The TTL of the written values, or 0 if they never expire."""
-
-    @property
-    def scan_partitions(self) -> int:
-        """The number of consecutive partitions that a scan may read, including the first."""
-        return 1 + self.ttl_ms
-
-    def with_scan_partitions(self, count: int) -> GroupRequest:
-        """Return a copy of a scan that may read ``count`` consecutive partitions."""
-        return self._replace(ttl_ms=count - 1)
-
-    def encode(self, deadline_ms: int, may_relay: bool) -> bytes:
-        """Return the payload of a FORWARD with ``deadline_ms`` as the remaining time."""
-        return dumps({"_": [*self[:6], deadline_ms, may_relay, self.ttl_ms]})
 
 
 class NotLeader(NamedTuple):
@@ -128,24 +77,6 @@ class NotLeader(NamedTuple):
 
     leader: int | None
     is_leaderless: bool
-
-
-def read_forward(payload: bytes) -> GroupRequest:
-    """Decode a FORWARD's payload.
-
-    Raises:
-        PeerProtocolError: The payload is malformed.
-    """
-    items = _decode_list(payload)
-    if [*map(type, items)] != _FORWARD_TYPES:
-        raise PeerProtocolError("a FORWARD must have a kind, numbers, three columns and a flag")
-    request = GroupRequest._make(items)
-    is_valid = {*map(type, request.keys)} == _BYTES and {
-        *map(type, [*request.values, *request.expected])
-    } <= _OPTIONAL_BYTES
-    if not is_valid or not len(request.keys) == len(request.values) == len(request.expected):
-        raise PeerProtocolError("a FORWARD must have three columns of equal length")
-    return request
 
 
 def pack_forward_response(results: Sequence[OperationResult] | NotLeader, term: int, flags: int) -> tuple[int, bytes]:
@@ -169,7 +100,7 @@ def read_forward_response(payload: bytes, count: int, flags: int) -> tuple[list[
         revision, term = _SHORT_RESPONSE.unpack(payload)
         single: list[OperationResult] = [(revision, [])]
         return single * count, term
-    items = _decode_list(payload)
+    items = decode_list(payload)
     if len(items) == 2:
         first, second = items
         if type(second) is bool and (first is None or type(first) is int):
@@ -190,7 +121,7 @@ def _read_result(item: object) -> OperationResult:
     raise PeerProtocolError("a FORWARD_ANSWER must have a revision and values, or an error, for each operation")
 
 
-def _decode_list(payload: bytes) -> list[object]:
+def decode_list(payload: bytes) -> list[object]:
     """Decode a payload that holds a list. The list is wrapped in a map, because the codec accepts only maps."""
     try:
         items = decode_map(payload).get("_")

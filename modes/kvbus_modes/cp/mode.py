@@ -304,7 +304,7 @@ class CpMode(Mode):
         elif header.kind == frames.READ_INDEX_ANSWER:
             self._read_index_reads.handle_response(peer, header, frame[HEAD_BYTES:], now, out)
         elif header.kind in _FORWARD_FRAME_KINDS:
-            self._forward_server.serve(peer, header, frames.read_forward(frame[HEAD_BYTES:]), now, out)
+            self._forward_server.serve(peer, header, frame[HEAD_BYTES:], now, out)
         elif header.kind == frames.FORWARD_ANSWER:
             self._dispatcher.handle_response(peer, header, frame[HEAD_BYTES:], now, out)
         elif header.kind == frames.SNAPSHOT and header.epoch < self._context.topology.epoch:

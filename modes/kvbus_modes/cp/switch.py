@@ -19,10 +19,14 @@ from kvbus.core.topology import Topology
 from kvbus.errors import ClientError, NoQuorum
 from kvbus.ports.switch import Row
 from kvbus_modes.cp.export import CpExporter
-from kvbus_modes.cp.frames import LOAD, GroupRequest, NotLeader, OperationResult
+from kvbus_modes.cp.frames import NotLeader, OperationResult
 from kvbus_modes.cp.replicas import Replicas
 from kvbus_modes.cp.requests.calls import by_group
 from kvbus_modes.cp.requests.dispatch import Dispatcher
+from kvbus_modes.cp.requests.group_request import (
+    Load,
+    Puts,
+)
 
 Results = Sequence[OperationResult] | NotLeader
 
@@ -69,7 +73,7 @@ class CpSwitcher:
 
         for group in groups:
             key = source.engine_head(group) + AFTER_KEYS
-            request = GroupRequest("put", source.space, group, [key], [None], [None], deadline_ms)
+            request = Puts(source.space, group, deadline_ms, "put", [key], [None], [None])
             self._dispatcher.begin(request, partial(on_response, group), now, out, from_peer=False)
         return has_passed
 
@@ -91,10 +95,8 @@ class CpSwitcher:
         keys = self._locators[target.name].engine_keys([row.key for row in rows])
         for group, slots in by_group(keys, self._topology.raft_group_of).items():
             values = [rows[slot].value for slot in slots]
-            expiries = [rows[slot].expiry_ms.to_bytes(8, "little") if rows[slot].expiry_ms else None for slot in slots]
-            request = GroupRequest(
-                LOAD, target.space, group, [keys[slot] for slot in slots], values, expiries, deadline_ms
-            )
+            expiries_ms = [rows[slot].expiry_ms for slot in slots]
+            request = Load(target.space, group, deadline_ms, [keys[slot] for slot in slots], values, expiries_ms)
             self._dispatcher.begin(request, partial(_complete, call, slots), tick.now, out, from_peer=False)
 
     def _groups(self, partitions: Sequence[int]) -> list[int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 
@@ -65,7 +66,7 @@ def test_pages_return_each_key_once(limit):
 
 def test_scan_works_with_leaders_that_read_one_partition_per_request(monkeypatch):
     def read_as_earlier_version(engine, request, wall_ms):
-        return engine_reads.read_from_engine(engine, request._replace(ttl_ms=0), wall_ms)
+        return engine_reads.read_from_engine(engine, replace(request, partitions=1), wall_ms)
 
     monkeypatch.setattr(dispatch, "read_from_engine", read_as_earlier_version)
     assert scan(loaded(6), 0, limit=7) == KEYS

@@ -1,7 +1,7 @@
 """The errors of a former member and of a corrupt CP replica name the actual cause and a safe remedy."""
 
-from kvbus_modes.cp.frames import GroupRequest
 from kvbus_modes.cp.requests.engine_reads import read_from_engine
+from kvbus_modes.cp.requests.group_request import Gets
 from tests.sim.disk_faults import Damaged
 from tests.sim.membership import end_moves, world_of
 from tests.sim.node_requests import ask, refusal
@@ -18,6 +18,6 @@ def test_former_member_reports_that_it_has_left():
 
 
 def test_corrupt_cp_read_does_not_advise_discarding_what_may_be_the_last_replica():
-    (error,), _ = read_from_engine(Damaged(None), GroupRequest("get", 0, 0, [b"k"], [None], [None], 1000), 0)
+    (error,), _ = read_from_engine(Damaged(None), Gets(0, 0, 1000, [b"k"]), 0)
     assert "rebuilt automatically" in str(error)
     assert "empty data directory" not in str(error)

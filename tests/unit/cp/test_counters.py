@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvbus.core.keyspace import Keyspace
-from kvbus_modes.cp.frames import GroupRequest
 from kvbus_modes.cp.raft.entries import apply
 from kvbus_modes.cp.raft.receipts import ReceiptKeys
 from kvbus_modes.cp.requests.counters import PendingRecords, increments
+from kvbus_modes.cp.requests.group_request import (
+    Updates,
+)
 
 HOUR_MS = 3_600_000
 HEAD = Keyspace(name="default", mode="cp").engine_head(3)
@@ -21,7 +23,7 @@ class Records(dict[bytes, bytes]):
         return [self.get(key) for key in keys]
 
     def count(self, index: int, once: bytes, time_ms: int) -> bytes:
-        asked = GroupRequest("incr", 0, 0, [HEAD + b"k"], [b"1"], [once], 1000)
+        asked = Updates(0, 0, 1000, False, HEAD + b"k", [b"1"], [once])
         change, (number,) = increments(asked, PendingRecords([], index, self.find), ReceiptKeys(64), time_ms)
         self.update(apply([change.encode()], index, self.find).records)
         assert isinstance(number, bytes)

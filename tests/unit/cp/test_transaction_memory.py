@@ -10,10 +10,9 @@ import pytest
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.transaction import Write
 from kvbus.errors import TooLarge
-from kvbus_modes.cp.frames import GroupRequest
 from kvbus_modes.cp.raft.entries import make_record
 from kvbus_modes.cp.requests.counters import PendingRecords
-from kvbus_modes.cp.requests.transactions import evaluate, request_rows
+from kvbus_modes.cp.requests.transactions import build_request, evaluate
 
 KEYS = [b"k%d" % number for number in range(1000)]
 VALUE, REVISION, INDEX = bytes(20_000), 7, 9
@@ -24,7 +23,7 @@ def delete_all(expected_revision, reads=(), max_bytes=MAX_BYTES):
     """Evaluate a transaction that checks and deletes every key. Return its writes and its results."""
     expected, writes = dict.fromkeys(KEYS, expected_revision), dict.fromkeys(KEYS, Write(None))
     transaction = SimpleNamespace(keys=KEYS, expected=expected, writes=writes, reads=reads, once=None)
-    request = GroupRequest("txn", 0, 0, *request_rows(transaction, Keyspace(name="k"), b""), 1000)
+    request = build_request(transaction, Keyspace(name="k"), b"", 0, 1000)
     records = PendingRecords([], INDEX, lambda keys: [make_record(REVISION, VALUE, 0) for _ in keys])
     return evaluate(request, records, None, INDEX, 0, max_bytes)
 

@@ -22,9 +22,15 @@ from kvbus.core.typed.writes import MAX_ENCODED_BYTES, Result
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ClientError, Conflict, TooLarge
 from kvbus.ports.mode import Limits
-from kvbus_modes.cp.frames import WITH_TTL, GroupRequest, NotLeader, OperationResult, Success
+from kvbus_modes.cp.frames import NotLeader, OperationResult, Success
 from kvbus_modes.cp.raft.entries import IMPOSSIBLE_REVISION, REVISION_BYTES, conflict
 from kvbus_modes.cp.requests import transactions
+from kvbus_modes.cp.requests.group_request import (
+    Gets,
+    GroupRequest,
+    Puts,
+    Updates,
+)
 
 MODE = "cp"
 OPERATIONS: Mapping[str, frozenset[str]] = {
@@ -51,50 +57,58 @@ _PART_BYTES = 4 << 20
 
 def split_operations(
     columns: RequestColumns, locator: Locator, group_of: Sequence[int], limits: Limits
+) -> Iterable[tuple[RequestColumns, GroupRequest]]:
+    """Split operations into one request per Raft group. ``group_of`` maps partitions to groups."""
+    if columns.kind == TXN:
+        return _transactions(columns, locator, group_of)
+    keys = locator.engine_keys(columns.keys)
+    if columns.kind in ("incr", "update"):
+        return _increments(columns, keys, locator, group_of)
+    if len(keys) == 1:
+        return [(columns, _request(columns, keys, locator.keyspace, group_of[partition_of_key(keys[0])]))]
+    return _split_batch(columns, keys, locator.keyspace, group_of, limits)
+
+
+def _request(columns: RequestColumns, keys: Sequence[bytes], keyspace: Keyspace, group: int) -> Gets | Puts:
+    options = columns.options
+    deadline_ms = int(options.deadline_ms * DEADLINE_SHARE)
+    if columns.kind == "get":
+        return Gets(keyspace.space, group, deadline_ms, keys, options.with_ttl)
+    kind = "keep_ttl" if options.keep_ttl else "touch" if columns.kind == "touch" else "put"
+    values, expected = columns.values or [None] * len(keys), columns.contexts or [None] * len(keys)
+    if keyspace.rev_base:
+        expected = expected_indexes(expected, keyspace.rev_base)
+    return Puts(keyspace.space, group, deadline_ms, kind, keys, values, expected, options.ttl_ms or 0)
+
+
+def _split_batch(
+    columns: RequestColumns, keys: Sequence[bytes], keyspace: Keyspace, group_of: Sequence[int], limits: Limits
 ) -> Iterator[tuple[RequestColumns, GroupRequest]]:
-    """Split operations into one request per Raft group. ``group_of`` maps partitions to groups.
+    """Split gets or writes by Raft group and by size.
 
     Repeated writes to a key go into separate requests, because a log entry can write a key only once. The requests
     preserve the order of the writes to each key.
     """
-    if columns.kind == TXN:
-        yield from _transactions(columns, locator, group_of)
-        return
-    engine_keys = locator.engine_keys(columns.keys)
-    if columns.kind in ("incr", "update"):
-        yield from _increments(columns, engine_keys, locator, group_of)
-        return
-    value_bytes = limits.value_bytes + MAX_ENCODED_BYTES * locator.keyspace.typed
-    if locator.keyspace.value_bytes >= limits.value_bytes:
+    value_bytes = limits.value_bytes + MAX_ENCODED_BYTES * keyspace.typed
+    if keyspace.value_bytes >= limits.value_bytes:
         # Dividing by the keyspace's limit would put only three small values into each entry.
         value_bytes = max([value_bytes, *map(len, filter(None, columns.values))])
     limit = max(1, _PART_BYTES // (limits.key_bytes + value_bytes))
-    space, options = locator.keyspace.space, columns.options
-    kind = columns.kind if columns.kind in ("get", "touch") else "put"
-    if options.keep_ttl:
+    batches: Iterable[tuple[int, list[int]]] = by_group(keys, group_of).items()
+    if columns.options.keep_ttl:
         # An entry has one expiry time, so each key needs its own entry.
-        kind, limit = "keep_ttl", 1
-    deadline_ms, ttl_ms = int(options.deadline_ms * DEADLINE_SHARE), options.ttl_ms or 0
-    batches: Iterable[tuple[int, list[int]]] = by_group(engine_keys, group_of).items()
-    if kind == "put" and len(set(engine_keys)) < len(engine_keys):
-        batches = [
-            (group, distinct)
-            for group, positions in batches
-            for distinct in _split_repeated_keys(positions, engine_keys)
-        ]
-    if len(engine_keys) > limit:
+        limit = 1
+    elif columns.kind not in ("get", "touch") and len(set(keys)) < len(keys):
+        batches = [(group, each) for group, positions in batches for each in _split_repeated_keys(positions, keys)]
+    if len(keys) > limit:
         batches = [
             (group, positions[at : at + limit])
             for group, positions in batches
             for at in range(0, len(positions), limit)
         ]
     for group, positions in batches:
-        part = columns if len(positions) == len(engine_keys) else columns.select(positions)
-        keys, expected = [engine_keys[at] for at in positions], part.contexts or [None] * len(positions)
-        if part.contexts and locator.keyspace.rev_base:
-            expected = expected_indexes(expected, locator.keyspace.rev_base)
-        values = part.values or [WITH_TTL if options.with_ttl else None] * len(positions)
-        yield part, GroupRequest(kind, space, group, keys, values, expected, deadline_ms, False, ttl_ms)
+        part = columns if len(positions) == len(keys) else columns.select(positions)
+        yield part, _request(part, [keys[at] for at in positions], keyspace, group)
 
 
 def by_group(engine_keys: Sequence[bytes], group_of: Sequence[int]) -> dict[int, list[int]]:
@@ -119,7 +133,7 @@ def _increments(
     columns: RequestColumns, engine_keys: Sequence[bytes], locator: Locator, group_of: Sequence[int]
 ) -> Iterator[tuple[RequestColumns, GroupRequest]]:
     """Split increments or edits by key. Those of one key form one entry, regardless of the number of clients."""
-    kind = "update" if locator.keyspace.typed else "incr"
+    space, is_typed = locator.keyspace.space, locator.keyspace.typed
     positions: dict[bytes, list[int]] = {}
     for index, key in enumerate(engine_keys):
         positions.setdefault(key, []).append(index)
@@ -130,13 +144,7 @@ def _increments(
     for key, indices in batches:
         part, group = columns.select(indices), group_of[partition_of_key(key)]
         deadline_ms, ttl_ms = int(columns.options.deadline_ms * DEADLINE_SHARE), columns.options.ttl_ms or 0
-        keys = [key] * len(indices)
-        yield (
-            part,
-            GroupRequest(
-                kind, locator.keyspace.space, group, keys, part.values, part.contexts, deadline_ms, ttl_ms=ttl_ms
-            ),
-        )
+        yield part, Updates(space, group, deadline_ms, is_typed, key, part.values, part.contexts, ttl_ms)
 
 
 def _transactions(
@@ -146,12 +154,11 @@ def _transactions(
     keyspace, deadline_ms = locator.keyspace, int(columns.options.deadline_ms * DEADLINE_SHARE)
     for at, call in enumerate(cast("list[TransactionCall]", columns.calls)):
         head = locator.engine_keys(call.transaction.keys[:1])[0][:ENGINE_HEAD_BYTES]
-        keys, values, expected = transactions.request_rows(call.transaction, keyspace, head)
+        group = group_of[partition_of_key(head)]
+        request = transactions.build_request(call.transaction, keyspace, head, group, deadline_ms)
         if keyspace.rev_base:
-            expected = expected_indexes(expected, keyspace.rev_base)
-        group = group_of[partition_of_key(keys[0])]
-        part = columns if len(columns.calls) == 1 else columns.select([at])
-        yield part, GroupRequest(TXN, keyspace.space, group, keys, values, expected, deadline_ms)
+            request.expected = expected_indexes(request.expected, keyspace.rev_base)
+        yield columns if len(columns.calls) == 1 else columns.select([at]), request
 
 
 class Calls:

@@ -19,9 +19,12 @@ from collections.abc import Callable, Sequence
 
 from kvbus.core.typed.writes import incremented
 from kvbus.errors import BadRequest, ClientError
-from kvbus_modes.cp.frames import GroupRequest, OperationResult, Success
+from kvbus_modes.cp.frames import OperationResult, Success
 from kvbus_modes.cp.raft.entries import Change, Writes, apply, expiry_of, make_record, read_record
 from kvbus_modes.cp.raft.receipts import ReceiptKeys
+from kvbus_modes.cp.requests.group_request import (
+    Updates,
+)
 
 GetRecords = Callable[[Sequence[bytes]], Sequence[bytes | None]]
 Numbers = list[bytes | ClientError]
@@ -68,13 +71,13 @@ class PendingRecords:
 
 
 def increments(
-    request: GroupRequest, pending_records: PendingRecords, receipt_keys: ReceiptKeys, time_ms: int
+    request: Updates, pending_records: PendingRecords, receipt_keys: ReceiptKeys, time_ms: int
 ) -> tuple[Change, Numbers]:
     """Return one entry for all increments of one key, and the result of each increment."""
-    key = request.keys[0]
+    key = request.key
     receipts = [
         [] if increment_id is None else receipt_keys.candidates(key, increment_id, time_ms)
-        for increment_id in request.expected
+        for increment_id in request.ids
     ]
     candidate_keys = [candidate for each in receipts for candidate in each]
     record, *stored_receipts = pending_records.get_records([key, *candidate_keys])
@@ -84,7 +87,7 @@ def increments(
     revision, values = read_record(record, time_ms)
     numbers: Numbers = []
     written: dict[bytes, bytes] = {}
-    for delta, candidates in zip(request.values, receipts, strict=True):
+    for delta, candidates in zip(request.operands, receipts, strict=True):
         if earlier := next((receipt_values[candidate] for candidate in candidates if receipt_values[candidate]), None):
             numbers.append(earlier[0])
             continue

@@ -34,12 +34,20 @@ from kvbus.errors import ClientError, Corrupt, CorruptionError, NoQuorum, ReadOn
 from kvbus.store.disk_reserve import WriteKind
 from kvbus.wire.peer_frames import Head, pack_head
 from kvbus_modes.cp import frames
-from kvbus_modes.cp.frames import GroupRequest, NotLeader, OperationResult
+from kvbus_modes.cp.frames import NotLeader, OperationResult
 from kvbus_modes.cp.raft.entries import Outcome, expiry_of, is_removed, removal
 from kvbus_modes.cp.raft.full_disks import touched_bytes
 from kvbus_modes.cp.replicas import TIMING, Replicas
 from kvbus_modes.cp.requests.counters import GetRecords
 from kvbus_modes.cp.requests.engine_reads import read_from_engine
+from kvbus_modes.cp.requests.group_request import (
+    GroupRequest,
+    Puts,
+    Txn,
+    Updates,
+    pack_forward,
+    result_count,
+)
 from kvbus_modes.cp.requests.new_data import keep_deletes, new_data_bytes
 from kvbus_modes.cp.requests.pending import OnResponse, PendingRequest, Phase
 from kvbus_modes.cp.requests.proposals import LimitsOf, Proposal, ProposalBuilder
@@ -86,6 +94,7 @@ class Dispatcher:
         out: Effects,
         *,
         from_peer: bool,
+        may_forward: bool = True,
         waited_seconds: float = 0.0,
         columns: RequestColumns | None = None,
     ) -> None:
@@ -93,11 +102,8 @@ class Dispatcher:
 
         ``columns`` holds the request's operations if they come from this node's clients.
         """
-        request_id = next(self._request_ids)
-        request = PendingRequest(
-            request_id, group_request, now - waited_seconds + group_request.deadline_ms / 1000, on_response, from_peer
-        )
-        request.columns = columns
+        request_id, deadline = next(self._request_ids), now - waited_seconds + group_request.deadline_ms / 1000
+        request = PendingRequest(request_id, group_request, deadline, on_response, from_peer, may_forward, columns)
         self.in_flight[request_id] = request
         self._dispatch(request, now, out)
 
@@ -172,7 +178,7 @@ class Dispatcher:
                 single: list[OperationResult] = [(index, [])]
                 for request in proposal.requests:
                     if request.request_id in self.in_flight:
-                        results = request.results or single * len(request.group_request.keys)
+                        results = request.results or single * result_count(request.group_request)
                         self._complete(request, results, proposal.term, now, out)
             elif index > group.log.applied_index:
                 return True
@@ -189,12 +195,12 @@ class Dispatcher:
         """
         end = 0
         for request in proposal.requests:
-            begin, end = end, end + len(request.group_request.keys)
+            begin, end = end, end + result_count(request.group_request)
             if request.request_id not in self.in_flight:
                 continue
             # A read that found expired records has proposed their removal. An earlier write in the log may have renewed
             # one of those records. The read's result is then out of date, and the read is retried.
-            if proposal.term == term and (request.is_write or all(map(is_removed, outcomes))):
+            if proposal.term == term and (request.group_request.is_write or all(map(is_removed, outcomes))):
                 request_results: list[OperationResult] = [
                     each if isinstance(each, ClientError) else (each, []) for each in outcomes[begin:end]
                 ]
@@ -259,7 +265,7 @@ class Dispatcher:
         request = self._forwarded.get(head.batch)
         if request is None or request.peer != peer:
             return
-        response = frames.read_forward_response(payload, len(request.group_request.keys), head.flags)
+        response = frames.read_forward_response(payload, result_count(request.group_request), head.flags)
         del self._forwarded[head.batch]
         self._links.settled(peer)
         if request.request_id not in self.in_flight:
@@ -287,7 +293,7 @@ class Dispatcher:
         self._writes.pop(group_id, None)
         self._builder.forget(group_id)
         for request in [each for each in self.in_flight.values() if each.group_request.group == group_id]:
-            if request.phase is Phase.PROPOSED and request.is_write:
+            if request.phase is Phase.PROPOSED and request.group_request.is_write:
                 self._fail(request, _unknown_outcome("the replica has moved to another node"), now, out)
             elif request.phase is not Phase.FORWARDED:
                 request.results = None
@@ -305,7 +311,7 @@ class Dispatcher:
                 del self._forwarded[batch]
                 if request.request_id not in self.in_flight:
                     continue
-                if request.is_write:
+                if request.group_request.is_write:
                     self._fail(request, _unknown_outcome("the leader's link was lost"), now, out)
                 else:
                     self._dispatch(request, now, out)
@@ -366,23 +372,24 @@ class Dispatcher:
             request.on_response(NotLeader(None, False), 0, now, out)
         elif group is None:
             self._forward_to_member(request, now, out)
-        elif group.accepts_proposals(now) or (group.role is Role.LEADER and not request.is_write):
+        elif group.accepts_proposals(now) or (group.role is Role.LEADER and not request.group_request.is_write):
             self._serve(request, group, now, out)
-        elif self._can_forward(request, group.leader):
-            self._forward(request, cast("NodeIndex", group.leader), now, out)
+        elif (
+            (leader := group.leader) is not None
+            and leader != self._me
+            and request.may_forward
+            and self._links.reachable() >> leader & 1
+        ):
+            self._forward(request, leader, now, out)
         elif request.is_from_peer:
-            self._redirect(request, group.leader if group.leader != self._me else None, now, out)
+            self._redirect(request, leader if leader != self._me else None, now, out)
         elif self._is_leaderless(group_id, now):
             # A network partition may affect only this node's link to the leader, so try another member.
             self._forward_to_member(request, now, out)
 
-    def _can_forward(self, request: PendingRequest, leader: NodeIndex | None) -> bool:
-        is_reachable = leader is not None and leader != self._me and self._links.reachable() >> leader & 1
-        return bool(is_reachable) and (request.group_request.may_relay or not request.is_from_peer)
-
     def _serve(self, request: PendingRequest, group: Group, now: float, out: Effects) -> None:
         group_request = request.group_request
-        if not request.is_write:
+        if not request.group_request.is_write:
             request.phase = Phase.READING
             group.request_read_index(request)
             self._groups_with_new_reads[group_request.group] = None
@@ -432,9 +439,9 @@ class Dispatcher:
                 if not keep_deletes(request, error or reserve.error()):
                     self._fail(request, error or reserve.error(), now, out)
                     continue
-            size_bytes = (
-                touched_bytes(self._replicas.engine, group_request.keys) if group_request.kind == "touch" else 0
-            )
+            size_bytes = 0
+            if isinstance(group_request, Puts) and group_request.kind == "touch":
+                size_bytes = touched_bytes(self._replicas.engine, group_request.keys)
             if not reserve.admit(size_bytes, WriteKind.DELETE):
                 self._fail(request, reserve.error(), now, out)
         return [request for request in requests if request.request_id in self.in_flight]
@@ -483,8 +490,7 @@ class Dispatcher:
         rejected = [
             request
             for request in requests
-            if _reads_records(request.group_request)
-            and self._is_expiry_unconfirmed(pending_records.get_records, request.group_request.keys)
+            if self._is_expiry_unconfirmed(pending_records.get_records, _observed_keys(request.group_request))
         ]
         for request in rejected:
             self._fail(request, _unconfirmed_expiry(), now, out)
@@ -518,9 +524,9 @@ class Dispatcher:
         request.phase, request.peer = Phase.FORWARDED, peer
         self._forwarded[batch] = request
         remaining_ms = max(1, int((request.deadline - now) * 1000))
-        kind = frames.FORWARD_KINDS.get(request.group_request.kind, frames.FORWARD)
+        kind, payload = pack_forward(request.group_request, remaining_ms, may_relay)
         head = pack_head(kind, space=0, batch=batch, epoch=self._topology.epoch, flags=frames.SHORT)
-        out.send_peer(peer, head + request.group_request.encode(remaining_ms, may_relay))
+        out.send_peer(peer, head + payload)
         self._links.sent(peer, now)
 
     def _is_leaderless(self, group_id: int, now: float) -> bool:
@@ -532,7 +538,7 @@ class Dispatcher:
         The write then fails as early as a forwarded write, so that a client that chose the leader waits no longer.
         """
         group_id = request.group_request.group
-        if not request.is_write or self._replicas.groups[group_id].role is Role.LEADER:
+        if not request.group_request.is_write or self._replicas.groups[group_id].role is Role.LEADER:
             return False
         voters, reachable = self._topology.raft_voters[group_id], self._links.reachable()
         return sum(reachable >> voter & 1 for voter in voters) <= len(voters) // 2
@@ -547,14 +553,14 @@ class Dispatcher:
             reason = self._full_disks.describe(group_id)
         else:
             reason = _describe_no_leader(alive, len(voters), needed) if cause == _NO_LEADER else cause
-        if request.is_write and request.phase is not Phase.WAITING:
+        if request.group_request.is_write and request.phase is not Phase.WAITING:
             self._fail(request, _unknown_outcome(cause, reason), now, out)
             return
         error = NoQuorum(f"{reason}; the request was not applied", details={"required": needed, "alive": alive})
         self._fail(request, error, now, out)
 
     def _fail(self, request: PendingRequest, error: ClientError, now: float, out: Effects) -> None:
-        self._complete(request, [error] * len(request.group_request.keys), 0, now, out)
+        self._complete(request, [error] * result_count(request.group_request), 0, now, out)
 
     def _complete(
         self, request: PendingRequest, results: Sequence[OperationResult], term: int, now: float, out: Effects
@@ -577,16 +583,18 @@ def _unknown_outcome(cause: str, reason: str = "") -> RequestTimeout:
     return RequestTimeout(f"{reason or cause}; the write may still be applied", details={"cause": cause})
 
 
-def _reads_records(request: GroupRequest) -> bool:
-    """Return whether the result of a write depends on the current records of its keys."""
-    return request.kind != "put" or any(request.expected)
+def _observed_keys(request: GroupRequest) -> Sequence[bytes]:
+    """Return the keys of a write if its result may depend on their current records."""
+    return (
+        () if isinstance(request, Puts) and request.kind == "put" and not any(request.expected) else request.rows()[1]
+    )
 
 
 def _has_id(request: GroupRequest) -> bool:
     """Return whether a write has an idempotency id."""
-    if request.kind == "txn":
-        return request.values[-1] is not None
-    return request.kind in ("incr", "update") and any(each is not None for each in request.expected)
+    if isinstance(request, Txn):
+        return request.scoped_id is not None
+    return isinstance(request, Updates) and any(each is not None for each in request.ids)
 
 
 def _unconfirmed_expiry() -> NoQuorum:

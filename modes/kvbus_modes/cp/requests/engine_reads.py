@@ -9,8 +9,15 @@ from kvbus.core.keyspace import AFTER_ALL, AFTER_KEYS, ENGINE_HEAD_BYTES, after_
 from kvbus.errors import Corrupt, CorruptionError, TooLarge
 from kvbus.ports.engine import Engine
 from kvbus.store.engine_ranges import iterate
-from kvbus_modes.cp.frames import MAX_SCAN_PARTITIONS, WITH_TTL, GroupRequest, OperationResult, Success
+from kvbus_modes.cp.frames import MAX_SCAN_PARTITIONS, OperationResult, Success
 from kvbus_modes.cp.raft.entries import expiry_of, read_record
+from kvbus_modes.cp.requests.group_request import (
+    Gets,
+    GroupRequest,
+    OrderedScan,
+    Scan,
+    result_count,
+)
 
 PAGE_BYTES = 1 << 20
 """A page ends once its size exceeds this limit."""
@@ -19,10 +26,6 @@ GET_BYTES = 8 << 20
 _SHORT_SLICE_KEYS, _LONG_SLICE_KEYS = 16, 128
 MAX_EXPIRED_KEYS = 4096
 """A page ends after this many expired records, which take time to read and produce no results."""
-RESUMABLE = b"+"
-"""This prefix of a key limit says that the sender accepts a response that stops early. Older releases ignore it."""
-FORWARDS, BACKWARDS = b">", b"<"
-"""These prefixes of a key limit mark an ordered scan and give its direction."""
 _CORRUPT_ADVICE = (
     "the replica is rebuilt automatically if another one is intact and all members are up, so retry later; "
     "if no replica is intact, restore a backup"
@@ -36,22 +39,23 @@ def read_from_engine(engine: Engine, request: GroupRequest, wall_ms: int) -> tup
     """
     expired: list[bytes] = []
     try:
-        if request.kind == "get":
+        if isinstance(request, Gets):
             records = get_prefix(engine, request.keys)
             for key, record in zip(request.keys, records, strict=False):
                 if record and 0 < expiry_of(record) <= wall_ms:
                     expired.append(key)
             results = [read_record(record, wall_ms) for record in records]
-            if request.values[0] == WITH_TTL:
+            if request.with_ttl:
                 for record, (_, values) in zip(records, results, strict=True):
                     if record and values:
                         values.append(_remaining_ttl(record, wall_ms))
             return with_unread(results, len(request.keys)), expired
-        if (request.expected[0] or b"").startswith((FORWARDS, BACKWARDS)):
+        if isinstance(request, OrderedScan):
             return [_read_range(engine, request, wall_ms, expired)], expired
+        assert isinstance(request, Scan), "only reads are served from the engine"
         return [_scan(engine, request, wall_ms, expired)], expired
     except CorruptionError as error:
-        return [Corrupt(f"{error}; {_CORRUPT_ADVICE}")] * len(request.keys), []
+        return [Corrupt(f"{error}; {_CORRUPT_ADVICE}")] * result_count(request), []
 
 
 def get_prefix(engine: Engine, keys: Sequence[bytes]) -> Sequence[bytes | None]:
@@ -81,15 +85,14 @@ def with_unread(results: Sequence[Success], count: int) -> list[OperationResult]
     return [*results, *[error] * (count - len(results))]
 
 
-def _scan(engine: Engine, request: GroupRequest, wall_ms: int, expired: list[bytes]) -> tuple[int, list[bytes]]:
+def _scan(engine: Engine, request: Scan, wall_ms: int, expired: list[bytes]) -> tuple[int, list[bytes]]:
     """Scan consecutive partitions. Return how many are exhausted, and a flat list of keys, values and TTLs.
 
     A TTL is the remaining time in ms as a u64, or empty if the value never expires. A scan that stops after
     many expired records appends the engine key at which it continues.
     """
-    may_stop_early = (request.expected[0] or b"").startswith(RESUMABLE)
-    start, prefix, limit = request.keys[0], request.values[0] or b"", int(request.expected[0] or b"1")
-    head, partitions = start[:ENGINE_HEAD_BYTES], min(request.scan_partitions, MAX_SCAN_PARTITIONS)
+    start, prefix, limit = request.start, request.prefix, request.limit
+    head, partitions = start[:ENGINE_HEAD_BYTES], min(request.partitions, MAX_SCAN_PARTITIONS)
     rows: list[bytes] = []
     size = 0
     for exhausted in range(partitions):
@@ -100,7 +103,7 @@ def _scan(engine: Engine, request: GroupRequest, wall_ms: int, expired: list[byt
             _, values = read_record(record, wall_ms)
             if not values:
                 expired.append(key)
-                if may_stop_early and len(expired) == MAX_EXPIRED_KEYS:
+                if request.may_stop_early and len(expired) == MAX_EXPIRED_KEYS:
                     return exhausted, [*rows, key + b"\0"]
                 continue
             if len(rows) == 3 * limit or size > PAGE_BYTES:
@@ -110,21 +113,19 @@ def _scan(engine: Engine, request: GroupRequest, wall_ms: int, expired: list[byt
     return partitions, rows
 
 
-def _read_range(engine: Engine, request: GroupRequest, wall_ms: int, expired: list[bytes]) -> Success:
+def _read_range(engine: Engine, request: OrderedScan, wall_ms: int, expired: list[bytes]) -> Success:
     """Read one page of an ordered scan, and add the expired keys in it to ``expired``.
 
-    The request's key is the start of the range. ``values`` holds the end of the range, and ``expected`` holds a
-    direction mark followed by the key limit. The result starts with the engine key at which the next page continues,
-    which is empty after the last page. A key, a value and a TTL follow for each entry.
+    The result starts with the engine key at which the next page continues, which is empty after the last page. A key, a
+    value and a TTL follow for each entry.
 
     Raises:
         CorruptionError: The range is corrupt.
     """
-    text = request.expected[0] or b""
-    reverse, limit = text.startswith(BACKWARDS), int(text[1:])
+    reverse, limit = request.reverse, request.limit
     rows: list[bytes] = []
     size = 0
-    for key, record in iterate(engine, request.keys[0], request.values[0] or b"", reverse=reverse):
+    for key, record in iterate(engine, request.low, request.high, reverse=reverse):
         if len(rows) == 3 * limit or size > PAGE_BYTES or len(expired) == MAX_EXPIRED_KEYS:
             # Resume directly after the last key of this page, and not at ``key``. Otherwise the next page would miss a
             # key that is later written between the two.

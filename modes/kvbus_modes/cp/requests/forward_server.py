@@ -13,9 +13,13 @@ from kvbus.errors import UnknownKeyspace
 from kvbus.ports.mode import ModeContext
 from kvbus.wire.peer_frames import Head, pack_head
 from kvbus_modes.cp import frames
-from kvbus_modes.cp.frames import GroupRequest, NotLeader, OperationResult
+from kvbus_modes.cp.frames import NotLeader, OperationResult
 from kvbus_modes.cp.replicas import Replicas
 from kvbus_modes.cp.requests.dispatch import Dispatcher
+from kvbus_modes.cp.requests.group_request import (
+    read_forward,
+    result_count,
+)
 
 _UNSENT_SECONDS = 2.0
 
@@ -29,8 +33,13 @@ class ForwardServer:
         # Responses to peers whose link is down, each with the time at which it expires.
         self._unsent: deque[tuple[float, NodeIndex, bytes]] = deque()
 
-    def serve(self, peer: NodeIndex, head: Head, group_request: GroupRequest, now: float, out: Effects) -> None:
-        """Start a forwarded request, unless it is a duplicate."""
+    def serve(self, peer: NodeIndex, head: Head, payload: bytes, now: float, out: Effects) -> None:
+        """Start a forwarded request, unless it is a duplicate.
+
+        Raises:
+            PeerProtocolError: The payload is malformed.
+        """
+        group_request, may_relay = read_forward(payload)
         if not self._forward_deduplicator.accept(peer, head.batch):
             return
         if group_request.group not in self._replicas.groups:
@@ -40,9 +49,9 @@ class ForwardServer:
         respond = partial(self._respond, peer, head)
         if group_request.space in self._context.topology.dropped_spaces:
             error = UnknownKeyspace("the keyspace was dropped; retry only if its name has been added again")
-            respond([error] * len(group_request.keys), 0, now, out)
+            respond([error] * result_count(group_request), 0, now, out)
             return
-        self._dispatcher.begin(group_request, respond, now, out, from_peer=True)
+        self._dispatcher.begin(group_request, respond, now, out, from_peer=True, may_forward=may_relay)
 
     def _respond(
         self,

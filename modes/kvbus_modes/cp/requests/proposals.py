@@ -7,13 +7,17 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from kvbus.consensus.group import Group
-from kvbus.core.transaction import TXN
 from kvbus.ports.engine import Engine
 from kvbus.ports.mode import Limits
-from kvbus_modes.cp.frames import LOAD, GroupRequest
 from kvbus_modes.cp.raft.entries import Change, Writes, change_of, expiry_of, read_record
 from kvbus_modes.cp.raft.receipts import ReceiptKeys
 from kvbus_modes.cp.requests.counters import PendingRecords, increment_results, increments
+from kvbus_modes.cp.requests.group_request import (
+    Load,
+    Puts,
+    Txn,
+    Updates,
+)
 from kvbus_modes.cp.requests.pending import PendingRequest
 from kvbus_modes.cp.requests.transactions import evaluate
 from kvbus_modes.cp.requests.updates import evaluate_updates
@@ -84,13 +88,18 @@ class ProposalBuilder:
         queue = deque(requests)
         while queue:
             sharing = [queue.popleft()]
-            kind = sharing[0].group_request.kind
-            change = _load_change(sharing[0].group_request, time_ms) if kind == LOAD else _combine(sharing, time_ms)
-            if change is None:
+            first = sharing[0].group_request
+            if isinstance(first, Puts) and first.kind != "keep_ttl":
+                change = _combine(sharing, time_ms)
+                assert change is not None, "one request fits into an entry"
+            elif isinstance(first, Load):
+                change = _load_change(first, time_ms)
+            else:
                 view = view or self.pending_records(group)
-                view.add(entries[view.next_index - group.log.last_index - 1 :])
-                if kind == TXN:
-                    change = self._evaluate_transactions(sharing, queue, view, time_ms)
+                if entries:
+                    view.add(entries[view.next_index - group.log.last_index - 1 :])
+                if isinstance(first, Txn):
+                    change = self._evaluate_transactions(first, sharing, queue, view, time_ms)
                 else:
                     change = self._evaluate(sharing[0], view, time_ms)
             entries.append(change.encode())
@@ -100,9 +109,10 @@ class ProposalBuilder:
     def _evaluate(self, request: PendingRequest, view: PendingRecords, time_ms: int) -> Change:
         """Return the change for a write that depends on its key's record."""
         group_request, index = request.group_request, view.next_index
-        if group_request.kind == "keep_ttl":
+        if isinstance(group_request, Puts):
             return _keep_ttl_change(group_request, view, time_ms)
-        if group_request.kind == "update":
+        assert isinstance(group_request, Updates), "only writes are proposed"
+        if group_request.is_typed:
             max_bytes = self._limits_of(group_request.space).collection_bytes
             change, request.results = evaluate_updates(
                 group_request, view, self._receipt_keys, index, time_ms, max_bytes
@@ -113,43 +123,38 @@ class ProposalBuilder:
         return change
 
     def _evaluate_transactions(
-        self, sharing: list[PendingRequest], queue: deque[PendingRequest], view: PendingRecords, time_ms: int
+        self, txn: Txn, sharing: list[PendingRequest], queue: deque[PendingRequest], view: PendingRecords, time_ms: int
     ) -> Change:
-        """Return the change for the transaction in ``sharing``. Move those from ``queue`` that can share its entry."""
+        """Return the change for ``txn``. Move the transactions that share its entry from ``queue`` to ``sharing``."""
         combined: Writes = {}
         size_bytes = 0
         while True:
-            request = sharing[-1]
-            max_bytes = self._limits_of(request.group_request.space).transaction_bytes
-            writes, request.results = evaluate(
-                request.group_request, view, self._receipt_keys, view.next_index, time_ms, max_bytes
-            )
+            max_bytes = self._limits_of(txn.space).transaction_bytes
+            writes, sharing[-1].results = evaluate(txn, view, self._receipt_keys, view.next_index, time_ms, max_bytes)
             view.add_writes(writes)
             combined |= writes
-            if not queue or (following := queue[0].group_request).kind != TXN:
+            if not queue or not isinstance(following := queue[0].group_request, Txn):
                 break
-            size_bytes = (size_bytes or _size_bytes(request.group_request)) + _size_bytes(following)
-            if size_bytes > _MAX_COMBINED_BYTES or not combined.keys().isdisjoint(following.keys[:-1]):
+            size_bytes = (size_bytes or _size_bytes(txn)) + _size_bytes(following)
+            if size_bytes > _MAX_COMBINED_BYTES or not combined.keys().isdisjoint(following.keys):
                 break
+            txn = following
             sharing.append(queue.popleft())
         view.end_entry()
         return change_of(combined, time_ms)
 
 
-def _size_bytes(request: GroupRequest) -> int:
-    return sum(map(len, request.keys)) + sum(map(len, filter(None, request.values)))
+def _size_bytes(txn: Txn) -> int:
+    return sum(map(len, [*txn.keys, *txn.actions, txn.head, txn.scoped_id or b""]))
 
 
-def _load_change(request: GroupRequest, time_ms: int) -> Change:
-    expiries = [int.from_bytes(each or b"", "little") for each in request.expected]
-    earliest_ms = min(filter(None, expiries), default=0)
-    unconditional = [None] * len(expiries)
-    return Change(
-        request.keys, request.values, unconditional, time_ms, earliest_ms, False, expiries * bool(earliest_ms)
-    )
+def _load_change(load: Load, time_ms: int) -> Change:
+    earliest_ms = min(filter(None, load.expiries_ms), default=0)
+    expiries = load.expiries_ms if earliest_ms else ()
+    return Change(load.keys, load.values, [None] * len(load.keys), time_ms, earliest_ms, False, expiries)
 
 
-def _keep_ttl_change(request: GroupRequest, pending_records: PendingRecords, time_ms: int) -> Change:
+def _keep_ttl_change(request: Puts, pending_records: PendingRecords, time_ms: int) -> Change:
     """Return the change for a ``keep_ttl`` write.
 
     The change is an ordinary write. It carries the expiry time that the key will have just before the entry is applied.
@@ -167,21 +172,19 @@ def _combine(requests: Sequence[PendingRequest], time_ms: int) -> Change | None:
     Return None unless they are all puts or all touches, with one TTL. Also return None if a key is repeated or the
     change would be too large.
     """
-    kind, ttl_ms = requests[0].group_request.kind, requests[0].group_request.ttl_ms
-    if kind not in ("put", "touch"):
+    first = requests[0].group_request
+    if not isinstance(first, Puts) or first.kind == "keep_ttl":
         return None
-    keys: list[bytes] = []
-    values: list[bytes | None] = []
-    expected: list[bytes | None] = []
-    for request in requests:
-        group_request = request.group_request
-        if group_request.kind != kind or group_request.ttl_ms != ttl_ms:
+    keys, values, expected = first.keys, first.values, first.expected
+    if len(requests) > 1:
+        keys, values, expected = [*keys], [*values], [*expected]
+        for request in requests[1:]:
+            puts = request.group_request
+            if not isinstance(puts, Puts) or puts.kind != first.kind or puts.ttl_ms != first.ttl_ms:
+                return None
+            keys += puts.keys
+            values += puts.values
+            expected += puts.expected
+        if len(set(keys)) < len(keys) or sum(map(len, filter(None, keys + values))) > _MAX_COMBINED_BYTES:
             return None
-        keys += group_request.keys
-        values += group_request.values
-        expected += group_request.expected
-    if len(requests) > 1 and (
-        len(set(keys)) < len(keys) or sum(map(len, filter(None, keys + values))) > _MAX_COMBINED_BYTES
-    ):
-        return None
-    return Change(keys, values, expected, time_ms, time_ms + ttl_ms if ttl_ms else 0, kind == "touch")
+    return Change(keys, values, expected, time_ms, time_ms + first.ttl_ms if first.ttl_ms else 0, first.kind == "touch")

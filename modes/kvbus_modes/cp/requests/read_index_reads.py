@@ -32,12 +32,15 @@ from kvbus.errors import Corrupt, CorruptionError, PeerProtocolError
 from kvbus.ports.mode import ModeContext
 from kvbus.wire.peer_frames import Head, pack_head
 from kvbus_modes.cp import frames
-from kvbus_modes.cp.frames import GroupRequest, OperationResult
+from kvbus_modes.cp.frames import OperationResult
 from kvbus_modes.cp.raft.entries import read_record
 from kvbus_modes.cp.replicas import Replicas
 from kvbus_modes.cp.requests.calls import Calls, by_group
 from kvbus_modes.cp.requests.dispatch import Dispatcher
 from kvbus_modes.cp.requests.engine_reads import get_prefix, read_from_engine, with_unread
+from kvbus_modes.cp.requests.group_request import (
+    GroupRequest,
+)
 from kvbus_modes.cp.requests.router import Router
 
 _MAX_REPLICAS = 3

@@ -12,11 +12,14 @@ from kvbus.core.tick import Effects
 from kvbus.core.transaction import TXN
 from kvbus.errors import Corrupt
 from kvbus.ports.mode import ModeContext
-from kvbus_modes.cp.frames import GroupRequest, NotLeader, OperationResult
+from kvbus_modes.cp.frames import NotLeader, OperationResult
 from kvbus_modes.cp.replicas import Replicas
 from kvbus_modes.cp.requests.calls import Calls, split_operations
 from kvbus_modes.cp.requests.dispatch import Dispatcher
 from kvbus_modes.cp.requests.engine_reads import read_from_engine
+from kvbus_modes.cp.requests.group_request import (
+    GroupRequest,
+)
 from kvbus_modes.cp.requests.pending import OnResponse
 
 

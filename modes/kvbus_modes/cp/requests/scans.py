@@ -19,9 +19,14 @@ from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace, partition_of_key, s
 from kvbus.core.request import DEADLINE_SHARE, KeyRange, ScanRequest
 from kvbus.core.tick import Effects
 from kvbus.errors import BadRequest, ClientError
-from kvbus_modes.cp.frames import MAX_SCAN_PARTITIONS, GroupRequest, NotLeader, OperationResult, Success
+from kvbus_modes.cp.frames import MAX_SCAN_PARTITIONS, NotLeader, OperationResult, Success
 from kvbus_modes.cp.requests.calls import Calls
-from kvbus_modes.cp.requests.engine_reads import BACKWARDS, FORWARDS, PAGE_BYTES, RESUMABLE
+from kvbus_modes.cp.requests.engine_reads import PAGE_BYTES
+from kvbus_modes.cp.requests.group_request import (
+    GroupRequest,
+    OrderedScan,
+    Scan,
+)
 from kvbus_modes.cp.requests.read_index_reads import ReadIndex, ReadIndexReads
 from kvbus_modes.cp.requests.router import Router
 
@@ -130,14 +135,13 @@ class Scans:
             end += 1
         return end - first
 
-    def _build_request(self, page: Page, position: ScanPosition, partitions: int, now: float) -> GroupRequest:
+    def _build_request(self, page: Page, position: ScanPosition, partitions: int, now: float) -> Scan:
         request = page.request
         start = page.keyspace.engine_head(position.partition) + position.after
-        limit = RESUMABLE + b"%d" % (request.limit - len(page.keys))
+        limit = request.limit - len(page.keys)
         remaining_ms = max(1, int(request.options.deadline_ms * 0.9 - (now - page.started_at) * 1000))
         space, group = page.keyspace.space, self._group_of[position.partition]
-        scan = GroupRequest("scan", space, group, [start], [request.prefix], [limit], remaining_ms)
-        return scan.with_scan_partitions(partitions)
+        return Scan(space, group, remaining_ms, start, request.prefix, limit, partitions)
 
     def _handle_response(
         self,
@@ -202,10 +206,9 @@ class OrderedScans:
     def start(self, scan: ScanRequest, bounds: KeyRange, now: float, out: Effects) -> None:
         """Read one page from the leader, or from the local replica if the scan may be stale."""
         low, high = bounds
-        limit = (BACKWARDS if scan.reverse else FORWARDS) + b"%d" % scan.limit
         deadline_ms = max(1, int(scan.options.deadline_ms * DEADLINE_SHARE))
         group = self._group_of[partition_of_key(low)]
-        request = GroupRequest("scan", space_of_key(low), group, [low], [high], [limit], deadline_ms)
+        request = OrderedScan(space_of_key(low), group, deadline_ms, low, high, scan.limit, scan.reverse)
         results = self._router.read_stale(request, now, out) if scan.options.stale else None
         if results is None:
             self._router.send_to_leader(request, partial(self._reply, scan), now, out)

@@ -6,9 +6,7 @@ if it only reads or its conditions fail. The entry also deletes the keys that th
 they cannot reappear under a leader whose clock is behind. Transactions that arrive together share an entry
 if none uses a key that an earlier one writes.
 
-A transaction travels as a ``GroupRequest`` with one row per key and a final row for the transaction itself. Source:
-PEER_PROTOCOL.md, "CP frames". As in other requests, revisions appear only in ``expected`` and as the first item of each
-result.
+As in other requests, revisions appear only in ``expected`` and as the first item of each result.
 """
 
 from __future__ import annotations
@@ -20,10 +18,14 @@ from kvbus.core.keyspace import Keyspace, escaped
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.transaction import Transaction, TransactionCall, Write
 from kvbus.errors import BadRequest, ClientError, Conflict, TooLarge
-from kvbus_modes.cp.frames import GroupRequest, OperationResult, Success
+from kvbus_modes.cp.frames import OperationResult, Success
 from kvbus_modes.cp.raft.entries import REVISION_BYTES, Writes, expiry_of, read_record
 from kvbus_modes.cp.raft.receipts import ReceiptKeys
 from kvbus_modes.cp.requests.counters import PendingRecords, read_receipt
+from kvbus_modes.cp.requests.group_request import (
+    Txn,
+    result_count,
+)
 
 _ACTION = Struct("<BQ")
 """The start of a key's row: the flags and the TTL. The value of a put follows."""
@@ -38,9 +40,12 @@ def placement_error(transaction: Transaction, keyspace: Keyspace) -> ClientError
     """Return the error for a transaction whose keys are not guaranteed to share a partition."""
     if len(transaction.keys) == 1 or keyspace.placement == "one":
         return None
-    first, tag = transaction.keys[0], tag_of(keyspace.placement, transaction.keys[0])
-    other = next((key for key in transaction.keys if tag_of(keyspace.placement, key) != tag), None)
-    if other is None:
+    first, *others = transaction.keys
+    tag = tag_of(keyspace.placement, first)
+    for other in others:
+        if tag_of(keyspace.placement, other) != tag:
+            break
+    else:
         return None
     if keyspace.placement == "keys":
         return BadRequest(
@@ -53,38 +58,36 @@ def placement_error(transaction: Transaction, keyspace: Keyspace) -> ClientError
     )
 
 
-def request_rows(
-    transaction: Transaction, keyspace: Keyspace, head: bytes
-) -> tuple[list[bytes], list[bytes | None], list[bytes | None]]:
-    """Return the columns ``keys``, ``values`` and ``expected`` of a transaction's ``GroupRequest``.
-
-    ``head`` is the prefix of the engine keys in the transaction's partition.
-    """
-    keys, writes, reads = transaction.keys, transaction.writes, dict.fromkeys(transaction.reads, _GET)
-    actions: list[bytes | None] = []
-    for key in keys:
+def build_request(transaction: Transaction, keyspace: Keyspace, head: bytes, group: int, deadline_ms: int) -> Txn:
+    """Return the request for a transaction. ``head`` is the prefix of the engine keys in its partition."""
+    writes, reads = transaction.writes, dict.fromkeys(transaction.reads, _GET)
+    actions: list[bytes] = []
+    expected: list[bytes | None] = []
+    for key in transaction.keys:
         value, ttl_ms, keep_ttl = writes.get(key, _NO_WRITE)
         if value is not None:
             actions.append(_ACTION.pack(reads.get(key, 0) | _PUT | _KEEP_TTL * keep_ttl, ttl_ms) + value)
         else:
             actions.append(_ACTION.pack(reads.get(key, 0) | _DELETE * (key in writes), 0))
-    revisions = {key: revision.to_bytes(REVISION_BYTES, "little") for key, revision in transaction.expected.items()}
+        revision = transaction.expected.get(key)
+        expected.append(None if revision is None else revision.to_bytes(REVISION_BYTES, "little"))
     scoped_id = None
     if transaction.once is not None:
         # Prefix the idempotency id with the hash tag, because transactions on other tags in the same partition may use
         # the same id.
         tag = tag_of(keyspace.placement, transaction.keys[0])
         scoped_id = pack("<I", len(tag)) + tag + transaction.once
-    return [*map(head.__add__, keys), head], [*actions, scoped_id], [*map(revisions.get, keys), None]
+    keys = [*map(head.__add__, transaction.keys)]
+    return Txn(keyspace.space, group, deadline_ms, head, keys, actions, expected, scoped_id)
 
 
-def has_puts(request: GroupRequest) -> bool:
+def has_puts(request: Txn) -> bool:
     """Return whether a transaction stores any value."""
-    return any(action and action[0] & _PUT for action in request.values[:-1])
+    return any(action[0] & _PUT for action in request.actions)
 
 
 def evaluate(
-    request: GroupRequest,
+    request: Txn,
     pending_records: PendingRecords,
     receipt_keys: ReceiptKeys,
     index: int,
@@ -95,10 +98,9 @@ def evaluate(
 
     The transaction may read ``max_bytes`` of values. A key that it only overwrites is not read, and has revision 0.
     """
-    keys, scoped_id, conditions = request.keys, request.values[-1], request.expected
-    actions = [action or b"" for action in request.values[:-1]]
+    keys, actions, conditions, scoped_id = request.keys, request.actions, request.expected, request.scoped_id
     observed = [at for at, action in enumerate(actions) if action[0] & (_GET | _KEEP_TTL) or conditions[at]]
-    receipts = [] if scoped_id is None else receipt_keys.candidates(keys[-1], scoped_id, time_ms)
+    receipts = [] if scoped_id is None else receipt_keys.candidates(request.head, scoped_id, time_ms)
     records = _read_in_slices(pending_records, [*map(keys.__getitem__, observed), *receipts])
     current: list[Success] = [(0, [])] * len(actions)
     writes: Writes = {}
@@ -127,16 +129,19 @@ def evaluate(
             is_conflict = True
     receipt = next(filter(None, records), None)
     if is_conflict and not receipt:
-        is_wanted = [bool(action[0] & _GET or each) for action, each in zip(actions, conditions, strict=False)]
-        return writes, [*(_with_values(current, is_wanted, max_bytes) or _without_values(current)), (0, [_CONFLICT])]
-    rows = _with_values(current, [bool(action[0] & _GET) for action in actions], max_bytes) if observed else current
+        return writes, [*(current if observed_bytes <= max_bytes else _without_values(current)), (0, [_CONFLICT])]
+    if read_bytes > max_bytes:
+        current = _without_values(current)
+    for at in observed:
+        if not actions[at][0] & _GET:
+            current[at] = current[at][0], []
     if receipt:
-        return writes, [*(rows or _without_values(current)), (read_receipt(receipt)[0], [_REPLAYED])]
-    if not rows:
+        return writes, [*current, (read_receipt(receipt)[0], [_REPLAYED])]
+    if read_bytes > max_bytes:
         error = TooLarge(f"a transaction may read {max_bytes} bytes of values, and nothing was written; get fewer keys")
-        return writes, [error] * len(keys)
+        return writes, [error] * result_count(request)
     revision = expiry = 0
-    for key, action in zip(keys, actions, strict=False):
+    for key, action in zip(keys, actions, strict=True):
         flags, ttl_ms = _ACTION.unpack_from(action)
         if flags & _PUT:
             expiry = kept_expiries[key] if key in kept_expiries else ttl_ms and time_ms + ttl_ms
@@ -150,7 +155,7 @@ def evaluate(
         # The receipt detects a retry. It needs no value, because its revision is that of the transaction. Its expiry
         # time is ignored, so it takes that of a put, which usually saves the entry a column of expiry times.
         writes[receipts[0]] = b"", expiry
-    return writes, [*rows, (revision, [_COMMITTED])]
+    return writes, [*current, (revision, [_COMMITTED])]
 
 
 def settle(call: TransactionCall, results: Sequence[OperationResult]) -> None:
@@ -181,12 +186,6 @@ def _read_in_slices(pending_records: PendingRecords, keys: Sequence[bytes]) -> I
     """Yield the records at ``keys``. Reading all at once could take a gigabyte if the values are large."""
     for first in range(0, len(keys), _KEYS_PER_READ):
         yield from pending_records.get_records(keys[first : first + _KEYS_PER_READ])
-
-
-def _with_values(current: Sequence[Success], is_wanted: Sequence[bool], max_bytes: int) -> list[Success]:
-    """Return all revisions and the wanted values, or an empty list if those values are too large for a reply."""
-    rows = [(revision, values if wanted else []) for (revision, values), wanted in zip(current, is_wanted, strict=True)]
-    return rows if sum(len(values[0]) for _, values in rows if values) <= max_bytes else []
 
 
 def _without_values(current: Sequence[Success]) -> list[Success]:

@@ -8,14 +8,17 @@ from __future__ import annotations
 from kvbus.core.typed.values import ABSENT, decode_value, encode_value
 from kvbus.core.typed.writes import Draft, Edit, decode_write
 from kvbus.errors import ClientError, Corrupt
-from kvbus_modes.cp.frames import GroupRequest, OperationResult
+from kvbus_modes.cp.frames import OperationResult
 from kvbus_modes.cp.raft.entries import Change, expiry_of, read_record
 from kvbus_modes.cp.raft.receipts import ReceiptKeys
 from kvbus_modes.cp.requests.counters import PendingRecords, read_receipt
+from kvbus_modes.cp.requests.group_request import (
+    Updates,
+)
 
 
 def evaluate_updates(
-    request: GroupRequest,
+    request: Updates,
     pending_records: PendingRecords,
     receipt_keys: ReceiptKeys,
     index: int,
@@ -27,8 +30,8 @@ def evaluate_updates(
     Only the last update that changes the key gets the entry's revision, and the others get 0. An edit may grow the
     key to ``max_bytes``.
     """
-    key = request.keys[0]
-    receipts = [[] if once is None else receipt_keys.candidates(key, once, time_ms) for once in request.expected]
+    key = request.key
+    receipts = [[] if once is None else receipt_keys.candidates(key, once, time_ms) for once in request.ids]
     candidate_keys = [candidate for each in receipts for candidate in each]
     record, *stored_receipts = pending_records.get_records([key, *candidate_keys])
     receipt_values = {
@@ -37,9 +40,9 @@ def evaluate_updates(
     _, values = read_record(record, time_ms)
     try:
         draft = Draft(decode_value(values[0]) if values else ABSENT, max_bytes)
-        writes = [decode_write(value) for value in request.values]
+        writes = [decode_write(value) for value in request.operands]
     except ValueError as cause:
-        return Change((), (), (), time_ms), [Corrupt(f"a typed value is malformed: {cause}")] * len(request.keys)
+        return Change((), (), (), time_ms), [Corrupt(f"a typed value is malformed: {cause}")] * len(request.operands)
     new_expiry_ms = time_ms + request.ttl_ms if request.ttl_ms else 0
     expires_at_ms = expiry_of(record) if record and values else 0
     results: list[OperationResult] = []
