@@ -47,7 +47,6 @@ from kvbus.consensus.messages import (
     Heartbeat,
     HeartbeatResponse,
     Message,
-    Outgoing,
     Output,
     RequestVote,
     TimeoutNow,
@@ -59,6 +58,7 @@ from kvbus.errors import ReadOnly
 from kvbus.ports.raft_log import RaftLog
 
 _LEADER_MESSAGES = (AppendEntries, Heartbeat)
+_RESPONSES = (AppendResponse, HeartbeatResponse)
 
 
 class Role(Enum):
@@ -213,7 +213,7 @@ class Group:
         self.log.persisted(lsn)
         if self.leader is None and self.role is Role.CANDIDATE and self.log.hard_state_lsn <= lsn:
             self._count_vote(self.me, self.log.learner_generation > 0, now, output)
-        if self.leader_state is not None:
+        if self.leader_state is not None and not self.leader_state.awaits_followers(self.commit_index):
             self._advance_commit_and_reads(output)
 
     def append_failed(self, now: float, output: Output) -> None:
@@ -285,7 +285,9 @@ class Group:
     def accepts_proposals(self, now: float) -> bool:
         """Return whether this replica is the leader, its group has formed, and no leader transfer is in progress."""
         state = self.leader_state
-        return state is not None and not state.is_transferring(now) and not state.is_forming(now)
+        return state is not None and (
+            now >= state.settled_at or not (state.is_transferring(now) or state.is_forming(now))
+        )
 
     def has_follower_needing_snapshot(self, peers: NodeMask) -> bool:
         """Return whether this replica is the leader and a follower in ``peers`` needs a snapshot."""
@@ -313,8 +315,7 @@ class Group:
         leader_state = self.leader_state
         if leader_state is None or not self.accepts_proposals(now) or not leader_state.is_nearly_caught_up(target):
             return False
-        leader_state.transfer_deadline, leader_state.transfer_target = now + self._timing.election_seconds, target
-        leader_state.successor = None
+        leader_state.begin_transfer(target, now + self._timing.election_seconds)
         self._maybe_send_timeout_now(leader_state, output)
         return True
 
@@ -329,9 +330,11 @@ class Group:
     def step(self, peer: NodeIndex, message: Message, now: float, output: Output) -> None:
         """Handle a message from another replica."""
         try:
-            if type(message) is AppendResponse and self.leader_state is not None and message.term == self.log.term:
+            if message.term != self.log.term:
+                self._step(peer, message, now, output)
+            elif self.leader_state is not None and isinstance(message, _RESPONSES):
                 self._handle_response(self.leader_state, peer, message, now, output)
-            elif type(message) is AppendEntries and message.term == self.log.term:
+            elif isinstance(message, _LEADER_MESSAGES):
                 self._step_follower(peer, message, now, output)
             else:
                 self._step(peer, message, now, output)
@@ -342,6 +345,7 @@ class Group:
                 self._record_leader_contact(peer, now, output)
 
     def _step(self, peer: NodeIndex, message: Message, now: float, output: Output) -> None:
+        """Handle a message of another term, or one that belongs to an election."""
         if isinstance(message, RequestVote):
             self._handle_vote_request(peer, message, now, output)
             return
@@ -363,11 +367,8 @@ class Group:
         elif isinstance(message, VoteResponse):
             if message.is_granted and self.role is Role.CANDIDATE:
                 self._count_vote(peer, message.learner_generation > 0, now, output)
-        elif isinstance(message, TimeoutNow):
-            if self.log.is_complete:
-                self._campaign(now, output, is_leader_transfer=True)
-        elif self.leader_state is not None:
-            self._handle_response(self.leader_state, peer, message, now, output)
+        elif isinstance(message, TimeoutNow) and self.log.is_complete:
+            self._campaign(now, output, is_leader_transfer=True)
 
     def _step_follower(self, leader: NodeIndex, message: AppendEntries | Heartbeat, now: float, output: Output) -> None:
         self._record_leader_contact(leader, now, output)
@@ -383,17 +384,17 @@ class Group:
 
     def _handle_append_entries(self, leader: NodeIndex, message: AppendEntries, output: Output) -> None:
         """Append the leader's entries if the log matches at ``previous_index``, and reject them otherwise."""
-        log, previous_index = self.log, message.previous_index
-        if not log.match_term(previous_index, message.previous_term):
-            hint = log.find_conflict_by_term(previous_index, message.previous_term, self.commit_index)
-            rejection = AppendResponse(log.term, previous_index, False, hint, log.term_at(hint), log.learner_generation)
+        log = self.log
+        term, previous_index, previous_term, terms, entries, commit = message
+        if not log.maybe_append(previous_index, previous_term, terms, entries, self.commit_index):
+            hint = log.find_conflict_by_term(previous_index, previous_term, self.commit_index)
+            rejection = AppendResponse(term, previous_index, False, hint, log.term_at(hint), log.learner_generation)
             self._send(output, leader, rejection, log.hard_state_lsn)
             return
-        log.append_from_leader(previous_index, message.terms, message.entries, self.commit_index)
-        match_index = previous_index + len(message.terms)
-        response = AppendResponse(log.term, match_index, True, 0, 0, log.learner_generation)
+        match_index = previous_index + len(terms)
+        response = AppendResponse(term, match_index, True, 0, 0, log.learner_generation)
         self._send(output, leader, response, max(log.hard_state_lsn, log.append_lsn))
-        self._commit_to(message.commit if message.commit < match_index else match_index, output)
+        self._commit_to(commit if commit < match_index else match_index, output)
 
     def _handle_heartbeat(self, leader: NodeIndex, message: Heartbeat, output: Output) -> None:
         log = self.log
@@ -426,16 +427,15 @@ class Group:
         now: float,
         output: Output,
     ) -> None:
-        if not leader_state.record_response(peer, message.learner_generation, now):
+        if (follower := leader_state.record_response(peer, message.learner_generation, now)) is None:
             return
-        follower = leader_state.progress[peer]
         if isinstance(message, AppendResponse):
-            leader_state.handle_append_response(peer, message)
+            leader_state.handle_append_response(follower, message)
             if follower.next_index <= self.log.last_index:
                 self._send_append(peer, output)
             if now < leader_state.transfer_deadline:
                 self._maybe_send_timeout_now(leader_state, output)
-            if follower.match_index <= self.commit_index and not leader_state.has_pending_reads:
+            if follower.match_index <= self.commit_index and not leader_state.pending_reads:
                 # The other followers have already committed these entries.
                 return
         else:
@@ -444,7 +444,7 @@ class Group:
                 # The entries that the follower lacks are either in flight or lost. Send an append to find out which,
                 # even if the append is empty. The follower rejects the append if the entries were lost.
                 self._send_append(peer, output, send_if_empty=True)
-            if not leader_state.has_pending_reads:
+            if not leader_state.pending_reads:
                 return
         self._advance_commit_and_reads(output)
 
@@ -570,11 +570,7 @@ class Group:
         if 0 < self.log.learner_generation == leader_state.learner_generation and self.has_committed_in_term:
             with suppress(ReadOnly):
                 self.log.promote()
-        if (
-            leader_state.has_pending_reads
-            and self.has_committed_in_term
-            and (tokens := leader_state.pop_confirmed_reads())
-        ):
+        if leader_state.pending_reads and self.has_committed_in_term and (tokens := leader_state.pop_confirmed_reads()):
             self.confirmed_reads.append((self.commit_index, tokens))
             self.release_reads(output)
             self._report_applicable(output)
@@ -598,4 +594,4 @@ class Group:
         self.leader_state.send_append(self.group_id, peer, self.commit_index, output, send_if_empty=send_if_empty)
 
     def _send(self, output: Output, peer: NodeIndex, message: Message, after_lsn: Lsn = IMMEDIATELY) -> None:
-        output.messages.append(Outgoing(self.group_id, peer, message, after_lsn))
+        output.messages.append((self.group_id, peer, message, after_lsn))

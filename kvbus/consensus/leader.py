@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
+from math import inf
 from typing import NamedTuple
 
 from kvbus.consensus.log import GroupLog
-from kvbus.consensus.messages import IMMEDIATELY, AppendEntries, AppendResponse, Heartbeat, Message, Outgoing, Output
+from kvbus.consensus.messages import IMMEDIATELY, AppendEntries, AppendResponse, Heartbeat, Message, Output
 from kvbus.consensus.quorum import quorum_value
 from kvbus.core.tick import next_period
 from kvbus.core.types import NodeIndex
@@ -130,6 +131,8 @@ class LeaderState:
         self.learner_generation = log.learner_generation
         self.progress = {peer: Progress(self.noop_index, now) for peer in peers}
         self.round = 0
+        # An upper bound of the followers' match indexes.
+        self._highest_match_index = 0
         self.heartbeat_at = self.elected_at = now
         # The earliest time for the next scheduled heartbeat, and the contents of the previous one.
         self._earliest_heartbeat_at = now
@@ -139,8 +142,10 @@ class LeaderState:
         self.transfer_target: NodeIndex | None = None
         # The target of the last transfer, once it has been sent TimeoutNow.
         self.successor: NodeIndex | None = None
+        # From this time on, the group is known to be neither forming nor transferring its leadership.
+        self.settled_at = now + _MAX_FORMING_SECONDS
         # The pending reads, each with the heartbeat round that must confirm it. New reads need a new round.
-        self._pending_reads: deque[tuple[int, object]] = deque()
+        self.pending_reads: deque[tuple[int, object]] = deque()
         self.has_new_reads = False
 
     def set_followers(self, peers: Sequence[NodeIndex], now: float) -> None:
@@ -149,6 +154,10 @@ class LeaderState:
         self.progress = {peer: previous.get(peer) or Progress(self._log.last_index + 1, now) for peer in peers}
         if self.transfer_target not in self.progress:
             self.transfer_target = None
+
+    def begin_transfer(self, target: NodeIndex, deadline: float) -> None:
+        """Record the start of a leader transfer. Congestion can extend it beyond ``deadline``."""
+        self.transfer_target, self.transfer_deadline, self.successor, self.settled_at = target, deadline, None, inf
 
     def is_transferring(self, now: float) -> bool:
         """Return whether a leader transfer is in progress.
@@ -170,29 +179,24 @@ class LeaderState:
 
     def queue_read(self, token: object) -> None:
         """Queue a read until a quorum acknowledges a heartbeat round that starts after this call."""
-        self._pending_reads.append((self.round + 1, token))
+        self.pending_reads.append((self.round + 1, token))
         self.has_new_reads = True
 
     def drain_reads(self) -> list[object]:
         """Remove all pending reads and return their tokens."""
-        tokens = [token for _, token in self._pending_reads]
-        self._pending_reads.clear()
+        tokens = [token for _, token in self.pending_reads]
+        self.pending_reads.clear()
         return tokens
 
     def pop_confirmed_reads(self) -> list[object]:
         """Remove the reads that a quorum has confirmed and return their tokens."""
-        if not self._pending_reads:
+        if not self.pending_reads:
             return []
         confirmed = self._confirmed_round()
         tokens: list[object] = []
-        while self._pending_reads and self._pending_reads[0][0] <= confirmed:
-            tokens.append(self._pending_reads.popleft()[1])
+        while self.pending_reads and self.pending_reads[0][0] <= confirmed:
+            tokens.append(self.pending_reads.popleft()[1])
         return tokens
-
-    @property
-    def has_pending_reads(self) -> bool:
-        """Whether any reads are waiting for confirmation."""
-        return bool(self._pending_reads)
 
     def start_heartbeat_round(self, now: float, timing: Timing, commit: int) -> list[tuple[NodeIndex, Heartbeat]]:
         """Start a heartbeat round, trim the entries that no replica needs, and return each follower's heartbeat.
@@ -240,13 +244,18 @@ class LeaderState:
         )
         return max(replicated_index, self._log.first_available_index - 1)
 
+    def awaits_followers(self, commit: int) -> bool:
+        """Return whether the commit index cannot pass ``commit`` before a follower acknowledges more entries."""
+        return bool(self.progress) and self._highest_match_index <= commit
+
     def quorum_commit_index(self) -> int:
         """Return the highest index that is durable on a quorum, or 0 if that entry is from an earlier term."""
-        matches, learners = [self._log.durable_index], [self._log.learner_generation > 0]
+        matches, has_learner = [self._log.durable_index], self._log.learner_generation > 0
         for follower in self.progress.values():
             matches.append(follower.match_index)
-            learners.append(follower.learner_generation > 0)
-        index = quorum_value(matches, learners)
+            if follower.learner_generation:
+                has_learner = True
+        index = quorum_value(matches, self._learner_flags() if has_learner else ())
         return index if index >= self.noop_index else 0
 
     def quorum_contact_at(self, now: float) -> float:
@@ -258,8 +267,8 @@ class LeaderState:
         times = [follower.responded_at + self._delays.get(peer, 0.0) for peer, follower in self.progress.items()]
         return min(now, quorum_value([now, *times], self._learner_flags()))
 
-    def record_response(self, peer: NodeIndex, learner_generation: int, now: float) -> bool:
-        """Record a response from ``peer``, and return False if the response is stale.
+    def record_response(self, peer: NodeIndex, learner_generation: int, now: float) -> Progress | None:
+        """Record a response from ``peer``, and return its progress, or None if the response is stale.
 
         For example, a response is stale if the peer sent it and has since restarted as a learner.
         """
@@ -268,10 +277,10 @@ class LeaderState:
             if learner_generation > follower.last_learner_id:
                 self.progress[peer] = follower = Progress(self._log.last_index + 1, now, learner_generation)
             elif learner_generation or not follower.is_promoted(follower.match_index):
-                return False
+                return None
             follower.learner_generation = learner_generation
         follower.responded_at = now
-        return True
+        return follower
 
     def is_nearly_caught_up(self, peer: NodeIndex) -> bool:
         """Return whether ``peer`` is a voter that is missing only entries that are in flight."""
@@ -287,15 +296,17 @@ class LeaderState:
             if follower.learner_generation and not follower.promotion_index
         ]
 
-    def handle_append_response(self, peer: NodeIndex, response: AppendResponse) -> None:
+    def handle_append_response(self, follower: Progress, response: AppendResponse) -> None:
         """Update a follower's progress from its AppendEntries response in this term."""
-        follower = self.progress[peer]
         if response.is_accepted:
             if response.log_index > follower.match_index:
                 follower.match_index = response.log_index
+            if response.log_index > self._highest_match_index:
+                self._highest_match_index = response.log_index
             if follower.next_index <= follower.match_index:
                 follower.next_index = follower.match_index + 1
-            follower.is_probing = follower.match_index < follower.unacked_index and follower.is_probing
+            if follower.is_probing:
+                follower.is_probing = follower.match_index < follower.unacked_index
         elif response.log_index == follower.next_index - 1 or (
             response.log_index > follower.match_index and not follower.is_probing
         ):
@@ -328,17 +339,19 @@ class LeaderState:
             self.heartbeat_at = self._earliest_heartbeat_at
         # Usually there is one new entry and the followers have all earlier entries. The same message can then be sent
         # to every follower.
-        single_entry = AppendEntries(self.term, first - 1, self.term, (self.term,), (entry,), commit)
+        term, previous_index, is_single = self.term, first - 1, first == self._log.last_index
+        single_entry = AppendEntries(term, previous_index, term, (term,), (entry,), commit)
         for peer, follower in self.progress.items():
             if follower.is_probing:
                 continue
             if (
-                follower.next_index == first == self._log.last_index
-                and not self._is_lagging(follower)
+                is_single
+                and follower.next_index == first
+                and (follower.match_index == previous_index or not self._is_lagging(follower))
                 and follower.send_limit(first)
             ):
-                follower.next_index += 1
-                output.messages.append(Outgoing(group_id, peer, single_entry, IMMEDIATELY))
+                follower.next_index = first + 1
+                output.messages.append((group_id, peer, single_entry, IMMEDIATELY))
             else:
                 self.send_append(group_id, peer, commit, output)
 
@@ -347,7 +360,7 @@ class LeaderState:
     ) -> None:
         """Send ``peer`` the entries that it lacks. If those entries are gone, report that it needs a snapshot."""
         if (message := self.next_append(peer, commit, send_if_empty=send_if_empty)) is not None:
-            output.messages.append(Outgoing(group_id, peer, message, IMMEDIATELY))
+            output.messages.append((group_id, peer, message, IMMEDIATELY))
         elif self.progress[peer].next_index < self._log.first_available_index:
             output.needs_snapshot[group_id, peer] = None
 

@@ -85,6 +85,11 @@ class GroupLog:
         return mark != HardState() and self._move_epoch in (0, mark.vote)
 
     @property
+    def is_voter(self) -> bool:
+        """Whether this replica has lost neither votes nor data."""
+        return self.is_complete and not self.learner_generation
+
+    @property
     def has_taken_over(self) -> bool:
         """Whether this replica has joined its group, as a voter or a learner, since the takeover ``move_epoch``."""
         return self._storage.hard_state(_TAKEOVER_MARK_FLAG | self._group_id) == HardState(1, self._move_epoch)
@@ -321,6 +326,22 @@ class GroupLog:
             hint -= 1
         return hint
 
+    def maybe_append(
+        self, previous_index: int, previous_term: int, terms: Sequence[int], entries: Sequence[bytes], commit: int
+    ) -> bool:
+        """Append a leader's entries if the log matches at ``previous_index``, and return whether it does.
+
+        Raises:
+            ReadOnly: The disk is full. Nothing was changed.
+        """
+        if previous_index == self.last_index and previous_term == self._last_term and self.is_complete and terms:
+            self.append(previous_index + 1, terms, entries)
+            return True
+        if not self.match_term(previous_index, previous_term):
+            return False
+        self.append_from_leader(previous_index, terms, entries, commit)
+        return True
+
     def append_from_leader(
         self, previous_index: int, terms: Sequence[int], entries: Sequence[bytes], commit: int
     ) -> None:
@@ -329,9 +350,6 @@ class GroupLog:
         Raises:
             ReadOnly: The disk is full. Nothing was changed.
         """
-        if previous_index == self.last_index and terms:
-            self.append(previous_index + 1, terms, entries)
-            return
         matched = 0
         while matched < len(terms) and self.match_term(previous_index + 1 + matched, terms[matched]):
             matched += 1

@@ -11,7 +11,7 @@ from typing import NamedTuple, TypeAlias
 from kvbus.core.types import Lsn, NodeIndex
 
 IMMEDIATELY = Lsn(0)
-"""The ``after_lsn`` of a message that need not wait for an fsync."""
+"""The LSN of a message that need not wait for an fsync."""
 
 
 class RequestVote(NamedTuple):
@@ -101,13 +101,8 @@ Message: TypeAlias = (
 )
 
 
-class Outgoing(NamedTuple):
-    """A message that may be sent once the commit log is durable up to ``after_lsn``, or immediately if that is 0."""
-
-    group: int
-    peer: NodeIndex
-    message: Message
-    after_lsn: Lsn
+Outgoing: TypeAlias = tuple[int, NodeIndex, Message, Lsn]
+"""A group, a receiver, a message, and the LSN up to which the commit log must be durable before the message is sent."""
 
 
 class Output:

@@ -14,7 +14,10 @@ _Number = TypeVar("_Number", int, float)
 
 
 def quorum_value(values: Sequence[_Number], learners: Sequence[bool]) -> _Number:
-    """Return the highest value that a quorum has reached. Both arguments have one item per member."""
+    """Return the highest value that a quorum has reached.
+
+    Both arguments have one item per member, but ``learners`` may be empty if all members are voters.
+    """
     majority_offset = len(values) // 2
     if True not in learners:
         return sorted(values)[~majority_offset]

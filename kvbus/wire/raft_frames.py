@@ -5,7 +5,7 @@ Every group sends heartbeats, so all heartbeats to one peer share a frame. The s
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from struct import Struct, pack, unpack_from
 from struct import error as struct_error
 
@@ -29,12 +29,14 @@ _FIXED_SIZE: Mapping[int, tuple[type[Message], Struct]] = {
     4: (VoteResponse, Struct("<Q??Q")),
     5: (TimeoutNow, Struct("<Q")),
 }
-_TYPE_CODES: Mapping[type, int] = {kind: type_code for type_code, (kind, _) in _FIXED_SIZE.items()}
+_ENCODINGS = {kind: (type_code.to_bytes(), layout) for type_code, (kind, layout) in _FIXED_SIZE.items()}
 _APPEND_HEAD = Struct("<BQQQQI")
 _APPEND_ONE = Struct("<BQQQQIQII")
 """The header of an append with a single entry, up to the bytes of that entry."""
 _HEARTBEAT = Struct("<IQQQQQ")
 _HEARTBEAT_RESPONSE = Struct("<IQQQ")
+_new_message: Callable[[type[Message], tuple[object, ...]], Message] = vars(tuple)["__new__"]
+"""Creates a message without running the named tuple's constructor, which is written in Python."""
 
 
 def pack_message(message: Message) -> bytes:
@@ -45,12 +47,13 @@ def pack_message(message: Message) -> bytes:
         if count == 1:
             (entry,) = entries
             return (
-                _APPEND_ONE.pack(_APPEND, term, previous_index, previous_term, commit, 1, *terms, 1, len(entry)) + entry
+                _APPEND_ONE.pack(_APPEND, term, previous_index, previous_term, commit, 1, terms[0], 1, len(entry))
+                + entry
             )
         head = _APPEND_HEAD.pack(_APPEND, term, previous_index, previous_term, commit, count)
         return head + pack(f"<{count}Q", *terms) + pack_full_column(entries)
-    type_code = _TYPE_CODES[type(message)]
-    return type_code.to_bytes() + _FIXED_SIZE[type_code][1].pack(*message)
+    type_code, layout = _ENCODINGS[type(message)]
+    return type_code + layout.pack(*message)
 
 
 def unpack_message(data: bytes) -> Message:
@@ -62,13 +65,15 @@ def unpack_message(data: bytes) -> Message:
     try:
         if data[0] != _APPEND:
             kind, layout = _FIXED_SIZE[data[0]]
-            return kind(*layout.unpack(data[1:]))
+            return _new_message(kind, layout.unpack(data[1:]))
         if len(data) >= _APPEND_ONE.size:
             _, term, previous_index, previous_term, commit, count, entry_term, items, size = _APPEND_ONE.unpack_from(
                 data
             )
             if count == items == 1 and len(entry := data[_APPEND_ONE.size :]) == size:
-                return AppendEntries(term, previous_index, previous_term, (entry_term,), (entry,), commit)
+                return _new_message(
+                    AppendEntries, (term, previous_index, previous_term, (entry_term,), (entry,), commit)
+                )
         _, term, previous_index, previous_term, commit, count = _APPEND_HEAD.unpack_from(data)
         offset = _APPEND_HEAD.size
         terms = unpack_from(f"<{count}Q", data, offset)

@@ -221,11 +221,12 @@ class SegmentRaftLog:
             raise ValueError(f"{len(terms)} terms, {len(entries)} entries")
         log = self._get_for_write(group)
         retained = first - log.offset - 1
-        if first <= log.applied or not 0 <= retained <= len(log.entries):
+        is_at_end = retained == len(log.entries)
+        if first <= log.applied or not (is_at_end or 0 <= retained < len(log.entries)):
             lowest = max(log.offset, log.applied) + 1
             raise IndexError(f"group {group} can append at indexes {lowest} to {log.last + 1}, not at {first}")
         assert first > log.memory_only_index, "an append never replaces a memory-only entry"
-        if retained == len(log.entries):
+        if is_at_end:
             undo = partial(_replace_tail, log, retained, (), ())
             log.terms += terms
             log.entries += entries

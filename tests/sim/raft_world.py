@@ -157,22 +157,22 @@ class RaftWorld:
         try:
             self.engines[i].commit()
         except ReadOnly:
-            self._held[i] = [each for each in self._held[i] if each.after_lsn <= self.engines[i].durable_lsn]
+            self._held[i] = [each for each in self._held[i] if each[-1] <= self.engines[i].durable_lsn]
             self._do(i, lambda group, out: group.append_failed(self.time.now, out))
             return
         self._do(i, lambda group, out: group.persisted(self.engines[i].durable_lsn, self.time.now, out))
 
     def _release(self, i: int) -> None:
         durable = self.engines[i].durable_lsn
-        for each in self._held[i]:
-            if each.after_lsn <= durable and self.rng.random() >= self.loss:
+        for _, peer, message, after_lsn in self._held[i]:
+            if after_lsn <= durable and self.rng.random() >= self.loss:
                 arrival = self.time.now + self.rng.uniform(0.0001, 0.002)
-                start = self.starts[each.peer]
-                self.time.at(arrival, partial(self._arrive, i, each.peer, each.message, start))
-                if self.doubled and isinstance(each.message, HeartbeatResponse) and self.rng.random() < self.doubled:
+                start = self.starts[peer]
+                self.time.at(arrival, partial(self._arrive, i, peer, message, start))
+                if self.doubled and isinstance(message, HeartbeatResponse) and self.rng.random() < self.doubled:
                     late = arrival + self.rng.uniform(0, 3)
-                    self.time.at(late, partial(self._take, i, each.peer, each.message, start))
-        self._held[i] = [each for each in self._held[i] if each.after_lsn > durable]
+                    self.time.at(late, partial(self._take, i, peer, message, start))
+        self._held[i] = [each for each in self._held[i] if each[-1] > durable]
 
     def _arrive(self, sender: int, i: int, message: Message, start: int) -> None:
         if frozenset((sender, i)) not in self.cut:

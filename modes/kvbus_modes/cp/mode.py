@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from itertools import count
+from math import inf
 
 from kvbus.consensus.group import Group
 from kvbus.core.keyspace import Keyspace
@@ -32,7 +33,7 @@ from kvbus.errors import ClientError, Overloaded, PeerProtocolError
 from kvbus.ports.direct_reader import DirectReader
 from kvbus.ports.mode import DataState, Limits, Mode, ModeContext, ReplicaState
 from kvbus.store.time_index import TimeIndex
-from kvbus.wire.peer_frames import HEAD_BYTES, unpack_head
+from kvbus.wire.peer_frames import HEAD_BYTES, Head, unpack_head
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.export import CpExporter
 from kvbus_modes.cp.replicas import Replicas
@@ -82,8 +83,9 @@ class CpMode(Mode):
         self._put_batcher = PutBatcher()
         self._forward_server = ForwardServer(context, replicas, dispatcher)
         self._exporter = CpExporter(context, replicas, dispatcher)
-        # The time of the next sweep of in-flight requests for timeouts and retries. It is None before the first step.
-        self._sweep_at: float | None = None
+        # The time of the next sweep of in-flight requests for timeouts and retries.
+        self._sweep_at = -inf
+        self._has_started = False
         # During a shutdown: the time at which leader transfers are abandoned, and the number of groups still led.
         self._transfer_deadline: float | None = None
         self._led_group_count = 0
@@ -97,48 +99,73 @@ class CpMode(Mode):
 
     def step(self, tick: Tick, out: Effects) -> None:
         """Process one tick's input and add all resulting effects to ``out``."""
-        now, replicas, reads = tick.now, self._replicas, self._read_index_reads
-        if self._sweep_at is None:
-            replicas.start(now)
-            self._catching_up = [] if self._context.unused_in_epoch else list(self.groups.values())
-            self._sweep_at = now
-        elif tick.topology_changed:
-            for group_id in replicas.rebalancer.apply_topology(now, replicas.output):
-                self._dispatcher.replica_moved(group_id, now, out)
-        replicas.process_tick(tick, out)
-        if tick.links or tick.topology_changed or tick.append_failed:
-            self._handle_disruptions(tick, out)
+        now, replicas = tick.now, self._replicas
+        replicas.wall_ms = tick.wall_ms
+        is_routine = not tick.has_events() and now < self._sweep_at
+        if not is_routine or now >= replicas.due_at or replicas.unrecorded_lost_votes:
+            self._handle_events(tick, out)
+        elif tick.persisted is not None:
+            replicas.handle_commit(tick, tick.persisted, out)
         for peer, frame in tick.frames:
             try:
                 self._handle_frame(peer, frame, now, out)
             except PeerProtocolError as error:
                 out.trace("peer_protocol_error", peer=peer, reason=str(error))
                 self._context.metrics.peer_protocol_errors_total += 1
-        if self._calls.unread:
-            self._router.route(*self._calls.unread.popleft(), now, out)
+        calls, dispatcher = self._calls, self._dispatcher
+        if is_routine and not (calls.pending or tick.requests or dispatcher.in_flight or dispatcher.paused_until):
+            # This node has no request of its own, and only acts as a replica.
+            if replicas.output.groups_to_apply:
+                dispatcher.apply_committed(now, out)
+            replicas.send_output(now, out)
+            out.wake(replicas.due_at)
+            return
+        if calls.unread:
+            self._router.route(*calls.unread.popleft(), now, out)
         for columns in tick.requests:
             self._start_operations(columns, now, out)
         if self._put_batcher.count:
             self._route_batched_puts(now, out)
+        if not is_routine:
+            self._start_scans_and_sweep(tick, out)
+        if self._read_index_reads.confirmed:
+            self._read_index_reads.finish(now, out)
+        dispatcher.flush(now, out)
+        if self._put_batcher.count:
+            self._release_batched_puts(now, out)
+        if self._read_index_reads.unhedged:
+            self._read_index_reads.hedge(now, out)
+        if calls.unread:
+            out.wake(now)
+        elif (calls.pending or dispatcher.in_flight or tick.is_stopping) and self._sweep_at < replicas.due_at:
+            out.wake(self._sweep_at)
+        else:
+            out.wake(replicas.due_at)
+
+    def _handle_events(self, tick: Tick, out: Effects) -> None:
+        """Handle the tick's events, its commit and the replicas' timers."""
+        now, replicas = tick.now, self._replicas
+        if not self._has_started:
+            self._has_started = True
+            replicas.start(now)
+            self._catching_up = [] if self._context.unused_in_epoch else list(self.groups.values())
+        elif tick.topology_changed:
+            for group_id in replicas.rebalancer.apply_topology(now, replicas.output):
+                self._dispatcher.replica_moved(group_id, now, out)
+        replicas.process_tick(tick, out)
+        if tick.links or tick.topology_changed or tick.append_failed:
+            self._handle_disruptions(tick, out)
+
+    def _start_scans_and_sweep(self, tick: Tick, out: Effects) -> None:
+        now = tick.now
         for scan in tick.scans:
             self._start_scan(scan, now, out)
         if tick.is_stopping and (self._transfer_deadline is None or now >= self._sweep_at):
             self._transfer_all_leaderships(now)
         if now >= self._sweep_at:
             self._sweep_at = now + _SWEEP_SECONDS
-            reads.sweep(now, out)
+            self._read_index_reads.sweep(now, out)
             self._dispatcher.sweep(now, out)
-        if reads.confirmed:
-            reads.finish(now, out)
-        self._dispatcher.flush(now, out)
-        if self._put_batcher.count:
-            self._release_batched_puts(now, out)
-        if reads.unhedged:
-            reads.hedge(now, out)
-        wake_at = replicas.poll_at if replicas.poll_at < replicas.background_at else replicas.background_at
-        if self._calls.pending or self._dispatcher.in_flight or tick.is_stopping:
-            wake_at = now if self._calls.unread else min(wake_at, self._sweep_at)
-        out.wake(wake_at)
 
     def jobs(self) -> Mapping[str, float]:
         """Return a periodic job, which ensures that a node without any other input still receives a tick."""
@@ -290,44 +317,48 @@ class CpMode(Mode):
 
     def _handle_frame(self, peer: NodeIndex, frame: bytes, now: float, out: Effects) -> None:
         header = unpack_head(frame)
-        # In the frames that concern one Raft group, the header's ``space`` field holds the group id.
-        group_id = header.space
-        if header.kind in _CLIENT_FRAME_KINDS:
+        kind = header.kind
+        if kind in _CLIENT_FRAME_KINDS:
             self._pacer.record_frame(frame)
-        elif header.kind == frames.SNAPSHOT:
-            self._pacer.record_work(WorkKind.TRANSFER, 1)
-        if header.kind in _RAFT_FRAME_KINDS:
+        if kind in _RAFT_FRAME_KINDS:
             self._read_index_reads.read_index_peers |= (header.flags & frames.SUPPORTS_READ_INDEX) << peer
             self._replicas.handle_frame(peer, header, frame, now)
-        elif header.kind == frames.READ_INDEX:
+        elif kind == frames.READ_INDEX:
             self._read_index_reads.serve(peer, header.batch, frame[HEAD_BYTES:], out)
-        elif header.kind == frames.READ_INDEX_ANSWER:
+        elif kind == frames.READ_INDEX_ANSWER:
             self._read_index_reads.handle_response(peer, header, frame[HEAD_BYTES:], now, out)
-        elif header.kind in _FORWARD_FRAME_KINDS:
+        elif kind in _FORWARD_FRAME_KINDS:
             self._forward_server.serve(peer, header, frame[HEAD_BYTES:], now, out)
-        elif header.kind == frames.FORWARD_ANSWER:
+        elif kind == frames.FORWARD_ANSWER:
             self._dispatcher.handle_response(peer, header, frame[HEAD_BYTES:], now, out)
-        elif header.kind == frames.SNAPSHOT and header.epoch < self._context.topology.epoch:
-            # The sender may not know about a new keyspace yet, so its snapshot could omit that keyspace's records.
-            return
-        elif header.kind == frames.SNAPSHOT:
+        else:
+            self._handle_transfer_frame(peer, header, frame, now, out)
+
+    def _handle_transfer_frame(self, peer: NodeIndex, header: Head, frame: bytes, now: float, out: Effects) -> None:
+        # In the frames that concern one Raft group, the header's ``space`` field holds the group id.
+        kind, group_id = header.kind, header.space
+        if kind == frames.SNAPSHOT:
+            self._pacer.record_work(WorkKind.TRANSFER, 1)
+            if header.epoch < self._context.topology.epoch:
+                # The sender may not know about a new keyspace yet, so its snapshot could omit that keyspace's records.
+                return
             self._replicas.snapshots.handle_part(
                 peer, group_id, frame[HEAD_BYTES:], now, self._replicas.output, out, size_bytes=header.batch
             )
             self._replicas.schedule_transfers()
-        elif header.kind == frames.SNAPSHOT_ANSWER:
+        elif kind == frames.SNAPSHOT_ANSWER:
             is_declined = bool(header.flags & frames.DISK_FULL)
             self._replicas.snapshots.handle_ack(peer, group_id, frame[HEAD_BYTES:], now, out, is_declined=is_declined)
             self._replicas.schedule_transfers()
-        elif header.kind in (frames.REBUILD_REQUEST, frames.REBUILD_GRANT):
+        elif kind in (frames.REBUILD_REQUEST, frames.REBUILD_GRANT):
             self._replicas.corrupt_replicas.handle_frame(peer, header, now, out)
-        elif header.kind == frames.REPLICA_TRANSFER:
+        elif kind == frames.REPLICA_TRANSFER:
             self._replicas.handle_transfer_request(peer, group_id, frame[HEAD_BYTES:], now, out)
-        elif header.kind == frames.REPLICA_TRANSFER_ANSWER:
+        elif kind == frames.REPLICA_TRANSFER_ANSWER:
             self._replicas.rebalancer.target.handle_response(peer, group_id, frame[HEAD_BYTES:], now, out)
             self._replicas.schedule_transfers()
         else:
-            raise PeerProtocolError(f"unknown CP frame kind {header.kind:#x}")
+            raise PeerProtocolError(f"unknown CP frame kind {kind:#x}")
 
     def _start_operations(self, columns: RequestColumns, now: float, out: Effects) -> None:
         operation_count = len(columns.calls)

@@ -17,7 +17,7 @@ from random import Random
 from kvbus.consensus.group import Group, Role
 from kvbus.consensus.leader import Timing
 from kvbus.consensus.log import GroupLog
-from kvbus.consensus.messages import AppendEntries, AppendResponse, Message, Output, TimeoutNow
+from kvbus.consensus.messages import AppendEntries, AppendResponse, Output, TimeoutNow
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.pacing import WorkKind
 from kvbus.core.tick import Effects, Tick, next_period
@@ -67,7 +67,7 @@ class Replicas:
     """All Raft groups that this node is a member of. A group's id is the number of its first partition."""
 
     def __init__(self, context: ModeContext, keyspaces: Sequence[Keyspace]) -> None:
-        self._me = context.me
+        self._me, self._topology = context.me, context.topology
         self.engine = context.engine
         self._links = context.links
         self.is_time_disputed = context.is_time_disputed
@@ -77,7 +77,7 @@ class Replicas:
         log = context.engine.raft_log
         self._log, self._archive = log, archive_of(log)
         # The replicas that may have lost votes and whose demotion to learner is not in the log yet.
-        self._unrecorded_lost_votes: dict[int, None] = {}
+        self.unrecorded_lost_votes: dict[int, None] = {}
         # The commit log position (LSN) that must be durable for the demotions to learner to be on disk.
         self._lost_votes_lsn: Lsn | None = None
         self._context = context
@@ -108,11 +108,13 @@ class Replicas:
         # The groups with writes that are not durable yet.
         self._unsynced: dict[int, None] = {}
         # The time of the next poll. All groups are polled together, so that heartbeats to one peer share a frame.
-        self.poll_at = self._polled_at = 0.0
+        self._poll_at = self._polled_at = 0.0
         # The earliest possible time of the next poll. Idle groups are polled less often.
         self._earliest_poll_at = 0.0
         # The next time to run background work, such as moves and expiry. If it is infinite, the next poll runs it.
-        self.background_at = inf
+        self._background_at = inf
+        # The earlier of the next poll and the next background work.
+        self.due_at = 0.0
         # The earliest times for the next step of the scans for corrupt records and for expired records.
         self._scans_at = self._expiry_at = 0.0
         self.wall_ms = 0
@@ -135,7 +137,7 @@ class Replicas:
             may_have_lost_votes = False
         self.rebalancer.apply_topology(now, self.output, may_have_lost_votes=may_have_lost_votes)
         if may_have_lost_votes:
-            self._unrecorded_lost_votes = dict.fromkeys(self.rebalancer.replicas_with_votes())
+            self.unrecorded_lost_votes = dict.fromkeys(self.rebalancer.replicas_with_votes())
 
     def _new_group(self, group_id: int, members: Sequence[NodeIndex], move_epoch: int, now: float) -> Group:
         """Start a replica from its log."""
@@ -157,7 +159,7 @@ class Replicas:
         if self.rebalancer.source.cancel_removal(group_id):
             # The data directory was restored from a time before the replica moved back to this node. The replica's
             # later votes and entries are lost.
-            self._unrecorded_lost_votes[group_id] = None
+            self.unrecorded_lost_votes[group_id] = None
             self._record_lost_votes()
         with suppress(ReadOnly):
             self.snapshots.recover(group_id)
@@ -168,33 +170,40 @@ class Replicas:
 
     def process_tick(self, tick: Tick, out: Effects) -> None:
         """Process a tick's disk events, link changes and timers."""
-        self.wall_ms = tick.wall_ms
         if tick.append_failed:
             self._handle_failed_append(tick, out)
-        elif (durable_lsn := tick.persisted) is not None:
-            if self._outbox.waiting:
-                self._outbox.release(durable_lsn, out)
-            self.snapshots.handle_commit(tick, out)
-            self.store.handle_commit(tick)
-            unsynced, self._unsynced = self._unsynced, {}
-            for group_id in unsynced:
-                if (group := self.groups.get(group_id)) is not None:
-                    group.persisted(durable_lsn, tick.now, self.output)
-                    if group.log.is_unsynced(durable_lsn):
-                        self._unsynced[group_id] = None
+        elif tick.persisted is not None:
+            self.handle_commit(tick, tick.persisted, out)
         if tick.is_rebuilding:
-            self._unrecorded_lost_votes = dict.fromkeys(self.rebalancer.replicas_with_votes())
+            self.unrecorded_lost_votes = dict.fromkeys(self.rebalancer.replicas_with_votes())
             self.rebalancer.target.may_have_lost_votes = True
-        if self._unrecorded_lost_votes or self._lost_votes_lsn is not None:
+        if self.unrecorded_lost_votes or self._lost_votes_lsn is not None:
             self._record_lost_votes()
         if tick.links:
             for peer in [peer for peer, is_up in tick.links if is_up]:
                 for group in self.groups.values():
                     group.reconnected(peer, self.output)
-        if tick.now >= self.background_at:
+        if tick.now >= self._background_at:
             self._run_background_work(tick.now, out)
-        if tick.now >= self.poll_at:
+        if tick.now >= self._poll_at:
             self._poll(tick.now, out)
+
+    def handle_commit(self, tick: Tick, durable_lsn: Lsn, out: Effects) -> None:
+        """Continue the work that has waited for the commit log to be durable up to ``durable_lsn``."""
+        if self._outbox.waiting:
+            self._outbox.release(durable_lsn, out)
+        if self.snapshots.awaits_commit:
+            self.snapshots.handle_commit(tick, out)
+        if self.store.removals:
+            self.store.handle_commit(tick)
+        unsynced, self._unsynced = self._unsynced, {}
+        for group_id in unsynced:
+            if (group := self.groups.get(group_id)) is not None:
+                group.persisted(durable_lsn, tick.now, self.output)
+                if group.log.is_unsynced(durable_lsn):
+                    self._unsynced[group_id] = None
+        if self._lost_votes_lsn is not None:
+            self._record_lost_votes()
 
     def _handle_failed_append(self, tick: Tick, out: Effects) -> None:
         if tick.persisted is not None:
@@ -204,7 +213,7 @@ class Replicas:
         self.snapshots.handle_commit(tick, out)
         self.store.handle_commit(tick)
         if self._lost_votes_lsn is not None:
-            self._unrecorded_lost_votes = dict.fromkeys(self.rebalancer.replicas_with_votes())
+            self.unrecorded_lost_votes = dict.fromkeys(self.rebalancer.replicas_with_votes())
             self._lost_votes_lsn = None
         for group in self.groups.values():
             group.append_failed(tick.now, self.output)
@@ -231,7 +240,7 @@ class Replicas:
         self.full_disks.trim_for_stuck_followers(self.groups, now)
         self.snapshots.send((), now, out)
         self.snapshots.report_shortfall()
-        if self.background_at == inf:
+        if self._background_at == inf:
             self._run_background_work(now, out)
         self._schedule_poll(now, due_at)
 
@@ -246,7 +255,7 @@ class Replicas:
         Such a replica must not elect itself. The group may have moved or gained members since the data directory was
         copied, and no other member would take part in the election and notice that.
         """
-        is_alone = len(self._context.topology.raft_voters[group.group_id]) == 1
+        is_alone = len(self._topology.raft_voters[group.group_id]) == 1
         return is_alone and group.role is not Role.LEADER and not self._context.has_current_topology()
 
     def _run_background_work(self, now: float, out: Effects) -> None:
@@ -258,16 +267,17 @@ class Replicas:
             self._expiry_at = self._remove_expired(now)
         if now >= self._scans_at:
             self._check_corrupt_replicas(now, out)
-        self.background_at = min(
+        self._background_at = min(
             self._scans_at if now < self._scans_at else inf, self._expiry_at if self._is_removing() else inf
         )
         self.schedule_transfers()
 
     def schedule_transfers(self) -> None:
         """Make sure that background work runs when the next part of a snapshot, a move or a removal is due."""
-        self.background_at = min(
-            self.background_at, self.rebalancer.due_at(), self.snapshots.due_at, self.store.removal_due_at()
+        self._background_at = min(
+            self._background_at, self.rebalancer.due_at(), self.snapshots.due_at, self.store.removal_due_at()
         )
+        self.due_at = min(self._poll_at, self._background_at)
 
     def _is_removing(self) -> bool:
         return self._expiry_collector.is_scanning or self._receipt_collector.is_scanning
@@ -290,18 +300,19 @@ class Replicas:
         """
         self._earliest_poll_at = next_period(now, TIMING.heartbeat_seconds)
         idle_poll_at = next_period(now, TIMING.idle_heartbeat_seconds)
-        is_busy = due_at < idle_poll_at or self._apply_blocked or self.background_at < inf
-        self.poll_at = self._earliest_poll_at if is_busy else idle_poll_at
+        is_busy = due_at < idle_poll_at or self._apply_blocked or self._background_at < inf
+        self._poll_at = self._earliest_poll_at if is_busy else idle_poll_at
         if now < due_at:
-            self.poll_at = min(self.poll_at, due_at)
+            self._poll_at = min(self._poll_at, due_at)
+        self.due_at = min(self._poll_at, self._background_at)
 
     def _record_lost_votes(self) -> None:
         """Record in the log which replicas have become learners. On a full disk, later ticks retry."""
-        if self._unrecorded_lost_votes:
-            self._unrecorded_lost_votes = {
-                each: None for each in self._unrecorded_lost_votes if not self._demote_to_learner(each)
+        if self.unrecorded_lost_votes:
+            self.unrecorded_lost_votes = {
+                each: None for each in self.unrecorded_lost_votes if not self._demote_to_learner(each)
             }
-            self._lost_votes_lsn = None if self._unrecorded_lost_votes else self.engine.applied_lsn
+            self._lost_votes_lsn = None if self.unrecorded_lost_votes else self.engine.applied_lsn
         if self._lost_votes_lsn is not None and self._lost_votes_lsn <= self.engine.durable_lsn:
             self._lost_votes_lsn = None
 
@@ -324,74 +335,83 @@ class Replicas:
         - The sender's topology is newer than this node's.
         - The sender's topology is too old to be valid, because replicas have been lost since then.
         """
-        payload, topology = frame[HEAD_BYTES:], self._context.topology
-        if not topology.state.least <= head.epoch <= topology.epoch:
+        kind, flags, group_id, _, epoch = head
+        topology = self._topology
+        if epoch != topology.epoch and not topology.state.least <= epoch < topology.epoch:
             return
-        if head.flags & frames.DISK_FULL:
+        if flags & frames.DISK_FULL:
             self.full_disks.peers |= 1 << peer
         elif self.full_disks.peers:
             self.full_disks.peers &= ~(1 << peer)
-        if head.kind == frames.RAFT:
-            message, group_id = unpack_message(payload), head.space
-            group = self.groups.get(group_id)
-            if group is None or not self._is_member(peer, group_id, head.epoch):
-                return
+        if kind != frames.RAFT:
+            self._handle_heartbeats(peer, head, frame[HEAD_BYTES:], now)
+            return
+        message, group = unpack_message(frame[HEAD_BYTES:]), self.groups.get(group_id)
+        if group is None or peer not in topology.raft_voters[group_id]:
+            return
+        if epoch < topology.epoch and self._has_joined_since(peer, group_id, epoch):
+            return
+        if type(message) is AppendEntries:
             reserve = self.full_disks.reserve
-            may_not_fit = reserve.is_low or 0 < reserve.size_bytes < 4 * len(frame)
-            if may_not_fit and type(message) is AppendEntries and message.entries:
+            if (reserve.is_low or 4 * len(frame) > reserve.size_bytes > 0) and message.entries:
                 message = self.full_disks.fitting_part(group_id, message, self.receipt_keys)
                 if not message.entries:
                     return
-            if type(message) is AppendResponse or self._prepare_for(message, group):
-                group.step(peer, message, now, self.output)
-                if group.leader_state is None or type(message) is not AppendResponse:
-                    self.mark_unsynced(group_id)
+            if not self._is_within_budget and group_id in self._apply_blocked:
+                return
+            if not message.previous_index and not self._prepare_for_first_entry(group, message.term):
+                return
+        elif group_id in self._apply_blocked and type(message) is TimeoutNow:
             return
+        group.step(peer, message, now, self.output)
+        if group.leader_state is None or type(message) is not AppendResponse:
+            self.mark_unsynced(group_id)
+
+    def _handle_heartbeats(self, peer: NodeIndex, head: Head, payload: bytes, now: float) -> None:
         if head.kind == frames.HEARTBEAT_ANSWERS:
             self.leader_transfer.peer_flags[peer] = head.flags
         messages = unpack_heartbeats(payload) if head.kind == frames.HEARTBEATS else unpack_heartbeat_responses(payload)
+        voters, is_old = self._topology.raft_voters, head.epoch < self._topology.epoch
         for group_id, message in messages:
-            if (group := self.groups.get(group_id)) is not None and self._is_member(peer, group_id, head.epoch):
-                group.step(peer, message, now, self.output)
+            if is_old and self._has_joined_since(peer, group_id, head.epoch):
+                continue
+            if group_id in self.groups and peer in voters[group_id]:
+                self.groups[group_id].step(peer, message, now, self.output)
 
-    def _is_member(self, peer: NodeIndex, group_id: int, epoch: int) -> bool:
-        """Return whether ``peer`` is a member of the group now, and was already a member in the topology ``epoch``.
+    def _has_joined_since(self, peer: NodeIndex, group_id: int, epoch: int) -> bool:
+        """Return whether ``peer`` has received its replica of the group after the topology ``epoch``.
 
         ``epoch`` comes from the peer's frame. A replica can move away from a node and later move back. If that node has
         missed both moves, its Raft state is obsolete and its messages must be ignored.
         """
-        topology = self._context.topology
-        if peer not in topology.raft_voters[group_id]:
-            return False
-        move = topology.state.moves.get(group_id)
-        return move is None or move.target != peer or epoch >= move.epoch
+        move = self._topology.state.moves.get(group_id)
+        return move is not None and move.target == peer and epoch < move.epoch
 
-    def _prepare_for(self, message: Message, group: Group) -> bool:
-        """Prepare a replica for a message, and return whether it can accept the message."""
-        if type(message) is not AppendEntries:
-            return type(message) is not TimeoutNow or group.group_id not in self._apply_blocked
-        if not self._is_within_budget and group.group_id in self._apply_blocked:
+    def _prepare_for_first_entry(self, group: Group, term: int) -> bool:
+        """Return whether a replica can accept the leader's log from its start."""
+        try:
+            return self.snapshots.drop_partial(group, term)
+        except ReadOnly:
             return False
-        if not message.previous_index:
-            try:
-                return self.snapshots.drop_partial(group, message.term)
-            except ReadOnly:
-                return False
-        return True
 
-    def is_apply_due(self, group: Group, now: float) -> bool:
-        """Return whether to apply a group's committed entries although no write is waiting for them.
+    def postpone_apply(self, group: Group, now: float) -> bool:
+        """Leave committed entries for which no write is waiting to the next poll. Return False if they are due now.
 
         Entries are applied in batches, because a batch costs little more than one entry and shares an fsync. While
         clients watch keys on this node, entries are applied immediately.
         """
-        is_due = now == self._polled_at or self._context.changes.is_on
-        return is_due or bool(group.confirmed_reads) or group.log.unapplied_bytes >= _APPLY_BATCH_BYTES
+        if now == self._polled_at or self._context.changes.is_on:
+            return False
+        if group.confirmed_reads or group.log.unapplied_bytes >= _APPLY_BATCH_BYTES:
+            return False
+        if self._earliest_poll_at < self._poll_at:
+            self._poll_soon()
+        return True
 
-    def poll_soon(self) -> None:
-        """Poll the groups at the normal interval, even if they were idle."""
-        if self._earliest_poll_at < self.poll_at:
-            self.poll_at = self._earliest_poll_at
+    def _poll_soon(self) -> None:
+        """Poll the groups at the normal interval again after they were idle."""
+        self._poll_at = self._earliest_poll_at
+        self.due_at = min(self._poll_at, self._background_at)
 
     def send_output(self, now: float, out: Effects) -> None:
         """Send the groups' messages and snapshots, and request an fsync if anything was written."""
@@ -407,10 +427,9 @@ class Replicas:
 
     def apply(self, group: Group, now: float) -> list[list[Outcome]] | None:
         """Apply a group's committed entries. Return the outcomes of each entry, or None if nothing was applied."""
-        group_id, first = group.group_id, group.log.applied_index + 1
-        if first > group.applicable_index or (first == 1 and self.store.is_removing(group_id)):
+        group_id, first, last = group.group_id, group.log.applied_index + 1, group.applicable_index
+        if first > last or (first == 1 and self.store.is_removing(group_id)):
             return None
-        last = group.applicable_index
         if self.full_disks.reserve.is_low:
             last = first - 1 + self.full_disks.applicable_count(group.log.entries(first, last))
             if last < first:
@@ -454,17 +473,17 @@ class Replicas:
     def mark_unsynced(self, group_id: int) -> None:
         """Record that a group may have written to the log, so that the group is notified when the write is durable."""
         self._unsynced[group_id] = None
-        if self._earliest_poll_at < self.poll_at:
-            self.poll_at = self._earliest_poll_at
+        if self._earliest_poll_at < self._poll_at:
+            self._poll_soon()
 
     def data_replica(self, group_id: int) -> Group | None:
         """Return this node's replica of a group. Return None if it has none, or if this node is a witness (no data)."""
-        return None if self._context.topology.witnesses >> self._me & 1 else self.groups.get(group_id)
+        return None if self._topology.witnesses >> self._me & 1 else self.groups.get(group_id)
 
     def is_voter(self, group_id: int) -> bool:
         """Return whether this node has a replica of the group that has lost neither votes nor data."""
         group = self.groups.get(group_id)
-        return group is not None and group.log.is_complete and not group.log.learner_generation
+        return group is not None and group.log.is_voter
 
     def learner_count(self) -> int:
         """Return the number of groups in which this node has lost votes or data."""
@@ -525,7 +544,7 @@ class Replicas:
     def leaders(self) -> dict[int, NodeIndex]:
         """Return the leader of each partition whose leader this node knows."""
         leaders = {group_id: group.leader for group_id, group in self.groups.items() if group.leader is not None}
-        group_of = self._context.topology.raft_group_of
+        group_of = self._topology.raft_group_of
         return {partition: leaders[group_id] for partition, group_id in enumerate(group_of) if group_id in leaders}
 
     def leader_changes(self) -> int:
@@ -551,9 +570,8 @@ class Replicas:
         self._log.apply(group_id, last, keys, records)
         if self._context.changes.is_on:
             self._context.changes.add(list(filterfalse(self.receipt_keys.is_receipt, keys)))
+        if applied.has_expiries:
+            self.store.time_index.record_writes(list(compress(keys, records)), list(filter(None, records)))
         if removed := applied.removed:
-            keys, records = list(compress(keys, records)), list(filter(None, records))
-        self.store.time_index.record_writes(keys, records)
-        if removed:
             self.engine.purge(removed)
         return applied

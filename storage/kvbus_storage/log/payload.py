@@ -15,7 +15,7 @@ from kvbus_storage.format_error import FormatError
 
 _APPLIED_HEAD = Struct("<QQ")
 _ENTRIES = Struct("<QQI")
-_ONE_ENTRY = Struct("<QQIQ")
+_ONE_ENTRY = Struct("<QQIQII")
 _STATE = Struct("<QQQQQB")
 
 APPLIED_HEAD_BYTES = _APPLIED_HEAD.size
@@ -128,7 +128,8 @@ def encode_entries(group: int, first: int, terms: Sequence[int], entries: Sequen
     """Encode a RAFT_ENTRY payload."""
     count = len(terms)
     if count == 1:
-        return _ONE_ENTRY.pack(group, first, 1, terms[0]) + pack_full_column(entries)
+        (entry,) = entries
+        return _ONE_ENTRY.pack(group, first, 1, terms[0], 1, len(entry)) + entry
     return _ENTRIES.pack(group, first, count) + pack(f"<{count}Q", *terms) + pack_full_column(entries)
 
 

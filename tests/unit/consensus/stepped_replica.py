@@ -81,8 +81,8 @@ class Replica:
         waiting, self._held = [*self._held, *self.out.messages], []
         self.out.messages.clear()
         durable = self.engine.durable_lsn
-        self._held = [each for each in waiting if each.after_lsn > durable]
-        return [(each.peer, each.message) for each in waiting if each.after_lsn <= durable]
+        self._held = [each for each in waiting if each[-1] > durable]
+        return [(peer, message) for _, peer, message, after_lsn in waiting if after_lsn <= durable]
 
 
 def leader_with_commit() -> tuple[Replica, int]:

@@ -65,7 +65,7 @@ class Follower:
         out = Output()
         self.group.step(LEADER, message, 1.0, out)
         self.commit()
-        return out.messages[-1].message if out.messages else None
+        return out.messages[-1][2] if out.messages else None
 
     def take(self, payload: bytes) -> Output:
         out = Output()
@@ -92,8 +92,8 @@ def test_repeated_snapshot_discards_no_entries() -> None:
     follower.take(part(0, b"k"))
     follower.commit()
     assert follower.hear(AppendEntries(5, 10, 5, (5,), (b"",), 10)).log_index == 11
-    (again,) = follower.take(part(0, b"k")).messages
-    assert again.message == AppendResponse(5, 10, True, learner_generation=follower.group.log.learner_generation)
+    ((_, _, again, _),) = follower.take(part(0, b"k")).messages
+    assert again == AppendResponse(5, 10, True, learner_generation=follower.group.log.learner_generation)
     assert follower.group.log.last_index == 11
     assert follower.keys == [b"k"]
 
@@ -120,7 +120,7 @@ def test_voter_receiving_a_snapshot_votes_but_does_not_campaign_or_append() -> N
         assert (out.messages, each.group.applicable_index) == ([], 0)
         for last_index, is_granted in ((9, False), (10, True)):
             each.group.step(NodeIndex(1), RequestVote(6, last_index, 5, is_pre_vote=True), 100.0, out)
-            assert out.messages[-1].message == VoteResponse(6 if is_granted else 5, is_granted, True)
+            assert out.messages[-1][2] == VoteResponse(6 if is_granted else 5, is_granted, True)
 
 
 @pytest.mark.parametrize("seed", range(40))

@@ -27,6 +27,8 @@ could reappear under a later leader whose clock is behind.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import lru_cache
+from io import BytesIO
 from math import inf
 from struct import Struct, pack, unpack_from
 from typing import NamedTuple, TypeAlias
@@ -36,15 +38,11 @@ from kvbus.errors import ClientError, Conflict
 from kvbus.ports.engine import RecordTimes
 
 _HEAD = Struct("<BQQ")
-_ONE_KEY_HEAD = Struct("<BQQII")
-"""The head of an entry, the number of its keys and the length of the first key."""
-_ONE_ITEM = Struct("<II")
+_EXPIRY_AND_COUNT = Struct("<9xQI")
 _VERSION = 2
 _TOUCHES = 3
 _PER_KEY_EXPIRIES = 4
 _ABSENT = ABSENT.to_bytes(4, "little")
-_NO_CONDITION = pack_column([None])
-"""The end of an entry with one unconditional write, which is the usual entry if clients do not batch."""
 _REVISION = Struct("<Q")
 REVISION_BYTES = _REVISION.size
 _EXPIRES = 1 << 63
@@ -75,7 +73,7 @@ class Change(NamedTuple):
     @property
     def is_unconditional(self) -> bool:
         """Whether all writes are unconditional. A touch always depends on the key's record."""
-        return not self.is_touch and self.expected.count(None) == len(self.expected)
+        return not self.is_touch and not any(self.expected)
 
     def encode(self) -> bytes:
         if self.expiries:
@@ -83,12 +81,15 @@ class Change(NamedTuple):
             expiries = pack(f"<{len(self.keys)}Q", *self.expiries)
             return head + pack_full_column(self.keys) + pack_column(self.values) + expiries
         head = _HEAD.pack(_TOUCHES if self.is_touch else _VERSION, self.time_ms, self.expires_at_ms)
-        return head + pack_full_column(self.keys) + pack_column(self.values) + pack_column(self.expected)
+        expected = pack_column(self.expected) if any(self.expected) else _layout(len(self.keys))[-1]
+        return head + pack_full_column(self.keys) + pack_column(self.values) + expected
 
 
 def change_of(writes: Writes, time_ms: int) -> Change:
     """Return the change for ``writes``. It has a column of expiry times only if the puts need different ones."""
     values, expiries = zip(*writes.values(), strict=True) if writes else ((), ())
+    if not any(expiries):
+        return Change(list(writes), values, [None] * len(writes), time_ms)
     put_expiries = {expiry: None for value, expiry in writes.values() if value is not None}
     earliest = min(filter(None, put_expiries), default=0)
     per_key = expiries if len(put_expiries) > 1 else ()
@@ -103,13 +104,6 @@ def decode(entry: bytes) -> Change:
     """
     if not entry:
         return Change((), (), ())
-    if entry[0] == _VERSION and entry.endswith(_NO_CONDITION):
-        _, time_ms, expires_at_ms, count, key_bytes = _ONE_KEY_HEAD.unpack_from(entry)
-        key_end = _ONE_KEY_HEAD.size + key_bytes
-        value = entry[key_end + _ONE_ITEM.size : -len(_NO_CONDITION)]
-        # The length of the value differs for a delete, and for an expected revision that merely looks like the end.
-        if count == 1 and _ONE_ITEM.unpack_from(entry, key_end)[1] == len(value):
-            return Change([entry[_ONE_KEY_HEAD.size : key_end]], [value], [None], time_ms, expires_at_ms)
     if entry[0] not in (1, _VERSION, _TOUCHES, _PER_KEY_EXPIRIES):
         raise ValueError(f"a log entry of version {entry[0]}; this software knows versions 1 to 4")
     _, time_ms, expires_at_ms = _HEAD.unpack_from(entry) if entry[0] > 1 else (1, 0, 0)
@@ -118,9 +112,26 @@ def decode(entry: bytes) -> Change:
     if entry[0] == _PER_KEY_EXPIRIES:
         expiries = unpack_from(f"<{len(keys)}Q", entry, end)
         return Change(keys, values, [None] * len(keys), time_ms, expires_at_ms, False, expiries)
-    is_unconditional = entry[end + 4 :] == _ABSENT * len(keys)
-    expected: Sequence[bytes | None] = [None] * len(keys) if is_unconditional else unpack_column(entry, end)[0]
-    return Change(keys, values, expected, time_ms, expires_at_ms, entry[0] == _TOUCHES)
+    return Change(keys, values, unpack_column(entry, end)[0], time_ms, expires_at_ms, entry[0] == _TOUCHES)
+
+
+def _decode_puts(entry: bytes) -> tuple[list[bytes], list[bytes], int] | None:
+    """Return the keys, values and expiry time of the usual entry, which has only unconditional puts, or else None."""
+    if not entry.endswith(_ABSENT) or entry[0] != _VERSION:
+        return None
+    read = BytesIO(entry).read
+    expires_at_ms, count = _EXPIRY_AND_COUNT.unpack_from(entry)
+    up_to_keys, up_to_values, no_conditions = _layout(count)
+    keys = [*map(read, up_to_keys.unpack(read(up_to_keys.size)))]
+    values = [*map(read, up_to_values.unpack(read(up_to_values.size)))]
+    # The length of an absent value is -1, so a delete reads to the end and fails this check.
+    return (keys, values, expires_at_ms) if read() == no_conditions else None
+
+
+@lru_cache(maxsize=256)
+def _layout(count: int) -> tuple[Struct, Struct, bytes]:
+    """Return the layouts of the lengths of an entry's keys and values, and its last column if it has no condition."""
+    return Struct(f"<{_HEAD.size}x4x{count}I"), Struct(f"<4x{count}i"), pack_column([None] * count)
 
 
 def read_record(record: bytes | None, now_ms: int) -> tuple[int, list[bytes]]:
@@ -189,10 +200,14 @@ def deletion(keys: Sequence[bytes], wall_ms: int) -> bytes:
 
 
 class Applied(NamedTuple):
-    """The result of applying entries: the records to store, and each entry's outcomes."""
+    """The result of applying entries: the records to store, and each entry's outcomes.
+
+    ``has_expiries`` is False if none of the records expires.
+    """
 
     records: dict[bytes, bytes]
     outcomes: list[list[Outcome]]
+    has_expiries: bool = False
 
     @property
     def removed(self) -> list[bytes]:
@@ -204,26 +219,32 @@ def apply(
     entries: Sequence[bytes], first: int, get_records: Callable[[Sequence[bytes]], Sequence[bytes | None]]
 ) -> Applied:
     """Compute the effects of ``entries``, which start at index ``first``. ``get_records`` reads current records."""
-    changes = [decode(entry) for entry in entries]
-    conditional = [change for change in changes if not change.is_unconditional]
-    stored = _expected_records(conditional, get_records) if conditional else {}
+    changes = [_decode_puts(entry) or decode(entry) for entry in entries]
+    stored: dict[bytes, bytes | None] | None = None
     records: dict[bytes, bytes] = {}
     outcomes: list[list[Outcome]] = []
+    has_expiries = False
     for index, change in enumerate(changes, first):
+        if not isinstance(change, Change):
+            keys, values, expires_at_ms = change
+            records.update(zip(keys, map(make_record(index, b"", expires_at_ms).__add__, values), strict=True))
+            outcomes.append([index] * len(keys))
+            if expires_at_ms:
+                has_expiries = True
+            continue
+        if change.expires_at_ms:
+            has_expiries = True
         if change.expiries:
             for key, value, expiry in zip(change.keys, change.values, change.expiries, strict=True):
                 records[key] = b"" if value is None else make_record(index, value, expiry)
             outcomes.append([index] * len(change.keys))
             continue
-        if not conditional or change.is_unconditional:
-            head = make_record(index, b"", change.expires_at_ms)
-            for key, value in zip(change.keys, change.values, strict=True):
-                records[key] = b"" if value is None else head + value
-            outcomes.append([index] * len(change.keys))
-            continue
         entry_outcomes: list[Outcome] = []
         for key, value, expected in zip(change.keys, change.values, change.expected, strict=True):
             if expected is not None or change.is_touch:
+                stored = stored or _expected_records(
+                    [each for each in changes if isinstance(each, Change)], get_records
+                )
                 record = records.get(key, stored[key])
                 revision, current = read_record(record, change.time_ms)
                 if expected not in (None, _REVISION.pack(revision)) or (change.is_touch and not revision):
@@ -238,7 +259,7 @@ def apply(
             records[key] = b"" if value is None else make_record(index, value, change.expires_at_ms)
             entry_outcomes.append(index)
         outcomes.append(entry_outcomes)
-    return Applied(records, outcomes)
+    return Applied(records, outcomes, has_expiries)
 
 
 def _expected_records(

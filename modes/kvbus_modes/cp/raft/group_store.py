@@ -37,17 +37,19 @@ class GroupStore:
         # applied entries drops its records when it starts, so the tables of other groups do not depend on the log.
         self.used_groups = set(engine.raft_log.groups())
         # The groups whose records are being removed, in the order of their turns, and the time of the next turn.
-        self._removals: dict[int, RangeRemoval] = {}
+        self.removals: dict[int, RangeRemoval] = {}
         self._remove_at = 0.0
         self._reserve = reserve_of(engine)
         self.time_index = TimeIndex(engine, RECORD_TIMES)
         self._prefixes: dict[int, list[bytes]] = {group_id: [] for group_id in topology.raft_group_of}
+        self._user_prefixes: dict[int, list[bytes]] = {}
         for keyspace in keyspaces:
             self.open(keyspace)
 
     def open(self, keyspace: Keyspace) -> None:
         """Include another keyspace's records in snapshots and in the time index."""
         self.time_index.open(keyspace.space)
+        self._user_prefixes.clear()
         for partition, group_id in enumerate(self._topology.raft_group_of):
             head = keyspace.engine_head(partition)
             self._prefixes[group_id] += [head, *self.receipt_keys.extra_heads(head)]
@@ -55,6 +57,7 @@ class GroupStore:
     def exclude(self, keyspace: Keyspace) -> None:
         """Leave a dropped keyspace's records out of later snapshots."""
         self.time_index.drop(keyspace.space)
+        self._user_prefixes.clear()
         # The lists are replaced, because a snapshot in flight is iterating over one of them.
         self._prefixes = {
             group_id: [head for head in prefixes if space_of_key(head) != keyspace.space]
@@ -136,36 +139,36 @@ class GroupStore:
         Raises:
             ReadOnly: The disk is full.
         """
-        if group_id not in self._removals:
+        if group_id not in self.removals:
             removal = RangeRemoval(self._engine, self.key_ranges(group_id), SLICE_KEYS, many_keys=1)
             if removal.step():
                 return True
-            self._removals[group_id] = removal
+            self.removals[group_id] = removal
         return False
 
     def drop_later(self, group_id: int) -> None:
         """Remove all records of a group in the background."""
-        if group_id not in self._removals:
-            self._removals[group_id] = RangeRemoval(self._engine, self.key_ranges(group_id), SLICE_KEYS, MANY_KEYS)
+        if group_id not in self.removals:
+            self.removals[group_id] = RangeRemoval(self._engine, self.key_ranges(group_id), SLICE_KEYS, MANY_KEYS)
 
     def is_removing(self, group_id: int) -> bool:
         """Return whether a group's records are being removed. Nothing may be stored in the group meanwhile."""
-        return group_id in self._removals
+        return group_id in self.removals
 
     def removal_due_at(self) -> float:
         """Return the time at which :meth:`continue_removals` has work to do."""
-        return self._remove_at if self._removals else inf
+        return self._remove_at if self.removals else inf
 
     def continue_removals(self, now: float, out: Effects) -> None:
         """Remove more of one group's records, if the pause after the previous step is over."""
-        if not self._removals or now < self._remove_at:
+        if not self.removals or now < self._remove_at:
             return
-        group_id = next(iter(self._removals))
-        removal = self._removals[group_id] = self._removals.pop(group_id)
+        group_id = next(iter(self.removals))
+        removal = self.removals[group_id] = self.removals.pop(group_id)
         purged, out.commit = removal.purged, True
         try:
             if removal.step():
-                del self._removals[group_id]
+                del self.removals[group_id]
         except ReadOnly:
             self._remove_at = now + DISK_FULL_SECONDS
         else:
@@ -176,12 +179,12 @@ class GroupStore:
         """Finish a large removal, because a range deletion is possible only while no write is queued."""
         if tick.append_failed:
             # The rollback may have restored a log that needs its data. If it has not, the removal is started again.
-            self._removals.clear()
-        elif self._removals:
-            group_id, removal = next(iter(self._removals.items()))
+            self.removals.clear()
+        elif self.removals:
+            group_id, removal = next(iter(self.removals.items()))
             with suppress(ReadOnly):
                 if removal.needs_drop and removal.drop_ranges():
-                    del self._removals[group_id]
+                    del self.removals[group_id]
 
     def drop_without_reading(self, group_id: int) -> bool:
         """Remove a group's records without reading them. Do nothing and return False if writes are still queued.
@@ -233,4 +236,7 @@ class GroupStore:
 
     def user_prefixes(self, group_id: int) -> Sequence[bytes]:
         """Return the prefixes of the group's user keys, which are one head for each keyspace and partition."""
-        return [head for head in self.key_prefixes(group_id) if not self.receipt_keys.is_receipt(head)]
+        if group_id not in self._user_prefixes:
+            heads = self._prefixes.get(group_id, ())
+            self._user_prefixes[group_id] = [head for head in heads if not self.receipt_keys.is_receipt(head)]
+        return self._user_prefixes[group_id]

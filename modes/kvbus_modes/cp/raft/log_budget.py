@@ -26,6 +26,8 @@ def keep_within_budget(logs: Iterable[GroupLog], max_bytes: int | None = None) -
     others: list[GroupLog] = []
     for log in logs:
         (pinned if log.pins else others).append(log)
+    if not pinned and sum(log.size_bytes for log in others) <= max_bytes:
+        return True
     _shrink(pinned, max_bytes - sum(log.size_bytes for log in others), lambda log: log.unpinned_index)
     remaining_bytes = max(max_bytes - sum(log.size_bytes for log in pinned), max_bytes // 2)
     others_fit = _shrink(others, remaining_bytes, lambda log: log.applied_index)

@@ -35,17 +35,14 @@ class Outbox:
         packed: Message | None = None
         frame = b""
         is_full = self._reserve.is_reached or self._reserve.is_exhausted
-        for outgoing in messages:
-            group_id, peer, message, after_lsn = outgoing
+        for group_id, peer, message, after_lsn in messages:
             # All up-to-date followers receive the same message, so it is encoded only once.
             if message is not packed:
                 if type(message) in _HEARTBEAT_TYPES:
-                    heartbeats.append(outgoing)
+                    heartbeats.append((group_id, peer, message, after_lsn))
                     continue
-                packed, frame = (
-                    message,
-                    _head(frames.RAFT, group_id, self._topology.epoch, is_full) + pack_message(message),
-                )
+                packed = message
+                frame = _head(frames.RAFT, group_id, self._topology.epoch, is_full) + pack_message(message)
             if after_lsn and after_lsn > self._engine.durable_lsn:
                 self.waiting.append((after_lsn, peer, frame))
             else:

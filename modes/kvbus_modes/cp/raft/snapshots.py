@@ -24,7 +24,7 @@ from struct import error as struct_error
 from typing import NamedTuple
 
 from kvbus.consensus.group import Group, Role
-from kvbus.consensus.messages import AppendResponse, Outgoing, Output
+from kvbus.consensus.messages import AppendResponse, Output
 from kvbus.core.change_log import ChangeLog
 from kvbus.core.commit_waiters import CommitWaiters
 from kvbus.core.flow_control.storage_budget import POLL_SECONDS
@@ -197,6 +197,8 @@ class Snapshots:
         # The time at which the incoming snapshots are polled. It is infinite unless one of them waits for this node.
         self._receive_at = inf
         self._waiters = CommitWaiters(engine)
+        # Whether an acknowledgement may be waiting for :meth:`handle_commit`.
+        self.awaits_commit = False
         self.corrupt_groups: dict[int, None] = {}
 
     @property
@@ -415,6 +417,7 @@ class Snapshots:
         if size_bytes := incoming.unacknowledged_bytes:
             incoming.unacknowledged_bytes = 0
             answer = self._answer(group_id, incoming.position)
+            self.awaits_commit = True
             self._waiters.when_synced(partial(self._acknowledge_part, peer, answer, size_bytes), now, out)
 
     def _store_parts(self, incoming: _IncomingSnapshot, out: Effects) -> bool:
@@ -447,11 +450,12 @@ class Snapshots:
             position.term, position.last_index, True, learner_generation=group.log.learner_generation
         )
         after_lsn = max(group.log.hard_state_lsn, group.log.append_lsn)
-        output.messages.append(Outgoing(group.group_id, peer, accepted, after_lsn))
+        output.messages.append((group.group_id, peer, accepted, after_lsn))
 
     def handle_commit(self, tick: Tick, out: Effects) -> None:
         """Acknowledge the parts that have become durable. After a failed log append, snapshots must be resent."""
         self._waiters.take(tick, out)
+        self.awaits_commit = tick.persisted != self._engine.applied_lsn
         if tick.append_failed:
             self._incoming.clear()
 

@@ -180,45 +180,52 @@ class Calls:
         columns: RequestColumns,
         group: int,
         started_at: float,
-        response: Sequence[OperationResult] | NotLeader,
+        results: Sequence[OperationResult] | NotLeader,
         term: int,
         now: float,
         out: Effects,
     ) -> None:
         """Deliver the result of each operation in ``columns``."""
-        results = cast("Sequence[OperationResult]", response)
-        if columns.kind == "put":
+        assert not isinstance(results, NotLeader), "only a peer's request is redirected"
+        kind = columns.kind
+        if kind == "put":
             self.puts_in_flight -= len(results)
-        if columns.kind == "get" and isinstance(results[-1], TooLarge):
+        elif kind == "get" and isinstance(results[-1], TooLarge):
             columns = self._postpone_unread(columns, results, started_at)
             results = results[: len(columns.calls)]
         self.pending -= len(columns.calls)
-        receipt = self._receipt(group, results, term) if columns.options.receipt else None
-        if base := self._rev_base(columns):
-            results = [_result_with_base(result, base) for result in results]
-        if columns.kind == TXN:
+        if columns.options.receipt and (receipt := self._receipt(group, results, term)) is not None:
+            for call in columns.calls:
+                call.note_receipt(receipt)
+        if (keyspace := self._keyspaces.get(columns.keyspace)) is not None and keyspace.rev_base:
+            results = [_result_with_base(result, keyspace.rev_base) for result in results]
+        if kind in ("put", "delete", "cas"):
+            for call, slot, result in zip(columns.calls, columns.slots, results, strict=True):
+                if call.settle(slot, result[0]) if isinstance(result, tuple) else call.refuse(slot, result):
+                    out.replies.append(call)
+        elif kind == TXN:
             self._complete_transactions(columns, results, out)
-            return
-        is_read = columns.kind == "get"
+        else:
+            self._complete_with_values(columns, results, out)
+
+    def _complete_with_values(self, columns: RequestColumns, results: Sequence[OperationResult], out: Effects) -> None:
+        """Complete gets, touches, increments or edits, whose replies have more than a revision."""
+        kind = columns.kind
         for call, slot, result in zip(columns.calls, columns.slots, results, strict=True):
-            if columns.kind == "touch" and (isinstance(result, Conflict) or not isinstance(result, ClientError)):
+            if kind == "touch" and (isinstance(result, Conflict) or not isinstance(result, ClientError)):
                 call.fields = {"touched": not isinstance(result, Conflict)}
                 is_complete = call.settle(slot, None)
             elif isinstance(result, ClientError):
                 is_complete = call.refuse(slot, result)
-            else:
-                revision: int | None = result[0]
-                values = result[1]
-                if call.view is not None and columns.kind in ("incr", "update"):
-                    call.fields, revision = Result.decode(values[0]).reply_fields(columns.kind), revision or None
-                elif columns.kind == "incr":
-                    call.fields, revision = {"number": int(values[0])}, revision or None
-                elif columns.options.with_ttl:
+            elif kind == "get":
+                revision, values = result
+                if columns.options.with_ttl:
                     call.note_lives(slot, [int.from_bytes(ttl, "little") or None for ttl in values[1:]])
-                    values = values[:1]
-                is_complete = call.settle(slot, revision, values if is_read else None)
-            if receipt is not None:
-                call.note_receipt(receipt)
+                is_complete = call.settle(slot, revision, values[:1])
+            else:
+                revision, value = result[0], result[1][0]
+                call.fields = {"number": int(value)} if call.view is None else Result.decode(value).reply_fields(kind)
+                is_complete = call.settle(slot, revision or None)
             if is_complete:
                 out.reply(call)
 
@@ -261,15 +268,14 @@ class Calls:
             transactions.settle(call, results)
             out.reply(call)
 
-    def succeed(self, columns: RequestColumns, results: Sequence[Success], out: Effects) -> None:
-        """Complete successful operations whose reply contains only a revision and, for a get, the values."""
+    def complete_gets(self, columns: RequestColumns, results: Sequence[Success], out: Effects) -> None:
+        """Complete successful gets whose reply contains only a revision and the values."""
         self.pending -= len(results)
-        if base := self._rev_base(columns):
-            results = [_success_with_base(each, base) for each in results]
-        is_read, reply = columns.kind == "get", out.replies.append
+        if (keyspace := self._keyspaces.get(columns.keyspace)) is not None and keyspace.rev_base:
+            results = [_success_with_base(each, keyspace.rev_base) for each in results]
         for call, slot, (revision, values) in zip(columns.calls, columns.slots, results, strict=True):
-            if call.settle(slot, revision, values if is_read else None):
-                reply(call)
+            if call.settle(slot, revision, values):
+                out.replies.append(call)
 
     def fail(self, columns: RequestColumns, error: ClientError, out: Effects) -> None:
         """Fail all operations in ``columns`` with the same error. They must not have been counted as pending."""
@@ -284,10 +290,6 @@ class Calls:
             out.reply(scan.call)
         else:
             out.fail(scan.call, error)
-
-    def _rev_base(self, columns: RequestColumns) -> int:
-        keyspace = self._keyspaces.get(columns.keyspace)
-        return 0 if keyspace is None else keyspace.rev_base
 
     def _receipt(self, group: int, results: Sequence[OperationResult], term: int) -> Receipt | None:
         """Build the consistency report (receipt) for the client.

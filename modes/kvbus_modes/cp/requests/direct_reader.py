@@ -6,11 +6,13 @@ The leader's commit index then includes every acknowledged write, and every entr
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from kvbus.core.keyspace import Keyspace, partition_of_key
 from kvbus.core.quorum import mask_of
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
-from kvbus.core.types import NodeMask
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import CorruptionError
 from kvbus.ports.direct_reader import MAX_RECORD_BYTES, LocalRead, Redirect
 from kvbus_modes.cp.raft.entries import read_record
@@ -30,8 +32,8 @@ class CpDirectReader:
 
     def stamp(self, engine_key: bytes, out: Effects) -> int | None:
         """Return the term of the local replica, unless the replica may have forgotten a later term."""
-        group_id = self._topology.raft_group_of[partition_of_key(engine_key)]
-        return self._replicas.groups[group_id].log.term if self._replicas.is_voter(group_id) else None
+        group = self._replicas.groups.get(self._topology.raft_group_of[partition_of_key(engine_key)])
+        return group.log.term if group is not None and group.log.is_voter else None
 
     def read(
         self, keyspace: Keyspace, engine_key: bytes, quorum: NodeMask, tick: Tick, out: Effects
@@ -39,15 +41,16 @@ class CpDirectReader:
         """Return the committed value, if this node is the leader and ``quorum`` has a majority of the voters."""
         replicas, group_id = self._replicas, self._topology.raft_group_of[partition_of_key(engine_key)]
         group, voters = replicas.data_replica(group_id), self._topology.raft_voters[group_id]
-        if group is None or not replicas.is_voter(group_id):
+        if group is None or not group.log.is_voter:
             return None
         if group.leader is not None and group.leader != group.me:
             return Redirect(group.leader)
         if group.log.applied_index < group.commit_index:
             self._dispatcher.apply(group, tick.now, out)
             self._dispatcher.flush(tick.now, out)
-        is_current = group.has_committed_in_term and group.log.applied_index >= group.commit_index
-        if not is_current or 2 * (quorum & mask_of(voters)).bit_count() <= len(voters):
+            if group.log.applied_index < group.commit_index:
+                return None
+        if not group.has_committed_in_term or not _is_majority(quorum, voters):
             return None
         try:
             (record,) = replicas.engine.multi_get([engine_key])
@@ -59,3 +62,8 @@ class CpDirectReader:
         if record and (not values or len(record) > MAX_RECORD_BYTES):
             return None
         return LocalRead(group.log.term, values, revision and revision + keyspace.rev_base)
+
+
+@lru_cache(maxsize=1024)
+def _is_majority(nodes: NodeMask, voters: tuple[NodeIndex, ...]) -> bool:
+    return 2 * (nodes & mask_of(voters)).bit_count() > len(voters)

@@ -112,18 +112,18 @@ class Dispatcher:
 
         This takes a loop, because applying entries completes writes and can unblock reads.
         """
-        replicas, output = self._replicas, self._output
+        output = self._output
         if self._writes or self.paused_until:
             self.propose(now, out)
         while True:
             if self._groups_with_new_reads:
                 group_ids, self._groups_with_new_reads = self._groups_with_new_reads, {}
                 for group_id in group_ids:
-                    if group_id in replicas.groups:
-                        replicas.tick(group_id, now)
+                    if group_id in self._replicas.groups:
+                        self._replicas.tick(group_id, now)
             while output.groups_to_apply:
-                self._apply_committed(now, out)
-            replicas.send_output(now, out)
+                self.apply_committed(now, out)
+            self._replicas.send_output(now, out)
             if not output.ready_reads and not output.dropped_reads:
                 return
             ready, output.ready_reads = cast("list[PendingRequest]", output.ready_reads), []
@@ -132,22 +132,19 @@ class Dispatcher:
                 self._serve_read(request, now, out)
             self._retry_reads(dropped, now, out)
 
-    def _apply_committed(self, now: float, out: Effects) -> None:
+    def apply_committed(self, now: float, out: Effects) -> None:
         """Apply the committed entries that a request is waiting for or that are due."""
-        replicas = self._replicas
         group_ids, self._output.groups_to_apply = self._output.groups_to_apply, {}
         for group_id in group_ids:
-            if (group := replicas.groups.get(group_id)) is None:
+            if (group := self._replicas.groups.get(group_id)) is None:
                 continue
             # If a group has only one replica, that replica applies entries immediately. If it waited and the disk
             # filled up, it could not apply the entries and so could not serve reads.
             is_awaited = group.leader_state is not None and (
                 not group.leader_state.progress or self._complete_committed(group, now, out)
             )
-            if is_awaited or replicas.is_apply_due(group, now):
+            if is_awaited or not self._replicas.postpone_apply(group, now):
                 self.apply(group, now, out)
-            else:
-                replicas.poll_soon()
 
     def apply(self, group: Group, now: float, out: Effects) -> None:
         """Apply a group's committed entries, and complete the requests that were waiting for them."""
@@ -161,7 +158,7 @@ class Dispatcher:
         group.release_reads(self._output)
 
     def _complete_committed(self, group: Group, now: float, out: Effects) -> bool:
-        """Complete the unconditional writes that are committed.
+        """Complete a leader's unconditional writes that are committed.
 
         Return True if other writes are committed too, but cannot complete until their entries are applied.
         """
@@ -170,11 +167,7 @@ class Dispatcher:
             if index > applicable_index:
                 break
             proposal = proposals[index]
-            if (
-                proposal.is_unconditional
-                and group.leader_state is not None
-                and proposal.term == group.leader_state.term
-            ):
+            if proposal.is_unconditional and proposal.term == group.log.term:
                 single: list[OperationResult] = [(index, [])]
                 for request in proposal.requests:
                     if request.request_id in self.in_flight:
@@ -367,13 +360,18 @@ class Dispatcher:
         request.phase, request.retry_at = Phase.WAITING, now + _RETRY_SECONDS
         group_id = request.group_request.group
         group = self._replicas.data_replica(group_id)
-        if group is None and request.is_from_peer:
-            self._forget(request)
-            request.on_response(NotLeader(None, False), 0, now, out)
-        elif group is None:
-            self._forward_to_member(request, now, out)
-        elif group.accepts_proposals(now) or (group.role is Role.LEADER and not request.group_request.is_write):
-            self._serve(request, group, now, out)
+        if group is None:
+            if request.is_from_peer:
+                del self.in_flight[request.request_id]
+                request.on_response(NotLeader(None, False), 0, now, out)
+            else:
+                self._forward_to_member(request, now, out)
+        elif group.leader_state is not None and not request.group_request.is_write:
+            request.phase = Phase.READING
+            group.request_read_index(request)
+            self._groups_with_new_reads[group_id] = None
+        elif group.accepts_proposals(now):
+            self._writes.setdefault(group_id, []).append(request)
         elif (
             (leader := group.leader) is not None
             and leader != self._me
@@ -386,15 +384,6 @@ class Dispatcher:
         elif self._is_leaderless(group_id, now):
             # A network partition may affect only this node's link to the leader, so try another member.
             self._forward_to_member(request, now, out)
-
-    def _serve(self, request: PendingRequest, group: Group, now: float, out: Effects) -> None:
-        group_request = request.group_request
-        if not request.group_request.is_write:
-            request.phase = Phase.READING
-            group.request_read_index(request)
-            self._groups_with_new_reads[group_request.group] = None
-        else:
-            self._writes.setdefault(group_request.group, []).append(request)
 
     def propose(self, now: float, out: Effects) -> None:
         """Append this step's writes to their groups' logs, in order of arrival, unless a backup has paused writes."""
@@ -500,7 +489,7 @@ class Dispatcher:
         return [request for request in requests if request.request_id in self.in_flight]
 
     def _redirect(self, request: PendingRequest, leader: NodeIndex | None, now: float, out: Effects) -> None:
-        self._forget(request)
+        del self.in_flight[request.request_id]
         request.on_response(NotLeader(leader, self._is_leaderless(request.group_request.group, now)), 0, now, out)
 
     def _forward_to_member(self, request: PendingRequest, now: float, out: Effects) -> None:
@@ -565,11 +554,8 @@ class Dispatcher:
     def _complete(
         self, request: PendingRequest, results: Sequence[OperationResult], term: int, now: float, out: Effects
     ) -> None:
-        self._forget(request)
-        request.on_response(results, term, now, out)
-
-    def _forget(self, request: PendingRequest) -> None:
         del self.in_flight[request.request_id]
+        request.on_response(results, term, now, out)
 
 
 def _describe_no_leader(alive: int, voters: int, needed: int) -> str:

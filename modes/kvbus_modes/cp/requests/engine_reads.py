@@ -65,8 +65,8 @@ def get_prefix(engine: Engine, keys: Sequence[bytes]) -> Sequence[bytes | None]:
     """
     if len(keys) == 1:
         return engine.multi_get(keys)
-    records: list[bytes | None] = []
-    size = 0
+    records = [*engine.multi_get(keys[:_SHORT_SLICE_KEYS])]
+    size = sum(map(len, filter(None, records)))
     while len(records) < len(keys) and size <= GET_BYTES:
         count = _LONG_SLICE_KEYS if size * _LONG_SLICE_KEYS < GET_BYTES * len(records) else _SHORT_SLICE_KEYS
         part = engine.multi_get(keys[len(records) : len(records) + count])

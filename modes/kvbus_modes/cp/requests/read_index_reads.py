@@ -19,10 +19,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from struct import pack, unpack
+from functools import lru_cache
+from itertools import chain, repeat
+from struct import Struct
 from typing import NamedTuple
 
-from kvbus.consensus.group import Group
 from kvbus.core.diagnostics.slow_log import SLOW_SECONDS
 from kvbus.core.quorum import mask_of
 from kvbus.core.request import DEADLINE_SHARE, RequestColumns
@@ -110,7 +111,7 @@ class ReadIndexReads:
     ) -> None:
         self._topology, self._links, self._engine = context.topology, context.links, context.engine
         self._replicas, self._dispatcher, self._router, self._calls = replicas, dispatcher, router, calls
-        self._batch_ids = batch_ids
+        self._groups, self._batch_ids = replicas.groups, batch_ids
         self.awaiting_confirmation: dict[int, _Read] = {}
         self.unhedged: dict[int, _Read] = {}
         # For each set of followers, the one that has responded first, and the time until which it is asked alone.
@@ -120,30 +121,24 @@ class ReadIndexReads:
 
     def begin(self, columns: RequestColumns, keys: Sequence[bytes], now: float, out: Effects) -> None:
         """Start a batch of gets. ``keys`` holds their engine keys."""
-        usable = self._usable_peers()
-        batches: dict[tuple[NodeIndex, ...], tuple[list[int], list[int]]] = {}
-        for group_id, positions in by_group(keys, self._topology.raft_group_of).items():
-            groups, selected = batches.setdefault(self._confirming_peers(group_id, usable), ([], []))
-            groups.append(group_id)
-            selected += positions
-        for peers, (groups, selected) in batches.items():
-            part, part_keys = (
-                (columns, keys) if len(batches) == 1 else (columns.select(selected), [keys[at] for at in selected])
-            )
-            if not peers:
+        positions = by_group(keys, self._topology.raft_group_of)
+        batches = self._by_confirming_peers(positions)
+        part, part_keys = columns, keys
+        for peers, groups in batches.items():
+            if len(batches) > 1:
+                selected = [*chain.from_iterable(map(positions.__getitem__, groups))]
+                part, part_keys = columns.select(selected), [*map(keys.__getitem__, selected)]
+            if peers:
+                self._request_confirmation(_Read(part, part_keys, groups, peers, now), out)
+            else:
                 self._router.route(part, now, now, out)
-                continue
-            self._request_confirmation(_Read(part, part_keys, groups, peers, now), out)
 
     def confirm_scan(
         self, groups: Iterable[int], deadline_ms: int, on_confirmed: OnConfirmed, now: float, out: Effects
     ) -> list[int]:
         """Start confirming a read of ``groups``. Return the groups for which ``on_confirmed`` will be called later."""
-        usable = self._usable_peers()
-        batches: dict[tuple[NodeIndex, ...], list[int]] = {}
-        for group_id in groups:
-            if peers := self._confirming_peers(group_id, usable):
-                batches.setdefault(peers, []).append(group_id)
+        batches = self._by_confirming_peers(groups)
+        batches.pop((), None)
         for peers, group_ids in batches.items():
             self._request_confirmation(_Read(_Scan(deadline_ms, on_confirmed), (), group_ids, peers, now), out)
         return [group_id for group_ids in batches.values() for group_id in group_ids]
@@ -162,9 +157,6 @@ class ReadIndexReads:
         # An expired value may be reported as absent only after the leader has removed it, so the leader serves this
         # read.
         return None if expired else results
-
-    def _usable_peers(self) -> NodeMask:
-        return 0 if self._replicas.leader_transfer.is_witness else self.read_index_peers & self._links.reachable()
 
     def _request_confirmation(self, read: _Read, out: Effects) -> None:
         batch = next(self._batch_ids)
@@ -192,24 +184,31 @@ class ReadIndexReads:
                 if peer != read.sole_peer:
                     out.send_peer(peer, frame)
 
-    def _confirming_peers(self, group_id: int, usable: NodeMask) -> tuple[NodeIndex, ...]:
-        """Return the peers in ``usable`` that can each confirm a local read."""
-        group = self._replicas.groups.get(group_id)
-        if group is None or group.leader is None or len(self._topology.raft_voters[group_id]) > _MAX_REPLICAS:
-            return ()
-        if group.leader_state is None:
-            return (group.leader,) if usable >> group.leader & 1 else ()
-        return tuple(sorted([peer for peer in group.leader_state.progress if usable >> peer & 1]))
+    def _by_confirming_peers(self, group_ids: Iterable[int]) -> dict[tuple[NodeIndex, ...], list[int]]:
+        """Sort groups by the peers that can each confirm a local read. A group without such peers needs its leader."""
+        is_witness = self._topology.witnesses >> self._links.me & 1
+        usable = 0 if is_witness else self.read_index_peers & self._links.reachable()
+        batches: dict[tuple[NodeIndex, ...], list[int]] = {}
+        for group_id in group_ids:
+            group, voters = self._groups.get(group_id), self._topology.raft_voters[group_id]
+            peers = () if group is None else _confirming_peers(group.me, group.leader, voters, usable)
+            batches.setdefault(peers, []).append(group_id)
+        return batches
 
     def serve(self, peer: NodeIndex, batch: int, payload: bytes, out: Effects) -> None:
         """Send a peer this node's term and commit index for the requested groups.
 
+        Both are 0 for a learner. Only a leader that has committed an entry in its own term reports a commit index.
+
         Raises:
             PeerProtocolError: The payload is not a list of group ids.
         """
-        fields, groups = [max(self._replicas.wall_ms, 0)], self._replicas.groups
-        for group_id in _unpack_u64s(payload):
-            fields += _term_and_commit(groups.get(group_id))
+        fields = [max(self._replicas.wall_ms, 0)]
+        for group_id in _u64s(len(payload)).unpack(payload):
+            if (group := self._groups.get(group_id)) is None or group.log.learner_generation:
+                fields += 0, 0
+            else:
+                fields += group.log.term, group.commit_index if group.has_committed_in_term else 0
         out.send_peer(peer, self._frame(frames.READ_INDEX_ANSWER, batch, fields))
 
     def handle_response(self, peer: NodeIndex, head: Head, payload: bytes, now: float, out: Effects) -> None:
@@ -221,7 +220,7 @@ class ReadIndexReads:
         read = self.awaiting_confirmation.get(head.batch)
         if read is None or peer not in read.peers:
             return
-        fields = _unpack_u64s(payload)
+        fields = _u64s(len(payload)).unpack(payload)
         if len(fields) != 1 + 2 * len(read.groups):
             raise PeerProtocolError(f"a READ_INDEX_ANSWER does not cover the {len(read.groups)} requested groups")
         del self.awaiting_confirmation[head.batch]
@@ -239,15 +238,16 @@ class ReadIndexReads:
 
     def _read_index(self, group_id: int, term: int, commit: int) -> int:
         """Return a group's read index from a peer's term and commit index, or 0 if they do not confirm the read."""
-        group = self._replicas.groups.get(group_id)
-        own_term, own_commit = _term_and_commit(group)
-        if group is None or own_term != term:
+        group = self._groups.get(group_id)
+        if group is None or group.log.term != term or group.log.learner_generation:
             return 0
+        if not commit:
+            return group.commit_index if group.has_committed_in_term else 0
         if commit > group.commit_index:
             if not group.log.match_term(commit, term):
                 return 0
             group.commit_index = commit
-        return commit or own_commit
+        return commit
 
     def finish(self, now: float, out: Effects) -> None:
         """Serve the confirmed reads, except those whose entries this node cannot apply yet."""
@@ -257,7 +257,7 @@ class ReadIndexReads:
 
     def _finish(self, read: _Read, now: float, out: Effects) -> None:
         for group_id, index in zip(read.groups, read.indexes, strict=True):
-            group = self._replicas.groups.get(group_id)
+            group = self._groups.get(group_id)
             if group is not None and group.log.is_complete:
                 if group.log.applied_index >= index:
                     continue
@@ -283,13 +283,13 @@ class ReadIndexReads:
             read.request.on_confirmed(dict(zip(read.groups, indexes, strict=True)), now, out)
             return
         try:
-            records = get_prefix(self._replicas.engine, read.keys)
+            records = get_prefix(self._engine, read.keys)
         except CorruptionError:
             for group_id in read.groups:
                 self._replicas.corrupt_replicas.suspect(group_id)
             self._fall_back_to_leader(read, now, out)
             return
-        results = [read_record(record, read.wall_ms) for record in records]
+        results = [*map(read_record, records, repeat(read.wall_ms))]
         if results.count((0, [])) > records.count(None):
             # An expired value may be reported as absent only after the leader has removed it, so the leader serves this
             # read.
@@ -297,7 +297,7 @@ class ReadIndexReads:
         elif len(results) < len(read.keys):
             self._calls.complete(read.request, 0, read.started_at, with_unread(results, len(read.keys)), 0, now, out)
         else:
-            self._calls.succeed(read.request, results, out)
+            self._calls.complete_gets(read.request, results, out)
 
     def sweep(self, now: float, out: Effects, *, expire_all: bool = False) -> None:
         """Send reads that have waited too long to the leader instead.
@@ -324,24 +324,24 @@ class ReadIndexReads:
         self.confirmed = list(filter(keeps_waiting, self.confirmed))
 
     def _frame(self, kind: int, batch: int, numbers: Sequence[int]) -> bytes:
-        return pack_head(kind, space=0, batch=batch, epoch=self._topology.epoch) + pack(f"<{len(numbers)}Q", *numbers)
+        return pack_head(kind, space=0, batch=batch, epoch=self._topology.epoch) + _u64s(8 * len(numbers)).pack(
+            *numbers
+        )
 
 
-def _term_and_commit(group: Group | None) -> tuple[int, int]:
-    """Return a replica's term and commit index.
-
-    Both are 0 for a learner. Only a leader that has committed an entry in its own term reports a commit index. Every
-    other replica reports 0.
-    """
-    if group is None or group.log.learner_generation:
-        return 0, 0
-    return (
-        group.log.term,
-        group.commit_index if group.has_committed_in_term else 0,
-    )
+@lru_cache(maxsize=1024)
+def _confirming_peers(
+    me: NodeIndex, leader: NodeIndex | None, voters: tuple[NodeIndex, ...], usable: NodeMask
+) -> tuple[NodeIndex, ...]:
+    """Return the peers in ``usable`` that form a majority with ``me`` that includes the leader."""
+    if leader is None or len(voters) > _MAX_REPLICAS:
+        return ()
+    return tuple(peer for peer in sorted(voters) if peer != me and leader in (me, peer) and usable >> peer & 1)
 
 
-def _unpack_u64s(payload: bytes) -> tuple[int, ...]:
-    if len(payload) % 8:
-        raise PeerProtocolError(f"a payload of {len(payload)} bytes is not an array of u64")
-    return unpack(f"<{len(payload) // 8}Q", payload)
+@lru_cache(maxsize=256)
+def _u64s(size_bytes: int) -> Struct:
+    """Return the layout of a payload of this size."""
+    if size_bytes % 8:
+        raise PeerProtocolError(f"a payload of {size_bytes} bytes is not an array of u64")
+    return Struct(f"<{size_bytes // 8}Q")
