@@ -258,6 +258,9 @@ class GroupLog:
 
     def persisted(self, lsn: Lsn) -> None:
         """Record that the commit log is durable up to ``lsn``."""
+        if self._unsynced and self.append_lsn <= lsn:
+            self.durable_index = self.last_index
+            self._unsynced.clear()
         while self._unsynced and self._unsynced[0][0] <= lsn:
             self.durable_index = self._unsynced.popleft()[1]
 

@@ -17,7 +17,7 @@ A request flows one way. No part calls back to its left, and ``Calls`` builds th
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from itertools import count
 from math import inf
 
@@ -49,9 +49,8 @@ from kvbus_modes.cp.switch import CpSwitcher
 
 _TOKEN_NAME = "rev"
 _TICK_JOB = "raft"
-_RAFT_FRAME_KINDS = (frames.RAFT, frames.HEARTBEATS, frames.HEARTBEAT_ANSWERS)
-_FORWARD_FRAME_KINDS = frozenset({frames.FORWARD, *frames.FORWARD_KINDS.values()})
-_CLIENT_FRAME_KINDS = _FORWARD_FRAME_KINDS | {frames.RAFT, frames.READ_INDEX}
+_FORWARD_FRAME_KINDS = (frames.FORWARD, *frames.FORWARD_KINDS.values())
+_CLIENT_FRAME_KINDS = frozenset({*_FORWARD_FRAME_KINDS, frames.RAFT, frames.READ_INDEX})
 """The frames that count as client load."""
 _RETRY_AFTER_MS = 20
 _LEADER_TRANSFER_SECONDS = 2.0
@@ -83,6 +82,15 @@ class CpMode(Mode):
         self._put_batcher = PutBatcher()
         self._forward_server = ForwardServer(context, replicas, dispatcher)
         self._exporter = CpExporter(context, replicas, dispatcher)
+        self._frame_handlers: dict[int, Callable[[NodeIndex, Head, bytes, float, Effects], None]] = {
+            frames.RAFT: replicas.handle_frame,
+            frames.HEARTBEATS: self._handle_heartbeats,
+            frames.HEARTBEAT_ANSWERS: self._handle_heartbeats,
+            frames.READ_INDEX: self._read_index_reads.serve,
+            frames.READ_INDEX_ANSWER: self._read_index_reads.handle_response,
+            frames.FORWARD_ANSWER: dispatcher.handle_response,
+            **dict.fromkeys(_FORWARD_FRAME_KINDS, self._forward_server.serve),
+        }
         # The time of the next sweep of in-flight requests for timeouts and retries.
         self._sweep_at = -inf
         self._has_started = False
@@ -101,23 +109,33 @@ class CpMode(Mode):
         """Process one tick's input and add all resulting effects to ``out``."""
         now, replicas = tick.now, self._replicas
         replicas.wall_ms = tick.wall_ms
-        is_routine = not tick.has_events() and now < self._sweep_at
-        if not is_routine or now >= replicas.due_at or replicas.unrecorded_lost_votes:
+        is_routine = (
+            not tick.has_events()
+            and now < self._sweep_at
+            and now < replicas.due_at
+            and not replicas.unrecorded_lost_votes
+        )
+        if not is_routine:
             self._handle_events(tick, out)
         elif tick.persisted is not None:
             replicas.handle_commit(tick, tick.persisted, out)
         for peer, frame in tick.frames:
             try:
-                self._handle_frame(peer, frame, now, out)
+                header = unpack_head(frame)
+                if header.kind in _CLIENT_FRAME_KINDS:
+                    self._pacer.record_frame(frame)
+                handle = self._frame_handlers.get(header.kind) or self._handle_transfer_frame
+                handle(peer, header, frame[HEAD_BYTES:], now, out)
             except PeerProtocolError as error:
                 out.trace("peer_protocol_error", peer=peer, reason=str(error))
                 self._context.metrics.peer_protocol_errors_total += 1
         calls, dispatcher = self._calls, self._dispatcher
         if is_routine and not (calls.pending or tick.requests or dispatcher.in_flight or dispatcher.paused_until):
             # This node has no request of its own, and only acts as a replica.
-            if replicas.output.groups_to_apply:
-                dispatcher.apply_committed(now, out)
-            replicas.send_output(now, out)
+            if tick.frames or tick.persisted is not None:
+                if replicas.output.groups_to_apply:
+                    dispatcher.apply_committed(now, out)
+                replicas.send_output(now, out)
             out.wake(replicas.due_at)
             return
         if calls.unread:
@@ -315,26 +333,11 @@ class CpMode(Mode):
         else:
             out.wake(self._put_batcher.due_at)
 
-    def _handle_frame(self, peer: NodeIndex, frame: bytes, now: float, out: Effects) -> None:
-        header = unpack_head(frame)
-        kind = header.kind
-        if kind in _CLIENT_FRAME_KINDS:
-            self._pacer.record_frame(frame)
-        if kind in _RAFT_FRAME_KINDS:
-            self._read_index_reads.read_index_peers |= (header.flags & frames.SUPPORTS_READ_INDEX) << peer
-            self._replicas.handle_frame(peer, header, frame, now)
-        elif kind == frames.READ_INDEX:
-            self._read_index_reads.serve(peer, header.batch, frame[HEAD_BYTES:], out)
-        elif kind == frames.READ_INDEX_ANSWER:
-            self._read_index_reads.handle_response(peer, header, frame[HEAD_BYTES:], now, out)
-        elif kind in _FORWARD_FRAME_KINDS:
-            self._forward_server.serve(peer, header, frame[HEAD_BYTES:], now, out)
-        elif kind == frames.FORWARD_ANSWER:
-            self._dispatcher.handle_response(peer, header, frame[HEAD_BYTES:], now, out)
-        else:
-            self._handle_transfer_frame(peer, header, frame, now, out)
+    def _handle_heartbeats(self, peer: NodeIndex, header: Head, payload: bytes, now: float, out: Effects) -> None:
+        self._read_index_reads.read_index_peers |= (header.flags & frames.SUPPORTS_READ_INDEX) << peer
+        self._replicas.handle_frame(peer, header, payload, now, out)
 
-    def _handle_transfer_frame(self, peer: NodeIndex, header: Head, frame: bytes, now: float, out: Effects) -> None:
+    def _handle_transfer_frame(self, peer: NodeIndex, header: Head, payload: bytes, now: float, out: Effects) -> None:
         # In the frames that concern one Raft group, the header's ``space`` field holds the group id.
         kind, group_id = header.kind, header.space
         if kind == frames.SNAPSHOT:
@@ -343,19 +346,19 @@ class CpMode(Mode):
                 # The sender may not know about a new keyspace yet, so its snapshot could omit that keyspace's records.
                 return
             self._replicas.snapshots.handle_part(
-                peer, group_id, frame[HEAD_BYTES:], now, self._replicas.output, out, size_bytes=header.batch
+                peer, group_id, payload, now, self._replicas.output, out, size_bytes=header.batch
             )
             self._replicas.schedule_transfers()
         elif kind == frames.SNAPSHOT_ANSWER:
             is_declined = bool(header.flags & frames.DISK_FULL)
-            self._replicas.snapshots.handle_ack(peer, group_id, frame[HEAD_BYTES:], now, out, is_declined=is_declined)
+            self._replicas.snapshots.handle_ack(peer, group_id, payload, now, out, is_declined=is_declined)
             self._replicas.schedule_transfers()
         elif kind in (frames.REBUILD_REQUEST, frames.REBUILD_GRANT):
             self._replicas.corrupt_replicas.handle_frame(peer, header, now, out)
         elif kind == frames.REPLICA_TRANSFER:
-            self._replicas.handle_transfer_request(peer, group_id, frame[HEAD_BYTES:], now, out)
+            self._replicas.handle_transfer_request(peer, group_id, payload, now, out)
         elif kind == frames.REPLICA_TRANSFER_ANSWER:
-            self._replicas.rebalancer.target.handle_response(peer, group_id, frame[HEAD_BYTES:], now, out)
+            self._replicas.rebalancer.target.handle_response(peer, group_id, payload, now, out)
             self._replicas.schedule_transfers()
         else:
             raise PeerProtocolError(f"unknown CP frame kind {kind:#x}")
@@ -371,9 +374,12 @@ class CpMode(Mode):
         options = columns.options
         if columns.kind == "get" and not (options.stale or options.receipt or options.with_ttl):
             self._read_index_reads.begin(columns, self._locators[columns.keyspace].engine_keys(columns.keys), now, out)
-        elif columns.kind == "put":
+        elif columns.kind != "put":
+            self._router.route(columns, now, now, out)
+        elif self._put_batcher.count or self._calls.puts_in_flight:
             self._put_batcher.add(columns, now)
         else:
+            self._calls.puts_in_flight = operation_count
             self._router.route(columns, now, now, out)
 
     def _route_batched_puts(self, now: float, out: Effects) -> bool:

@@ -25,7 +25,7 @@ from kvbus.core.types import Lsn, NodeIndex
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.mode import ModeContext
 from kvbus.ports.raft_log import archive_of
-from kvbus.wire.peer_frames import HEAD_BYTES, Head
+from kvbus.wire.peer_frames import Head
 from kvbus.wire.raft_frames import (
     unpack_heartbeat_responses,
     unpack_heartbeats,
@@ -105,8 +105,10 @@ class Replicas:
         self.rebalancer = CpRebalancer(
             context, self.groups, self.store, self.snapshots, self._new_group, self._open_log, self._apply_entries
         )
-        # The groups with writes that are not durable yet.
+        # The groups that act as soon as their writes are durable. A follower's appends need no such notice, because
+        # their acknowledgements wait in the outbox. Its log learns ``_durable_lsn`` at the next poll.
         self._unsynced: dict[int, None] = {}
+        self._durable_lsn = Lsn(0)
         # The time of the next poll. All groups are polled together, so that heartbeats to one peer share a frame.
         self._poll_at = self._polled_at = 0.0
         # The earliest possible time of the next poll. Idle groups are polled less often.
@@ -190,18 +192,18 @@ class Replicas:
 
     def handle_commit(self, tick: Tick, durable_lsn: Lsn, out: Effects) -> None:
         """Continue the work that has waited for the commit log to be durable up to ``durable_lsn``."""
+        self._durable_lsn = durable_lsn
         if self._outbox.waiting:
             self._outbox.release(durable_lsn, out)
         if self.snapshots.awaits_commit:
             self.snapshots.handle_commit(tick, out)
         if self.store.removals:
             self.store.handle_commit(tick)
-        unsynced, self._unsynced = self._unsynced, {}
-        for group_id in unsynced:
+        for group_id in [*self._unsynced]:
             if (group := self.groups.get(group_id)) is not None:
                 group.persisted(durable_lsn, tick.now, self.output)
-                if group.log.is_unsynced(durable_lsn):
-                    self._unsynced[group_id] = None
+            if group is None or not group.log.is_unsynced(durable_lsn):
+                del self._unsynced[group_id]
         if self._lost_votes_lsn is not None:
             self._record_lost_votes()
 
@@ -215,6 +217,8 @@ class Replicas:
         if self._lost_votes_lsn is not None:
             self.unrecorded_lost_votes = dict.fromkeys(self.rebalancer.replicas_with_votes())
             self._lost_votes_lsn = None
+        for group in (*self.groups.values(), *self.rebalancer.source.stopped.values()):
+            group.log.persisted(self._durable_lsn)
         for group in self.groups.values():
             group.append_failed(tick.now, self.output)
         self._unsynced.clear()
@@ -227,6 +231,7 @@ class Replicas:
         self._polled_at = now
         durable, due_at = self.engine.durable_lsn, inf
         for group_id, group in self.groups.items():
+            group.log.persisted(self._durable_lsn)
             if group.log.learner_generation and self._awaits_topology(group):
                 continue
             due_at = min(due_at, group.tick(now, self.output))
@@ -325,7 +330,7 @@ class Replicas:
             return False
         return True
 
-    def handle_frame(self, peer: NodeIndex, head: Head, frame: bytes, now: float) -> None:
+    def handle_frame(self, peer: NodeIndex, head: Head, payload: bytes, now: float, out: Effects) -> None:
         """Handle a peer's Raft frame, which concerns one group or several.
 
         A message is ignored in any of these cases:
@@ -344,16 +349,16 @@ class Replicas:
         elif self.full_disks.peers:
             self.full_disks.peers &= ~(1 << peer)
         if kind != frames.RAFT:
-            self._handle_heartbeats(peer, head, frame[HEAD_BYTES:], now)
+            self._handle_heartbeats(peer, head, payload, now)
             return
-        message, group = unpack_message(frame[HEAD_BYTES:]), self.groups.get(group_id)
+        message, group = unpack_message(payload), self.groups.get(group_id)
         if group is None or peer not in topology.raft_voters[group_id]:
             return
         if epoch < topology.epoch and self._has_joined_since(peer, group_id, epoch):
             return
         if type(message) is AppendEntries:
             reserve = self.full_disks.reserve
-            if (reserve.is_low or 4 * len(frame) > reserve.size_bytes > 0) and message.entries:
+            if (reserve.is_low or 4 * len(payload) > reserve.size_bytes > 0) and message.entries:
                 message = self.full_disks.fitting_part(group_id, message, self.receipt_keys)
                 if not message.entries:
                     return
@@ -361,11 +366,13 @@ class Replicas:
                 return
             if not message.previous_index and not self._prepare_for_first_entry(group, message.term):
                 return
-        elif group_id in self._apply_blocked and type(message) is TimeoutNow:
-            return
-        group.step(peer, message, now, self.output)
-        if group.leader_state is None or type(message) is not AppendResponse:
+            if self._earliest_poll_at < self._poll_at:
+                self._poll_soon()
+        elif type(message) is not AppendResponse:
+            if type(message) is TimeoutNow and group_id in self._apply_blocked:
+                return
             self.mark_unsynced(group_id)
+        group.step(peer, message, now, self.output)
 
     def _handle_heartbeats(self, peer: NodeIndex, head: Head, payload: bytes, now: float) -> None:
         if head.kind == frames.HEARTBEAT_ANSWERS:

@@ -155,8 +155,10 @@ def test_leader_resends_acknowledged_entries_that_a_follower_lost() -> None:
     log.save_hard_state(5, 1)
     log.append(1, [5] * 20, [b""] * 20)
     leader_state = LeaderState(log, [ME], 0.0, {})
-    leader_state.handle_append_response(ME, AppendResponse(5, 20, True))
-    leader_state.handle_append_response(ME, AppendResponse(5, 20, False, hint_index=10, hint_term=5))
+    leader_state.handle_append_response(leader_state.progress[ME], AppendResponse(5, 20, True))
+    leader_state.handle_append_response(
+        leader_state.progress[ME], AppendResponse(5, 20, False, hint_index=10, hint_term=5)
+    )
     message = leader_state.next_append(ME, 0)
     assert isinstance(message, AppendEntries)
     assert (message.previous_index, len(message.entries)) == (10, 10)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from struct import Struct
 from typing import cast
 
 from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace, partition_of_key
@@ -49,6 +50,8 @@ TYPED_OPERATIONS: Mapping[str, frozenset[str]] = {
     "get": OPERATIONS["get"] | {"any_type"},
     "update": frozenset({"add", "remove", "fields", "ttl_ms", "receipt"}),
 }
+_ENGINE_HEAD = Struct(">4xH")
+"""Reads the partition from an engine key."""
 _UNREAD_KEYS = 32
 """The number of postponed gets that one step of the node retries, unless they belong to one call."""
 _PART_BYTES = 4 << 20
@@ -114,8 +117,8 @@ def _split_batch(
 def by_group(engine_keys: Sequence[bytes], group_of: Sequence[int]) -> dict[int, list[int]]:
     """Return the positions in ``engine_keys`` of each Raft group's keys."""
     positions: defaultdict[int, list[int]] = defaultdict(list)
-    for at, key in enumerate(engine_keys):
-        positions[group_of[partition_of_key(key)]].append(at)
+    for at, (partition,) in enumerate(map(_ENGINE_HEAD.unpack_from, engine_keys)):
+        positions[group_of[partition]].append(at)
     return positions
 
 

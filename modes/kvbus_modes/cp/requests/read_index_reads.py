@@ -195,7 +195,7 @@ class ReadIndexReads:
             batches.setdefault(peers, []).append(group_id)
         return batches
 
-    def serve(self, peer: NodeIndex, batch: int, payload: bytes, out: Effects) -> None:
+    def serve(self, peer: NodeIndex, head: Head, payload: bytes, now: float, out: Effects) -> None:
         """Send a peer this node's term and commit index for the requested groups.
 
         Both are 0 for a learner. Only a leader that has committed an entry in its own term reports a commit index.
@@ -209,7 +209,7 @@ class ReadIndexReads:
                 fields += 0, 0
             else:
                 fields += group.log.term, group.commit_index if group.has_committed_in_term else 0
-        out.send_peer(peer, self._frame(frames.READ_INDEX_ANSWER, batch, fields))
+        out.send_peer(peer, self._frame(frames.READ_INDEX_ANSWER, head.batch, fields))
 
     def handle_response(self, peer: NodeIndex, head: Head, payload: bytes, now: float, out: Effects) -> None:
         """Handle a peer's READ_INDEX_ANSWER.
@@ -229,9 +229,9 @@ class ReadIndexReads:
             read.indexes = list(map(self._read_index, read.groups, fields[1::2], fields[2::2]))
         if read.indexes and all(read.indexes):
             read.wall_ms = fields[0] if fields[2] else self._replicas.wall_ms
-            self.confirmed.append(read)
             if was_race:
                 self._fastest[read.peers] = peer, now + _RACE_SECONDS
+            self._finish(read, now, out)
         else:
             self._fastest.pop(read.peers, None)
             self._fall_back_to_leader(read, now, out)
@@ -283,7 +283,7 @@ class ReadIndexReads:
             read.request.on_confirmed(dict(zip(read.groups, indexes, strict=True)), now, out)
             return
         try:
-            records = get_prefix(self._engine, read.keys)
+            records = get_prefix(self._replicas.engine, read.keys)
         except CorruptionError:
             for group_id in read.groups:
                 self._replicas.corrupt_replicas.suspect(group_id)
