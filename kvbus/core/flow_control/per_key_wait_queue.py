@@ -202,7 +202,7 @@ class PerKeyWaitQueue:
         for key in self._awaited.pop(part, None) or part.keys[:1]:
             call.order.withdraw(key, part)
         error = Overloaded(
-            "the operation waited too long for an earlier one on the same key; nothing was done, so it can be retried",
+            "the operation waited too long for an earlier one on the same key; it was not applied and can be retried",
             details={"retry_after_ms": _RETRY_AFTER_MS},
         )
         # Every operation must get the error. The last error completes the call, unless the call has other operations

@@ -96,9 +96,9 @@ def answer_text(outcome: Outcome) -> str:
     """Format an outcome for the report."""
     if isinstance(outcome, NoQuorum):
         alive, required = outcome.details["alive"], outcome.details["required"]
-        return f"refused (no_quorum): {alive} of {required} reachable, nothing was done"
+        return f"refused (no_quorum): {alive} of {required} reachable, not applied"
     if isinstance(outcome, ClientError):
-        fate = "nothing was done" if outcome.definite else "the outcome is unknown"
+        fate = "the request was not applied" if outcome.definite else "the outcome is unknown"
         return f"{outcome.code}: {fate}"
     verdict_text = verdict(outcome)
     if outcome.degraded:
