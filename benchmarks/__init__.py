@@ -3,8 +3,8 @@
 ``python -m benchmarks`` compares kvbus with other systems. ``python -m benchmarks.scaling`` projects the capacity of
 larger clusters.
 
-Each module of this package is a command, and so are the packages ``big_data`` and ``storage``. The other packages
-support the commands.
+Each module of this package is a command, and so are the packages ``big_data``, ``request_cost`` and ``storage``. The
+other packages support the commands.
 
 The published figures use Debian's build of Python. A build without profile-guided optimization, such as pyenv's
 default, is 10 to 15 % slower. The ratios between systems also depend on the CPU model.

@@ -1,7 +1,7 @@
 """``python -m benchmarks``: compare kvbus with etcd and Redis in interleaved rounds.
 
-``--quick`` gives a first impression. ``--only`` selects a part, such as "one each", "gateway", "hot counter", "tags:",
-"slow disks" or "work per operation". ``--json`` saves the results for :mod:`benchmarks.plot`. Systems that are not
+``--quick`` gives a first impression. ``--only`` selects a part, such as "one each", "gateway", "hot counter", "tags:"
+or "slow disks". ``--json`` saves the results for :mod:`benchmarks.plot`. Systems that are not
 installed are skipped. Put etcd 3.5 or newer on the path: earlier versions, including that of Debian 12, copy a buffer
 for every read and are several times slower after a bulk load.
 
@@ -16,8 +16,7 @@ hide a small cost of encryption.
 
 Each transaction checks the revisions of two keys and overwrites both, and concurrent transactions use different tags.
 The ordered scan returns the last 10 of 100,000 keys under one tag. Each case with slow disks needs Linux and runs once
-for 7 s, with requests at random times, of which 30 % are puts. The work per operation includes the background work of
-all three nodes, so it is higher on a slower machine.
+for 7 s, with requests at random times, of which 30 % are puts.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ from typing import Annotated, NoReturn
 import typer
 from rich.console import Console
 
-from benchmarks.comparison import slow_disks, work
+from benchmarks.comparison import slow_disks
 from benchmarks.comparison.closed_loop import Run, measure
 from benchmarks.harness.machine import STOLEN_PERCENT, describe_machine
 from benchmarks.harness.measurement import (
@@ -48,7 +47,7 @@ from benchmarks.harness.measurement import (
 )
 from benchmarks.harness.processes import CHECKOUT, Children
 from benchmarks.harness.report import TargetRow, document, scenario_rows, target_rows
-from benchmarks.harness.tables import print_scenarios, print_slow_disks, print_targets, print_work
+from benchmarks.harness.tables import print_scenarios, print_slow_disks, print_targets
 from benchmarks.harness.targets import TARGETS, Target, scenarios
 from benchmarks.systems import etcd
 
@@ -81,7 +80,6 @@ class Plan:
     scenarios: list[Scenario]
     targets: list[Target]
     disk_cases: list[slow_disks.DiskCase]
-    counts_work: bool
     rounds: int
     seconds: float
 
@@ -89,14 +87,13 @@ class Plan:
     def choose(cls, only: str | None, rounds: int, seconds: float) -> Plan:
         """Select the targets and slow-disk cases whose names contain ``only``. None selects all scenarios."""
         cases = [case for case in slow_disks.CASES if only is None or only in case.name]
-        counts_work = only is None or only in work.NAME
-        plan = partial(cls, disk_cases=cases, counts_work=counts_work, rounds=rounds, seconds=seconds)
+        plan = partial(cls, disk_cases=cases, rounds=rounds, seconds=seconds)
         if only is None:
             return plan(scenarios=scenarios(), targets=list(TARGETS))
         targets = [target for target in TARGETS if only in target.name or only in display_name(target.name)]
-        if not (targets or cases or counts_work):
+        if not (targets or cases):
             names = "; ".join(display_name(each.name) for each in TARGETS + slow_disks.CASES)
-            raise typer.BadParameter(f"no target's name contains {only!r}; the targets are: {names}; {work.NAME}")
+            raise typer.BadParameter(f"no target's name contains {only!r}; the targets are: {names}")
         needed = [
             scenario for scenario in scenarios() if any(scenario in (target.ours, target.theirs) for target in targets)
         ]
@@ -132,8 +129,6 @@ def main(
         if plan.scenarios:
             with tempfile.TemporaryDirectory(dir=folder) as run_folder, Children(Path(run_folder)) as children:
                 measure(plan.scenarios, children, rounds=plan.rounds, seconds=plan.seconds, log=log, run=run)
-        if plan.counts_work:
-            work.measure(folder, log=log, run=run)
         if plan.disk_cases:
             slow_disks.measure(plan.disk_cases, folder, log=log, run=run)
     except BenchmarkError as error:
@@ -157,8 +152,6 @@ def _report(
         print_scenarios(console, scenario_rows(run.results))
         title = "kvbus compared with its baselines (AP unless marked CP, W = R = 2, with fsync)"
         print_targets(console, rows, title=title)
-    if run.work:
-        print_work(console, run.work)
     if run.disk_results:
         print_slow_disks(console, run.disk_results)
         console.print(_DISK_NOTE, style="dim", highlight=False)
@@ -184,7 +177,6 @@ def _report(
         }  # fmt: skip
         report = document(machine, settings, run.results, rows, run.skipped)
         report["slow_disks"] = [asdict(result) for result in run.disk_results]
-        report["work"] = [asdict(each) for each in run.work]
         json_file.write_text(json.dumps(report, indent=2) + "\n", encoding="utf-8")
     return rows
 

@@ -8,7 +8,7 @@ from functools import partial
 from time import sleep
 
 from benchmarks.harness.machine import least_disturbed, thread_usage
-from benchmarks.harness.measurement import DiskResult, Sample, Scenario, System, SystemName, Work
+from benchmarks.harness.measurement import DiskResult, Sample, Scenario, System, SystemName
 from benchmarks.harness.processes import Children
 from benchmarks.systems.etcd import Etcd
 from benchmarks.systems.kvbus_cluster import Kvbus, KvbusCp, KvbusRedis, KvbusSecured, KvbusTags
@@ -36,7 +36,6 @@ class Run:
 
     results: dict[Scenario, list[Sample]] = field(default_factory=dict[Scenario, list[Sample]])
     disk_results: list[DiskResult] = field(default_factory=list[DiskResult])
-    work: list[Work] = field(default_factory=list[Work])
     skipped: dict[str, str] = field(default_factory=dict[str, str])
     idle_percent: dict[SystemName, float] = field(default_factory=dict[SystemName, float])
     disturbed: int = 0

@@ -101,17 +101,6 @@ class DiskResult:
     puts: Sample
 
 
-@dataclass(frozen=True, slots=True)
-class Work:
-    """The work of all nodes for one operation, with one request in flight. Bytecodes cover the main threads."""
-
-    system: SystemName
-    op: str
-    bytecodes: float
-    steps: float
-    context_switches: float
-
-
 def parse_open_loop(fields: Mapping[str, object]) -> tuple[Sample, Sample]:
     """Parse the output of an open-loop load generator into the samples of the gets and of the puts."""
     gets, puts = (Sample.from_map(cast("Mapping[str, object]", fields.get(op, {}))) for op in ("get", "put"))

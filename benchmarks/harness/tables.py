@@ -8,7 +8,7 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.harness.measurement import DiskResult, Work, display_name
+from benchmarks.harness.measurement import DiskResult, display_name
 from benchmarks.harness.report import ScenarioRow, TargetRow, Verdict
 
 _STYLES: dict[Verdict, str] = {
@@ -61,18 +61,6 @@ def print_slow_disks(console: Console, results: Sequence[DiskResult]) -> None:
             samples = (result.gets, result.puts)
             latencies = [f"{us / 1000:.1f}" for sample in samples for us in (sample.p50_us, sample.p99_us)]
             table.add_row(case, result.system, *latencies, str(sum(sample.errors for sample in samples)))
-    console.print(table)
-
-
-def print_work(console: Console, results: Sequence[Work]) -> None:
-    """Print the work per operation."""
-    table = Table(title="Work of the three nodes per operation, one in flight", box=box.SIMPLE, title_justify="left")
-    table.add_column("scenario")
-    for name in ("bytecodes", "steps", "context switches"):
-        table.add_column(name, justify="right")
-    for work in results:
-        counts = f"{work.bytecodes:,.0f}", f"{work.steps:.1f}", f"{work.context_switches:.1f}"
-        table.add_row(f"{work.system} {work.op}", *counts)
     console.print(table)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -16,7 +15,7 @@ from benchmarks.harness.measurement import (
     Way,
     parse_open_loop,
 )
-from benchmarks.harness.processes import HOST, Children, LoadProcess, environment, module, run
+from benchmarks.harness.processes import HOST, Children, LoadProcess, module, run
 from kvbus.local.config_files import KEYS as KEYS_FOLDER
 from kvbus.security.key_files import FIRST_CLIENT
 from tests.live.local_cluster import LocalCluster
@@ -49,7 +48,6 @@ class Kvbus:
         self._children = children
         self._folder = children.folder / self._folder_name
         self._cluster = LocalCluster(self._folder, self._run_kvbus)
-        self._prefix: list[str] = []
         self._loads: dict[str, LoadProcess] = {}
         self._pids: list[int] = []
 
@@ -95,17 +93,13 @@ class Kvbus:
         """The nodes' client addresses, separated by commas."""
         return ",".join(self._cluster.addresses)
 
-    def start_nodes(self, probe: Path | None = None) -> None:
-        """Start three nodes. ``probe`` is a directory with a ``sitecustomize`` module for them."""
-        if probe is not None:
-            path = os.pathsep.join([str(probe), environment()["PYTHONPATH"]])
-            self._prefix = ["env", f"PYTHONPATH={path}", f"BENCHMARK_PROBE={self._children.folder}"]
+    def start_nodes(self) -> None:
         self._children.cleanup.callback(self._cluster.down)
         self._cluster.up(_NODES, self._keyspace_settings, mode=self.mode, secure=self._is_secured)
-        self._pids, self._prefix = self._cluster.pids, []
+        self._pids = self._cluster.pids
 
     def _run_kvbus(self, arguments: Sequence[str]) -> str:
-        return run([*self._prefix, *module("kvbus", *arguments)], _COMMAND_SECONDS)
+        return run(module("kvbus", *arguments), _COMMAND_SECONDS)
 
     def _start_load(self, name: str, keys: int) -> LoadProcess:
         credentials = [str(self._folder / KEYS_FOLDER / f"{FIRST_CLIENT}.key")] if self._is_secured else []

@@ -1,0 +1,1 @@
+"""A repeatable count of the work per request."""
