@@ -95,14 +95,14 @@ class _NodeLoop(asyncio.SelectorEventLoop):
         super().__init__(PollSelector())
         self._wake_up = wake_up
 
-    def add_reader(self, fd: Any, *args: Any, **keywords: Any) -> None:
-        super().add_reader(fd, self._wake_up, *args, **keywords)
+    def add_reader(self, fd: Any, callback: Any, *args: Any) -> None:
+        super().add_reader(fd, self._wake_up, callback, *args)
 
-    def call_at(self, when: float, *args: Any, **keywords: Any) -> asyncio.TimerHandle:
-        return super().call_at(when, self._wake_up, *args, **keywords)
+    def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> asyncio.TimerHandle:
+        return super().call_at(when, self._wake_up, callback, *args, context=context)
 
-    def call_soon(self, *args: Any, **keywords: Any) -> asyncio.Handle:
-        return super().call_soon(self._wake_up, *args, **keywords)
+    def call_soon(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:
+        return super().call_soon(self._wake_up, callback, *args, context=context)
 
 
 class ClientPoller:

@@ -51,7 +51,7 @@ class Workload:
         self._lockstep, self._tracer = lockstep, Tracer("client")
         self._client = _LockstepClient(lockstep, addresses)
         self._revisions = [0] * _TAGS
-        context: zmq.Context[zmq.Socket[bytes]] = zmq.Context.instance()
+        context = zmq.Context[zmq.Socket[bytes]].instance()
         self._sockets = [context.socket(zmq.DEALER) for _ in range(max(_PLAIN_CLIENTS.values()))]
         for socket, address in zip(self._sockets, cycle(addresses)):
             socket.connect(address)
