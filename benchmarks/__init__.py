@@ -6,8 +6,8 @@ larger clusters.
 Each module of this package is a command, and so are the packages ``big_data``, ``request_cost`` and ``storage``. The
 other packages support the commands.
 
-The published figures use Debian's build of Python. A build without profile-guided optimization, such as pyenv's
-default, is 10 to 15 % slower. The ratios between systems also depend on the CPU model.
+Use a Python that was built with profile-guided optimization, as those of the images, Debian and conda-forge are. The
+default build of pyenv is 10 to 15 % slower. The ratios between systems also depend on the CPU model.
 
 ``benchmarks.big_data --cluster`` measures three nodes under 200 gets, puts, deletes and writes with TTLs per second. It
 reports a load, a rolling restart, an outage, a rebuild and a join, checks every key, and reports a backup. Finally, it

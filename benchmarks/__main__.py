@@ -1,13 +1,14 @@
 """``python -m benchmarks``: compare kvbus with etcd and Redis in interleaved rounds.
 
-``--quick`` gives a first impression. ``--only`` selects a part, such as "one each", "gateway", "hot counter", "tags:"
-or "slow disks". ``--json`` saves the results for :mod:`benchmarks.plot`. Systems that are not
-installed are skipped. Put etcd 3.5 or newer on the path: earlier versions, including that of Debian 12, copy a buffer
-for every read and are several times slower after a bulk load.
+``--quick`` gives a first impression. ``--only`` selects a part, such as "one each", "batches", "gateway", "tags:" or
+"slow disks". ``--json`` saves the results for :mod:`benchmarks.plot`. Systems that are not installed are skipped. Put
+etcd 3.5 or newer on the path: earlier versions, including that of Debian 12, copy a buffer for every read and are
+several times slower after a bulk load.
 
 Each system has three nodes and keeps running throughout the five rounds of 3 s. Each measurement waits until every
 system has finished its background work. Ratios are calculated separately for each round. Writes overwrite existing
-keys, and etcd is driven by its Go client.
+keys, and etcd is driven by its Go client. A single client connects to the leader of etcd. More clients share eight
+connections to all members.
 
 With one request each, the clients on plain sockets have their own connections and route requests as the Python client
 does, and the Python client is the blocking one. With many requests in flight, the client on plain sockets uses the
@@ -25,6 +26,7 @@ import json
 import signal
 import sys
 import tempfile
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
@@ -37,6 +39,7 @@ from benchmarks.comparison import slow_disks
 from benchmarks.comparison.closed_loop import Run, measure
 from benchmarks.harness.machine import STOLEN_PERCENT, describe_machine
 from benchmarks.harness.measurement import (
+    BATCH_KEYS,
     KEYS,
     OPEN_LOOP_PUT_SHARE,
     OPEN_LOOP_RATE,
@@ -59,6 +62,8 @@ _NOTES = (
     "One each: every client has its own connections and one request in flight. The small clients route as the Python "
     "client does. The secured cluster is compared with the unsecured one, through the blocking client.",
     "Plain sockets: one DEALER socket per node, used round-robin, with one operation per frame.",
+    f"Batches: each call has {BATCH_KEYS} keys, which etcd receives as one transaction. The throughput counts keys.",
+    "512 in flight: the Python client combines concurrent calls into batches, and the client of etcd does not.",
     "Incr: all callers share one client and increment one counter in a typed AP keyspace.",
     "Gateway: eight connections send pipelines of 64 Redis commands to one gateway process.",
     "The etcd gets are linearizable. A Redis put is SET followed by WAIT 1, with an fsync on every write.",
@@ -84,20 +89,23 @@ class Plan:
     seconds: float
 
     @classmethod
-    def choose(cls, only: str | None, rounds: int, seconds: float) -> Plan:
-        """Select the targets and slow-disk cases whose names contain ``only``. None selects all scenarios."""
-        cases = [case for case in slow_disks.CASES if only is None or only in case.name]
-        plan = partial(cls, disk_cases=cases, rounds=rounds, seconds=seconds)
-        if only is None:
-            return plan(scenarios=scenarios(), targets=list(TARGETS))
-        targets = [target for target in TARGETS if only in target.name or only in display_name(target.name)]
-        if not (targets or cases):
-            names = "; ".join(display_name(each.name) for each in TARGETS + slow_disks.CASES)
-            raise typer.BadParameter(f"no target's name contains {only!r}; the targets are: {names}")
+    def choose(cls, only: Sequence[str], rounds: int, seconds: float) -> Plan:
+        """Select the targets and slow-disk cases whose names contain a text in ``only``, or all if it is empty."""
+
+        def matches(name: str, texts: Sequence[str]) -> bool:
+            return not texts or any(text in name or text in display_name(name) for text in texts)
+
+        names = [each.name for each in TARGETS + slow_disks.CASES]
+        for text in only:
+            if not any(matches(name, [text]) for name in names):
+                known = "; ".join(map(display_name, names))
+                raise typer.BadParameter(f"no target's name contains {text!r}; the targets are: {known}")
+        cases = [case for case in slow_disks.CASES if matches(case.name, only)]
+        targets = [target for target in TARGETS if matches(target.name, only)]
         needed = [
             scenario for scenario in scenarios() if any(scenario in (target.ours, target.theirs) for target in targets)
         ]
-        return plan(scenarios=needed, targets=targets)
+        return cls(scenarios=needed, targets=targets, disk_cases=cases, rounds=rounds, seconds=seconds)
 
 
 def main(
@@ -106,7 +114,9 @@ def main(
     seconds: Annotated[
         float | None, typer.Option(min=0.1, help=f"Seconds per measurement.  [default: {_FULL[1]:g}]")
     ] = None,
-    only: Annotated[str | None, typer.Option(help="Measure only the targets whose names contain this text.")] = None,
+    only: Annotated[
+        list[str] | None, typer.Option(help="Measure only the targets whose names contain this text. May be repeated.")
+    ] = None,
     json_file: Annotated[Path | None, typer.Option("--json", help="Write all results to this file.")] = None,
     folder: Annotated[
         Path, typer.Option("--dir", help="The directory for temporary data. Use a real disk, or fsync costs nothing.")
@@ -115,7 +125,7 @@ def main(
 ) -> None:
     """Compare kvbus with etcd and Redis. Systems that are not installed are skipped."""
     default_rounds, default_seconds = _QUICK if quick else _FULL
-    plan = Plan.choose(only, rounds or default_rounds, seconds or default_seconds)
+    plan = Plan.choose(only or [], rounds or default_rounds, seconds or default_seconds)
     # A pipe has no width, and the default of 80 columns would wrap the tables.
     console = Console(width=None if sys.stdout.isatty() else _TERMINAL_COLUMNS)
     signal.signal(signal.SIGTERM, _terminated)

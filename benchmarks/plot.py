@@ -41,7 +41,7 @@ def closed_loop_rows(result: dict[str, Any], clients: dict[str, str] = _CLIENTS)
     }
     rows: Rows = {}
     for way, client in clients.items():
-        for op in ("put", "get"):
+        for op in ("put_many", "get_many", "put", "get"):
             for in_flight in sorted({key[3] for key in medians}):
                 keys = {name: (system, way, op, in_flight) for system, name in _SYSTEMS.items()}
                 keys["etcd"] = ("etcd", "packed", op, in_flight)
@@ -108,14 +108,12 @@ def draw(unbatched: Rows, batched: Rows, slow_disks: Rows, path: Path) -> None:
     pyplot = import_module("matplotlib.pyplot")
     many = {f"{op}, {count} clients\n{client}": row for (client, op, count), row in unbatched.items() if count != "1"}
     single = {f"{op}\n{client}": row for (client, op, count), row in unbatched.items() if count == "1"}
-    batches = {
-        op: row for (client, op, count), row in batched.items() if (client, count) == (_CLIENTS["packed"], "512")
-    }
+    batches = {op: row for (_, op, _), row in batched.items() if op.endswith("_many")}
     stalled = {op: row for (case, op), row in slow_disks.items() if "stall" in case}
     panels = [
         ("Many clients with one request each: operations per second", many, "ops_per_second"),
         ("One client with one request: p50 latency in ms", single, "p50_us"),
-        ("One client with 512 requests in flight: operations per second", batches, "ops_per_second"),
+        ("Batches of 128 keys, as transactions in etcd: keys per second", batches, "ops_per_second"),
         ("One of three disks stalls for 3 s: p99 latency in ms", stalled, "p99_us"),
     ]
     # A fixed salt and no date make the file reproducible.

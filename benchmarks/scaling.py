@@ -29,7 +29,7 @@ from typing import Annotated, NamedTuple, cast
 
 import typer
 
-from benchmarks.harness.machine import describe_machine, thread_usage
+from benchmarks.harness.machine import describe_machine, exact_cpu_seconds
 from benchmarks.harness.measurement import VALUE_BYTES, BenchmarkError
 from benchmarks.harness.processes import CHECKOUT, Children, module, run
 from kvbus import AsyncClient, Client, ClientError
@@ -92,10 +92,10 @@ class Cluster(LocalCluster):
 
     def cpu_seconds(self) -> list[float]:
         """Return the CPU time that each node has used."""
-        usages = [thread_usage([node.pid or 0]) for node in self.nodes.values()]
+        usages = [exact_cpu_seconds([node.pid or 0]) for node in self.nodes.values()]
         if None in usages:
             raise BenchmarkError("this system does not report the CPU time of threads; run the benchmark on Linux")
-        return [usage.cpu_seconds for usage in usages if usage is not None]
+        return [usage for usage in usages if usage is not None]
 
     def idle_rate(self) -> float:
         """Return the CPU usage of an average node in the quietest of three seconds."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from time import sleep
 
-from benchmarks.harness.machine import least_disturbed, thread_usage
+from benchmarks.harness.machine import exact_cpu_seconds, least_disturbed
 from benchmarks.harness.measurement import DiskResult, Sample, Scenario, System, SystemName
 from benchmarks.harness.processes import Children
 from benchmarks.systems.etcd import Etcd
@@ -91,7 +91,7 @@ def _wait_until_idle(running: Sequence[System]) -> bool:
     """Wait for compactions, repairs and log rewrites to end. Return False if a system is still busy after a minute."""
 
     def used_seconds() -> list[float]:
-        return [usage.cpu_seconds for system in running if (usage := thread_usage(system.process_ids()))]
+        return [exact_cpu_seconds(system.process_ids()) or 0.0 for system in running]
 
     def are_idle() -> bool:
         before = used_seconds()

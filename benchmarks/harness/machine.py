@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 from time import perf_counter
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 from benchmarks.harness.event_loop import uvloop_version
 
@@ -49,31 +49,22 @@ def sync_us(folder: Path) -> float:
     return median(times_us)
 
 
-class Usage(NamedTuple):
-    """The CPU time and the context switches of some threads since they started."""
-
-    cpu_seconds: float
-    context_switches: int
-
-
-def thread_usage(process_ids: Sequence[int]) -> Usage | None:
-    """Return the usage of all threads and children of the processes, or None if the system does not report it.
+def exact_cpu_seconds(process_ids: Sequence[int]) -> float | None:
+    """Return the CPU time of all threads and children of the processes, or None if the system does not report it.
 
     The CPU time is exact, whereas :func:`tests.live.processes.cpu_seconds` counts clock ticks.
     """
     if not Path("/proc/self/schedstat").exists():
         return None
-    nanoseconds = switches = 0
+    nanoseconds = 0
     remaining = list(map(str, process_ids))
     while remaining:
         for task in Path("/proc", remaining.pop(), "task").glob("*"):
             # A thread may exit while it is being read.
             with suppress(OSError):
-                # The third field counts the times that the thread was given a CPU (scheduler/sched-stats.rst).
-                running, _, slices = map(int, (task / "schedstat").read_bytes().split())
-                nanoseconds, switches = nanoseconds + running, switches + slices
+                nanoseconds += int((task / "schedstat").read_bytes().split()[0])
                 remaining += (task / "children").read_text(encoding="ascii").split()
-    return Usage(nanoseconds / 1e9, switches)
+    return nanoseconds / 1e9
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,8 @@ from typing import Literal, Protocol, cast
 
 KEYS = 100_000
 VALUE_BYTES = 100
+BATCH_KEYS = 128
+"""The keys in one ``put_many`` or ``get_many``. This is etcd's default limit for a transaction."""
 WARMUP_SECONDS = 0.3
 # An open-loop load sends requests at random times, at this average rate per second, without waiting for replies.
 OPEN_LOOP_RATE = 300
@@ -17,7 +19,7 @@ OPEN_LOOP_KEYS = 20_000
 GRACE_SECONDS = 20.0
 
 SystemName = Literal["kvbus", "kvbus CP", "kvbus tags", "kvbus --create", "kvbus secured", "etcd", "redis"]
-Op = Literal["put", "get", "txn", "scan", "incr"]
+Op = Literal["put", "get", "put_many", "get_many", "txn", "scan", "incr"]
 Way = Literal["packed", "bare DEALERs", "gateway", "small clients", "blocking", "no pipelining"]
 """How requests are sent to kvbus.
 
@@ -57,7 +59,7 @@ class Scenario:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The result of one measurement. The percentiles are latencies as seen by the caller."""
+    """The result of one measurement. The throughput counts each key of a batch, and the latencies are per call."""
 
     ops_per_second: float
     p50_us: float

@@ -8,6 +8,7 @@ from typing import Literal
 from benchmarks.harness.measurement import Op, Scenario, Way
 
 _OPS: tuple[Op, ...] = ("put", "get")
+_BATCH_OPS: tuple[Op, ...] = ("put_many", "get_many")
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -139,6 +140,11 @@ TARGETS = (
     ),
     _against_etcd("put, bare DEALERs", _kvbus("put", 64, "bare DEALERs"), 1.5, 2),
     _against_etcd("CP put, bare DEALERs", _kvbus_cp("put", 64, "bare DEALERs"), 0.7, 1.2),
+    *(
+        _against_etcd(f"batches: {mode}{op}", scenario(op, 12), 1, 1.5)
+        for op in _BATCH_OPS
+        for mode, scenario in (("", _kvbus), ("CP ", _kvbus_cp))
+    ),
     _against_etcd("put", _kvbus("put", 512), 6, 12),
     _against_etcd("CP put", _kvbus_cp("put", 512), 0.5, 1),
     _against_etcd("get", _kvbus("get", 512), 3, 6),

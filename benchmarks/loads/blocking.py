@@ -19,9 +19,9 @@ _FILL_DEADLINE_MS = 60_000
 class BlockingLoad:
     """A blocking client and the keys that it uses."""
 
-    def __init__(self, client: Client, keys: int = KEYS) -> None:
+    def __init__(self, client: Client) -> None:
         self._client = client
-        self._keys: Sequence[bytes] = [b"sync-%012d" % index for index in range(keys)]
+        self._keys: Sequence[bytes] = [b"sync-%012d" % index for index in range(KEYS)]
         self._random = Random().random
 
     def fill(self) -> None:

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from random import Random
+from dataclasses import replace
+from random import Random, sample
 from time import perf_counter
 
 from benchmarks.harness.event_loop import run
-from benchmarks.harness.measurement import KEYS, VALUE_BYTES, WARMUP_SECONDS, Sample
+from benchmarks.harness.measurement import BATCH_KEYS, KEYS, VALUE_BYTES, WARMUP_SECONDS, Sample
 from benchmarks.loads.command_loop import Request, number, serve_requests
 from kvbus import AsyncClient
 from kvbus.errors import ClientError
@@ -52,11 +53,13 @@ class KvbusLoad:
         self._latencies_us, self._errors, self._last_error = [], 0, ""
         self._from = perf_counter() + WARMUP_SECONDS
         self._until = self._from + seconds
-        work = {"put": self._put, "get": self._get, "incr": self._increment}[op]
+        batches = {"put_many": self._put_many, "get_many": self._get_many}
+        work = {"put": self._put, "get": self._get, "incr": self._increment, **batches}[op]
         await asyncio.gather(*[work(worker, outstanding) for worker in range(outstanding)])
         if op == "incr" and not self._errors:
             await self._check_counter()
-        return Sample.of(self._latencies_us, seconds, self._errors, self._last_error)
+        calls = Sample.of(self._latencies_us, seconds, self._errors, self._last_error)
+        return replace(calls, ops_per_second=calls.ops_per_second * BATCH_KEYS) if op in batches else calls
 
     async def _put(self, worker: int, workers: int) -> None:
         client, keys = self._client, self._keys
@@ -83,6 +86,25 @@ class KvbusLoad:
                 if len(values) != 1:
                     self._errors += 1
                     self._last_error = f"a key has {len(values)} values instead of one"
+
+    async def _put_many(self, worker: int, workers: int) -> None:
+        keys = self._keys[worker::workers]
+        while (started_at := perf_counter()) < self._until:
+            try:
+                await self._client.put_many(dict.fromkeys(sample(keys, BATCH_KEYS), _VALUE), raise_on_error=True)
+            except ClientError as error:
+                self._failed(error)
+            else:
+                self._answered(started_at)
+
+    async def _get_many(self, worker: int, workers: int) -> None:
+        while (started_at := perf_counter()) < self._until:
+            try:
+                await self._client.get_many(sample(self._keys, BATCH_KEYS), raise_on_error=True)
+            except ClientError as error:
+                self._failed(error)
+            else:
+                self._answered(started_at)
 
     async def _reset_counter(self) -> None:
         """Add the typed keyspace at the first use, so that a run without this scenario does not have it."""
@@ -119,7 +141,7 @@ class KvbusLoad:
 
 
 async def serve(addresses: str) -> None:
-    """Serve the commands ``{op: fill}`` and ``{op: put | get | incr, outstanding, seconds}``."""
+    """Serve the commands ``{op: fill}`` and ``{op: put | get | put_many | get_many | incr, outstanding, seconds}``."""
     async with AsyncClient(addresses) as client:
         load = KvbusLoad(client)
 

@@ -1,8 +1,8 @@
 """``python -m benchmarks.storage``: compare the LSM engine with other embedded stores in interleaved rounds.
 
-``make bench-storage`` installs the other engines and takes half an hour to an hour. The published figures come from the
-shorter run ``--rounds 3 --only lsm --only leveldb --only append``. The benchmark uses 22-byte keys in batches of 64.
-The kvbus engine has 256 MiB of memory, and the other engines use their default cache sizes.
+``make bench-storage`` installs the other engines and takes half an hour to an hour. The benchmark uses 22-byte keys in
+batches of 64. The kvbus engine and LevelDB have 256 MiB of memory each, and the other engines use their default cache
+sizes.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import signal
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Annotated, Literal, NoReturn
 
@@ -81,6 +81,7 @@ def main(
     quick: Annotated[bool, typer.Option("--quick", help="Run a smoke test: one round with little data.")] = False,
     rounds: Annotated[int | None, typer.Option(min=1, help=f"The number of rounds.  [default: {_FULL_ROUNDS}]")] = None,
     only: Annotated[list[str] | None, typer.Option(help="Measure only this store. May be repeated.")] = None,
+    main_only: Annotated[bool, typer.Option("--main", help="Measure only synced values of 100 bytes.")] = False,
     output: Annotated[Literal["table", "json"], typer.Option("--output", "-o", help="The output format.")] = "table",
     folder: Annotated[
         Path, typer.Option("--dir", help="The directory for temporary data. Use a real disk, or fsync costs nothing.")
@@ -89,6 +90,8 @@ def main(
 ) -> None:
     """Compare the kvbus engine with other embedded stores. Stores that are not installed are listed and skipped."""
     plan = Plan.choose(only or [], quick=quick, rounds=rounds)
+    if main_only:
+        plan = replace(plan, workloads=plan.workloads[:1], stall=None)
     # A pipe has no width, and the default of 80 columns would wrap the tables.
     console = Console(width=None if sys.stdout.isatty() else _TERMINAL_COLUMNS)
     progress = Console(stderr=True)

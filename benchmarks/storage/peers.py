@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import cast
 
 from benchmarks.storage.store import wait_until_quiet
-from benchmarks.storage.workload import Workload
+from benchmarks.storage.workload import MEMORY_BYTES, Workload
 
 _BLOOM_BITS = 10
 _MAP_BYTES = 8 << 30
@@ -62,11 +62,17 @@ class AppendStore(_Peer):
 
 
 class LevelStore(_Peer):
-    """LevelDB through plyvel."""
+    """LevelDB through plyvel, with as much memory for write buffers and for caches as the LSM engine."""
 
     def __init__(self, folder: Path, workload: Workload) -> None:
         plyvel = import_module("plyvel")
-        self._db = plyvel.DB(str(folder / "db"), create_if_missing=True, bloom_filter_bits=_BLOOM_BITS)
+        self._db = plyvel.DB(
+            str(folder / "db"),
+            create_if_missing=True,
+            bloom_filter_bits=_BLOOM_BITS,
+            write_buffer_size=MEMORY_BYTES // 8,
+            lru_cache_size=MEMORY_BYTES * 3 // 4,
+        )
         self._synced = workload.synced
         self._quiet_seconds = workload.quiet_seconds
         self.get = self._db.get

@@ -29,7 +29,7 @@ _ALL = (
         name="leveldb",
         label="LevelDB",
         module="plyvel",
-        settings="bloom 10 bits; defaults: 4 MiB write buffer, 8 MiB block cache, snappy",
+        settings=f"{MEMORY_BYTES >> 20} MiB (1/8 for each of two write buffers, 3/4 for blocks), bloom 10 bits, snappy",
         open=LevelStore,
     ),
     System(

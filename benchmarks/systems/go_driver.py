@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import cast
 
 from benchmarks.harness.measurement import (
+    BATCH_KEYS,
     KEYS,
     OPEN_LOOP_PUT_SHARE,
     OPEN_LOOP_RATE,
@@ -71,7 +72,7 @@ class GoDriver:
     def _run(self, op: str, clients: int, seconds: float, limit_seconds: float) -> dict[str, object]:
         options = {
             "addresses": self._addresses, "op": op, "clients": clients, "seconds": seconds,
-            "warmup": WARMUP_SECONDS, "keys": self._keys, "value": VALUE_BYTES,
+            "warmup": WARMUP_SECONDS, "keys": self._keys, "value": VALUE_BYTES, "batch": BATCH_KEYS,
             "rate": OPEN_LOOP_RATE, "put-share": OPEN_LOOP_PUT_SHARE,
         }  # fmt: skip
         command = [str(self._binary), *(f"-{name}={value}" for name, value in options.items())]

@@ -85,6 +85,26 @@ func transactions(ctx context.Context, connections []*clientv3.Client, clients i
 	return asks
 }
 
+// batches returns a worker that sends distinct random keys in one transaction without conditions.
+func batches(ctx context.Context, client *clientv3.Client, op, value string) ask {
+	luck := rand.New(rand.NewSource(time.Now().UnixNano()))
+	return func(string) error {
+		chosen, ops := make(map[int]bool, *batchKeys), make([]clientv3.Op, 0, *batchKeys)
+		for len(chosen) < *batchKeys {
+			chosen[luck.Intn(*keys)] = true
+		}
+		for key := range chosen {
+			if op == "put_many" {
+				ops = append(ops, clientv3.OpPut(keyName(key), value))
+			} else {
+				ops = append(ops, clientv3.OpGet(keyName(key)))
+			}
+		}
+		_, err := client.Txn(ctx).Then(ops...).Commit()
+		return err
+	}
+}
+
 func connect(addresses []string, op string, clients int, value string) []ask {
 	ctx := context.Background()
 	connections := pool(ctx, addresses, clients)
@@ -98,7 +118,9 @@ func connect(addresses []string, op string, clients int, value string) []ask {
 			_, err := client.Get(ctx, key)
 			return err
 		}
-		if op == "put" {
+		if isBatch(op) {
+			asks[i] = batches(ctx, client, op, value)
+		} else if op == "put" {
 			asks[i] = func(key string) error {
 				_, err := client.Put(ctx, key, value)
 				return err

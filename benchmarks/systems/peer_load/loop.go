@@ -1,11 +1,12 @@
 // A closed-loop load generator. Each worker has one request in flight and sends the next one after the reply.
 //
-//	LOAD -addresses HOST:PORT,... -op put|get|txn|mixed|fill -clients N -seconds S -warmup S -keys N -value BYTES
+//	LOAD -addresses HOST:PORT,... -op OP -clients N -seconds S -warmup S -keys N -value BYTES
 //
 // mixed is an open loop instead: it sends -rate requests per second at random times, and -put-share of them are puts.
 // It needs a client that allows concurrent requests on one connection.
 //
-// txn checks the revisions of two keys and overwrites both. Only the etcd client supports it.
+// txn checks the revisions of two keys and overwrites both. put_many and get_many send -batch keys in one transaction,
+// and their throughput counts keys. Only the etcd client supports these three.
 //
 // fill writes every key once. The program prints one JSON line to standard output. Build this file together with the
 // client for the system under test: go build loop.go etcd.go
@@ -25,6 +26,13 @@ import (
 )
 
 const grace = 10 * time.Second
+
+var (
+	keys      = flag.Int("keys", 100000, "keys in use")
+	batchKeys = flag.Int("batch", 128, "keys per request of put_many and get_many")
+)
+
+func isBatch(op string) bool { return strings.HasSuffix(op, "_many") }
 
 // ask performs one operation on a key and waits for the reply.
 type ask func(key string) error
@@ -131,11 +139,10 @@ func report(found interface{}) {
 
 func main() {
 	list := flag.String("addresses", "", "host:port,...")
-	op := flag.String("op", "put", "put, get, txn, mixed or fill")
+	op := flag.String("op", "put", "put, get, put_many, get_many, txn, mixed or fill")
 	clients := flag.Int("clients", 64, "requests open at any time")
 	seconds := flag.Float64("seconds", 3, "how long to measure")
 	warmup := flag.Float64("warmup", 0.3, "seconds before that which are not counted")
-	keys := flag.Int("keys", 100000, "keys in use")
 	valueBytes := flag.Int("value", 100, "bytes of a value")
 	rate := flag.Float64("rate", 300, "requests per second of mixed")
 	putShare := flag.Float64("put-share", 0.3, "the share of puts in mixed")
@@ -146,9 +153,9 @@ func main() {
 		fill(addresses, *keys, value)
 		fmt.Println("{}")
 		return
-	case "put", "get", "txn", "mixed":
+	case "put", "get", "put_many", "get_many", "txn", "mixed":
 	default:
-		fail("-op", fmt.Errorf("%q is none of put, get, txn, mixed, fill", *op))
+		fail("-op", fmt.Errorf("%q is none of put, get, put_many, get_many, txn, mixed, fill", *op))
 	}
 	length := time.Duration((*warmup + *seconds) * float64(time.Second))
 	// An unresponsive server must not hang the run.
@@ -172,5 +179,9 @@ func main() {
 		}(w)
 	}
 	group.Wait()
-	report(summarize(workers, *seconds))
+	total := summarize(workers, *seconds)
+	if isBatch(*op) {
+		total.OpsPerSecond *= float64(*batchKeys)
+	}
+	report(total)
 }

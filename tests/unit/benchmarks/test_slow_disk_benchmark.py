@@ -6,6 +6,7 @@ from contextlib import closing
 from dataclasses import asdict
 
 import pytest
+from typer import BadParameter
 
 from benchmarks.__main__ import Plan
 from benchmarks.comparison.fsync_delay import FsyncDelay, unsupported
@@ -33,9 +34,17 @@ def test_a_child_is_delayed_but_not_stalled_by_another_directory(tmp_path):
 
 
 def test_only_selects_slow_disk_cases_without_the_other_scenarios():
-    plan = Plan.choose("slow disks", 1, 1.0)
+    plan = Plan.choose(["slow disks"], 1, 1.0)
     assert (len(plan.disk_cases), plan.scenarios) == (3, [])
-    assert Plan.choose("etcd put", 1, 1.0).disk_cases == []
+    assert Plan.choose(["etcd put"], 1, 1.0).disk_cases == []
+
+
+def test_only_can_be_repeated_and_rejects_each_unknown_text():
+    plan = Plan.choose(["batches", "stalls"], 1, 1.0)
+    assert len(plan.disk_cases) == 1
+    assert {each.op for each in plan.scenarios if each.system == "etcd"} == {"put_many", "get_many"}
+    with pytest.raises(BadParameter, match="'typo'"):
+        Plan.choose(["batches", "typo"], 1, 1.0)
 
 
 def test_a_row_shows_the_medians_next_to_those_of_etcd():
