@@ -13,11 +13,12 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextvars import Context
 from functools import partial
 from random import Random
 from resource import RUSAGE_SELF, RUSAGE_THREAD, getrusage
 from selectors import PollSelector
-from typing import Any
+from typing import Any, TypeVarTuple
 from unittest.mock import patch
 
 import zmq
@@ -30,6 +31,8 @@ NEVER_SECONDS = 3600.0
 """A limit in real time that no run reaches."""
 _WALL_OFFSET_SECONDS = 1_800_000_000
 _ZMQ_TIMERS = (zmq.HEARTBEAT_IVL, zmq.HANDSHAKE_IVL, zmq.CONNECT_TIMEOUT, zmq.RECONNECT_IVL_MAX)
+
+Args = TypeVarTuple("Args")
 
 
 class Lockstep:
@@ -95,13 +98,17 @@ class _NodeLoop(asyncio.SelectorEventLoop):
         super().__init__(PollSelector())
         self._wake_up = wake_up
 
-    def add_reader(self, fd: Any, callback: Any, *args: Any) -> None:
+    def add_reader(self, fd: Any, callback: Callable[[*Args], object], *args: *Args) -> None:
         super().add_reader(fd, self._wake_up, callback, *args)
 
-    def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> asyncio.TimerHandle:
+    def call_at(
+        self, when: float, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
+    ) -> asyncio.TimerHandle:
         return super().call_at(when, self._wake_up, callback, *args, context=context)
 
-    def call_soon(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:
+    def call_soon(
+        self, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
+    ) -> asyncio.Handle:
         return super().call_soon(self._wake_up, callback, *args, context=context)
 
 
