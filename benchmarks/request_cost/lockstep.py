@@ -99,17 +99,17 @@ class _NodeLoop(asyncio.SelectorEventLoop):
         self._wake_up = wake_up
 
     def add_reader(self, fd: Any, callback: Callable[[*Args], object], *args: *Args) -> None:
-        super().add_reader(fd, self._wake_up, callback, *args)
+        super().add_reader(fd, partial(self._wake_up, callback, *args))
 
     def call_at(
         self, when: float, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
     ) -> asyncio.TimerHandle:
-        return super().call_at(when, self._wake_up, callback, *args, context=context)
+        return super().call_at(when, partial(self._wake_up, callback, *args), context=context)
 
     def call_soon(
         self, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
     ) -> asyncio.Handle:
-        return super().call_soon(self._wake_up, callback, *args, context=context)
+        return super().call_soon(partial(self._wake_up, callback, *args), context=context)
 
 
 class ClientPoller:
