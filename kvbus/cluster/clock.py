@@ -28,6 +28,8 @@ CLOCK_FRAME_KINDS = frozenset((CLOCK_QUERY, CLOCK_REPLY))
 """The first bytes of the peer frames that compare clocks."""
 TOLERANCE_MS = 2000
 """The largest difference between two clocks that agree."""
+ROUNDING_MS = 2
+"""Two readings of the wall clock's offset from the monotonic clock differ by less if the wall clock runs steadily."""
 
 _QUERY = Struct("<cdq?")
 _REPLY = Struct("<cdqq?")
@@ -73,7 +75,7 @@ class ClusterClock:
         self.unanswered: dict[NodeIndex, float] = {}
         # The offsets of the wall clock and of the cluster time from the monotonic clock. They are equal while the time
         # follows the wall clock, and infinite before the first step.
-        self._wall_offset_ms = self._time_offset_ms = inf
+        self.wall_offset_ms = self._time_offset_ms = inf
         # A sample from before the last jump of this node's clock does not count. Otherwise two clocks that were wrong
         # one after the other could form a majority.
         self._jumped_at = -inf
@@ -86,7 +88,7 @@ class ClusterClock:
 
     @property
     def time_ms(self) -> int:
-        """The cluster time in the latest step."""
+        """The cluster time at the latest :meth:`read`."""
         return self.wall_ms - self.offset_ms
 
     @property
@@ -118,15 +120,15 @@ class ClusterClock:
     def read(self, now: float, wall_ms: int) -> int:
         """Return the cluster time for these readings of the node's monotonic clock and wall clock."""
         self.wall_ms, wall_offset_ms = wall_ms, wall_ms - now * 1000
-        if -_ADJUSTMENT_MS < wall_offset_ms - self._wall_offset_ms < _ADJUSTMENT_MS:
+        if -_ADJUSTMENT_MS < wall_offset_ms - self.wall_offset_ms < _ADJUSTMENT_MS:
             if not self.offset_ms:
-                self._wall_offset_ms = self._time_offset_ms = wall_offset_ms
+                self.wall_offset_ms = self._time_offset_ms = wall_offset_ms
                 return wall_ms
         else:
             self._jumped_at, self.poll_at = now, -inf
             if self._time_offset_ms == inf:
                 self._time_offset_ms = wall_offset_ms
-        self._wall_offset_ms = wall_offset_ms
+        self.wall_offset_ms = wall_offset_ms
         self.offset_ms = round(wall_offset_ms - self._time_offset_ms)
         return wall_ms - self.offset_ms
 
@@ -188,13 +190,13 @@ class ClusterClock:
             if oldest <= sample.queried_at <= now and living >> peer & 1
         }
         needed = majority(living)
-        offsets = sorted([self._wall_offset_ms, *(sample.wall_offset_ms for sample in self._samples.values())])
+        offsets = sorted([self.wall_offset_ms, *(sample.wall_offset_ms for sample in self._samples.values())])
         if self._samples:
             self._sampled_spread_ms = offsets[-1] - offsets[0]
         groups = [offsets[first : first + needed] for first in range(len(offsets) - needed + 1)]
         if agreeing := [group for group in groups if group[-1] - group[0] <= TOLERANCE_MS]:
-            includes_local_clock = any(self._wall_offset_ms in group for group in agreeing)
-            self._step_to(self._wall_offset_ms if includes_local_clock else agreeing[0][needed // 2])
+            includes_local_clock = any(self.wall_offset_ms in group for group in agreeing)
+            self._step_to(self.wall_offset_ms if includes_local_clock else agreeing[0][needed // 2])
             self._has_agreed_time = True
         elif not self._has_agreed_time:
             confirmed_offsets = [
@@ -208,12 +210,12 @@ class ClusterClock:
 
     def _step_to(self, offset_ms: float) -> None:
         """Adopt the time with this offset from the monotonic clock. Follow the wall clock if it agrees with it."""
-        if abs(offset_ms - self._wall_offset_ms) <= TOLERANCE_MS:
-            self._time_offset_ms = self._wall_offset_ms
+        if abs(offset_ms - self.wall_offset_ms) <= TOLERANCE_MS:
+            self._time_offset_ms = self.wall_offset_ms
         elif abs(offset_ms - self._time_offset_ms) > _SAMPLE_SECONDS / 2 * 1000:
             # A smaller difference may be the error of the samples, which would make the time jitter.
             self._time_offset_ms = offset_ms
-        self.offset_ms = round(self._wall_offset_ms - self._time_offset_ms)
+        self.offset_ms = round(self.wall_offset_ms - self._time_offset_ms)
 
     def _log_wrong_clock(self, out: Effects) -> None:
         """Log once that the wall clock is wrong, and once that it is right again."""

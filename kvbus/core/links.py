@@ -42,16 +42,15 @@ class PeerLink:
     """The link to one peer: its state, the number of outstanding responses, and the response latency."""
 
     __slots__ = (
-        "_cursor",
-        "_new_samples",
-        "_samples",
         "acked_bytes",
         "heard_at",
         "hedge_after",
         "is_up",
         "marks",
+        "new_samples",
         "outstanding",
         "requested_at",
+        "samples",
         "sent_bytes",
         "silent_at",
         "stalled_at",
@@ -71,22 +70,8 @@ class PeerLink:
         # last acknowledgement.
         self.stalled_at = inf
         self.hedge_after = hedge_first_seconds
-        self._samples: list[float] = []
-        self._cursor = 0
-        self._new_samples = 0
-
-    def observe(self, seconds: float, hedge_floor: float) -> None:
-        """Record a response time, and periodically set ``hedge_after`` to the 99th percentile of recent times."""
-        if len(self._samples) < _SAMPLES:
-            self._samples.append(seconds)
-        else:
-            self._samples[self._cursor] = seconds
-            self._cursor = (self._cursor + 1) % _SAMPLES
-        self._new_samples += 1
-        if self._new_samples >= _REFRESH_SAMPLES:
-            self._new_samples = 0
-            ordered = sorted(self._samples)
-            self.hedge_after = max(hedge_floor, ordered[len(ordered) * 99 // 100])
+        self.samples: deque[float] = deque(maxlen=_SAMPLES)
+        self.new_samples = 0
 
 
 class Links:
@@ -132,6 +117,8 @@ class Links:
         # A local read waits only for this node's own disk.
         self._links[me].hedge_after = hedge_floor
         self._waiting_bytes = waiting_bytes
+        # A smaller backlog gets no mark, so it counts as unacknowledged until it has grown.
+        self._negligible_bytes = waiting_bytes >> 10
         self._up: NodeMask = 1 << me
         # The peers that are connected but hung. They are not in ``_up``.
         self.hung: NodeMask = 0
@@ -243,6 +230,11 @@ class Links:
         self._had_silent = min(times) <= now
         return True
 
+    def healthy(self, now: float) -> NodeMask:
+        """Return the nodes that are writable and responsive."""
+        is_none_silent = now < self.next_silence and not self._had_silent
+        return (self._up if is_none_silent else self.responsive(now)) & ~self._backpressured
+
     def writable(self) -> NodeMask:
         """Return the reachable nodes that are not under backpressure."""
         return self._up & ~self._backpressured
@@ -262,6 +254,19 @@ class Links:
             if at < self.next_silence:
                 self.next_silence = at
 
+    def sent_write(self, peer: NodeIndex, now: float, size: int, batch: int) -> None:
+        """Record a write that ``peer`` must acknowledge. This combines :meth:`sent` and :meth:`expect_durable`."""
+        self.wrote(peer, size, batch)
+        link, at = self._links[peer], now + self.silent_after
+        link.outstanding += 1
+        link.requested_at = now
+        if link.silent_at == inf:
+            link.silent_at = at
+        if link.stalled_at == inf:
+            link.stalled_at = at
+        if at < self.next_silence:
+            self.next_silence = at
+
     def expect_durable(self, peer: NodeIndex, now: float) -> None:
         """Record that ``peer`` was sent a write. It becomes silent unless it acknowledges one in time."""
         link = self._links[peer]
@@ -274,6 +279,8 @@ class Links:
         """Add the ``size`` bytes of ``batch`` to the backlog of ``peer``, whether or not a response is awaited."""
         link = self._links[peer]
         link.sent_bytes = total = link.sent_bytes + size
+        if total - link.acked_bytes < self._negligible_bytes:
+            return
         if not link.marks or total - link.marks[-1][1] >= _MARK_BYTES:
             link.marks.append((batch, total))
         if total - link.acked_bytes > self._waiting_bytes:
@@ -335,8 +342,13 @@ class Links:
             link.outstanding -= 1
 
     def observe(self, peer: NodeIndex, seconds: float) -> None:
-        """Record the response time of one read from ``peer``."""
-        self._links[peer].observe(seconds, self._hedge_floor)
+        """Record the response time of one read from ``peer``, and periodically update the delay for hedging."""
+        link = self._links[peer]
+        link.samples.append(seconds)
+        link.new_samples += 1
+        if link.new_samples >= _REFRESH_SAMPLES:
+            link.new_samples, ordered = 0, sorted(link.samples)
+            link.hedge_after = max(self._hedge_floor, ordered[len(ordered) * 99 // 100])
 
     def hedge_after(self, peer: NodeIndex) -> float:
         """Return how many seconds to wait for ``peer`` before the read is also sent to another replica.

@@ -42,11 +42,16 @@ class Locator:
         self._shift = topology.shift
         self._topology = topology
         self._heads = [keyspace.engine_head(partition) for partition in range(topology.partitions)]
+        self._last = topology.partitions - 1
+
+    def engine_key(self, key: bytes) -> bytes:
+        """Return the engine key of one user key."""
+        tag = tag_of(self.keyspace.placement, key) if self._is_tagged else key
+        return self._heads[_hash128(self._prefix + tag) >> self._shift & self._last] + key
 
     def engine_keys(self, keys: Sequence[bytes]) -> list[bytes]:
         """Return the engine key of each user key."""
-        prefix, shift, heads = self._prefix, self._shift, self._heads
-        last = len(heads) - 1
+        prefix, shift, heads, last = self._prefix, self._shift, self._heads, self._last
         if self._is_tagged:
             pairs = zip(self._tags(keys), keys, strict=True)
             return [heads[_hash128(prefix + tag) >> shift & last] + key for tag, key in pairs]
@@ -58,14 +63,13 @@ class Locator:
 
     def locate(self, columns: RequestColumns) -> list[Located]:
         """Split the batch ``columns`` by replica set, preserving the order of the operations within each part."""
-        prefix, shift, heads = self._prefix, self._shift, self._heads
         # The partition is the top bits of the hash's first 64-bit word, which is the low half of this integer.
-        last = len(heads) - 1
         tags = self._tags(columns.keys) if self._is_tagged else columns.keys
         if len(tags) == 1:
-            partition, topology = _hash128(prefix + tags[0]) >> shift & last, self._topology
+            partition, topology = _hash128(self._prefix + tags[0]) >> self._shift & self._last, self._topology
             replicas = topology.groups[topology.group_of[partition]]
-            return [Located(replicas, columns, [heads[partition] + columns.keys[0]])]
+            return [Located(replicas, columns, [self._heads[partition] + columns.keys[0]])]
+        prefix, shift, heads, last = self._prefix, self._shift, self._heads, self._last
         partitions = [_hash128(prefix + tag) >> shift & last for tag in tags]
         engine_keys = [heads[partition] + key for partition, key in zip(partitions, columns.keys, strict=True)]
         groups = self._topology.groups

@@ -199,14 +199,16 @@ class Metrics:
         load, kind = self._load_of(call.keyspace, self._unknown_keyspace), call.kind
         load.received_bytes += call.request_bytes
         load.sent_bytes += sent_bytes
-        count, quorum_seconds = len(call.tokens), now - call.started_at
-        seconds = quorum_seconds + call.queue_seconds
+        previous_us = None
         if kind == DIRECT_GET:
             get = cast("DirectGetCall", call)
             # Several nodes reply to one direct get, and the node that returns the value counts it.
             if get.is_counted or get.fields is None or "values" not in get.fields:
                 return
-            kind = "get"
+            kind, previous_us = "get", get.previous_us
+        count = len(call.tokens)
+        quorum_seconds = now - call.started_at
+        seconds = quorum_seconds + call.queue_seconds
         load.operations[kind] += count
         if call.error is not None or call.errors:
             count = self._record_errors(call, kind, load, seconds, now)
@@ -216,18 +218,18 @@ class Metrics:
             return
         if self.samples:
             self._add_to_samples(call, sent_bytes, now)
-        if type(call) is DirectGetCall and call.previous_us is not None:
+        if previous_us is not None:
             # Only the client sees the whole quorum of a direct get.
-            seconds = quorum_seconds = call.previous_us / 1e6
-        if (histograms := load.histograms.get(kind)) is not None:
+            seconds = quorum_seconds = previous_us / 1e6
+        if kind in load.histograms:
             # This is ``Histogram.observe`` for both histograms, without the cost of two calls.
-            latency, quorum = histograms
+            latency, quorum = load.histograms[kind]
             bucket = bisect_left(SECONDS_BUCKETS, seconds)
             latency.counts[bucket] += count
             latency.total += seconds * count
-            quorum.counts[bucket if seconds == quorum_seconds else bisect_left(SECONDS_BUCKETS, quorum_seconds)] += (
-                count
-            )
+            if seconds != quorum_seconds:
+                bucket = bisect_left(SECONDS_BUCKETS, quorum_seconds)
+            quorum.counts[bucket] += count
             quorum.total += quorum_seconds * count
 
     def _record_errors(self, call: Call, kind: str, load: Load, seconds: float, now: float) -> int:

@@ -12,7 +12,8 @@ from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import NamedTuple, cast
+from operator import itemgetter
+from typing import Any, NamedTuple, cast
 
 from kvbus.core.authorization import Grant
 from kvbus.core.operations import OPTIONS
@@ -311,15 +312,13 @@ class RequestColumns:
     def select(self, chosen: Sequence[int]) -> RequestColumns:
         """Return the operations at the indices ``chosen`` as new columns."""
         part = RequestColumns(self.kind, self.keyspace, self.options)
-        calls, slots, keys, values, contexts = self.calls, self.slots, self.keys, self.values, self.contexts
-        for i in chosen:
-            part.calls.append(calls[i])
-            part.slots.append(slots[i])
-            part.keys.append(keys[i])
-        if values:
-            for i in chosen:
-                part.values.append(values[i])
-                part.contexts.append(contexts[i])
+        if not chosen:
+            return part
+        # With a single index, ``itemgetter`` would return the item instead of a sequence.
+        pick: Any = itemgetter(*chosen) if len(chosen) > 1 else itemgetter(slice(chosen[0], chosen[0] + 1 or None))
+        part.calls, part.slots, part.keys = [*pick(self.calls)], [*pick(self.slots)], [*pick(self.keys)]
+        if self.values:
+            part.values, part.contexts = [*pick(self.values)], [*pick(self.contexts)]
         return part
 
 

@@ -25,7 +25,7 @@ def _alias(name: str) -> property:
     return property(lambda self: getattr(self, name), lambda self, value: setattr(self, name, value))
 
 
-# Every step creates a tick, and copying an empty list is cheaper than calling ``list``.
+# Copying an empty list is cheaper than calling ``list``.
 _new_list = list[Any]().copy
 
 
@@ -55,6 +55,8 @@ class Tick:
     """How long the previous step took, with its input and its effects. It is 0 if the caller does not measure steps."""
     previous_step_cpu_seconds: float = field(default=0.0, init=False)
     """The CPU time of the previous step if it ran background work. Only metrics use it."""
+    is_routine: bool = field(default=False, init=False)
+    """Whether the tick is known to have no event. Code that adds an event to a tick must clear this flag."""
 
     links: list[tuple[NodeIndex, bool]] = field(default_factory=_new_list, init=False)
     """The link events as ``(peer, is_up)``, in order."""
@@ -96,7 +98,7 @@ class Tick:
 
     def has_events(self) -> bool:
         """Return whether any event has occurred."""
-        # Every step asks this, and a chain is several times as fast as a loop over the fields.
+        # A chain is several times as fast as a loop over the fields.
         return bool(
             self.links or self.peer_epochs or self.inbound_peers or self.fencing_reasons or self.offered_document
             or self.scans or self.node_requests or self.jobs or self.gossip or self.repairs or self.disconnected
@@ -120,14 +122,43 @@ class Tick:
             setattr(copy, name, getattr(self, name))
         for name, value in changes.items():
             setattr(copy, name, value)
+        copy.is_routine = self.is_routine and not copy.has_events()
         return copy
 
     def __bool__(self) -> bool:
-        return bool(self.frames or self.requests or self.direct_gets or self.persisted is not None or self.has_events())
+        if self.frames or self.requests or self.direct_gets or self.persisted is not None:
+            return True
+        return not self.is_routine and self.has_events()
 
 
 _FIELDS = tuple(each.name for each in fields(Tick))
 _EVENTS = _FIELDS[_FIELDS.index("links") :]
+
+
+class TickSource:
+    """Provides the empty tick for each step.
+
+    With ``may_reuse``, a routine tick serves the next step too, so nothing may keep a tick after its step.
+    """
+
+    def __init__(self, *, may_reuse: bool) -> None:
+        self._may_reuse = may_reuse
+        self._tick = Tick(0.0, 0)
+
+    def next(self, now: float, wall_ms: int) -> Tick:
+        """Return a tick without input."""
+        tick = self._tick
+        if tick.is_routine:
+            tick.now = now
+            tick.wall_ms = wall_ms
+            tick.frames = []
+            tick.requests = []
+            tick.direct_gets = ()
+            tick.persisted = None
+        else:
+            tick = self._tick = Tick(now, wall_ms)
+            tick.is_routine = self._may_reuse
+        return tick
 
 
 class Effects:
@@ -138,6 +169,8 @@ class Effects:
         peer_frames: The frames for each peer, which are sent as one multipart message.
         published: The gossip to publish, as pairs of a receiver's name and a frame.
         commit: True to request a group commit. ``Tick.persisted`` reports its completion.
+        unhurried_lsn: The LSN of a batch whose durability decides nothing until a peer responds, or 0. If the commit
+            has no other batch, its result gets no step of its own.
         rebuild_finished: True if all modes have finished rebuilding the data directory.
         topology_changed: True if the topology has changed, so the set of peers may be different.
         new_jobs: The periodic jobs to start, as a mapping from name to interval in seconds.
@@ -154,6 +187,7 @@ class Effects:
         "replies",
         "topology_changed",
         "traces",
+        "unhurried_lsn",
         "wake_at",
     )  # fmt: skip
 
@@ -166,16 +200,16 @@ class Effects:
         self.published: list[tuple[bytes, bytes]] = []
         self.traces: list[tuple[str, dict[str, object]]] = []
         self.commit = self.rebuild_finished = self.topology_changed = False
+        self.unhurried_lsn = 0
         self.new_jobs: dict[str, float] = {}
         self.wake_at: float | None = None
 
     def send_peer(self, peer: NodeIndex, frame: bytes) -> None:
         """Add ``frame`` to the peer's multipart message of this tick."""
-        frames = self.peer_frames.get(peer)
-        if frames is None:
-            self.peer_frames[peer] = [frame]
+        if peer in self.peer_frames:
+            self.peer_frames[peer].append(frame)
         else:
-            frames.append(frame)
+            self.peer_frames[peer] = [frame]
 
     def reply(self, call: Call) -> None:
         """Queue the reply to ``call``. All its operations must have a result."""

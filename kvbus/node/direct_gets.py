@@ -73,7 +73,7 @@ class DirectGetHandler:
 
     def _answer(self, get: DirectGet, fields: dict[str, object], tick: Tick, out: Effects) -> None:
         locator, reader = self._served[get.keyspace]
-        (engine_key,), keyspace = locator.engine_keys((get.key,)), locator.keyspace
+        engine_key, keyspace = locator.engine_key(get.key), locator.keyspace
         if get.first != self._context.me:
             if (stamp := reader.stamp(engine_key, out)) is not None:
                 fields["stamp"] = stamp

@@ -25,7 +25,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from math import inf
 
-from kvbus.cluster.clock import CLOCK_FRAME_KINDS, ClusterClock
+from kvbus.cluster.clock import CLOCK_FRAME_KINDS, ROUNDING_MS, ClusterClock
 from kvbus.cluster.feature_gate import FeatureGate
 from kvbus.cluster.gossip import GOSSIP_JOB, Gossip
 from kvbus.cluster.hang_detector import HangDetector
@@ -35,7 +35,8 @@ from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.capabilities import BUILT_IN, Capabilities
 from kvbus.core.flow_control.per_key_wait_queue import PerKeyWaitQueue
 from kvbus.core.keyspace import DroppedKeyspace, Keyspace
-from kvbus.core.tick import Effects, Tick
+from kvbus.core.request import RequestColumns
+from kvbus.core.tick import Effects, Tick, TickSource
 from kvbus.core.topology.changes import pending_moves
 from kvbus.core.types import Lsn, NodeIndex
 from kvbus.node.admin import AdminRequests, NodeInfo, engine_stats
@@ -102,6 +103,7 @@ class Node:
 
     Attributes:
         stopping: The caller sets this flag to begin a graceful shutdown. The node then rejects new client requests.
+        ticks: The source of the ticks that the caller fills in.
     """
 
     def __init__(
@@ -187,8 +189,11 @@ class Node:
         if pacer.step_client_seconds or pacer.step_slices or now >= pacer.window_end:
             pacer.begin_step(tick)
         has_cluster_input = False
-        if needs_control := tick.has_events():
-            tick = self._record_link_events(tick)
+        needs_control = (
+            self._is_in_transition or now >= self._control_at or now >= self.links.next_silence or self.stopping
+        )
+        if not tick.is_routine and tick.has_events():
+            tick, needs_control = self._record_link_events(tick), True
         if tick.frames:
             previous_sender = None
             for peer, frame in tick.frames:
@@ -199,18 +204,14 @@ class Node:
                         tick, needs_control = self._without_former_members(tick), True
                 if frame[:1] in self._node_frame_kinds:
                     has_cluster_input = needs_control = True
-        if (clock := self.clock) is not None:
+        if (clock := self.clock) is not None and (
+            needs_control or clock.offset_ms or abs(tick.wall_ms - now * 1000 - clock.wall_offset_ms) > ROUNDING_MS
+        ):
             if (cluster_ms := clock.read(now, tick.wall_ms)) != tick.wall_ms:
                 tick = tick.replace(wall_ms=cluster_ms)
             if now >= clock.poll_at:
                 needs_control = True
-        if (
-            needs_control
-            or self._is_in_transition
-            or now >= self._control_at
-            or now >= self.links.next_silence
-            or self.stopping
-        ):
+        if needs_control:
             tick = self._step_control(tick, has_cluster_input, out)
         else:
             if self._wait_queue.is_active:
@@ -222,8 +223,8 @@ class Node:
             self._hang_detector.keep_probing(out)
         if tick.direct_gets:
             self._direct_gets.step(tick, self._admission.is_serving(tick), out)
-        if out.replies:
-            self._start_waiting_operations(tick, out)
+        if out.replies and (released := self._wait_queue.release(out.replies, now)):
+            self._start_waiting_operations(released, tick, out)
         if self._has_observers:
             self._step_observers(tick, out)
         if out.commit or self._storage_backlog.is_active:
@@ -260,6 +261,7 @@ class Node:
         self._has_observers = True
         self._is_in_transition = self._admission.is_starting or is_switching
         self._control_at = min(
+            inf if clock is None else clock.poll_at,
             inf if membership is None else membership.poll_at,
             inf if self._hang_detector is None else self._hang_detector.check_at,
             self._keyspace_cleaner.check_at if self.topology.dropped_spaces else inf,
@@ -384,6 +386,8 @@ class Node:
         kinds = {name: served.operations for name, served in self._served_keyspaces.items()}
         self.metrics.set_keyspaces(self._mode_of, kinds)
         self._step_modes = next(iter(self.modes.values())).step if len(self.modes) == 1 else self._step_each_mode
+        # A third-party mode may keep its ticks.
+        self.ticks = TickSource(may_reuse=self.modes.keys() <= BUILT_IN.keys())
 
     def _update_unsupported(self) -> None:
         if self._feature_gate is not None:
@@ -409,7 +413,7 @@ class Node:
 
     def _mode_ticks(self, tick: Tick) -> dict[str, Tick]:
         """Return the tick of each mode that needs a step."""
-        if tick.has_events():
+        if not tick.is_routine and tick.has_events():
             return self._split(tick, {name: tick.replace(frames=[], requests=[], scans=[]) for name in self.modes})
         if not (tick.frames or tick.requests or tick.direct_gets):
             return dict.fromkeys(self.modes, tick)
@@ -428,7 +432,7 @@ class Node:
             name, *others = names
             if name is not None and not others:
                 return {name: tick}
-        return self._split(tick, {name: Tick(tick.now, tick.wall_ms, tick.persisted) for name in self.modes})
+        return self._split(tick, {name: _empty_part(tick) for name in self.modes})
 
     def _split(self, tick: Tick, parts: dict[str, Tick]) -> dict[str, Tick]:
         """Distribute the requests, scans and frames of ``tick`` over ``parts``, which has one tick per mode."""
@@ -444,10 +448,9 @@ class Node:
                 parts[mode_name].frames.append((peer, frame))
         return parts
 
-    def _start_waiting_operations(self, tick: Tick, out: Effects) -> None:
+    def _start_waiting_operations(self, requests: list[RequestColumns], tick: Tick, out: Effects) -> None:
         """Start the operations that waited for this step's replies. Repeat while their replies unblock others."""
-        answered = out.replies
-        while requests := self._wait_queue.release(answered, tick.now):
+        while requests:
             count = len(out.replies)
             if self.topology.dropped_spaces:
                 requests = self._admission.reject_dropped(requests, out)
@@ -457,7 +460,7 @@ class Node:
                 if self._switch_gate.is_active:
                     released = self._switch_gate.admit(released, out)
                 self._step_modes(self._admission.admit(released, out), out)
-            answered = out.replies[count:]
+            requests = self._wait_queue.release(out.replies[count:], tick.now)
 
     def _is_rebuilt_durably(self, tick: Tick) -> bool:
         """Return whether the rebuild is complete, and a power failure can no longer undo any part of it."""
@@ -563,3 +566,10 @@ class Node:
         if self._membership is not None:
             stats |= self._membership.stats()
         return stats
+
+
+def _empty_part(tick: Tick) -> Tick:
+    """Return a tick with only the times and the commit of ``tick``."""
+    part = Tick(tick.now, tick.wall_ms, tick.persisted)
+    part.is_routine = tick.is_routine
+    return part

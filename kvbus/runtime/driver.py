@@ -72,6 +72,8 @@ class Driver:
         self.lag_seconds = 0.0
         self._reclaimer = process_reclaimer()
         self._turns = 0
+        # All steps share this object. A step clears the usual effects, and replaces the object after any other effect.
+        self._effects = Effects()
         # The duration and the CPU time of the last step, which the next tick reports.
         self._step_seconds = self._step_cpu_seconds = 0.0
         # Reading the CPU time is a system call, so the driver reads it only while background work is in progress. For
@@ -136,9 +138,9 @@ class Driver:
         turn_deadline = now + _TURN_SECONDS
         try:
             while now < turn_deadline:
-                tick = Tick(now, int(time() * 1000))
+                tick = self._node.ticks.next(now, int(time() * 1000))
                 transport.receive(tick)
-                if tick:
+                if tick.frames or tick.requests or tick.direct_gets or tick:
                     self._step(tick, turn_deadline)
                 if not transport.has_pending_input:
                     return
@@ -160,27 +162,44 @@ class Driver:
         step.
         """
         self._turns += 1
-        group_commit = self._group_commit
+        group_commit, node = self._group_commit, self._node
         while True:
             if reason := group_commit.report(tick):
                 self._trace("read_only", {"reason": reason})
-            tick.previous_step_seconds, tick.previous_step_cpu_seconds = self._step_seconds, self._step_cpu_seconds
-            out, cpu_before = Effects(), thread_time() if tick.now < self._reads_cpu_until else None
-            self._node.step(tick, out)
-            self._perform(out)
-            if out.commit and group_commit.must_block:
-                group_commit.commit()
-            elif out.commit or tick.persisted is not None:
-                group_commit.begin(is_requested=out.commit)
+            tick.previous_step_seconds = self._step_seconds
+            tick.previous_step_cpu_seconds = self._step_cpu_seconds
+            cpu_before = thread_time() if tick.now < self._reads_cpu_until else None
+            node.step(tick, out := self._effects)
+            if out.topology_changed:
+                self._sync_links()
+            if out.peer_frames:
+                self._transport.send_peers(out.peer_frames)
+                out.peer_frames = {}
+            if not self._had_work and (out.replies or out.commit or out.topology_changed or out.fault_requests):
+                self._note_work()
+            if out.replies:
+                self._transport.send_replies(out.replies)
+                out.replies = []
+            if out.traces or out.published or out.new_jobs or out.fault_requests or out.rebuild_finished:
+                self._perform_rare_effects(out)
+            if out.wake_at is not None and out.wake_at < self._timer_at:
+                self._set_timer(out.wake_at)
+            out.wake_at = None
+            if is_committing := out.commit or tick.persisted is not None:
+                if out.commit and group_commit.must_block:
+                    group_commit.commit()
+                else:
+                    group_commit.begin(is_requested=out.commit, unhurried_lsn=out.unhurried_lsn)
+                out.commit, out.unhurried_lsn = False, 0
             self._step_seconds = monotonic() - tick.now
-            if self._node.pacer.step_slices:
+            if node.pacer.step_slices:
                 self._step_cpu_seconds = self._step_seconds if cpu_before is None else thread_time() - cpu_before
                 self._reads_cpu_until = tick.now + _POLL_SECONDS
-            if not out.commit and tick.persisted is None:
+            if not (is_committing and (self._syncer.wait_briefly() or group_commit.has_result())):
                 return
-            if not (group_commit.has_result() or self._syncer.wait_briefly()):
+            if group_commit.may_delay_result():
                 return
-            tick = Tick(monotonic(), int(time() * 1000))
+            tick = node.ticks.next(monotonic(), int(time() * 1000))
             if tick.now < turn_deadline:
                 self._transport.receive(tick)
 
@@ -188,40 +207,28 @@ class Driver:
         """Report a finished fsync to the node, unless a step has already done so."""
         self._syncer.clear_signal()
         try:
+            if self._group_commit.may_delay_result():
+                return
             if not self._group_commit.has_result():
                 # A maintenance job may already have consumed the fsync's result. Batches that were queued during that
                 # fsync still need a commit, so start one.
                 self._group_commit.begin(is_requested=False)
                 if not self._group_commit.has_result():
                     return
-            self._step(Tick(monotonic(), int(time() * 1000)))
+            self._step(self._node.ticks.next(monotonic(), int(time() * 1000)))
         except Exception as error:
             self._fatal(error)
             return
         self._finish_turn()
 
-    def _perform(self, out: Effects) -> None:
-        if not self._had_work and (out.replies or out.commit or out.topology_changed or out.fault_requests):
-            self._note_work()
-        if out.topology_changed:
-            self._sync_links()
-        if out.peer_frames:
-            for peer, frames in out.peer_frames.items():
-                self._transport.send_peer(peer, frames)
-        if out.replies:
-            self._transport.send_replies(out.replies)
-        if out.traces or out.published or out.new_jobs or out.fault_requests or out.rebuild_finished:
-            self._perform_rare_effects(out)
-        if out.wake_at is not None and out.wake_at < self._timer_at:
-            self._set_timer(out.wake_at)
-
     def _sync_links(self) -> None:
+        self._effects = Effects()
         self._transport.sync_links(self._loop.remove_reader)
         for descriptor in self._transport.control_descriptors():
             self._loop.add_reader(descriptor, self._poll_links)
 
     def _perform_rare_effects(self, out: Effects) -> None:
-        transport = self._transport
+        transport, self._effects = self._transport, Effects()
         for name, every in out.new_jobs.items():
             self.on_new_job(name, every)
         for request in out.fault_requests:
@@ -246,7 +253,7 @@ class Driver:
         if self._stopped:
             return
         try:
-            tick = Tick(monotonic(), int(time() * 1000))
+            tick = self._node.ticks.next(monotonic(), int(time() * 1000))
             self._transport.receive(tick)
             self._step(tick)
         except Exception as error:

@@ -65,6 +65,7 @@ class Arrivals:
         tick.fencing_reasons, tick.offered_document = self.fencing_reasons, self.offered_document
         tick.foreign_peers = self.foreign_peers
         tick.is_rebuilding, tick.has_left = self.is_rebuilding, self.has_left
+        tick.is_routine = tick.is_routine and not tick.has_events()
         self.is_rebuilding = False
         self._reset()
         queue, parser, requests, self._socket = self._queue, self._queue.parser, self._socket, []

@@ -361,7 +361,7 @@ class Process:
         self._process_input()
 
     def _tick(self) -> Tick:
-        return Tick(*self.clock.read())
+        return self.node.ticks.next(*self.clock.read())
 
     def _step(self, tick: Tick) -> None:
         """Step the node and start the commit that it requests, as the real driver does."""
@@ -373,6 +373,7 @@ class Process:
 
     def _step_node(self, tick: Tick) -> Effects:
         self._group_commit.report(tick)
+        assert not (tick.is_routine and tick.has_events()), "an event was added to a routine tick"
         self.node.step(tick, out := Effects())
         return out
 
@@ -390,7 +391,7 @@ class Process:
             self._after_sync(self._end_commit)
             return False
         if out.commit or tick.persisted is not None:
-            group_commit.begin(is_requested=out.commit)
+            group_commit.begin(is_requested=out.commit, unhurried_lsn=out.unhurried_lsn)
         return group_commit.has_result()
 
     def _finish_late(self, tick: Tick, out: Effects) -> None:
@@ -429,6 +430,8 @@ class Process:
         self._between_steps(self._report_commits)
 
     def _report_commits(self) -> None:
+        if self._group_commit.may_delay_result():
+            return
         if not self._group_commit.has_result():
             self._group_commit.begin(is_requested=False)
             if not self._group_commit.has_result():

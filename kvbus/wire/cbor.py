@@ -12,8 +12,9 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache, partial
 from io import BytesIO
 from itertools import chain
+from struct import Struct
 from threading import local
-from typing import cast
+from typing import Any
 
 from cbor2 import CBORDecodeError, CBORDecoder, CBORTag, dumps
 
@@ -27,6 +28,7 @@ _BUILT_IN_TAGS = (0, 1, 2, 3, 4, 5, 25, 28, 29, 30, 35, 36, 37, 52, 54, 100, 256
 _MAX_BIGNUM_BYTES = 9
 NUMBER, BYTES, ARRAY = 0x00, 0x40, 0x80
 """CBOR major types, as the upper three bits of an item's first byte."""
+_head8, _head16, _head32, _head64 = (Struct(f">B{size}").pack for size in "BHIQ")
 
 
 class CborError(ValueError):
@@ -90,18 +92,14 @@ def decode_map(body: bytes) -> dict[str, object]:
     decoder = _decoders.decoder
     decoder.fp = stream
     try:
-        decoded: object = decoder.decode()
+        decoded: dict[Any, object] = decoder.decode()
     except CBORDecodeError as error:
         raise CborError(str(error).split("\n", 1)[0]) from error
     if stream.tell() != len(body):
         raise CborError(f"{len(body) - stream.tell()} bytes after the map")
     if type(decoded) is not dict:
         raise CborError("the body must be a map")
-    fields = cast("dict[str | bytes, object]", decoded)
-    for name in fields:
-        if type(name) is bytes:
-            return _with_text_keys(fields)
-    return cast("dict[str, object]", fields)
+    return _with_text_keys(decoded) if bytes in map(type, decoded) else decoded
 
 
 def _with_text_keys(fields: dict[str | bytes, object]) -> dict[str, object]:
@@ -141,9 +139,9 @@ def head(major: int, size: int) -> bytes:
     if size < 24:
         return (major + size).to_bytes()
     if size < 1 << 8:
-        return (major + 24 << 8 | size).to_bytes(2)
+        return _head8(major + 24, size)
     if size < 1 << 16:
-        return (major + 25 << 16 | size).to_bytes(3)
+        return _head16(major + 25, size)
     if size < 1 << 32:
-        return (major + 26 << 32 | size).to_bytes(5)
-    return (major + 27 << 64 | size).to_bytes(9)
+        return _head32(major + 26, size)
+    return _head64(major + 27, size)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from itertools import chain
 from typing import Any
 
@@ -44,8 +45,8 @@ def encode_reply(call: Call, reply_bytes: int) -> bytes:
         return dumps(_failure(call, call.error))
     if call.view is not None:
         return dumps(_typed_reply(call, reply_bytes))
-    is_plain = not (call.packed or call.errors or call.fields or call.degraded or call.receipt) and call.explain is None
-    if is_plain and (plain := _plain_reply(call)):
+    has_extras = call.fields or call.packed or call.errors or call.degraded or call.receipt
+    if not has_extras and call.explain is None and (plain := _plain_reply(call)):
         return plain
     reply = _reply_map(call, reply_bytes)
     if call.packed and call.kind == "get":
@@ -58,19 +59,24 @@ def _plain_reply(call: Call) -> bytes | None:
     number, token = call.id, call.tokens[0] if call.tokens else None
     if type(number) is not int:
         return None
-    if type(token) is bytes and call.token_name == "ctx":
-        version = b"\x63ctx" + head(BYTES, len(token)) + token
-    elif type(token) is int and token >= 0 and call.token_name == "rev":
+    if call.token_name == "ctx" and type(token) is bytes:
+        version = _field_head(b"\x63ctx", len(token)) + token
+    elif call.token_name == "rev" and type(token) is int and token >= 0:
         version = b"\x63rev" + head(NUMBER, token)
     else:
         return None
     if call.kind == "put":
-        return b"".join((b"\xa3\x62id", head(NUMBER, number), b"\x62ok\xf5", version))
-    if call.kind != "get" or len(call.values[0]) != 1:
+        return b"\xa3\x62id%b\x62ok\xf5%b" % (head(NUMBER, number), version)
+    if call.kind != "get" or len(values := call.values[0]) != 1:
         return None
-    (value,) = call.values[0]
-    size = head(BYTES, len(value))
-    return b"".join((b"\xa4\x62id", head(NUMBER, number), b"\x62ok\xf5\x66values\x81", size, value, version))
+    values_head = _field_head(b"\x66values\x81", len(values[0]))
+    return b"\xa4\x62id%b\x62ok\xf5%b%b%b" % (head(NUMBER, number), values_head, values[0], version)
+
+
+@lru_cache(maxsize=4096)
+def _field_head(name: bytes, size: int) -> bytes:
+    """Return the encoded ``name`` of a field, followed by the head of a byte string."""
+    return name + head(BYTES, size)
 
 
 def _reply_map(call: Call, reply_bytes: int) -> dict[str, object]:

@@ -108,7 +108,8 @@ class RequestParser:
                 op = "get" if value is None else "put"
                 if (call := self._plain(origin, request_id, op, name, key, value)) is not None:
                     call.keyspace, call.request_bytes, call.started_at = name, len(body), self.now
-                    call.queue_seconds = waited_ms / 1000
+                    if waited_ms:
+                        call.queue_seconds = waited_ms / 1000
                     return call
             if len(body) > self._limits.request_bytes:
                 raise TooLarge(f"a request body may have {self._limits.request_bytes} bytes, this one has {len(body)}")
@@ -158,9 +159,9 @@ class RequestParser:
         if self._direct_gets:
             tick.direct_gets, self._direct_gets = self._direct_gets, []
         if self._scans:
-            tick.scans, self._scans = self._scans, []
+            tick.scans, tick.is_routine, self._scans = self._scans, False, []
         if self._node_requests:
-            tick.node_requests, self._node_requests = self._node_requests, []
+            tick.node_requests, tick.is_routine, self._node_requests = self._node_requests, False, []
         if refused:
             self.refused = []
         return refused
@@ -246,13 +247,14 @@ class RequestParser:
         self, origin: ClientOrigin | PeerOrigin, request_id: int | bytes, fields: dict[str, object]
     ) -> Call:
         check_names(fields, DIRECT_GET)
-        name = request_fields.text(fields, "ks", DEFAULT_KEYSPACE)
+        name = request_fields.text(fields, "ks") if "ks" in fields else DEFAULT_KEYSPACE
         key = request_fields.key(fields.get("key"), self._limits)
         if (epoch := request_fields.uint(fields, "epoch", 0, request_fields.MAX_ID - 1)) is None:
             raise BadRequest("direct_get needs epoch; send the epoch of the reply to topology")
         first, quorum = request_fields.quorum(fields.get("nodes"))
         call = DirectGetCall(origin, request_id, DIRECT_GET, DIRECT_GET, 1, False)
-        call.keyspace, call.all_keys, call.is_counted = name, (key,), request_fields.flag(fields, "counted")
+        call.keyspace, call.all_keys = name, (key,)
+        call.is_counted = "counted" in fields and request_fields.flag(fields, "counted")
         call.previous_us = request_fields.uint(fields, "previous_us", 0, MAX_DEADLINE_MS * 1000)
         self._direct_gets.append(DirectGet(call, name, key, epoch, first, quorum, call.is_counted))
         return call

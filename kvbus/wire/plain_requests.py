@@ -9,10 +9,11 @@ Source: RFC 8949, section 3.
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
-_MAP, _TEXT, _BYTES = 0xA0, 0x60, 0x40
+_MAP_OF_THREE, _MAP_OF_FOUR, _TEXT, _BYTES = 0xA3, 0xA4, 0x60, 0x40
 
 
 def _counted(first_byte: int, sizes: range, each: bytes) -> bytes:
@@ -33,18 +34,23 @@ _match = re.compile(
 _number = int.from_bytes
 
 
+@lru_cache(maxsize=4096)
+def _size_of(head: bytes) -> int:
+    return _number(head[1:]) if len(head) > 1 else head[0] - _BYTES
+
+
 def plain_request(body: bytes) -> tuple[int, str, bytes, bytes | None] | None:
     """Return the id, keyspace, key and value (None for a get), or None if the fast path does not apply."""
     match = _match(body)
     if match is None:
         return None
     small_id, large_id, put, keyspace, short_key, long_key, size = match.groups()
-    if body[0] != _MAP + 3 + (put is not None) + (keyspace is not None):
+    if body[0] != (_MAP_OF_FOUR if put else _MAP_OF_THREE) + (keyspace is not None):
         return None
     value = None
-    if put:
+    if size:
         value = body[match.end() :]
-        if len(value) != (_number(size[1:]) if len(size) > 1 else size[0] - _BYTES):
+        if len(value) != _size_of(size):
             return None
     return (
         _number(small_id or large_id[1:]),

@@ -9,6 +9,7 @@ Source: PROTOCOL.md, "Request fields" and "Limits and safety".
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import cast
 
 from kvbus.core.keyspace import raise_limit_advice
@@ -20,6 +21,7 @@ from kvbus.ports.mode import Limits
 from kvbus.wire.typed_fields import from_collection, read_edit
 
 _MAX_QUORUM, _MAX_NODE_INDEX = 255, 65_535
+_INVALID_QUORUM = f"nodes must be an array of 1 to {_MAX_QUORUM} different positions in the topology's nodes"
 MAX_ID = 1 << 53
 MAX_ID_BYTES = 16
 MAX_REVISION = (1 << 64) - 1
@@ -267,9 +269,9 @@ def bound(fields: Mapping[str, object], name: str, limits: Limits) -> bytes | No
 def uint(fields: Mapping[str, object], name: str, low: int, high: int) -> int | None:
     """Return an optional integer from ``low`` to ``high``."""
     value = fields.get(name)
-    if value is None:
-        return None
-    number = value if type(value) is int else integer(value)
+    if value is None or (type(value) is int and low <= value <= high):
+        return value
+    number = integer(value)
     if number is None or not low <= number <= high:
         raise BadRequest(f"{name} must be an integer from {low} to {high}")
     return number
@@ -278,12 +280,16 @@ def uint(fields: Mapping[str, object], name: str, low: int, high: int) -> int | 
 def quorum(raw: object) -> tuple[int, int]:
     """Return the first of a direct get's ``nodes``, and all of them as a bit mask."""
     nodes = cast("list[int]", raw) if type(raw) is list else []
-    mask = 0
-    for node in nodes[:_MAX_QUORUM]:
-        if type(node) is int and 0 <= node <= _MAX_NODE_INDEX:
-            mask |= 1 << node
-    if not nodes or mask.bit_count() < len(nodes):
-        raise BadRequest(f"nodes must be an array of 1 to {_MAX_QUORUM} different positions in the topology's nodes")
+    if {*map(type, nodes)} != {int}:
+        raise BadRequest(_INVALID_QUORUM)
+    return _quorum(*nodes)
+
+
+@lru_cache(maxsize=1024)
+def _quorum(*nodes: int) -> tuple[int, int]:
+    mask = sum(1 << node for node in set(nodes[:_MAX_QUORUM]) if 0 <= node <= _MAX_NODE_INDEX)
+    if mask.bit_count() < len(nodes):
+        raise BadRequest(_INVALID_QUORUM)
     return nodes[0], mask
 
 

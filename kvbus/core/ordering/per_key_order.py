@@ -72,14 +72,15 @@ class KeyOrder(Generic[Item]):
 
         Return the keys whose next waiting operation must now start.
         """
-        in_flight, concurrent, queues = self.open, self._concurrent, self._queues
-        if not concurrent and not queues:
+        in_flight = self.open
+        if not self._concurrent and not self._queues:
             if len(keys) == len(in_flight):
                 in_flight.clear()
             else:
                 for key in keys:
                     del in_flight[key]
             return ()
+        concurrent, queues = self._concurrent, self._queues
         unblocked: list[bytes] = []
         for key in keys:
             if concurrent and key in concurrent:

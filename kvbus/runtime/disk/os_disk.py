@@ -259,9 +259,10 @@ class OsAppendFile:
     def append(self, data: bytes) -> None:
         """Write all of ``data`` at the end of the file, continuing after a short write."""
         end = self._offset + len(data)
-        if self._zeros and end > self._preallocated_end:
+        if end > self._preallocated_end and self._zeros:
             self._preallocate(end)
-        _write_all(self._descriptor, data, self._offset)
+        if (written := os.pwrite(self._descriptor, data, self._offset)) < len(data):
+            _write_all(self._descriptor, data[written:], self._offset + written)
         self._offset = end
 
     def begin_sync(self) -> None:

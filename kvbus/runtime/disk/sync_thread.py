@@ -26,7 +26,8 @@ class SyncThread:
         self._requests = SimpleQueue[Callable[[], None] | None]()
         self._completions = SimpleQueue[None]()
         self._thread: Thread | None = None
-        # The thread writes these two fields before it adds to ``_completions``.
+        # The thread writes these three fields before it adds to ``_completions``.
+        self.has_ended = False
         self._error: Exception | None = None
         self._last_seconds = 0.0
         # When the fsync in flight began. It is inf if there is none.
@@ -41,15 +42,10 @@ class SyncThread:
         self._is_worth_waiting = self._last_seconds < self._fast_seconds
         self._requests.put(sync)
 
-    @property
-    def has_ended(self) -> bool:
-        """Whether :meth:`wait` would return immediately."""
-        return not self._completions.empty()
-
     def wait(self) -> None:
         """Block until the fsync has ended, and raise its error if it failed."""
         self._completions.get()
-        self._is_worth_waiting = False
+        self._is_worth_waiting = self.has_ended = False
         if self._error is not None:
             raise self._error
 
@@ -95,6 +91,7 @@ class SyncThread:
             except Exception as error:
                 self._error = error
             self._last_seconds, self.started_at = monotonic() - self.started_at, inf
+            self.has_ended = True
             self._completions.put(None)
             if not self._is_awaited:
                 # A write to a full pipe may be skipped, because that pipe is already readable.

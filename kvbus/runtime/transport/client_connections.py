@@ -27,7 +27,7 @@ import zmq
 from kvbus.core.request import MAX_DEADLINE_MS, ClientDetails, ClientOrigin
 from kvbus.core.tick import Tick
 from kvbus.runtime.transport.authentication import HANDSHAKE_FAILED, Authenticator, handshake_serial
-from kvbus.runtime.transport.sockets import has_message, monitor_events, open_monitor
+from kvbus.runtime.transport.sockets import monitor_events, open_monitor, signal_poller
 from kvbus.wire.fragments import Reassembly
 
 _ACCEPTED, _DISCONNECTED = int(zmq.EVENT_ACCEPTED), int(zmq.EVENT_DISCONNECTED)
@@ -68,6 +68,8 @@ class ClientConnections:
         self._zmtp2: OrderedDict[bytes, tuple[ClientOrigin, float]] = OrderedDict()
         self._serial = 0
         self._serial_at_close: dict[int, int] = {}
+        self._monitor_signals = signal_poller(self.monitor)
+        self._read_monitor()
 
     def poll(self, *, is_drained: bool) -> bool:
         """Process disconnects. Call this after receiving requests and before sending replies.
@@ -83,7 +85,7 @@ class ClientConnections:
             for sender in self._closed_senders:
                 self.reassemblies.pop(self._origins.pop(sender).routing_id, None)
             self._closed_senders.clear()
-        if has_message(self.monitor):
+        if self._monitor_signals(0):
             self._read_monitor()
         return bool(self._closed_senders)
 
@@ -98,7 +100,7 @@ class ClientConnections:
             if isinstance(origin, ClientOrigin) and origin.routing_id not in self.routes:
                 self._unreported.append(origin.routing_id)
         if self._unreported:
-            tick.disconnected, self._unreported = self._unreported, []
+            tick.disconnected, tick.is_routine, self._unreported = self._unreported, False, []
 
     def next_serial(self) -> int:
         """Return the serial number for a new handshake.

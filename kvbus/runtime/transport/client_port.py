@@ -77,7 +77,7 @@ class ClientPort:
     def receive(self, is_readable: bool) -> bool:
         """Pass a bounded number of pending requests to the parser, and return whether more may be pending.
 
-        ``is_readable`` is the result of a poll of the socket that the caller has just made.
+        ``is_readable`` is False if the caller knows that the socket is empty.
         """
         queue = self._queue
         self._now = now = monotonic()
@@ -94,12 +94,12 @@ class ClientPort:
 
     def _receive_pending(self) -> bool:
         """Move requests from ZeroMQ to the queue for a bounded time. Return whether the socket is drained."""
-        receive_one, deadline = self._receive_one, self._now + _MAX_QUEUEING_SECONDS
         try:
-            receive_one()
+            self._receive_one()
             # Usually no second message is pending, and catching ``zmq.Again`` costs three times as much as this check.
             if not has_message(self._socket):
                 return True
+            receive_one, deadline = self._receive_one, self._now + _MAX_QUEUEING_SECONDS
             while self._now < deadline:
                 for _ in range(_REQUESTS_PER_CLOCK_READ):
                     receive_one()
@@ -209,8 +209,8 @@ class ClientPort:
             return False
         if origin.delimited:
             self._send(b"", _NOBLOCK_SNDMORE)
-        if (slow_readers := self._unread_replies.slow_readers) and slow_readers.get(origin.routing_id):
-            slow_readers[origin.routing_id] = 0.0
+        if self._unread_replies.slow_readers and self._unread_replies.slow_readers.get(origin.routing_id):
+            self._unread_replies.slow_readers[origin.routing_id] = 0.0
         return True
 
     def _drop_reply(self, origin: ClientOrigin, *, is_gone: bool) -> None:

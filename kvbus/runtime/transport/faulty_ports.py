@@ -68,16 +68,12 @@ class FaultyPeerPort(PeerPort):
         faults.outgoing.deliver = self._send_parts
         faults.incoming.deliver = self._receive_delayed
 
-    def receive(self, tick: Tick, is_readable: bool) -> bool:
-        """Move link changes and pending frames into ``tick``, the input of the node's next step.
-
-        Delayed frames that are due come first.
-        """
+    def release_delayed(self, tick: Tick) -> None:
+        """Send the delayed outgoing frames that are due, and move the incoming ones into ``tick``."""
         if self._faults.is_active:
             self._faults.release(tick.now)
             tick.frames += self._delayed
             self._delayed = []
-        return PeerPort.receive(self, tick, is_readable)
 
     def send(self, peer: NodeIndex, frames: Sequence[bytes]) -> bool:
         """Send the frames that the rules let through. Return False only if the link is down or its queue is full."""
@@ -112,11 +108,12 @@ class FaultyPeerPort(PeerPort):
         for routing_id in [known_id for known_id, member in self._senders.items() if member == peer]:
             self._answer(routing_id, encode_refusal(_REASON))
 
-    def _drain(self, frames: list[tuple[NodeIndex, bytes]]) -> bool:
+    def receive(self, frames: list[tuple[NodeIndex, bytes]]) -> bool:
+        """Append the received frames that the rules let through. Return whether more may be pending."""
         if not (self._faults.is_active or self._awaiting_hello):
-            return PeerPort._drain(self, frames)
+            return PeerPort.receive(self, frames)
         arrived: list[tuple[NodeIndex, bytes]] = []
-        has_more = super()._drain(arrived)
+        has_more = super().receive(arrived)
         now = monotonic()
         for peer, frame in arrived:
             if peer not in self._awaiting_hello:

@@ -79,7 +79,7 @@ class PeerSocket:
 
 
 class PeerPort:
-    """All peer links of one node. Link changes are collected as ``(peer, is_up)`` until the next :meth:`receive`."""
+    """All peer links of one node. Link changes are collected as ``(peer, is_up)`` until :meth:`report_events`."""
 
     def __init__(
         self,
@@ -124,7 +124,7 @@ class PeerPort:
         # True if a peer has reported that this node is no longer a member. The next tick resets the flag.
         self.has_left = False
         # True if one of the fields above may hold an event that the node has not received yet.
-        self._has_events = False
+        self.has_events = False
         self.dropped_messages_total = 0
         self.refusals_total = 0
         self.sockets: dict[NodeIndex, PeerSocket] = {}
@@ -143,18 +143,9 @@ class PeerPort:
         for routing_id in [known_id for known_id, member in self._senders.items() if member == peer]:
             del self._senders[routing_id]
 
-    def receive(self, tick: Tick, is_readable: bool) -> bool:
-        """Move link changes and a bounded number of frames into ``tick``. Return whether more may be pending.
-
-        ``is_readable`` is the result of a poll of the ROUTER that the caller has just made.
-        """
-        has_more = is_readable and self._drain(tick.frames)
-        if self._has_events:
-            self._report_events(tick)
-        return has_more
-
-    def _report_events(self, tick: Tick) -> None:
-        self._has_events = False
+    def report_events(self, tick: Tick) -> None:
+        """Move the link changes and the outcomes of handshakes into ``tick``."""
+        self.has_events = tick.is_routine = False
         tick.links, self._changes = self._changes, []
         tick.peer_epochs, self._peer_epochs = self._peer_epochs, []
         tick.inbound_peers, self._reached_by = self._reached_by, []
@@ -164,18 +155,21 @@ class PeerPort:
         tick.is_rebuilding, self.is_rebuilding = self.is_rebuilding, False
         tick.has_left, self.has_left = self.has_left, False
 
-    def _drain(self, frames: list[tuple[NodeIndex, bytes]]) -> bool:
-        receive, senders = self._router.recv, self._senders
-        size = 0
+    def receive(self, frames: list[tuple[NodeIndex, bytes]]) -> bool:
+        """Append a bounded number of received frames to ``frames``. Return whether more may be pending."""
+        receive, size = self._router.recv, 0
         for _ in range(_MESSAGES_PER_TICK):
-            routing_id = receive(_NOBLOCK)
+            try:
+                routing_id = receive(_NOBLOCK)
+            except zmq.Again:
+                return False
             # A ROUTER always delivers a frame after the routing id. ``part.more`` is cheaper than getsockopt.
             part = receive(_NOBLOCK, copy=False)
             message = [part.bytes]
             while part.more:
                 part = receive(_NOBLOCK, copy=False)
                 message.append(part.bytes)
-            sender = senders.get(routing_id)
+            sender = self._senders.get(routing_id)
             if sender is None or (kind := message[0][:1]) == _HELLO_BYTE:
                 self._on_hello(routing_id, message[0])
             elif len(message) > MAX_FRAMES:
@@ -185,11 +179,11 @@ class PeerPort:
                     message = self._reassemble(sender, message[0])
                 for frame in message:
                     frames.append((sender, frame))
-                    size += len(frame)
-                if size >= _BYTES_PER_TICK:
-                    break
             if not has_message(self._router):
                 return False
+            size += sum(map(len, message))
+            if size >= _BYTES_PER_TICK:
+                break
         return True
 
     def _reassemble(self, sender: NodeIndex, fragment: bytes) -> list[bytes]:
@@ -243,7 +237,7 @@ class PeerPort:
 
     def poll(self, now: float) -> bool:
         """Process connection events and handshakes. Return whether a link has changed."""
-        self._has_events = True
+        self.has_events = True
         if now - self._refilled_at >= 1.0:
             self._refilled_at, self._log_budget = now, _MAX_REFUSAL_LOGS_PER_SECOND
         for peer, link in self.sockets.items():
@@ -373,7 +367,7 @@ class PeerPort:
     def _mark_down(self, peer: NodeIndex, reason: str) -> None:
         link = self.sockets[peer]
         if link.up:
-            link.up, self._has_events = False, True
+            link.up, self.has_events = False, True
             self._changes.append((peer, False))
             self._log("link_down", {"peer": self._names[peer], "reason": reason})
 
@@ -383,7 +377,7 @@ class PeerPort:
         This also handles any other message on a connection whose hello has not been accepted. Such a message is
         refused, unless it is a topology document that this node has asked for.
         """
-        self._has_events = True
+        self.has_events = True
         if first[:1] == _DOCUMENT_BYTE and routing_id in self._document_requests:
             self._document_requests.remove(routing_id)
             self._offer = first[1:]

@@ -14,6 +14,7 @@
 from __future__ import annotations
 
 import os
+import select
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
@@ -128,6 +129,18 @@ def open_monitor(
     socket.monitor(address, events)
     monitor.connect(address)
     return monitor
+
+
+def signal_poller(*sockets: zmq.Socket[bytes]) -> Callable[[int], list[tuple[int, int]]]:
+    """Return a poll of the sockets' descriptors, which needs one system call. ``zmq_poll`` needs several per socket.
+
+    A descriptor signals a new message only if its socket was found empty and has not been used since. It also signals
+    other changes, so a receive may find nothing. Source: zmq_getsockopt(3), ``ZMQ_FD``.
+    """
+    poller = select.poll()
+    for socket in sockets:
+        poller.register(socket.fileno(), select.POLLIN)
+    return poller.poll
 
 
 def monitor_events(monitor: zmq.Socket[bytes]) -> list[tuple[int, int]]:

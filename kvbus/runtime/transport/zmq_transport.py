@@ -9,6 +9,8 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from time import monotonic
+from types import MethodType
+from typing import cast
 
 import zmq
 from zmq import zmq_poll
@@ -30,7 +32,15 @@ from kvbus.runtime.transport.faulty_ports import FaultyGossipPort, FaultyPeerPor
 from kvbus.runtime.transport.gossip_port import GossipPort, Subscription
 from kvbus.runtime.transport.hang import hang
 from kvbus.runtime.transport.peer_port import PeerPort, PeerSocket
-from kvbus.runtime.transport.sockets import READABLE, Log, SocketSettings, bind, has_message, open_context, open_socket
+from kvbus.runtime.transport.sockets import (
+    READABLE,
+    Log,
+    SocketSettings,
+    bind,
+    open_context,
+    open_socket,
+    signal_poller,
+)
 from kvbus.system.dns import Resolve, Resolver, resolve
 from kvbus.wire import request_fields
 from kvbus.wire.fragments import FRAGMENT_BYTES
@@ -154,12 +164,13 @@ class ZmqTransport:
         except BaseException:
             self._context.destroy(0)
             raise
-        # The entries of a poll. The monitor follows the client socket, because it must be read after that socket.
-        self._clients, self._monitor = (self._client_socket, READABLE), (self._connections.monitor, READABLE)
-        self._peers = (self._peer_socket, READABLE)
-        self._client_inputs, self._inputs = [self._clients, self._monitor], [self._clients, self._monitor, self._peers]
-        # True if the client port may have work although neither of its sockets is readable.
-        self._has_client_backlog = False
+        self._client_signals = signal_poller(self._client_socket, self._connections.monitor)
+        self._peer_signals = signal_poller(self._peer_socket)
+        # The monitor follows the client socket in a poll, because it must be read after that socket.
+        self._monitor = (self._connections.monitor, READABLE)
+        self._client_inputs = [(self._client_socket, READABLE), self._monitor]
+        # True if the port may have input that its descriptors do not signal.
+        self._has_client_backlog = self._has_peer_backlog = True
         self._wake_at: Callable[[float], None] = lambda at: None
         self._me, self._topology = me, topology
         self._unauthorized_total = 0
@@ -184,6 +195,10 @@ class ZmqTransport:
             log=log,
             remember_peers=peer_side.remember_peers,
         )
+        # Frames bypass the checks of a faulty port until the first fault is injected.
+        self._faulty_port: FaultyPeerPort | None = None
+        self._send_frames: Callable[..., bool] = MethodType(PeerPort.send, self._peer_port)
+        self._receive_frames: Callable[..., bool] = MethodType(PeerPort.receive, self._peer_port)
         self._gossip_port = gossip_port(publisher, topic=names[me].encode())
         self.sync_links(lambda descriptor: None)
 
@@ -230,14 +245,19 @@ class ZmqTransport:
 
     def receive(self, tick: Tick) -> None:
         """Move a bounded amount of pending input into ``tick``, the input of the node's next step."""
-        ready = zmq_poll(self._inputs, 0)
-        has_peer_input = self._peers in ready
-        if len(ready) > has_peer_input or self._has_client_backlog or self._request_queue.count:
-            # Read from clients first and from peers second. If a peer sent a write before a client did, both writes
-            # are then in the same tick, and the node stores the peer's write first.
-            self._receive_requests(tick, self._clients in ready)
-            has_peer_input = has_peer_input or has_message(self._peer_socket)
-        self.has_pending_input = self._peer_port.receive(tick, has_peer_input) or self._has_client_backlog
+        # Read from clients first and from peers second. If a peer sent a write before a client did, both writes are
+        # then in the same tick, and the node stores the peer's write first.
+        if self._has_client_backlog or self._client_signals(0):
+            self._receive_requests(tick, True)
+        elif self._request_queue.count:
+            self._receive_requests(tick, False)
+        if self._faulty_port is not None:
+            self._faulty_port.release_delayed(tick)
+        if self._has_peer_backlog or self._peer_signals(0):
+            self._has_peer_backlog = self._receive_frames(tick.frames)
+        if self._peer_port.has_events:
+            self._peer_port.report_events(tick)
+        self.has_pending_input = self._has_peer_backlog or self._has_client_backlog
 
     def _receive_requests(self, tick: Tick, is_readable: bool) -> None:
         self._has_client_backlog = self._client_port.receive(is_readable)
@@ -267,28 +287,27 @@ class ZmqTransport:
 
     def send_replies(self, calls: Sequence[Call]) -> None:
         """Send the replies to clients."""
-        reply = self._client_port.reply
         for call in calls:
-            reply(call)
+            self._client_port.reply(call)
         self._request_queue.finish(calls, monotonic())
         if self._request_queue.count:
             # The replies may have made room for queued requests.
             self.has_pending_input = True
         # A send can consume the edge-triggered notification of new requests.
         if ready := zmq_poll(self._client_inputs, 0):
-            self.has_pending_input = True
+            self.has_pending_input = self._has_client_backlog = True
             if self._monitor in ready:
                 # The poll may have freed the routing id of a closed connection, which no later reply may use.
                 self._connections.poll(is_drained=False)
-                self._has_client_backlog = True
 
-    def send_peer(self, peer: NodeIndex, frames: Sequence[bytes]) -> bool:
-        """Send one multipart message. Return False if the link is down or its queue is full."""
-        if self._peer_port.send(peer, frames):
-            return True
-        # The failure may have taken the link down, which the node must learn.
-        self.has_pending_input = True
-        return False
+    def send_peers(self, messages: Mapping[NodeIndex, Sequence[bytes]]) -> bool:
+        """Send one multipart message to each peer. Return False if a link is down or its queue is full."""
+        is_sent = True
+        for peer in messages:
+            if not self._send_frames(peer, messages[peer]):
+                # The failure may have taken the link down, which the node must learn.
+                is_sent, self.has_pending_input = False, True
+        return is_sent
 
     def publish(self, topic: bytes, frame: bytes) -> None:
         """Publish ``frame`` under ``topic``."""
@@ -303,6 +322,9 @@ class ZmqTransport:
             if call.op == "admin.hang":
                 self._hang(request)
                 return
+            if call.op != "admin.faults":
+                port = self._faulty_port = cast("FaultyPeerPort", self._peer_port)
+                self._send_frames, self._receive_frames = port.send, port.receive
             call.fields = self._faults.handle_request(call.op, request.fields, monotonic())
         except ClientError as error:
             call.fail(error)
@@ -332,8 +354,8 @@ class ZmqTransport:
         """Process connection events and handshakes. Return whether a link has changed."""
         if self._authenticator is not None:
             self._authenticator.poll(now, self._connections.next_serial)
-            # A handshake reads the monitor, and may find closed connections there.
-            self._has_client_backlog = True
+        # A handshake reads the monitor, and may find closed connections there. A refusal can consume a notification.
+        self._has_client_backlog = self._has_peer_backlog = True
         self._gossip_port.poll(now)
         return self._peer_port.poll(now)
 
@@ -357,7 +379,7 @@ class ZmqTransport:
 
     def data_descriptors(self) -> list[int]:
         """Return the edge-triggered descriptors that become readable when messages arrive or clients disconnect."""
-        return [int(socket.getsockopt(zmq.FD)) for socket, _ in self._inputs]
+        return [socket.fileno() for socket in (self._client_socket, self._connections.monitor, self._peer_socket)]
 
     def control_descriptors(self) -> list[int]:
         """Return the descriptors of handshakes and connection monitors. Gossip messages never wake the event loop."""

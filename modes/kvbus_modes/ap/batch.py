@@ -2,9 +2,9 @@
 
 A batch has one of three outcomes at any time:
 
-- ``MET``: The nodes that have responded satisfy the quorum.
-- ``PENDING``: The quorum is not satisfied yet, but the outstanding responses may satisfy it.
-- ``FAILED``: The quorum has failed. A strict quorum fails when too few nodes can still respond. A best-effort quorum
+- Met: The nodes that have responded satisfy the quorum.
+- Pending: The quorum is not satisfied yet, but the outstanding responses may satisfy it.
+- Failed: A strict quorum fails when too few nodes can still respond. A best-effort quorum
   fails when it is unmet and all nodes that the batch still waits for are unresponsive.
 
 A response from a node that is no longer awaited is ignored.
@@ -13,7 +13,6 @@ A response from a node that is no longer awaited is ignored.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from enum import Enum
 from math import inf
 
 from kvbus.core.diagnostics.slow_log import SLOW_SECONDS
@@ -37,14 +36,6 @@ MOVING = "a replica is still being moved or rebuilt"
 _NO_COLUMNS = RequestColumns("", "", DEFAULT_OPTIONS)
 
 
-class QuorumState(Enum):
-    """The state of a batch's quorum."""
-
-    MET = "met"
-    PENDING = "wait"
-    FAILED = "short"
-
-
 class Batch:
     """The quorum state that reads, writes and scans have in common."""
 
@@ -61,6 +52,7 @@ class Batch:
         "slow_at",
         "started",
         "unreadable_reason",
+        "was_met",
     )
 
     def __init__(
@@ -77,7 +69,7 @@ class Batch:
         self.answered: NodeMask = 0
         self.awaited: NodeMask = 0
         self.lost: NodeMask = 0
-        self.replied = False
+        self.replied = self.was_met = False
         # The reason why a replica could not be read. It is empty if no replica was unreadable.
         self.unreadable_reason = ""
 
@@ -94,14 +86,18 @@ class Batch:
             "Use a smaller quorum, overwrite the key, or restore the node's data"
         )
 
-    def quorum_state(self, responsive: NodeMask) -> QuorumState:
-        """Evaluate the quorum. ``responsive`` is the mask of the nodes that are expected to respond soon."""
-        self.check_invariants()
-        if self.requirement.met_by(self.answered):
-            return QuorumState.MET
+    def is_met(self) -> bool:
+        """Return whether the responses satisfy the quorum, and keep the result in ``was_met``."""
+        self.was_met = is_met = self.requirement.met_by(self.answered)
+        if is_met:
+            self.check_invariants()
+        return is_met
+
+    def may_be_met(self, responsive: NodeMask) -> bool:
+        """Return whether a quorum that is not met is pending. The ``responsive`` nodes are expected to respond soon."""
         if self.requirement.is_strict:
-            return QuorumState.PENDING if self.requirement.met_by(self.answered | self.awaited) else QuorumState.FAILED
-        return QuorumState.PENDING if self.awaited & responsive else QuorumState.FAILED
+            return self.requirement.met_by(self.answered | self.awaited)
+        return self.awaited & responsive != 0
 
     def check_invariants(self) -> None:
         """Assert that no node is counted twice, and that only the batch's replicas are counted."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import count
+from typing import Final
 
 from kvbus.core.backup.page import Page
 from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES, Keyspace
@@ -68,7 +69,7 @@ class ApExporter:
         self._background_tasks, self._anti_entropy = background_tasks, anti_entropy
         self._numbers = count()
         # The preparations by the name of their background tasks.
-        self.preparations: dict[str, _Preparation] = {}
+        self.preparations: Final[dict[str, _Preparation]] = {}
 
     def exportable(self) -> list[int]:
         """Return the partitions that this node owns, unless it is rebuilding them or taking them over."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 import zlib
 from array import array
 from collections.abc import Iterable
-from itertools import repeat
 
 import mmh3
 
@@ -62,8 +61,25 @@ class Tree:
 
     def add(self, pairs: Iterable[tuple[bytes, bytes]]) -> None:
         """Add pairs of key and record. A key must not be added twice."""
-        records = dict(pairs)
-        replace_records(repeat(self), records, repeat(None), records.values())
+        # Every scan passes through this loop, so it calls no Python function.
+        sums = self.sums
+        for key, record in pairs:
+            bucket = _hash32(key, _BUCKET_SEED) % BUCKETS
+            sums[bucket] = (sums[bucket] + _hash128(key + record)) & _MASK
+            self.keys += 1
+
+    def replace(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
+        """Replace a key's old record, which must be in the tree, with the new one. None stands for no record."""
+        sums, bucket = self.expanded or self.sums, _hash32(key, _BUCKET_SEED) % BUCKETS
+        if old is not None and new is not None:
+            sums[bucket] = (sums[bucket] + _hash128(key + new) - _hash128(key + old)) & _MASK
+            self.overwrites += 1
+        elif new is not None:
+            sums[bucket] = (sums[bucket] + _hash128(key + new)) & _MASK
+            self.keys += 1
+        elif old is not None:
+            sums[bucket] = (sums[bucket] - _hash128(key + old)) & _MASK
+            self.keys -= 1
 
     def add_tree(self, other: Tree) -> None:
         """Add the keys of another tree. A key must not be in both."""
@@ -81,23 +97,3 @@ class Tree:
         return [
             bucket for bucket, (local, other) in enumerate(zip(self.sums, peer_sums, strict=True)) if local != other
         ]
-
-
-def replace_records(
-    trees: Iterable[Tree | None], keys: Iterable[bytes], old: Iterable[bytes | None], new: Iterable[bytes | None]
-) -> None:
-    """Replace each key's old record, which must be in its tree, with the new one. None means no tree or record."""
-    # Every write passes through this loop, so it calls no Python function.
-    for tree, key, before, after in zip(trees, keys, old, new, strict=False):
-        if tree is None:
-            continue
-        sums, bucket = tree.expanded or tree.sums, _hash32(key, _BUCKET_SEED) % BUCKETS
-        if before is not None and after is not None:
-            sums[bucket] = (sums[bucket] + _hash128(key + after) - _hash128(key + before)) & _MASK
-            tree.overwrites += 1
-        elif after is not None:
-            sums[bucket] = (sums[bucket] + _hash128(key + after)) & _MASK
-            tree.keys += 1
-        elif before is not None:
-            sums[bucket] = (sums[bucket] - _hash128(key + before)) & _MASK
-            tree.keys -= 1

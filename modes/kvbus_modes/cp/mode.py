@@ -110,7 +110,7 @@ class CpMode(Mode):
         now, replicas = tick.now, self._replicas
         replicas.wall_ms = tick.wall_ms
         is_routine = (
-            not tick.has_events()
+            (tick.is_routine or not tick.has_events())
             and now < self._sweep_at
             and now < replicas.due_at
             and not replicas.unrecorded_lost_votes

@@ -204,8 +204,8 @@ class CommitLog(EngineState):
         assert self.last_lsn == self.applied_lsn, "each batch is written with the LSN that it was given"
         self._commit_count += 1
         self._queue, self.queued_bytes = [], 0
-        self.record_written(self._end - before)
-        return self._end - before
+        self.record_written(size_bytes := self._end - before)
+        return size_bytes
 
     def append(self, batches: Sequence[tuple[Kind, bytes, object]]) -> None:
         """Append a record with the kind and payload of each batch in a single write. They receive the next LSNs.

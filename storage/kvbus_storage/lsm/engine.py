@@ -160,8 +160,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
         """Return the records at ``keys`` in order, with None for each missing key."""
         if not self._log.running:
             self._log.raise_not_running()
-        memtables = self._memtables
-        records = memtables.multi_get(keys)
+        records = self._memtables.multi_get(keys)
         if None in records:
             if records.count(None) == len(keys):
                 return self._get_flushed(keys)
@@ -169,7 +168,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
             older = self._get_flushed([keys[index] for index in misses])
             for index, record in zip(misses, older, strict=True):
                 records[index] = record
-        return [None if record is TOMBSTONE else record for record in records] if memtables.has_tombstones else records
+        return [None if record is TOMBSTONE else record for record in records] if TOMBSTONE in records else records
 
     def explain(self, key: bytes) -> ReadPath:
         """Return the path that a read of ``key`` would currently take."""
@@ -240,6 +239,11 @@ class LsmEngine(LoggedEngine[CommitLog]):
     def end_sync(self) -> None:
         """Collect the result of the fsync that has ended."""
         self._log.sync_queue.finish_first()
+
+    @property
+    def log_state(self) -> CommitLog:
+        """The commit log, whose durable LSN and rollback the node reads before every step."""
+        return self._log
 
     def take_rollback(self) -> Rollback | None:
         """Return the rollback caused by the first failed append since the previous call, or None."""

@@ -67,13 +67,6 @@ class Memtables:
         return self.frozen_bytes + (self.flushed.memory_bytes if self.flushed is not None else 0)
 
     @property
-    def has_tombstones(self) -> bool:
-        """Whether the active memtable or a frozen one may contain a tombstone."""
-        if not self.frozen:
-            return self.active.tombstones > 0
-        return self.active.tombstones > 0 or any(each.memtable.tombstones for each in self.frozen)
-
-    @property
     def data_bytes(self) -> int:
         """The total size of the unflushed keys and records."""
         return self.active.data_bytes + sum(each.memtable.data_bytes for each in self.frozen)

@@ -128,7 +128,7 @@ def test_hanging_lookup_blocks_no_link_and_the_new_address_is_found(nodes: Nodes
         dead_until = monotonic() + 5.0
         while monotonic() < dead_until:
             nodes["n1"].frames.clear()
-            assert nodes["n2"].transport.send_peer(NodeIndex(0), [b"served"])
+            assert nodes["n2"].transport.send_peers({NodeIndex(0): [b"served"]})
             until(nodes, lambda: nodes["n1"].frames == [b"served"], seconds=1.0)
         assert not any(node.downs for node in nodes.values())
         hosts.addresses["n3.test"] = ["127.0.0.2"]

@@ -26,7 +26,7 @@ def test_peer_bytes_per_tick_are_bounded_and_later_ticks_read_the_rest() -> None
             for transport in (sender, receiver):
                 transport.poll(monotonic())
             sender.receive(Tick(monotonic(), 0))
-            while sent < 40 and sender.send_peer(NodeIndex(1), [b"\x10" + bytes(100 * _KIB)]):
+            while sent < 40 and sender.send_peers({NodeIndex(1): [b"\x10" + bytes(100 * _KIB)]}):
                 sent += 1
             sleep(0.2 if sent == 40 and not sizes else 0.002)
             receiver.receive(tick := Tick(monotonic(), 0))

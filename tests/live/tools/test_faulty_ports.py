@@ -72,7 +72,7 @@ class End:
         self.frames += [(NAMES[peer], frame) for peer, frame in tick.frames]
 
     def send(self, to: str, frame: bytes) -> bool:
-        return self.transport.send_peer(NodeIndex(NAMES.index(to)), [frame])
+        return self.transport.send_peers({NodeIndex(NAMES.index(to)): [frame]})
 
 
 Ends = dict[str, End]

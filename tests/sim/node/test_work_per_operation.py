@@ -85,6 +85,31 @@ def test_lone_operation_makes_few_calls_and_visits_no_idle_component(op, max_cal
     assert [path for path in calls if any(part in path for part in idle)] == []
 
 
+def test_coordinator_has_no_step_for_its_fsync_unless_that_can_meet_the_quorum():
+    world = settled_world(3, repair_seconds=600, run_seconds=3)
+    node, client, ticks = world.processes["n1"].node, world.client("n1"), []
+    client.put(b"key", b"value")
+    world.timeline.run(0.1)
+    step = node.step
+    node.step = lambda tick, out: (ticks.append(tick.replace()), step(tick, out))
+
+    def steps_for_fsyncs(w):
+        ticks.clear()
+        for _ in range(10):
+            client.put(b"key", b"value", w=w)
+            world.timeline.run(0.01)
+        return sum(tick.persisted is not None and not (tick.frames or tick.has_events()) for tick in ticks)
+
+    assert steps_for_fsyncs(w=2) < 5 < steps_for_fsyncs(w=1)
+
+
+def test_node_with_a_third_party_mode_reuses_no_tick():
+    node = settled_world(3).processes["n1"].node
+    node.modes["other"] = node.modes["ap"]
+    node._update_routes()
+    assert node.ticks.next(1.0, 1000) is not node.ticks.next(2.0, 2000)
+
+
 def test_idle_mode_is_skipped_and_keeps_its_timer():
     keyspaces = {"default": Keyspace(name="default", n=3, r=2, w=2), "cp": Keyspace(name="cp", mode="cp", n=3)}
     world = settled_world(3, keyspaces=keyspaces, repair_seconds=600, run_seconds=3)

@@ -12,7 +12,7 @@ from kvbus.core.locator import Located
 from kvbus.core.quorum import ReplicaSet, Requirement
 from kvbus.core.request import DEFAULT_OPTIONS, RequestColumns
 from kvbus.core.types import BatchId, NodeIndex
-from kvbus_modes.ap.batch import LINGER_SECONDS, Batch, QuorumState
+from kvbus_modes.ap.batch import LINGER_SECONDS, Batch
 from kvbus_modes.ap.coordinator.reads import ReadBatch
 
 NODES = tuple(NodeIndex(i) for i in range(3))
@@ -44,13 +44,13 @@ def test_quorum_state_follows_from_received_and_pending_responses(
         assert tally.answered.bit_count() + tally.awaited.bit_count() + tally.lost.bit_count() == 3
     answers = sum(first.values())
     if answers >= count:
-        expected = QuorumState.MET
+        expected = "met"
     elif is_strict:
-        expected = QuorumState.PENDING if answers + 3 - len(first) >= count else QuorumState.FAILED
+        expected = "pending" if answers + 3 - len(first) >= count else "failed"
     else:
         waiting = [node for node in range(3) if node not in first and responsive >> node & 1]
-        expected = QuorumState.PENDING if waiting else QuorumState.FAILED
-    assert tally.quorum_state(responsive) is expected
+        expected = "pending" if waiting else "failed"
+    assert ("met" if tally.is_met() else "pending" if tally.may_be_met(responsive) else "failed") == expected
 
 
 def test_releasing_a_batch_cancels_one_expected_response_per_peer() -> None:
@@ -98,4 +98,4 @@ def test_a_quorum_is_not_evaluated_if_a_node_counts_twice_or_is_no_replica(answe
     tally = batch(2, is_strict=True, awaited=0b011)
     tally.answered, tally.lost = answered, lost
     with pytest.raises(AssertionError):
-        tally.quorum_state(0b111)
+        tally.check_invariants()

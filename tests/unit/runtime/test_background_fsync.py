@@ -9,6 +9,7 @@ import pytest
 
 from kvbus.core.metrics import Metrics
 from kvbus.core.pacing import Pacer
+from kvbus.core.tick import TickSource
 from kvbus.runtime.disk import os_disk
 from kvbus.runtime.disk.sync_thread import SyncThread
 from kvbus.runtime.driver import Driver
@@ -33,6 +34,7 @@ class WritingNode:
     def __init__(self, engine):
         self.modes, self.engine, self.persisted, self.errors = {}, engine, 0, []
         self.changed, self.pacer, self.metrics = asyncio.Event(), Pacer(), Metrics()
+        self.ticks = TickSource(may_reuse=True)
 
     def step(self, tick, out):
         for job in tick.jobs:

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import cast
 
 from kvbus.core.metrics import Metrics
-from kvbus.core.tick import Tick
+from kvbus.core.tick import Tick, TickSource
 from kvbus.node.machine import Node
 from kvbus.ports.engine import Engine
 from kvbus.runtime.disk.sync_thread import SyncThread
@@ -74,7 +74,7 @@ def readable() -> Iterator[int]:
 async def _rounds_between_turns(transport: EndlessTransport) -> list[int]:
     """Run the driver for some loop iterations and return the number of rounds that it made in each."""
     driver = Driver(
-        cast("Node", SimpleNamespace(modes={}, metrics=Metrics())),
+        cast("Node", SimpleNamespace(modes={}, metrics=Metrics(), ticks=TickSource(may_reuse=True))),
         cast("ZmqTransport", transport),
         cast("Engine", IdleEngine()),
         SyncThread(),

@@ -43,7 +43,9 @@ def open_port(name, known, router, **hello):
 
 def offer_at(port):
     tick = Tick(0.0, 0)
-    port.receive(tick, bool(port._router.inbox))
+    if port._router.inbox:
+        port.receive(tick.frames)
+    port.report_events(tick)
     assert not tick.frames
     return tick.offered_document
 
@@ -73,5 +75,5 @@ def test_a_node_that_announces_no_fragments_leaves_their_frame_kind_to_a_mode(mo
     port = open_port("n1", topology("n1", "n2"), router, features=())
     port.sockets[1] = Mock()
     router.inbox += [b"routing id", replace(OWN, name="n2").encode(), b"routing id", b"\x38 request"]
-    port.receive(tick, True)
+    port.receive(tick.frames)
     assert tick.frames == [(1, b"\x38 request")]

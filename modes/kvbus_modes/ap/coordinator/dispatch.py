@@ -75,7 +75,7 @@ class Coordinator:
         self._me, self._links, self._topology = context.me, links, topology
         self._limits, self._metrics = context.limits, context.metrics
         self._keyspaces = keyspaces
-        self._ownership, self._new_batch_id = local.ownership, new_batch_id
+        self._ownership = local.ownership
         self._locators = {name: Locator(topology, keyspace) for name, keyspace in keyspaces.items()}
         # The quorums of requests without options, by keyspace, replica set and whether they are for reads. They are
         # valid in the topology ``_quorum_epoch`` while all replicas respond.
@@ -117,10 +117,9 @@ class Coordinator:
         del self._locators[keyspace.name]
         self._request_parser.drop(keyspace.name)
 
-    @property
-    def has_batches_in_flight(self) -> bool:
-        """Whether any operation is waiting for another node or for the disk."""
-        return bool(self.writes.in_flight or self.reads.in_flight or self.scans.in_flight or self.forwarder.in_flight)
+    def batches_in_flight(self) -> Sequence[Mapping[BatchId, object]]:
+        """Return the live tables of the batches that are waiting for another node or for the disk."""
+        return self.writes.in_flight, self.reads.in_flight, self.scans.in_flight, self.forwarder.in_flight
 
     def start_queued(self, now: float, wall_ms: int, out: Effects) -> None:
         """Send the queued requests of this tick's reads and scans to the replicas."""
@@ -169,10 +168,14 @@ class Coordinator:
         if keyspace.typed and columns.kind == "touch":
             columns.values = [TOUCH] * len(columns.keys)
             is_read = False
+        usual_nodes = self._links.healthy(now) if columns.options is DEFAULT_OPTIONS else 0
         for part in self._locators[columns.keyspace].locate(columns):
-            if (routed := self._route(part, keyspace, is_read, now, out)) is None:
-                continue
-            located, quorum = routed
+            located, replicas = part, part.replicas
+            quorum = self._default_quorums.get((columns.keyspace, replicas.mask, is_read))
+            if quorum is None or replicas.mask & ~usual_nodes or replicas.epoch != self._quorum_epoch:
+                if (routed := self._route(part, keyspace, is_read, now, out)) is None:
+                    continue
+                located, quorum = routed
             if is_read:
                 self.reads.start(located, keyspace, quorum, now, wall_ms, out)
             elif located.replicas.mask >> self._me & 1:
@@ -189,14 +192,12 @@ class Coordinator:
         """Return the operations with any fallback nodes, and their quorum. If it cannot be met, fail the operations."""
         replicas, columns, _ = located
         links, name = self._links, (columns.keyspace, replicas.mask, is_read)
+        if replicas.epoch != self._quorum_epoch:
+            self._default_quorums, self._quorum_epoch = {}, replicas.epoch
+        is_usual = columns.options is DEFAULT_OPTIONS and not replicas.mask & ~links.healthy(now)
         # A write is sent only to writable replicas, so only these can satisfy a strict quorum.
         alive = links.reachable() if is_read else links.writable()
         responsive = links.readable(now) if is_read else links.responsive(now)
-        if replicas.epoch != self._quorum_epoch:
-            self._default_quorums, self._quorum_epoch = {}, replicas.epoch
-        is_usual = columns.options is DEFAULT_OPTIONS and not replicas.mask & ~(alive & responsive)
-        if is_usual and name in self._default_quorums:
-            return located, self._default_quorums[name]
         try:
             quorum = self._resolve_quorum(is_read, columns.options, keyspace, replicas)
         except ClientError as error:

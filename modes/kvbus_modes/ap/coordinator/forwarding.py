@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import cast
+from typing import Final, cast
 
 from kvbus.core.diagnostics.slow_log import SLOW_SECONDS
 from kvbus.core.operations import options_for
@@ -60,7 +60,7 @@ class Forwarder:
         self._links, self._deadline_timer, self._replies = env.links, env.deadline_timer, env.replies
         self._new_batch_id = env.new_batch_id
         self._topology = topology
-        self.in_flight: dict[BatchId, ForwardedBatch] = {}
+        self.in_flight: Final[dict[BatchId, ForwardedBatch]] = {}
         self._rotation = 0
 
     def start(

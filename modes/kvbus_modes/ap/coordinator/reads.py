@@ -15,8 +15,9 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import Final
 
-from kvbus.core.columns import pack_column
+from kvbus.core.columns import pack_full_column
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.locator import Located
 from kvbus.core.quorum import Requirement
@@ -32,7 +33,7 @@ from kvbus.errors import (
     TooManySiblings,
 )
 from kvbus.wire.peer_frames import pack_head
-from kvbus_modes.ap.batch import MOVING, PEER_UNREADABLE, Batch, QuorumState
+from kvbus_modes.ap.batch import MOVING, PEER_UNREADABLE, Batch
 from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData
 from kvbus_modes.ap.coordinator.replies import note_ttls
 from kvbus_modes.ap.coordinator.sloppy_quorum import includes_owner, no_owner_error
@@ -162,7 +163,7 @@ class ReadCoordinator:
         self._on_touch_read = on_touch_read
         self._new_batch_id = env.new_batch_id
         self._me = env.links.me
-        self.in_flight: dict[BatchId, ReadBatch] = {}
+        self.in_flight: Final[dict[BatchId, ReadBatch]] = {}
         # Batches that have not been sent to any replica yet. They are not in ``in_flight``.
         self.queue: deque[ReadBatch] = deque()
         self._rotation = 0
@@ -281,8 +282,10 @@ class ReadCoordinator:
         batch.lost = batch.replicas.mask & ~self._links.reachable()
         self.in_flight[batch.id] = batch
         self._deadline_timer.wake_by(batch.deadline)
-        while batch.unqueried and not batch.requirement.met_by(batch.awaited | batch.answered):
+        while batch.unqueried:
             self._query_next(batch, now, wall_ms, out)
+            if batch.requirement.met_by(batch.awaited | batch.answered):
+                break
         self._check_quorum(batch, now, wall_ms, out)
 
     def _query_next(self, batch: ReadBatch, now: float, wall_ms: int, out: Effects) -> None:
@@ -293,7 +296,7 @@ class ReadCoordinator:
             batch.sent_at[node] = now
             flags = EXPLAIN if batch.columns.options.explain else 0
             head = pack_head(READ, space=batch.keyspace.space, batch=batch.id, epoch=batch.replicas.epoch, flags=flags)
-            out.send_peer(node, head + pack_column(batch.keys))
+            out.send_peer(node, head + pack_full_column(batch.keys))
             self._links.sent(node, now)
             # If the local replica is waiting for an fsync, use its hedging delay, which is shorter than a peer's.
             self._schedule_hedge(batch, node if batch.unsynced is None else self._me, now)
@@ -343,11 +346,10 @@ class ReadCoordinator:
 
     def _check_quorum(self, batch: ReadBatch, now: float, wall_ms: int, out: Effects) -> None:
         if not batch.replied:
-            state = batch.quorum_state(self._links.readable(now))
-            if state is QuorumState.MET:
+            if batch.is_met():
                 if batch.unsynced is None or not batch.lacks_local_versions():
                     self._complete(batch, now, wall_ms, out)
-            elif state is QuorumState.FAILED:
+            elif not batch.may_be_met(self._links.readable(now)):
                 if batch.unqueried:
                     self._query_next(batch, now, wall_ms, out)
                     self._check_quorum(batch, now, wall_ms, out)
@@ -377,13 +379,15 @@ class ReadCoordinator:
 
     def _complete(self, batch: ReadBatch, now: float, wall_ms: int, out: Effects) -> None:
         batch.replied = True
-        try:
-            records = batch.merged()
-        except ValueError as error:
-            self._replies.fail(batch.columns, TooManySiblings(str(error)), out)
-            return
-        if [*batch.responses.values()].count(records) < len(batch.responses):
-            self._repair_stale(batch, records, out)
+        records, *others = batch.responses.values()
+        if not others or others.count(records) < len(others):
+            try:
+                records = batch.merged()
+            except ValueError as error:
+                self._replies.fail(batch.columns, TooManySiblings(str(error)), out)
+                return
+            if others:
+                self._repair_stale(batch, records, out)
         if len(records) < len(batch.keys):
             # If a truncated response is far below the size limit, the replica stopped because the next record is large.
             # In that case the next key is read again in a new batch instead of failing.

@@ -44,8 +44,7 @@ class Replies:
 
     def finish(self, call: Call, out: Effects) -> None:
         """Send a call's reply to the client, or to the peer that forwarded it."""
-        origin = call.origin
-        if isinstance(origin, ClientOrigin):
+        if isinstance(origin := call.origin, ClientOrigin):
             out.replies.append(call)
             return
         head = pack_head(FORWARD_ANSWER, space=0, batch=origin.batch, epoch=self._topology.epoch)
@@ -65,7 +64,8 @@ class Replies:
         calls = columns.calls
         count = len(calls)
         self.pending -= count
-        if self.mark(batch, keyspace, now):
+        needs_marks = not batch.was_met or batch.requirement.is_strict or columns.options.receipt
+        if needs_marks and self.mark(batch, keyspace, now):
             self._metrics.degraded_total += count
         if count and (call := calls[0]) is calls[-1] and len(call.tokens) == count and not call.is_divided:
             # The batch is exactly one call that arrived in one frame, so the batch's results are already in reply

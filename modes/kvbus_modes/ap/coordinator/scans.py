@@ -20,6 +20,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from struct import error as struct_error
 from struct import unpack_from
+from typing import Final
 
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES, Keyspace, partition_of_key
 from kvbus.core.quorum import ReplicaSet, Requirement
@@ -37,7 +38,7 @@ from kvbus.errors import (
     TooManySiblings,
 )
 from kvbus.wire.peer_frames import pack_head
-from kvbus_modes.ap.batch import MOVING, PEER_UNREADABLE, REBUILDING, Batch, QuorumState
+from kvbus_modes.ap.batch import MOVING, PEER_UNREADABLE, REBUILDING, Batch
 from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData
 from kvbus_modes.ap.frames import MAX_SCAN_PARTITIONS, REVERSE, SCAN, scan_payload
 from kvbus_modes.ap.replica.ranges import ANSWER_WORK, UNREADABLE_SCAN, ScanResult, collect, partitions_of
@@ -127,7 +128,7 @@ class ScanCoordinator:
         self._reply_bytes = reply_bytes
         self._new_batch_id = env.new_batch_id
         self._me = env.links.me
-        self.in_flight: dict[BatchId, ScanBatch] = {}
+        self.in_flight: Final[dict[BatchId, ScanBatch]] = {}
         # The batches in ``in_flight`` that are waiting to start their next run, in FIFO order.
         self.queue: deque[ScanBatch] = deque()
         self._work = 0
@@ -324,18 +325,15 @@ class ScanCoordinator:
     def _check_quorum(self, batch: ScanBatch, now: float, wall_ms: int, out: Effects) -> None:
         """Evaluate the current run's quorum, and then wait, query another replica, retry, fail or finish the run."""
         while not batch.replied:
-            state = batch.quorum_state(self._links.readable(now))
-            if state is QuorumState.PENDING:
+            if batch.is_met():
+                self._finish_run(batch, now, wall_ms, out)
+            elif batch.may_be_met(self._links.readable(now)):
                 if batch.unqueried:
                     self._deadline_timer.wake_by(batch.hedge_at)
                 return
-            if state is QuorumState.FAILED and batch.unqueried:
+            elif batch.unqueried:
                 self._query_next(batch, now, wall_ms, out)
-            elif (
-                state is QuorumState.FAILED
-                and batch.unreadable_reason == MOVING
-                and batch.replicas.epoch < self._topology.epoch
-            ):
+            elif batch.unreadable_reason == MOVING and batch.replicas.epoch < self._topology.epoch:
                 # The topology has changed. Every owner may have rejected the run because one of the run's partitions
                 # has moved away from that owner. Retry the run under the new topology.
                 batch.release(self._links)
@@ -343,7 +341,7 @@ class ScanCoordinator:
                 self._enqueue(batch)
                 out.wake(now)
                 return
-            elif state is QuorumState.FAILED and (not batch.responses or batch.requirement.is_strict):
+            elif not batch.responses or batch.requirement.is_strict:
                 timeout = RequestTimeout("too few replicas answered", details={"cause": "replicas"})
                 self._fail(batch, batch.too_few_replicas_error() if batch.unreadable_reason else timeout, out)
             else:

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from math import ceil
+from typing import Final
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.locator import Located
@@ -23,7 +24,6 @@ from kvbus.core.types import BatchId, NodeIndex, NodeMask
 from kvbus.errors import Corrupt, CorruptionError, ReadOnly, RequestTimeout
 from kvbus.store.disk_reserve import WriteKind
 from kvbus.wire.peer_frames import pack_head
-from kvbus_modes.ap.batch import QuorumState
 from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData
 from kvbus_modes.ap.coordinator.plain_rules import PlainRules, blind_deletes
 from kvbus_modes.ap.coordinator.touches import TouchRules
@@ -75,9 +75,8 @@ class ContestedKeys:
 
     def remove(self, keys: Iterable[bytes]) -> None:
         """Unmark ``keys``, because all replicas have the same versions of them."""
-        if self.keys:
-            for key in keys:
-                self.keys.pop(key, None)
+        for key in keys:
+            self.keys.pop(key, None)
 
 
 class WriteCoordinator:
@@ -112,7 +111,7 @@ class WriteCoordinator:
         self._me = env.links.me
         self._my_bit = 1 << self._me
         self._contested_keys = ContestedKeys()
-        self.in_flight: dict[BatchId, WriteBatch] = {}
+        self.in_flight: Final[dict[BatchId, WriteBatch]] = {}
 
     def start(
         self, located: Located, keyspace: Keyspace, requirement: Requirement, now: float, wall_ms: int, out: Effects
@@ -264,6 +263,8 @@ class WriteCoordinator:
             self._check_quorums(batch, now, out)
         else:
             self._replica.when_durable(lsn, partial(self._on_local_durable, batch))
+            if batch.awaited & peers & self._links.responsive(now) and not requirement.met_by(self._my_bit):
+                out.unhurried_lsn = lsn
 
     def _send(self, batch: WriteBatch, flags: int, body: bytes, now: float, out: Effects) -> None:
         replicas, space, links = batch.replicas, batch.keyspace.space, self._links
@@ -279,8 +280,7 @@ class WriteCoordinator:
         for node in replicas.nodes:
             if peers >> node & 1:
                 out.send_peer(node, relayed if relays and relays >> node & 1 else frame)
-                links.sent(node, now, len(frame), batch.id)
-                links.expect_durable(node, now)
+                links.sent_write(node, now, len(frame), batch.id)
 
     def on_ack(
         self,
@@ -384,12 +384,10 @@ class WriteCoordinator:
             self._deadline_timer.wake_by(batch.deadline)
 
     def _check_quorum(self, batch: WriteBatch, now: float, out: Effects) -> None:
-        responsive = self._links.responsive(now)
-        state = batch.quorum_state(responsive)
-        if state is QuorumState.MET:
-            if not self._possibly_newer_nodes(batch) & responsive:
+        if batch.is_met():
+            if not ((newer := self._possibly_newer_nodes(batch)) and newer & self._links.responsive(now)):
                 self._complete(batch, now, out)
-        elif state is QuorumState.FAILED:
+        elif not batch.may_be_met(self._links.responsive(now)):
             self._quorum_missed(batch, "too few replicas acknowledged", now, out)
 
     def _possibly_newer_nodes(self, batch: WriteBatch) -> NodeMask:
@@ -436,7 +434,9 @@ class WriteCoordinator:
         batch.replied = True
         if batch.extra_siblings:
             self._repeat(batch, now, out)
-        elif not (batch.awaited & ~self._my_bit or batch.lost or batch.versions.is_repeat):
+        elif self._contested_keys.keys and not (
+            batch.awaited & ~self._my_bit or batch.lost or batch.versions.is_repeat
+        ):
             self._contested_keys.remove(batch.versions.located.engine_keys)
         self._replies.settle(batch, batch.versions.tokens, None, batch.keyspace, now, out)
 

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Container, Generator
 from functools import partial
 from math import inf
-from typing import NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from kvbus.core.flow_control.storage_budget import POLL_SECONDS
 from kvbus.core.links import Links
@@ -131,7 +131,7 @@ class BackgroundTasks:
         self._links = links
         self._topology = topology
         self._new_batch_id = new_batch_id
-        self.ready: deque[_Task] = deque()
+        self.ready: Final[deque[_Task]] = deque()
         self._pacer = pacer
         self._next_slice_at = dict.fromkeys(WorkKind, 0.0)
         self._remote_bytes_s = remote_bytes_s
@@ -142,7 +142,7 @@ class BackgroundTasks:
         # Log events that tasks have added. The step passes them to the node's log.
         self.traces: list[tuple[str, dict[str, object]]] = []
         # The tasks that are waiting for a response, by request ID.
-        self.in_flight: dict[BatchId, _Task] = {}
+        self.in_flight: Final[dict[BatchId, _Task]] = {}
 
     def start(
         self, name: str, peer: NodeIndex, work: Work, out: Effects, *, kind: WorkKind, request_id: int | None = None
@@ -222,12 +222,12 @@ class BackgroundTasks:
 
     def on_links_lost(self, peers: Container[NodeIndex]) -> None:
         """Cancel the tasks that involve ``peers``. The work is restarted when they reconnect."""
-        self.ready = deque(task for task in self.ready if task.peer not in peers)
-        self.in_flight = {
-            batch: task
-            for batch, task in self.in_flight.items()
-            if task.peer not in peers and task.awaited_peer not in peers
-        }
+        remaining = [task for task in self.ready if task.peer not in peers]
+        self.ready.clear()
+        self.ready.extend(remaining)
+        for batch, task in list(self.in_flight.items()):
+            if task.peer in peers or task.awaited_peer in peers:
+                del self.in_flight[batch]
 
     def cancel_timed_out(self, now: float, out: Effects) -> set[NodeIndex]:
         """Cancel the tasks whose request has timed out, and return the peers that did not respond.

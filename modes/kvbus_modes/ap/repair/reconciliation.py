@@ -28,7 +28,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
-from itertools import repeat
 from typing import TypeAlias
 
 from kvbus.core.columns import pack_full_column
@@ -38,7 +37,7 @@ from kvbus.core.types import NodeIndex
 from kvbus.errors import PeerProtocolError
 from kvbus.ports.mode import ModeContext
 from kvbus_modes.ap.frames import fitting_prefix
-from kvbus_modes.ap.merkle import BUCKETS, Tree, bucket_of, fingerprint, replace_records
+from kvbus_modes.ap.merkle import BUCKETS, Tree, bucket_of, fingerprint
 from kvbus_modes.ap.repair import anti_entropy_frames as frames
 from kvbus_modes.ap.repair.anti_entropy_frames import KeyRange, KeysRequest, SumsRequest
 from kvbus_modes.ap.repair.background import PeerCannotServe, PeerCorrupt, PeerRequest, Work
@@ -334,7 +333,8 @@ class Reconciler:
         """Return a copy of the partition's tree whose buckets leave out the excluded keys."""
         tree = yield from self._trees.tree(request.prefix)
         copy, records = Tree(tree.sums[:]), self._replica.multi_get(request.excluded)
-        replace_records(repeat(copy), request.excluded, records, repeat(None))
+        for key, record in zip(request.excluded, records, strict=False):
+            copy.replace(key, record, None)
         copy.keys = tree.keys
         return copy
 

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import compress
 from math import inf
-from typing import ClassVar, TypeAlias
+from typing import ClassVar, Final, TypeAlias
 
 from kvbus.core.columns import pack_full_column
 from kvbus.core.keyspace import ENGINE_HEAD_BYTES, partition_of_key
@@ -179,7 +179,7 @@ class TwoRounds(ABC):
         self._last_request_at: dict[NodeIndex, float] = {}
         self._delivery_tracker = DeliveryTracker(background_tasks, anti_entropy.any_space, f"{self._KIND} delivery")
         # The keys that all members agreed to in both rounds, with the members that may hold them.
-        self.decisions: list[tuple[Fingerprints, _Voters]] = []
+        self.decisions: Final[list[tuple[Fingerprints, _Voters]]] = []
         # ``_awaited`` holds the members whose responses are awaited, and ``_blocking_members`` holds the members that
         # blocked the last round.
         self._awaited: NodeMask = 0

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping, Sequence
 from functools import reduce
+from typing import Final
 
 from kvbus.core.columns import pack_column
 from kvbus.core.keyspace import partition_of_key
@@ -136,9 +137,9 @@ class CorruptionRepairer:
         self._topology = topology
         self._new_batch_id = new_batch_id
         self._me = links.me
-        self.in_flight: dict[BatchId, Repair] = {}
+        self.in_flight: Final[dict[BatchId, Repair]] = {}
         # The keys queued for background repair. The value is true if the key is being overwritten.
-        self.queued: dict[bytes, bool] = {}
+        self.queued: Final[dict[bytes, bool]] = {}
         self._background_repair: Repair | None = None
 
     def after_read(self, keys: Sequence[bytes], records: Sequence[bytes | None]) -> None:

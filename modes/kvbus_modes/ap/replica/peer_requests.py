@@ -6,8 +6,8 @@ from functools import partial
 
 from kvbus.core.columns import pack_column
 from kvbus.core.flow_control.storage_budget import StorageBudget
-from kvbus.core.metrics import Metrics
 from kvbus.core.tick import Effects
+from kvbus.core.topology import Topology
 from kvbus.core.types import Lsn, NodeIndex
 from kvbus.errors import CorruptionError, PeerProtocolError, ReadOnly
 from kvbus.wire.cbor import dumps
@@ -32,15 +32,14 @@ class PeerRequestHandler:
         replica: Replica,
         corruption_repairer: CorruptionRepairer,
         relays: Relays,
-        metrics: Metrics,
+        topology: Topology,
         ownership: Ownership,
         throttle: StorageBudget,
     ) -> None:
         self._relays = relays
         self._replica = replica
         self._corruption_repairer = corruption_repairer
-        self._metrics = metrics
-        self._ownership = ownership
+        self._topology, self._ownership = topology, ownership
         self._throttle = throttle
 
     def handle_write(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
@@ -112,7 +111,9 @@ class PeerRequestHandler:
         if self._replica.is_rebuilding:
             flags |= frames.MOVES
         response = (
-            self._head(frames.READ_ANSWER, head.batch, flags) + pack_column(frames.fitting_prefix(records)) + path
+            pack_head(frames.READ_ANSWER, space=0, batch=head.batch, epoch=self._topology.epoch, flags=flags)
+            + pack_column(frames.fitting_prefix(records))
+            + path
         )
         # A READ without keys is a probe. It waits for all writes, so that its response shows that the disk works.
         self._respond(
@@ -134,7 +135,9 @@ class PeerRequestHandler:
             self._replica.report_corruption(error, out)
             result = UNREADABLE_SCAN
         flags = frames.EXHAUSTED if result.exhausted else frames.MOVES if is_moving else 0
-        response = self._head(frames.SCAN_ANSWER, head.batch, flags) + frames.write_payload(result.keys, result.records)
+        response = pack_head(
+            frames.SCAN_ANSWER, space=0, batch=head.batch, epoch=self._topology.epoch, flags=flags
+        ) + frames.write_payload(result.keys, result.records)
         self._respond(peer, response, self._replica.unsynced_keys.lsn_for_range(start, end, prefix), out)
 
     def _respond(self, peer: NodeIndex, response: bytes, unsynced: Lsn | None, out: Effects) -> None:
@@ -157,7 +160,10 @@ class PeerRequestHandler:
         transfer_bytes: int = 0,
     ) -> None:
         if durable and not (rejected or extra_siblings):
-            ack = self._head(frames.WRITE_ACK, batch, flags) + frames.NO_FAILURES
+            ack = (
+                pack_head(frames.WRITE_ACK, space=0, batch=batch, epoch=self._topology.epoch, flags=flags)
+                + frames.NO_FAILURES
+            )
             if transfer_bytes:
                 self._throttle.acknowledge(peer, ack, transfer_bytes, now, out)
             else:
@@ -168,10 +174,9 @@ class PeerRequestHandler:
         flags = (flags if durable else 0) | (frames.KEPT if extra_siblings else 0)
         if extra_siblings:
             response += frames.write_payload(list(extra_siblings), list(extra_siblings.values()))
-        out.send_peer(peer, self._head(frames.WRITE_ACK, batch, flags) + response)
-
-    def _head(self, kind: int, batch: int, flags: int = 0) -> bytes:
-        return pack_head(kind, space=0, batch=batch, epoch=self._ownership.epoch, flags=flags)
+        out.send_peer(
+            peer, pack_head(frames.WRITE_ACK, space=0, batch=batch, epoch=self._topology.epoch, flags=flags) + response
+        )
 
 
 def _reported(extra_siblings: ExtraSiblings, flags: int) -> ExtraSiblings:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import repeat
 from typing import TypeAlias
 
 from kvbus.core.change_log import ChangeLog
@@ -23,13 +22,13 @@ from kvbus.store.sorted_load import Loader, SortedLoad
 from kvbus.store.time_index import TimeIndex
 from kvbus_modes.ap.batch import REBUILDING
 from kvbus_modes.ap.frames import NO_DIGEST, UNREADABLE, write_digest, write_payload
-from kvbus_modes.ap.merkle import Tree, replace_records
+from kvbus_modes.ap.merkle import Tree
 from kvbus_modes.ap.replica.tree_changes import ChangeTracker
 from kvbus_modes.ap.replica.unsynced_keys import UnsyncedKeys
-from kvbus_modes.ap.versions.expiry import RECORD_TIMES, frees_space, is_deleted
+from kvbus_modes.ap.versions.expiry import RECORD_TIMES, frees_space, is_deleted, may_die
 from kvbus_modes.ap.versions.incoming import accept, check_all
 from kvbus_modes.ap.versions.overwrites import MANY, can_replace
-from kvbus_modes.ap.versions.pruning import SHORT_CONTEXTS, context_length_field, keys_to_prune
+from kvbus_modes.ap.versions.pruning import keys_to_prune, may_be_prunable
 from kvbus_modes.ap.versions.removals import note_removed, note_stored
 from kvbus_modes.ap.versions.siblings import LOGICAL_BITS, EpochLease, merge
 
@@ -142,7 +141,8 @@ class Replica:
         self.unsynced_keys.add(lsn, keys)
         if self.empty_partitions:
             self.empty_partitions.difference_update([key[:ENGINE_HEAD_BYTES] for key in keys])
-        self.time_index.record_writes(keys, records)
+        if may_die(records):
+            self.time_index.record_writes(keys, records)
         if self._change_log.is_on:
             self._change_log.add(keys)
         return lsn
@@ -316,19 +316,16 @@ class Replica:
     ) -> tuple[Lsn, ExtraSiblings]:
         if self.reserve.is_low and not self.reserve.admit(len(payload), WriteKind.REPLICATED_DATA):
             return self._merge_without_room(keys, records, current, out)
-        if len(records) < MANY and all(map(can_replace, records, current)):
-            note_stored(self._epoch_lease, records, current)
-            return self.store(keys, records, payload, current, out), {}
-        if not any(current) or digest == write_digest(payload, current):
-            check_all(records)
-            note_stored(self._epoch_lease, records, current)
-            return self.store(keys, records, payload, current, out), {}
-        merged = list(map(accept, records, current))
         extra_siblings: ExtraSiblings = {}
-        if merged != records:
-            payload, extra_siblings = write_payload(keys, merged), _extra_siblings(keys, merged, records)
-        note_stored(self._epoch_lease, merged, current)
-        return self.store(keys, merged, payload, current, out), extra_siblings
+        if len(records) >= MANY or not all(map(can_replace, records, current)):
+            if not any(current) or digest == write_digest(payload, current):
+                check_all(records)
+            elif (merged := list(map(accept, records, current))) != records:
+                extra_siblings = _extra_siblings(keys, merged, records)
+                records, payload = merged, write_payload(keys, merged)
+        if self._epoch_lease.purge_marker:
+            note_stored(self._epoch_lease, records, current)
+        return self.store(keys, records, payload, current, out), extra_siblings
 
     def _merge_without_room(
         self, keys: list[bytes], records: list[bytes], current: list[bytes | None], out: Effects
@@ -421,8 +418,8 @@ def _summarize(prunable_actors: int, keys: list[bytes], records: list[bytes]) ->
         raise ValueError("an engine key without a user key")
     check_all(records)
     tree = Tree()
-    replace_records(repeat(tree), keys, repeat(None), records)
-    are_short = SHORT_CONTEXTS.issuperset(map(context_length_field, records))
+    tree.add(zip(keys, records, strict=True))
+    are_short = not may_be_prunable(records, prunable_actors)
     return tree, [] if are_short else keys_to_prune(zip(keys, records, strict=True), prunable_actors)
 
 

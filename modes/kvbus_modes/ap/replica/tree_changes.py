@@ -11,15 +11,14 @@ Invariant: a tree is built by a scan, and holds the stored record of each key th
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import compress, repeat
+from itertools import repeat
 from operator import itemgetter
 
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES
 from kvbus.ports.engine import Pairs
 from kvbus.ports.mode import PRUNABLE_ACTORS
-from kvbus.store.engine_ranges import unzip
-from kvbus_modes.ap.merkle import Tree, replace_records
-from kvbus_modes.ap.versions.pruning import SHORT_CONTEXTS, context_length_field, keys_to_prune
+from kvbus_modes.ap.merkle import Tree
+from kvbus_modes.ap.versions.pruning import keys_to_prune, may_be_prunable
 
 _MIN_HOT_OVERWRITES = 256
 """A partition with no more overwrites than this in one round is not hot, however few keys it has."""
@@ -73,28 +72,28 @@ class ChangeTracker:
 
     def record(self, keys: Sequence[bytes], old: Sequence[bytes | None], new: Sequence[bytes] | None) -> None:
         """Note that the records ``old`` from before a batch were replaced with ``new``, or purged if it is None."""
-        if new and len(keys) > 1 and len(set(keys)) < len(keys):
+        if len(keys) > 1 and new and len(set(keys)) < len(keys):
             old, latest = list(dict(zip(keys, old, strict=True)).values()), dict(zip(keys, new, strict=True))
             keys, new = list(latest), list(latest.values())
-        if new and (self.watched or self.change_lists):
+        if (self.watched or self.change_lists) and new:
             self._list(keys)
-        prefixes = list(map(_prefix_of, keys))
-        changed = dict.fromkeys(prefixes)
-        self.written.update(changed)
         if self.cursors:
-            self.cursors = {prefix: cursor for prefix, cursor in self.cursors.items() if prefix not in changed}
+            for prefix in self.cursors.keys() & map(_prefix_of, keys):
+                del self.cursors[prefix]
+        self.written.update(map(_prefix_of, keys))
         if not self.tracked_trees:
             return
-        tracked_of = self.tracked_trees.get
-        trees: list[Tree | None] = []
-        for key, tracked in zip(keys, map(tracked_of, prefixes), strict=True):
-            trees.append(tracked.tree if tracked is not None and key < tracked.reached else None)
-        replace_records(trees, keys, old, new or repeat(None))
-        for tracked in filter(None, map(tracked_of, changed)):
-            if _MIN_HOT_OVERWRITES < tracked.tree.overwrites > tracked.tree.keys // 2 and tracked.is_complete:
-                self.discard_tree(_prefix_of(tracked.end))
-        if new and not SHORT_CONTEXTS.issuperset(map(context_length_field, new)):
-            self.note_prunable(keys_to_prune(compress(zip(keys, new, strict=True), trees), self.prunable_actors))
+        checks_clocks = new and may_be_prunable(new, self.prunable_actors)
+        for key, before, after in zip(keys, old, new or repeat(None), strict=False):
+            tracked = self.tracked_trees.get(_prefix_of(key))
+            if tracked is None or key >= tracked.reached:
+                continue
+            tree = tracked.tree
+            tree.replace(key, before, after)
+            if tree.overwrites > _MIN_HOT_OVERWRITES and tree.overwrites > tree.keys // 2 and tracked.is_complete:
+                self.discard_tree(_prefix_of(key))
+            if checks_clocks and after:
+                self.note_prunable(keys_to_prune([(key, after)], self.prunable_actors))
 
     def record_load(self, prefix: bytes, loaded: Tree, hidden: Pairs) -> None:
         """Note that a partition has gained the records of the tree ``loaded``, except for the ``hidden`` ones."""
@@ -103,7 +102,8 @@ class ChangeTracker:
         self.cursors.pop(prefix, None)
         if (tracked := self.tracked_trees.get(prefix)) is not None and tracked.is_complete:
             tracked.tree.add_tree(loaded)
-            replace_records(repeat(tracked.tree), *unzip(hidden), repeat(None))
+            for key, record in hidden:
+                tracked.tree.replace(key, record, None)
         else:
             self.discard_tree(prefix)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from math import inf
+from operator import itemgetter
 from struct import Struct
 
 from kvbus.ports.engine import RecordTimes
@@ -26,6 +27,7 @@ from kvbus_modes.ap.versions.siblings import LOGICAL_BITS
 _timestamp, _expiry = Struct("<Q").unpack_from, EXPIRY.unpack_from
 _FLAGS = slice(DOT_END + 8, DOT_END + 9)
 """The flags of the first sibling. If that sibling is a value without a TTL, the record never expires."""
+_flags_of = itemgetter(_FLAGS)
 _LIVE, _DELETED, _EXPIRES = bytes((VALUE,)), bytes((TOMBSTONE,)), bytes((EXPIRING,))
 _TIMESTAMP_IN_SIBLING = ENTRY_BYTES
 
@@ -50,6 +52,11 @@ def dead_since(record: bytes) -> float:
         else:
             latest = max(latest, _timestamp(record, span.begin + _TIMESTAMP_IN_SIBLING)[0] >> LOGICAL_BITS)
     return latest
+
+
+def may_die(records: Iterable[bytes]) -> bool:
+    """Return False if each record begins with a value that has no TTL, so that it never becomes garbage."""
+    return {*map(_flags_of, records)} != {_LIVE}
 
 
 def death_times(records: Sequence[bytes]) -> list[float]:

@@ -42,7 +42,8 @@ def check_all(records: Sequence[bytes]) -> None:
     """
     if len(records) < MANY or not all_simple(records):
         for record in records:
-            check(record)
+            if not can_replace(record, None):
+                check(record)
 
 
 def all_valid(records: Iterable[bytes | None]) -> bool:

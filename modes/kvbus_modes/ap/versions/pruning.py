@@ -16,6 +16,7 @@ Source: RECORD.md, "Pruning".
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import cache
 from operator import eq, itemgetter
 from struct import Struct
 from typing import NamedTuple
@@ -27,10 +28,8 @@ from kvbus_modes.ap.versions.typed import encode_retired_shares, with_merged_sha
 _KEPT_ENTRIES = 2
 """The number of entries of one server that remain after pruning: its watermark and its newest actor."""
 _CONTEXT_HEAD_BYTES = len(VECTOR_OF_ONE)
-context_length_field = itemgetter(slice(ONE_BYTES - 8, ONE_BYTES - 4))
+_context_length_field = itemgetter(slice(ONE_BYTES - 8, ONE_BYTES - 4))
 """Returns the encoded length of a record's first context."""
-SHORT_CONTEXTS = frozenset(size.to_bytes(4, "little") for size in range((_KEPT_ENTRIES + 1) * ENTRY_BYTES))
-"""The values of that field for which no entry can be removed. They let most writes skip :func:`keys_to_prune`."""
 _flags_and_context_bytes = Struct("<31xBI").unpack_from
 _vector_count = Struct("<xI").unpack_from
 
@@ -105,6 +104,16 @@ def _follows(sibling: Sibling, successors: dict[int, int]) -> bool:
     write, and a merge would keep neither.
     """
     return all(actor == sibling.dot[0] or actor in sibling.context.events for actor in successors.items())
+
+
+def may_be_prunable(records: Iterable[bytes], actors: int) -> bool:
+    """Return False if all contexts are too short for :func:`keys_to_prune`, which most writes can then skip."""
+    return not _short_lengths(actors).issuperset(map(_context_length_field, records))
+
+
+@cache
+def _short_lengths(actors: int) -> frozenset[bytes]:
+    return frozenset(size.to_bytes(4, "little") for size in range((actors + _KEPT_ENTRIES) * ENTRY_BYTES))
 
 
 def keys_to_prune(pairs: Iterable[tuple[bytes, bytes]], actors: int) -> list[bytes]:

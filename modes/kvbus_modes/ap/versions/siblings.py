@@ -244,14 +244,13 @@ def read_column(
     """Return the values and the context of each record. An absent record has no values and the empty context."""
     values: list[list[bytes]] = []
     contexts: list[bytes] = []
-    peek, peek_usual = _peek, _peek_usual
     for record in records:
         if record is None:
             values.append([])
             contexts.append(b"")
             continue
         if len(record) >= _USUAL_BYTES:
-            head, last, counter, flags, size, seen_head, seen_last, seen = peek_usual(record)
+            head, last, counter, flags, size, seen_head, seen_last, seen = _peek_usual(record)
             if (
                 seen_last == last
                 and seen == counter - 1
@@ -268,7 +267,7 @@ def read_column(
             values.append(live_values)
             contexts.append(context)
             continue
-        actor, counter, flags, size = peek(record)
+        actor, counter, flags, size = _peek(record)
         begin = ONE_BYTES
         if not flags:
             values.append([record[begin + size :]])
@@ -285,7 +284,8 @@ def read_column(
         ):
             contexts.append(VECTOR_OF_ONE + record[DOT_BEGIN:DOT_END])
         else:
-            contexts.append(joined_vector(record) or _joined(record).to_bytes())
+            vector = with_next(record[begin : begin + size], record[DOT_BEGIN:DOT_END])
+            contexts.append(vector or _joined(record).to_bytes())
     return values, contexts
 
 

@@ -12,23 +12,18 @@ from struct import Struct
 from kvbus_modes.ap.versions.context import ACTOR_BYTES, ENTRY_BYTES, VECTOR_OF_ONE
 
 _HEAD_BYTES = len(VECTOR_OF_ONE)
+_ENTRY = Struct(f"<{ACTOR_BYTES}sQ")
 _count = Struct("<xI").unpack_from
 _counter = Struct("<Q").unpack_from
 _epoch = Struct("<4xQ").unpack_from
 _actor = Struct("<IQ").unpack_from
 
 
-def is_vector(context: bytes) -> bool:
-    """Return whether a canonical, non-empty context has no single dots."""
-    size: int = _HEAD_BYTES + ENTRY_BYTES * _count(context)[0]
-    return len(context) == size
-
-
-def entry_at(context: bytes, actor: bytes) -> int:
-    """Return the offset of the actor's entry in an encoded vector, or -1 if there is none."""
-    at = context.find(actor, _HEAD_BYTES)
+def entry_at(context: bytes, prefix: bytes) -> int:
+    """Return the offset of the vector's entry that begins with an actor or a dot, or -1 if there is none."""
+    at = context.find(prefix, _HEAD_BYTES)
     while at >= 0 and (at - _HEAD_BYTES) % ENTRY_BYTES:
-        at = context.find(actor, at + 1)
+        at = context.find(prefix, at + 1)
     return at
 
 
@@ -42,13 +37,15 @@ def with_next(context: bytes, dot: bytes) -> bytes | None:
 
     Return None unless the dot directly follows its actor's entry, or is the first dot of a new actor.
     """
-    if not context or not is_vector(context):
+    # A context that is longer than its entries has single dots.
+    if not context or len(context) != _HEAD_BYTES + ENTRY_BYTES * _count(context)[0]:
         return None
-    at = entry_at(context, dot[:ACTOR_BYTES])
-    if counter_at(context, at) + 1 != _counter(dot, ACTOR_BYTES)[0]:
+    encoded_actor, counter = _ENTRY.unpack(dot)
+    if counter > 1:
+        at = entry_at(context, _ENTRY.pack(encoded_actor, counter - 1))
+        return None if at < 0 else context[:at] + dot + context[at + ENTRY_BYTES :]
+    if not counter or entry_at(context, encoded_actor) >= 0:
         return None
-    if at >= 0:
-        return context[:at] + dot + context[at + ENTRY_BYTES :]
     actor, at = _actor(dot), _HEAD_BYTES
     while at < len(context) and _actor(context, at) < actor:
         at += ENTRY_BYTES
@@ -71,10 +68,7 @@ def own_entry_at(context: bytes, server: bytes, floor: int, next_epoch: int) -> 
 
     ``server`` is the four-byte short id. Entries ascend by server and epoch, so the server's last entry is its newest.
     """
-    offset = -1
-    for at in range(_HEAD_BYTES, len(context), ENTRY_BYTES):
+    for at in range(len(context) - ENTRY_BYTES, 0, -ENTRY_BYTES):
         if context.startswith(server, at):
-            offset = at
-    if offset >= 0 and not floor <= _epoch(context, offset)[0] < next_epoch:
-        return -1
-    return offset
+            return at if floor <= _epoch(context, at)[0] < next_epoch else -1
+    return -1
