@@ -37,20 +37,18 @@ def main(
     check: Annotated[bool, typer.Option("--check", help="Exit with status 1 if a cost has risen by over 1 %.")] = False,
     update: Annotated[bool, typer.Option("--update", help="Write the results to the committed table.")] = False,
 ) -> None:
-    """Count the bytecodes, calls, steps, wake-ups and fsyncs per key. The benchmark needs Linux."""
+    """Count the bytecodes, calls, steps, wake-ups and fsyncs per key. The benchmark needs Linux and Python 3.11."""
     cases = _select(prefixes) if prefixes else CASES
     if check and update:
         raise typer.BadParameter("pass either --check or --update")
     if not Path("/proc/self/task").is_dir():
         raise BenchmarkError("this benchmark reads /proc; run it on Linux")
-    is_comparable = sys.version.startswith(f"{table.PYTHON}.")
-    if not is_comparable:
+    if not sys.version.startswith(f"{table.PYTHON}."):
         reason = f"the committed table is for Python {table.PYTHON}, and other versions have different bytecodes"
-        if update:
-            raise BenchmarkError(f"{reason}; run --update with Python {table.PYTHON}")
+        if not check:
+            raise BenchmarkError(f"{reason}; run this benchmark with Python {table.PYTHON}")
         print(f"The cost of requests is not checked, because {reason}.")
-        if check:
-            return
+        return
     costs: dict[str, Cost] = {}
     print(table.HEADER)
     for case, cost, functions in _measure(cases):
@@ -59,7 +57,7 @@ def main(
     if update:
         table.write(table.read() | costs if prefixes else costs)
         print(f"Updated {table.PATH}.")
-    elif is_comparable:
+    else:
         has_risen, report = table.compare(table.read(), costs)
         print(report)
         sys.exit(int(check and has_risen))

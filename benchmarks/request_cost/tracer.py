@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import selectors
 import sys
 from collections import defaultdict
@@ -37,9 +36,6 @@ class Tracer:
         self._side = side
         self._functions = defaultdict[CodeType, Counts](Counts)
         self._is_enabled = False
-        # Python 3.12 reports bytecodes only if some frame has requested them before the trace function is set.
-        if frame := inspect.currentframe():
-            frame.f_trace_opcodes = True
 
     def reset(self, *, is_enabled: bool) -> None:
         """Set all counts to zero. Their objects remain, because the frames of other threads still refer to them."""
@@ -60,8 +56,8 @@ class Tracer:
             return None
         counts = self._functions[frame.f_code]
         counts.calls += 1
-        frame.f_trace, frame.f_trace_lines, frame.f_trace_opcodes = counts.on_bytecode, False, True
-        return frame.f_trace
+        frame.f_trace_lines, frame.f_trace_opcodes = False, True
+        return counts.on_bytecode
 
     def totals(self) -> tuple[int, int]:
         """Return the bytecodes and the calls of all functions."""
