@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import ClientError
 from kvbus.sim.network import BadLine
@@ -268,3 +269,15 @@ def test_cp_requests_are_not_forwarded_to_a_slow_former_leader():
     world.timeline.run(4)
     keys = [b"k%d" % number for number in range(40)]
     assert not errors_through(world, healthy, "put", keys, value=b"v", deadline_ms=1000)
+
+
+def test_witness_relays_between_data_centres_whose_link_is_broken():
+    keyspaces = {"default": Keyspace(name="default", mode="cp", n=2)}
+    world = settled_world(3, keyspaces=keyspaces, sites=Sites.read("east=1,west=1,north=witness"), run_seconds=3)
+    world.cut([("n1", "n2"), ("n2", "n1")])
+    world.timeline.run(5)
+    for name in ("n1", "n2", None):
+        client = world.client(name)
+        for key in map(str, range(20)):
+            client.put(key, f"{name}")
+            assert client.get(key).value == f"{name}".encode()

@@ -361,11 +361,13 @@ class Dispatcher:
         group_id = request.group_request.group
         group = self._replicas.data_replica(group_id)
         if group is None:
-            if request.is_from_peer:
+            if not request.is_from_peer:
+                self._forward_to_member(request, now, out)
+            elif request.may_forward and self._topology.witnesses >> self._me & 1 and group_id in self._replicas.groups:
+                self._relay_as_witness(request, now, out)
+            else:
                 del self.in_flight[request.request_id]
                 request.on_response(NotLeader(None, False), 0, now, out)
-            else:
-                self._forward_to_member(request, now, out)
         elif group.leader_state is not None and not request.group_request.is_write:
             request.phase = Phase.READING
             group.request_read_index(request)
@@ -492,10 +494,21 @@ class Dispatcher:
         del self.in_flight[request.request_id]
         request.on_response(NotLeader(leader, self._is_leaderless(request.group_request.group, now)), 0, now, out)
 
+    def _relay_as_witness(self, request: PendingRequest, now: float, out: Effects) -> None:
+        leader = self._replicas.groups[request.group_request.group].leader
+        if leader is not None and leader != self._me and self._links.reachable() >> leader & 1:
+            self._forward(request, leader, now, out)
+        else:
+            self._redirect(request, None, now, out)
+
     def _forward_to_member(self, request: PendingRequest, now: float, out: Effects) -> None:
         owners = self._topology.raft_owners[request.group_request.group]
         reachable = self._links.reachable() & ~(1 << self._me | request.leaderless_peers)
         candidates = [owner for owner in owners if reachable >> owner & 1]
+        if not candidates and self._me in owners:
+            # Only a witness may still reach the leader.
+            voters = self._topology.raft_voters[request.group_request.group]
+            candidates = [voter for voter in voters if (reachable & self._topology.witnesses) >> voter & 1]
         if slow := self._links.slow:
             candidates = [owner for owner in candidates if not slow >> owner & 1] or candidates
         hint = NodeIndex(self._leader_hints.get(request.group_request.group, -1))
