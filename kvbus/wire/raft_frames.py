@@ -29,7 +29,9 @@ _FIXED_SIZE: Mapping[int, tuple[type[Message], Struct]] = {
     4: (VoteResponse, Struct("<Q??Q")),
     5: (TimeoutNow, Struct("<Q")),
 }
-_ENCODINGS = {kind: (type_code.to_bytes(), layout) for type_code, (kind, layout) in _FIXED_SIZE.items()}
+_ENCODINGS: Mapping[type, tuple[bytes, Struct]] = {
+    kind: (type_code.to_bytes(), layout) for type_code, (kind, layout) in _FIXED_SIZE.items()
+}
 _APPEND_HEAD = Struct("<BQQQQI")
 _APPEND_ONE = Struct("<BQQQQIQII")
 """The header of an append with a single entry, up to the bytes of that entry."""

@@ -28,7 +28,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from io import BytesIO
 from math import inf
 from struct import Struct, pack, unpack_from
 from typing import NamedTuple, TypeAlias
@@ -119,19 +118,24 @@ def _decode_puts(entry: bytes) -> tuple[list[bytes], list[bytes], int] | None:
     """Return the keys, values and expiry time of the usual entry, which has only unconditional puts, or else None."""
     if not entry.endswith(_ABSENT) or entry[0] != _VERSION:
         return None
-    read = BytesIO(entry).read
     expires_at_ms, count = _EXPIRY_AND_COUNT.unpack_from(entry)
-    up_to_keys, up_to_values, no_conditions = _layout(count)
-    keys = [*map(read, up_to_keys.unpack(read(up_to_keys.size)))]
-    values = [*map(read, up_to_values.unpack(read(up_to_values.size)))]
-    # The length of an absent value is -1, so a delete reads to the end and fails this check.
-    return (keys, values, expires_at_ms) if read() == no_conditions else None
+    lengths, no_conditions = _layout(count)
+    keys: list[bytes] = []
+    values: list[bytes] = []
+    at = _HEAD.size
+    for column in (keys, values):
+        sizes = lengths.unpack_from(entry, at)
+        at += lengths.size
+        for size in sizes:
+            column.append(entry[at : (at := at + size)])
+    # The length of an absent value exceeds the entry, so a delete fails this check too.
+    return (keys, values, expires_at_ms) if entry[at:] == no_conditions else None
 
 
 @lru_cache(maxsize=256)
-def _layout(count: int) -> tuple[Struct, Struct, bytes]:
-    """Return the layouts of the lengths of an entry's keys and values, and its last column if it has no condition."""
-    return Struct(f"<{_HEAD.size}x4x{count}I"), Struct(f"<4x{count}i"), pack_column([None] * count)
+def _layout(count: int) -> tuple[Struct, bytes]:
+    """Return the layout of the lengths in a column of ``count`` items, and such a column without any condition."""
+    return Struct(f"<4x{count}I"), pack_column([None] * count)
 
 
 def read_record(record: bytes | None, now_ms: int) -> tuple[int, list[bytes]]:

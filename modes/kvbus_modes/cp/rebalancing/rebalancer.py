@@ -40,7 +40,7 @@ class CpRebalancer:
         apply_entries: Callable[[int, GroupLog, int], object],
     ) -> None:
         topology = self._topology = context.topology
-        self._me, self._links = context.me, context.links
+        self._me = context.me
         self._groups = groups
         self._store = store
         self._new_group, self._open_log = new_group, open_log
