@@ -42,6 +42,7 @@ def test_credentials_that_cannot_create_a_keyspace_stop_the_start(nodes):
     assert "--create needs credentials with the role admin" in done.stderr
 
 
+@pytest.mark.slow
 def test_large_values_and_a_large_hash_stay_within_the_memory_bounds(nodes):
     page, keys = os.urandom(500_000), [f"page {number}" for number in range(1000)]
     fields = {b"field %d" % number: b"%d" % number for number in range(10_000)}
