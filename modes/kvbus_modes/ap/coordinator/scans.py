@@ -327,11 +327,12 @@ class ScanCoordinator:
         while not batch.replied:
             if batch.is_met():
                 self._finish_run(batch, now, wall_ms, out)
-            elif batch.may_be_met(self._links.readable(now)):
+                return
+            if batch.may_be_met(self._links.readable(now)):
                 if batch.unqueried:
                     self._deadline_timer.wake_by(batch.hedge_at)
                 return
-            elif batch.unqueried:
+            if batch.unqueried:
                 self._query_next(batch, now, wall_ms, out)
             elif batch.unreadable_reason == MOVING and batch.replicas.epoch < self._topology.epoch:
                 # The topology has changed. Every owner may have rejected the run because one of the run's partitions
