@@ -48,7 +48,7 @@ def test_invalid_context_is_rejected_and_nothing_is_written(wire: WireSocket) ->
     ctx = cast("bytes", wire.ask(op="put", key=b"ctx", value=b"kept")["ctx"])
     wrong = [ctx[:size] for size in range(1, len(ctx))] + [ctx + b"\x00", b"\x02" + ctx[1:], ctx + ctx[5:]]
     wrong += [random.randbytes(random.randrange(1, 80)) for _ in range(200)]
-    wrong += [b"\x01\x01\x00\x00\x00" + _entry(0, 1 << 60, 1), b"\x01\x01\x00\x00\x00" + _entry(0, 1, 0)]
+    wrong += [b"\x01\x01\x00\x00\x00" + _entry(0, 2**64 - 2, 1), b"\x01\x01\x00\x00\x00" + _entry(0, 1, 0)]
     for forged in wrong:
         for op in ("put", "delete"):
             value = {"value": b"lost"} if op == "put" else {}

@@ -75,7 +75,8 @@ def test_both_sides_of_a_partition_serve_and_the_minority_reports_degraded(break
         assert (right["ok"], right.get("degraded")) == (True, None)
         assert lone.code(op="put", key=b"cut-cart", value=b"C", w=2) == "no_quorum"
         assert lone.ask(op="get", key=b"cut-cart")["values"] == [b"A"]
-        assert as_json(breakable, "scan", "no key begins so") == {"keys": [], "degraded": True}
+        scan = run_kvbus("scan", "no key begins so", "-o", "json", "--connect", breakable.addresses[0])
+        assert json.loads(scan.stdout) == {"keys": [], "degraded": True}
         assert rest.ask(op="get", key=b"cut-cart")["values"] == [b"B"]
         assert as_json(breakable, "heal") == {"healed": ["n1", "n2", "n3"], "not_running": [], "failed": []}
         for name in breakable.names:
