@@ -210,7 +210,7 @@ def choose_sources(
 
     - The leader of a Raft group is preferred, because it sees changes first.
     - A replica that is being moved by rebalancing is chosen only if the partition has no other replica.
-    - The nodes in ``avoided`` have failed or are down, so they are avoided if possible.
+    - The nodes in ``avoided`` have failed or are down, so they are avoided if possible, and the last ones most of all.
     - The nodes in ``indirect`` are reachable only through another node, so directly connected nodes are preferred.
     """
     nodes = cast("Sequence[Mapping[str, Any]]", topology["nodes"])
@@ -226,15 +226,17 @@ def choose_sources(
         first = partition - partition % group_size
         stable = [node for node in owners[first] if (first, node) not in moving_replicas] or owners[first]
         leader = leaders[first] if leaders else None
-        leading = [node for node in stable if node == leader and nodes[node].get("client") not in (*avoided, *indirect)]
+        usable = [node for node in stable if nodes[node].get("client") not in avoided] or stable
+        leading = [node for node in usable if node == leader and nodes[node].get("client") not in indirect]
         for node in leading or stable:
             partitions_of.setdefault(node, set()).add(partition)
     sources: list[Source] = []
     placement = cast("Mapping[str, str]", topology.get("placements") or {}).get(keyspace, "keys")
+    penalties: dict[object, int] = {address: rank for rank, address in enumerate(avoided, 1)}
     while uncovered and partitions_of:
         scores = {
             node: (
-                nodes[node].get("client") not in avoided,
+                -penalties.get(nodes[node].get("client"), 0),
                 nodes[node].get("client") not in indirect,
                 nodes[node].get("status") == "up",
                 len(stored & uncovered),

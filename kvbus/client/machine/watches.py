@@ -343,8 +343,8 @@ class Watches:
             return
         followed = {partition for feed in running.feeds for partition in feed.source.partitions}
         missing = [partition for partition in range(running.partitions) if partition not in followed]
-        avoided = [name for name, until in running.avoided.items() if until > now] + self._transport.faulty_members()
-        avoided += self._leave_at
+        failed = sorted((until, name) for name, until in running.avoided.items() if until > now)
+        avoided = [*self._leave_at, *self._transport.faulty_members(), *(name for _, name in failed)]
         relays = sorted(connected, key=avoided.__contains__)
         keyspace = watch.params.keyspace
         sources = choose_sources({**topology, "nodes": nodes}, keyspace, missing, avoided + down, indirect)

@@ -82,6 +82,9 @@ class KnownLimits:
     def forbids_removal(self) -> bool:
         """Return whether the victim must be replaced, because its force-removal is refused by design."""
         topology = self._world.topology
+        if topology.witnesses and self._how == "partly_connected" and self._led_at:
+            # The victim and the witness may have acknowledged writes that no other replica has.
+            return True
         return self._victim in topology.names(topology.witnesses) or bool(self._unformed) or self.is_second_loss()
 
     def is_second_loss(self) -> bool:

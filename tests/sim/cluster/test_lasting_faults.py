@@ -274,6 +274,8 @@ def test_cp_requests_are_not_forwarded_to_a_slow_former_leader():
 def test_witness_relays_between_data_centres_whose_link_is_broken():
     keyspaces = {"default": Keyspace(name="default", mode="cp", n=2)}
     world = settled_world(3, keyspaces=keyspaces, sites=Sites.read("east=1,west=1,north=witness"), run_seconds=3)
+    watch = start(world.open_shell(), initial=False)
+    world.timeline.run(1)
     world.cut([("n1", "n2"), ("n2", "n1")])
     world.timeline.run(5)
     for name in ("n1", "n2", None):
@@ -281,3 +283,5 @@ def test_witness_relays_between_data_centres_whose_link_is_broken():
         for key in map(str, range(20)):
             client.put(key, f"{name}")
             assert client.get(key).value == f"{name}".encode()
+    world.timeline.run(3)
+    assert dict(read(watch)) == {b"%d" % key: b"None" for key in range(20)}
