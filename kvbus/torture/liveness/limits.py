@@ -74,7 +74,8 @@ class KnownLimits:
         if name in rebuilding or self._unformed:
             return True
         if reason == "catching_up":
-            return bool(rebuilding) or self._saturated_at < inf
+            needs_victim = min(map(len, self._world.topology.raft_voters)) < 3
+            return bool(rebuilding) or needs_victim or self._saturated_at < inf
         me, victim = self._world.processes[name], self._world.processes[self._victim]
         moves = [(move.source, move.target) for move in self._world.topology.state.moves.values()]
         return reason == "rebuilding" and me.ended_at > 0 and (victim.index, me.index) in moves
