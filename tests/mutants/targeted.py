@@ -90,8 +90,8 @@ def epoch_reused() -> None:
     """After a crash, a node reuses its previous incarnation and therefore its previous epochs."""
     original = identity.IdentityFile.start
 
-    def start(self: IdentityFile, *given: Any) -> NodeIdentity:
-        identity = original(self, *given)
+    def start(self: IdentityFile, *given: Any, **options: Any) -> NodeIdentity:
+        identity = original(self, *given, **options)
         again = replace(identity, incarnation=identity.incarnation - 1)
         self.save(replace(again, epoch_range_start=None))
         return again

@@ -209,11 +209,10 @@ def forward_answered_early() -> None:
     """A write is acknowledged as soon as it has been forwarded."""
     original = Forwarder.start
 
-    def start(
-        self: Forwarder, batch_id: BatchId, peer: Any, space: int, columns: Any, now: float, out: Effects
-    ) -> None:
-        original(self, batch_id, peer, space, columns, now, out)
-        if self.in_flight.pop(batch_id, None) is not None:
+    def start(self: Forwarder, replicas: Any, space: int, parts: Any, now: float, out: Effects) -> None:
+        original(self, replicas, space, parts, now, out)
+        while self.in_flight:
+            columns = self.in_flight.popitem()[1].columns
             reply: dict[str, object] = {"ctxs": [None] * len(columns.keys), "errors": []}
             self._replies.relay(columns, reply, out)
 
