@@ -33,8 +33,20 @@ def starts_as_learner() -> None:
 MUTANTS = [
     Mutant("hung-link-stays-up", "requests go to a hung node", trusts_open_connections, ("clients",), theme=LIVENESS),
     Mutant("faulty-node-chosen", "clients stay on a faulty node", uses_faulty_nodes, ("clients",), theme=LIVENESS),
-    Mutant("quorum-outgrows", "a quorum needs a failed member", grows_any_quorum, ("members",), theme=LIVENESS),
     Mutant(
-        "new-replica-learns", "a new CP keyspace needs all members", starts_as_learner, ("members",), theme=LIVENESS
+        "quorum-outgrows",
+        "a quorum needs a failed member",
+        grows_any_quorum,
+        ("members",),
+        theme=LIVENESS,
+        first_seed=175,
+    ),
+    Mutant(
+        "new-replica-learns",
+        "a new CP keyspace needs all members",
+        starts_as_learner,
+        ("members",),
+        theme=LIVENESS,
+        first_seed=78,
     ),
 ]

@@ -17,7 +17,8 @@ class Mutant:
 
     ``by`` names the checkers whose failure counts as a detection. A mutant that only slows the cluster down or crashes
     a state machine has not shown the violation that it was written for. ``mode`` and ``theme`` configure the campaign.
-    If ``test`` is a pytest node id, that test runs instead of the campaign.
+    If ``test`` is a pytest node id, that test runs instead of the campaign. ``first_seed`` is tried before the others,
+    because few seeds detect some mutants.
     """
 
     name: str
@@ -27,6 +28,7 @@ class Mutant:
     mode: str = "ap"
     theme: str | None = None
     test: str = ""
+    first_seed: int = 1
 
 
 def replace_function(original: Callable[..., Any], planted: Callable[..., Any]) -> None:
