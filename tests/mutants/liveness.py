@@ -39,7 +39,7 @@ MUTANTS = [
         grows_any_quorum,
         ("members",),
         theme=LIVENESS,
-        first_seed=175,
+        first_seed=4515,
     ),
     Mutant(
         "new-replica-learns",

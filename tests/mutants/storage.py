@@ -180,7 +180,10 @@ MUTANTS = [
     Mutant("names-not-durable", "the directory is never synced", names_not_durable),
     Mutant("table-not-synced", "a table is installed without an fsync", table_not_synced),
     Mutant(
-        "segments-removed-first", "log segments are removed before the manifest edit", segments_removed_before_the_edit
+        "segments-removed-first",
+        "log segments are removed before the manifest edit",
+        segments_removed_before_the_edit,
+        test="tests/unit/storage/test_lsm_crash.py::test_kill_at_any_step_loses_nothing_that_was_written",
     ),
     Mutant("frozen-not-read", "reads skip frozen memtables", frozen_memtable_not_read),
     Mutant("written-key-stays-cached", "a write does not invalidate the row cache", written_key_stays_cached),

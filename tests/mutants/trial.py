@@ -24,7 +24,7 @@ def catch(mutant: Mutant, seeds: Sequence[int]) -> dict[str, object]:
     if mutant.test:
         return _run_test(mutant)
     campaign = Campaign(mode=mutant.mode, seeds=seeds, theme=mutant.theme)
-    for seed in sorted(seeds, key=lambda seed: seed != mutant.first_seed):
+    for seed in dict.fromkeys([mutant.first_seed, *seeds]):
         failed = [each for each in run_plan(campaign.plan(seed)).failed() if each.checker in mutant.by]
         if failed:
             reason = failed[0].reason.strip().splitlines()[-1]
