@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Container, Sequence
 
 from kvbus.core.topology.changes import pending_moves
 from kvbus.sim.world import World
@@ -32,7 +32,7 @@ def settled(world: World) -> Verdict:
     return Verdict(checker="settled", ok=not violations, reason=reason, judged=len(in_flight))
 
 
-def unfinished_change(world: World) -> str:
+def unfinished_change(world: World, waiting_partitions: Container[int] = ()) -> str:
     """Describe a start or a topology change that has not finished. Return an empty string if there is none."""
     if down := [name for name in world.members() if name not in world.processes or not world.processes[name].is_up]:
         return f"{', '.join(down)} did not start"
@@ -40,7 +40,7 @@ def unfinished_change(world: World) -> str:
         return f"{world.pending_admin_commands} admin commands were neither applied nor refused"
     if world.topology.state.switch is not None:
         return "a switch of modes was neither committed nor cancelled"
-    if moves := pending_moves(world.topology.state):
+    if moves := [move for move in pending_moves(world.topology.state) if move[0] not in waiting_partitions]:
         return f"rebalancing did not finish: {len(moves)} replicas have not moved"
     if leaving := world.leaving():
         return f"{', '.join(leaving)} did not finish leaving"

@@ -7,9 +7,11 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
+from kvbus.cluster.growth import adds_replica
 from kvbus.config.node_config import replication_factor
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.core.topology.replication_factor import total_replicas
+from kvbus.node.machine import Node
 from kvbus.sim.plain_client import PlainClient
 from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
@@ -352,7 +354,7 @@ class SwarmScenario:
 
     def _instability(self) -> str:
         """Describe why the cluster is not stable yet. Return an empty string if it is stable."""
-        if change := invariants.unfinished_change(self._world):
+        if change := invariants.unfinished_change(self._world, self._partitions_that_cannot_grow()):
             return change
         if self._ballast is not None and (full := self._ballast.full_members()):
             return f"the disk of {', '.join(full)} stayed full"
@@ -362,16 +364,22 @@ class SwarmScenario:
             return f"{', '.join(unready)} did not become ready"
         return ""
 
+    def _partitions_that_cannot_grow(self) -> list[int]:
+        """Return the partitions that gain no replica until the operator replaces a corrupt, rebuilding owner."""
+        world, state = self._world, self._world.topology.state
+        corrupt = [world.processes.get(name) for name in self._operator.injector.corrupted]
+        blocked = {each.index for each in corrupt if each and each.is_up and _is_rebuilding(each.node)}
+        return [at for at, owners in enumerate(state.owners) if blocked & {*owners} and adds_replica(state, at)]
+
     def _is_as_ready_as_expected(self, name: str) -> bool:
         """Return True if a member is ready, or if a corrupt table blocks its rebuild or its catch-up.
 
         Neither can finish until the operator replaces the corrupt data directory.
         """
         node = self._world.processes[name].node
-        is_rebuilding = any(mode.status().get("filling") for mode in node.modes.values())
         return (
             node.is_ready()
-            or (is_rebuilding and name in self._operator.injector.corrupted)
+            or (_is_rebuilding(node) and name in self._operator.injector.corrupted)
             or (node.is_catching_up() and self._operator.has_unrepairable_group())
         )
 
@@ -437,3 +445,7 @@ def _one_per_checker(verdicts: Sequence[Verdict]) -> tuple[Verdict, ...]:
         first = merged.setdefault(verdict.checker, replace(verdict, judged=0))
         merged[verdict.checker] = replace(verdict if first.passed else first, judged=first.judged + verdict.judged)
     return tuple(merged.values())
+
+
+def _is_rebuilding(node: Node) -> bool:
+    return any(mode.status().get("filling") for mode in node.modes.values())
