@@ -62,7 +62,7 @@ class Exporter(Protocol):
             The id of the pause, and the term of each partition that this node leads.
 
         Raises:
-            ClientError: Another pause is in force, or the mode has no Raft groups.
+            ClientError: The mode cannot pause now, or it has no Raft groups.
         """
         ...
 

@@ -19,22 +19,21 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import count
 
 from kvbus.consensus.group import Role
 from kvbus.consensus.log import GroupLog
 from kvbus.core.backup.page import Page
 from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace
 from kvbus.core.tick import Effects
-from kvbus.errors import ClientError, Overloaded
+from kvbus.errors import ClientError
 from kvbus.ports.export import PinRequest, Prepared
 from kvbus.ports.mode import ModeContext
 from kvbus_modes.cp.frames import NotLeader, OperationResult
 from kvbus_modes.cp.raft.entries import apply, expiry_of, read_record
 from kvbus_modes.cp.replicas import Replicas
 from kvbus_modes.cp.requests.dispatch import Dispatcher
-from kvbus_modes.cp.requests.group_request import (
-    Gets,
-)
+from kvbus_modes.cp.requests.group_request import Gets
 
 PAUSE_SECONDS = 0.25
 _CONFIRMATION_MS = 2000
@@ -62,9 +61,10 @@ class CpExporter:
     def __init__(self, context: ModeContext, replicas: Replicas, dispatcher: Dispatcher) -> None:
         self._topology, self._replicas, self._dispatcher = context.topology, replicas, dispatcher
         self._engine, self._me = context.engine, context.me
-        # The number of the latest pause, and the terms of the groups that this node led when that pause began.
-        self._pause = context.incarnation << _PAUSE_BITS
-        self._paused_terms: Mapping[int, int] = {}
+        self._pause_numbers = count((context.incarnation << _PAUSE_BITS) + 1)
+        # The backups that still need the current pause. Each has a number, and the terms of the groups that this node
+        # led when that backup asked for the pause.
+        self._paused_terms: dict[int, Mapping[int, int]] = {}
 
     def exportable(self) -> list[int]:
         """Return the partitions that this node leads."""
@@ -72,19 +72,19 @@ class CpExporter:
         return [partition for partition, group in enumerate(self._topology.raft_group_of) if group in terms]
 
     def pause(self, now: float) -> tuple[int, Mapping[int, int]]:
-        """Hold new writes for at most ``PAUSE_SECONDS``."""
-        if self._dispatcher.paused_until:
-            raise Overloaded("another backup has paused this node's writes; try again")
-        self._dispatcher.paused_until = now + PAUSE_SECONDS
-        self._pause += 1
-        self._paused_terms = self._led_terms()
+        """Hold new writes for at most ``PAUSE_SECONDS``. A concurrent backup shares the pause without extending it."""
+        if not self._dispatcher.paused_until:
+            self._dispatcher.paused_until = now + PAUSE_SECONDS
+            self._paused_terms.clear()
+        number = next(self._pause_numbers)
+        terms = self._paused_terms[number] = self._led_terms()
         group_of = self._topology.raft_group_of
-        return self._pause, {partition: self._paused_terms[group_of[partition]] for partition in self.exportable()}
+        return number, {partition: terms[group_of[partition]] for partition in self.exportable()}
 
     def prepare(self, request: PinRequest, done: Callable[[Prepared], None], now: float, out: Effects) -> None:
         """Confirm the leadership of the partitions' groups with a linearizable read in each of them."""
         groups = list(dict.fromkeys(self._topology.raft_group_of[partition] for partition in request.partitions))
-        terms = self._led_terms() if request.pause is None else self._paused_terms
+        terms = self._led_terms() if request.pause is None else self._paused_terms.get(request.pause, {})
         confirmation = _Confirmation(request, done, {group: terms.get(group, -1) for group in groups}, len(groups))
         for group in groups:
             # No user key is empty, so the read finds nothing. The read is marked as coming from a peer, so that it is
@@ -155,18 +155,18 @@ class CpExporter:
             return
         request, failure = confirmation.request, confirmation.failure or self._invalid_reason(confirmation, now)
         confirmation.on_prepared(Prepared((), reason=failure) if failure else Prepared(request.partitions))
-        if request.pause == self._pause and now < self._dispatcher.paused_until:
+        if request.pause is not None:
+            self._paused_terms.pop(request.pause, None)
+        if not self._paused_terms and now < self._dispatcher.paused_until:
             self._dispatcher.paused_until = now
             out.wake(now)
 
     def _invalid_reason(self, confirmation: _Confirmation, now: float) -> str:
         """Return why a snapshot that is taken now would be invalid, or an empty string."""
-        if not confirmation.terms.items() <= self._led_terms().items():
-            return _NOT_LEADER
         pause = confirmation.request.pause
-        if pause is not None and (pause != self._pause or now >= self._dispatcher.paused_until):
+        if pause is not None and (pause not in self._paused_terms or now >= self._dispatcher.paused_until):
             return f"the leaders could not all be confirmed within {PAUSE_SECONDS * 1000:.0f} ms"
-        return ""
+        return "" if confirmation.terms.items() <= self._led_terms().items() else _NOT_LEADER
 
     def _led_terms(self) -> dict[int, int]:
         """Return the term of each group that this node leads and whose data it has."""

@@ -88,6 +88,42 @@ def test_no_cp_write_lacks_its_predecessors_when_leaders_change_between_the_roun
     assert len(backups.taken[-1].positions) > 20
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_backups_that_start_together_each_capture_a_point_in_time(seed):
+    world, rng = cluster(seed=seed), Random(seed)
+    sessions = [Session(world, {}, rng, "bank", "cp")]
+    backups = Backups(world, rng, lambda: sessions)
+    backups.write_chain(world.timeline.now + 5)
+    world.timeline.run(1)
+    for _ in range(5):
+        backups.take()
+    world.timeline.run(60, until=lambda: not backups.running)
+    assert len(backups.taken) == 5
+    assert backups.verdict(0).ok
+
+
+def test_second_backup_neither_extends_the_pause_nor_inherits_the_next_one():
+    world = cluster(1)
+    client = world.open_plain_client("n1")
+    world.timeline.run(0.5)
+
+    def send(op, **fields):
+        replies = []
+        client.ask({"op": op, "ks": "bank", **fields}, replies.append, patience=2)
+        world.timeline.run(2, until=lambda: bool(replies))
+        return replies[0]
+
+    begun = world.timeline.now
+    send("admin.pause")
+    world.timeline.run(PAUSE_SECONDS / 2)
+    second = send("admin.pause")["pause"]
+    assert send("incr", key=b"n")["number"] == 1
+    assert world.timeline.now - begun == pytest.approx(PAUSE_SECONDS, abs=0.03)
+    third = send("admin.pause")["pause"]
+    assert send("admin.pin", pin=b"p", partitions=[0], pause=second)["partitions"] == []
+    assert send("admin.pin", pin=b"q", partitions=[0], pause=third)["partitions"] == [0]
+
+
 def test_checker_reports_a_missing_write_and_a_missing_predecessor():
     chain = [ChainWrite("bank", True, time, time + 0.5) for time in (1, 2, 3)]
     assert backup_violation(chain, TakenBackup(2, frozenset({0, 1}))) == ""
