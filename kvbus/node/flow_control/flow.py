@@ -95,6 +95,8 @@ class Flow:
         self.limit = Limit.CPU
         self.check_at = -inf
         self.has_overflowed = False
+        # Whether the queue has been empty since the last check.
+        self._was_empty = True
         self.state: Accepting | Overloaded | Recovering = Accepting()
         # The keys that each of the first requests writes, and the number of those requests that write each key.
         self._indexed: deque[Sequence[bytes]] = deque()
@@ -102,14 +104,16 @@ class Flow:
 
     def push(self, request: QueuedRequest) -> None:
         """Add the newest request."""
-        if not self.requests and request.received_at >= self.check_at:
-            # The queue was empty when its check was due.
-            assert self._cost == len(self._indexed) == len(self._written_keys) == 0
-            self.check_at = request.received_at + request.deadline_seconds * _CHECK_SHARE
-            self.limit, self.has_overflowed, self.started_cost = Limit.CPU, False, 0
-            # Refused clients pause or move between nodes, so a new queue needs less proof during an overload.
-            is_suspect = request.received_at < self.window.overloaded_until
-            self.state = Accepting(growths=_OVERLOAD_GROWTHS - 2 if is_suspect else 0)
+        if not self.requests:
+            self._was_empty = True
+            if request.received_at >= self.check_at:
+                # The queue was empty when its check was due.
+                assert self._cost == len(self._indexed) == len(self._written_keys) == 0
+                self.check_at = request.received_at + request.deadline_seconds * _CHECK_SHARE
+                self.limit, self.has_overflowed, self.started_cost = Limit.CPU, False, 0
+                # Refused clients pause or move between nodes, so a new queue needs less proof during an overload.
+                is_suspect = request.received_at < self.window.overloaded_until
+                self.state = Accepting(growths=_OVERLOAD_GROWTHS - 2 if is_suspect else 0)
         self.requests.append(request)
         self._cost += request.cost
 
@@ -142,12 +146,15 @@ class Flow:
             case Accepting() if self._cost > state.peak_cost * _GROWTH_FACTOR or self.has_overflowed:
                 state.peak_cost = max(state.peak_cost, self._cost)
                 state.growths = min(state.growths + 1, _OVERLOAD_GROWTHS)
-                if state.growths == _OVERLOAD_GROWTHS and self._cost > _EXCESS_FACTOR * self.started_cost:
+                # The work that a flow has started shows its share of the capacity only if its queue was never empty.
+                is_long = not self._was_empty and self._cost > _EXCESS_FACTOR * self.started_cost
+                if state.growths == _OVERLOAD_GROWTHS and is_long:
                     self.state = Overloaded(short_cost, until=now + deadline_seconds)
                     self.window.overloaded_until = self.state.until
             case Accepting():
                 state.growths = max(state.growths - 1, 0)
-        self.check_at, self.started_cost, self.has_overflowed = now + deadline_seconds * _CHECK_SHARE, 0, False
+        self.check_at, self.started_cost = now + deadline_seconds * _CHECK_SHARE, 0
+        self.has_overflowed = self._was_empty = False
 
     def refuses(self, cost: int) -> bool:
         """Return whether the flow is overloaded and has no room for a request of ``cost``."""

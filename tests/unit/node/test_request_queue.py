@@ -183,6 +183,18 @@ def test_lasting_overload_is_shed_early_at_full_goodput(load):
     assert server.slowest(after) < 0.05
 
 
+def test_light_client_is_not_shed_when_long_ticks_bunch_its_requests():
+    server, light = Server(), []
+    server.run(2.5, 4)
+    for requests in (1, 2, 10, 30):
+        light += [server.send(1, client=b"light")]
+        server.now += 0.25
+        light += [server.send(1, client=b"light") for _ in range(requests)]
+        server.run(STEP, 4)
+    server.run(2)
+    assert server.outcomes(light).keys() == {"ok"}
+
+
 @pytest.mark.parametrize("workers", [50, 130])
 def test_pool_is_served_without_refusals_soon_after_a_spike(workers):
     server, pending = Server(), {}
