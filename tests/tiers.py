@@ -10,8 +10,10 @@ _QUICK_FOLDERS = ("unit/", "conformance/", "tidy/")
 _HEAVY = (
     "tidy/test_example_types.py",
     "unit/ap/test_version_histories.py",
+    "unit/deployment/test_dashboards.py",
     "unit/deployment/test_kubernetes_manifests.py",
     "unit/runtime/test_standard_error.py",
+    "unit/storage/test_lsm_corruption.py",
     "unit/storage/test_lsm_crash.py",
     "unit/storage/test_lsm_model.py",
     "unit/storage/test_memory_engine.py",
@@ -34,11 +36,12 @@ _SAMPLES = (
     "live/operations/test_first_session.py",
     "live/deployment/test_pages.py",
 )
-# Long simulations that check the torture runs themselves, run all cases of disk faults, or fuzz the peer protocol.
+# Long simulations that check or replay torture runs, run all cases of disk faults, or fuzz the peer protocol.
 _NIGHTLY = (
     "tidy/test_example_types.py",  # mypy starts without a cache.
     "sim/torture/test_campaign.py",
     "sim/torture/test_cp_campaign.py",
+    "sim/torture/test_saved_plans.py",
     "sim/disks/test_damage_matrix.py",
     "sim/disks/test_full_disk_matrix.py",
     "sim/node/test_malformed_frames.py",

@@ -25,7 +25,7 @@ _IGNORE = re.compile(r"#\s*(type:\s*ignore|pyright:|mypy:|noqa|ruff:\s*noqa)", r
 
 def checker_ignores(source: Source) -> list[str]:
     """List comments that silence a type checker or the linter outside the adapters."""
-    if source.path in ADAPTERS:
+    if source.path in ADAPTERS or not _IGNORE.search(source.text):
         return []
     return [source.breach(line, text) for line, text in source.comments if _IGNORE.search(text)]
 
@@ -57,6 +57,9 @@ def test_no_source_folder_has_more_than_twenty_modules():
 
 def imports_of_tests(source: Source) -> list[str]:
     """List imports from test modules and from ``conftest.py``, which only pytest should load."""
+    # Parsing every file would take several seconds.
+    if not _TEST_MODULE.search(source.text.replace("def test_", "")):
+        return []
     return [source.breach(line, name) for line, name in imports(source.tree) if _TEST_MODULE.search(name)]
 
 
