@@ -57,7 +57,7 @@ def test_pages_and_sections_cited_in_source_exist() -> None:
 def test_ci_runs_the_tests_once_with_the_readme_command() -> None:
     steps = (CHECKOUT / ".ci" / "run").read_text(encoding="utf-8").splitlines()
     assert "$ make test " in (CHECKOUT / "README.md").read_text(encoding="utf-8")
-    assert [step for step in steps if step.startswith("make ")] == ["make lint", "make test", "make test-data"]
+    assert [step for step in steps if re.match(r"make \w", step)] == ["make lint", "make test", "make test-data"]
 
 
 def test_broken_links_and_paths_are_detected() -> None:
