@@ -359,6 +359,8 @@ class PeerPort:
 
     def _send_hello(self, peer: NodeIndex, link: PeerSocket, now: float) -> None:
         link.hello_at = now
+        # A send looks for new and closed connections at most once per millisecond, but a poll always does.
+        has_message(link.socket)
         try:
             link.socket.send(self._handshake.hello_to(self._names[peer]).encode(), zmq.NOBLOCK)
         except zmq.ZMQError:

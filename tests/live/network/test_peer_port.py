@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from time import monotonic, sleep
 
 from kvbus.core.metrics import Metrics
@@ -35,3 +35,21 @@ def test_peer_bytes_per_tick_are_bounded_and_later_ticks_read_the_rest() -> None
                 assert receiver.has_pending_input or sum(sizes) == 40
     assert sum(sizes) == 40
     assert max(sizes) == 3
+
+
+def test_link_that_is_dialled_again_during_its_handshake_needs_no_retry_of_the_hello() -> None:
+    topology = loopback_topology(["n1", "n2"])
+    with closing(open_transport(topology, 1, Metrics())) as receiver:
+        for _ in range(100):
+            with closing(open_transport(topology, 0, Metrics())) as sender:
+                link = sender._peer_port.sockets[NodeIndex(1)]
+                # The first connection is established, but the sender has not read its event yet.
+                sleep(0.003)
+                link.dialer.dial_now()
+                give_up = monotonic() + _PATIENCE_SECONDS
+                while not link.up:
+                    assert monotonic() < give_up, "the hello was lost"
+                    # The time stands still, so no retry is ever due.
+                    sender.poll(0.0)
+                    receiver.poll(0.0)
+                    receiver.receive(Tick(0.0, 0))
