@@ -15,6 +15,7 @@ from kvbus.backup.manifest import Manifest
 _FUTURE_MS = 60_000
 """A backup counts as dated in the future if it is further ahead of the cluster's time than this."""
 _ID_DIGITS = 8
+_WRONG_DATES = "the dates of the backups contradict their order, so a clock is or was wrong"
 
 
 class Retention(NamedTuple):
@@ -28,11 +29,11 @@ class Catalog:
     """The manifests of one location.
 
     Attributes:
-        manifests: The manifests, oldest first.
+        manifests: The manifests in the order in which their backups began, which may differ from that of their dates.
     """
 
     def __init__(self, manifests: Iterable[Manifest]) -> None:
-        self.manifests = sorted(manifests, key=lambda manifest: manifest.taken_at_ms)
+        self.manifests = sorted(manifests, key=lambda manifest: (manifest.position, manifest.taken_at_ms))
         # The directory ids of each cluster, from the oldest backup to the newest.
         self._clusters: list[dict[str, None]] = []
         for manifest in self.manifests:
@@ -41,6 +42,11 @@ class Catalog:
             self._clusters = [each for each in self._clusters if each not in related]
             if ids:
                 self._clusters.append({node_id: None for each in (*related, ids) for node_id in each})
+
+    @property
+    def next_sequence(self) -> int:
+        """The ``sequence`` of a backup that begins now."""
+        return 1 + max((each.position for each in self.manifests), default=0)
 
     def cluster_id(self, manifest: Manifest) -> str | None:
         """Return a short id that the backups of one cluster share. Return None if the manifest has no directory ids."""
@@ -67,10 +73,9 @@ class Catalog:
         others = [each for each in self.manifests if each.name != new.name]
         reasons = {old.name: self._why_not_replaced(old, new, earlier, existing) for old in others}
         rotated = [old for old in others if not reasons[old.name]]
-        # Each dropped keyspace keeps its last backup. A degraded backup is chosen only if there is no complete one.
-        best_last = sorted(rotated, key=lambda old: not old.degraded)
-        for last in {name: old for old in best_last for name in _lacking(old, new)}.values():
-            reasons[last.name] = _lacking_reason(last, new)
+        for dropped in {name: None for old in rotated for name in _lacking(old, new)}:
+            for last in _last_backups(rotated, dropped):
+                reasons[last.name] = _lacking_reason(last, new)
         spared: dict[str, list[str]] = {}
         for name, reason in reasons.items():
             if reason:
@@ -97,6 +102,8 @@ class Catalog:
             return "the newest backup is degraded"
         if newest.taken_at_ms > now_ms + _FUTURE_MS:
             return "the newest backup is dated in the future, so a clock is or was wrong"
+        if any(_is_dated_later(each, newest) for each in older):
+            return _WRONG_DATES
         if lacking := [name for name in keyspaces if name not in newest.keyspaces]:
             if any(lacking[0] in each.keyspaces for each in older):
                 return f"the newest backup lacks keyspace {lacking[0]}"
@@ -106,12 +113,16 @@ class Catalog:
             return "the newest backup was taken from this cluster while it was empty"
         return ""
 
-    def ambiguity_of_time(self, chosen: Manifest, node_ids: Collection[str]) -> str:
-        """Return why ``chosen``, the last backup before a time, may be from the wrong cluster, or an empty string.
+    def ambiguity_of_time(self, chosen: Manifest, node_ids: Collection[str], now_ms: int) -> str:
+        """Return why ``chosen``, the last backup that is dated before a time, may be the wrong one, or an empty string.
 
         A predecessor with the same name, whose backups end before those of the chosen cluster begin, raises no doubt.
-        ``node_ids`` holds the directory ids of the target cluster.
+        ``node_ids`` holds the directory ids of the target cluster, and ``now_ms`` is its time.
         """
+        # A date in the future is known to be wrong, so it casts no doubt on the other dates.
+        own = [each for each in self.manifests if self._is_same_cluster(each, chosen) and each.taken_at_ms <= now_ms]
+        if any((each.taken_at_ms < chosen.taken_at_ms) != (each.position < chosen.position) for each in own):
+            return _WRONG_DATES
         if any(node_id in node_ids for node_id in chosen.node_ids):
             return ""
         earlier = [each for each in self.manifests if each.taken_at_ms <= chosen.taken_at_ms]
@@ -133,7 +144,7 @@ class Catalog:
             return _lacking_reason(old, new)
         if old.name not in earlier:
             return "taken while this backup was running"
-        return "dated in the future" if old.taken_at_ms > new.taken_at_ms else ""
+        return "dated in the future" if _is_dated_later(old, new) else ""
 
     def _is_same_cluster(self, old: Manifest, new: Manifest) -> bool:
         if old.node_ids and new.node_ids:
@@ -143,6 +154,18 @@ class Catalog:
         shared = [name for name in old.keyspaces if name in new.keyspaces]
         has_shrunk = bool(new.node_ids and shared) and 2 * _keys(new, shared) < _keys(old, shared)
         return old.cluster == new.cluster and not has_shrunk
+
+
+def _is_dated_later(old: Manifest, new: Manifest) -> bool:
+    """Return whether ``old`` has the later date, and nothing proves that it is the earlier backup all the same."""
+    return old.taken_at_ms > new.taken_at_ms and not new.follows(old)
+
+
+def _last_backups(backups: Sequence[Manifest], keyspace: str) -> list[Manifest]:
+    """Return the backups that may be the last one of a keyspace. Degraded ones count only if none is complete."""
+    having = [each for each in backups if keyspace in each.keyspaces]
+    candidates = [each for each in having if not each.degraded] or having
+    return [each for each in candidates if not any(other.follows(each) for other in candidates)]
 
 
 def _lacking(old: Manifest, new: Manifest) -> list[str]:

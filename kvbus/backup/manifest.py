@@ -63,6 +63,8 @@ class Manifest:
         replicas: The number of replicas of each partition, or None if an earlier version took the backup.
         selection: The keyspaces that ``--ks`` named. It is empty for a backup of all keyspaces.
         taken_at_ms: The cluster's Unix time at which the backup began.
+        sequence: One above the highest :attr:`position` that the location held when the backup began, or 0 if an
+            earlier version took the backup.
         is_point_in_time: Whether all Raft groups were captured at a single point in time.
     """
 
@@ -71,6 +73,7 @@ class Manifest:
     replicas: int | None = None
     selection: tuple[str, ...] = ()
     taken_at_ms: int
+    sequence: int = 0
     is_point_in_time: bool
     keyspaces: Mapping[str, KeyspaceBackup]
 
@@ -78,6 +81,21 @@ class Manifest:
     def name(self) -> str:
         """The backup's name."""
         return backup_name(self.taken_at_ms)
+
+    @property
+    def position(self) -> int:
+        """The backup's place in the order of its location, which is a hybrid logical clock.
+
+        It is above the positions of all backups that the location held before, whatever the clocks said. Otherwise it
+        is the date, which orders the backups of earlier versions and those that were copied from another location.
+        """
+        return max(self.sequence, self.taken_at_ms)
+
+    def follows(self, other: Manifest) -> bool:
+        """Return whether this backup is known to have begun after ``other``. Of two overlapping runs, neither is."""
+        if self.sequence and other.sequence:
+            return other.position < self.sequence
+        return other.position < (self.sequence or self.taken_at_ms) and other.taken_at_ms < self.taken_at_ms
 
     @property
     def objects(self) -> list[StoredPage]:
@@ -120,6 +138,7 @@ class Manifest:
                 replicas=fields.get("replicas"),
                 selection=tuple(fields.get("selection", ())),
                 taken_at_ms=fields["taken_at_ms"],
+                sequence=fields.get("sequence", 0),
                 is_point_in_time=fields["is_point_in_time"],
                 keyspaces={name: _keyspace(each) for name, each in fields["keyspaces"].items()},
             )
@@ -131,6 +150,14 @@ def backup_name(unix_ms: int) -> str:
     """Return the name of a backup that began at ``unix_ms``, which is that time in the basic format of ISO 8601."""
     time = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=unix_ms)
     return f"{time:%Y%m%dT%H%M%S}.{unix_ms % 1000:03}Z"
+
+
+def backup_time_ms(name: str) -> int:
+    """Return the Unix time in a backup's name, or 0 if the name is not a valid time."""
+    try:
+        return round(datetime.fromisoformat(name).timestamp() * 1000)
+    except ValueError:
+        return 0
 
 
 def _keyspace(fields: Mapping[str, Any]) -> KeyspaceBackup:

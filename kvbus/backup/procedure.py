@@ -42,6 +42,7 @@ class BackupOptions:
 
     Attributes:
         run_id: Random bytes that distinguish this backup's pins from those of other backups.
+        sequence: The manifest's ``sequence``, which must be determined before the backup begins.
         keyspaces: The keyspaces to back up. If there are none, all keyspaces are backed up.
         each_group: Whether each Raft group is captured at its own point in time, so that no group is paused.
         allows_stale: Whether a partition may be copied from one node that may lack acknowledged writes, or may be left
@@ -49,6 +50,7 @@ class BackupOptions:
     """
 
     run_id: bytes
+    sequence: int = 1
     keyspaces: Sequence[str] = ()
     each_group: bool = False
     allows_stale: bool = False
@@ -130,6 +132,7 @@ class Backup:
             replicas=self._first_survey.replicas,
             selection=tuple(sorted(dict.fromkeys(self._options.keyspaces))),
             taken_at_ms=self._first_survey.wall_ms(local_ms),
+            sequence=self._options.sequence,
             is_point_in_time=not (self._options.each_group or self._has_salvaged_groups),
             keyspaces=keyspaces,
         )

@@ -9,10 +9,10 @@ from contextlib import suppress
 from hashlib import sha256
 
 from kvbus.backup.catalog import Catalog, Retention
-from kvbus.backup.manifest import Manifest, StoredPage
+from kvbus.backup.manifest import Manifest, StoredPage, backup_time_ms
 from kvbus.backup.stores import PARTIAL_SUFFIX, open_store
 from kvbus.core.backup.page import Page
-from kvbus.errors import KvbusError
+from kvbus.errors import ConfigError, KvbusError
 
 _MANIFESTS, _OBJECTS = "manifests", "objects"
 _MANIFEST_FILE = re.compile(r"[0-9]{8}T[0-9]{6}\.[0-9]{3}Z\.manifest")
@@ -24,6 +24,10 @@ _GRACE_SECONDS = 24 * 3600
 
 class CorruptBackup(KvbusError):
     """A manifest or an object is missing or corrupt."""
+
+
+class MissingManifest(CorruptBackup):
+    """The store does not return a manifest that it has listed or accepted. That may be temporary."""
 
 
 class Repository:
@@ -43,9 +47,24 @@ class Repository:
         self._store.cancel()
 
     def names(self) -> list[str]:
-        """Return the names of the backups, oldest first."""
+        """Return the names of the backups in the order of their dates."""
         files = (name for name, _ in self._store.files(_MANIFESTS))
         return sorted(name.removesuffix(_SUFFIX) for name in files if _MANIFEST_FILE.fullmatch(name))
+
+    def was_deleted(self, name: str) -> bool:
+        """Return whether a backup that the store has listed before is no longer listed."""
+        return name not in self.names()
+
+    def next_sequence(self) -> int:
+        """Return the ``sequence`` of a backup that begins now.
+
+        A manifest that cannot be read counts with the date in its name. It must not prevent the backup, because a
+        schedule may only be allowed to list and write files.
+        """
+        sequence = 1 + max(map(backup_time_ms, self.names()), default=0)
+        with suppress(ConfigError, OSError):
+            sequence = max(sequence, self.catalog()[0].next_sequence)
+        return sequence
 
     def write_manifest(self, manifest: Manifest) -> None:
         """Store a manifest, which completes its backup."""
@@ -57,10 +76,12 @@ class Repository:
         """Return the manifest of a backup.
 
         Raises:
-            CorruptBackup: The manifest is corrupt.
+            CorruptBackup: The manifest is missing or corrupt.
         """
         try:
             return Manifest.decode(self._store.read(_MANIFESTS, name + _SUFFIX))
+        except FileNotFoundError as error:
+            raise MissingManifest(f"{_MANIFESTS}/{name}{_SUFFIX} is listed, but the store did not return it") from error
         except ValueError as error:
             raise CorruptBackup(f"{_MANIFESTS}/{name}{_SUFFIX} cannot be read: {error}") from error
 
@@ -70,11 +91,11 @@ class Repository:
         corrupt: dict[str, CorruptBackup] = {}
         for name in self.names():
             try:
-                # Another run may have deleted the backup since it was listed.
-                with suppress(FileNotFoundError):
-                    manifests.append(self.read_manifest(name))
+                manifests.append(self.read_manifest(name))
             except CorruptBackup as error:
-                corrupt[name] = error
+                # Another run may have deleted the backup since it was listed.
+                if not self.was_deleted(name):
+                    corrupt[name] = error
         return Catalog(manifests), corrupt
 
     def write_page(self, page: bytes) -> tuple[str, int]:
@@ -112,21 +133,29 @@ class Repository:
         """Delete the backups that :meth:`Catalog.retention` selects, and the old objects that no backup refers to.
 
         Raises:
-            CorruptBackup: A manifest is corrupt, so its cluster and its objects are unknown. Nothing was deleted.
+            CorruptBackup: A manifest cannot be read, so its cluster and its objects are unknown. Nothing was deleted.
         """
         catalog, corrupt = self.catalog()
         for error in corrupt.values():
             raise error
+        read = {each.name for each in catalog.manifests}
+        if new.name not in read:
+            raise MissingManifest(f"the store does not list {_MANIFESTS}/{new.name}{_SUFFIX} yet")
         retention = catalog.retention(new, keep, earlier, existing)
-        deleted = retention.deleted
-        referenced = {stored.name for each in catalog.manifests if each.name not in deleted for stored in each.objects}
-        # The age of an object is measured with the store's own clock, because this machine's clock may differ from it.
-        now = dict(self._store.files(_MANIFESTS)).get(new.name + _SUFFIX, 0.0)
-        for name in deleted:
+        for name in retention.deleted:
             self._store.delete(_MANIFESTS, name + _SUFFIX)
         self._store.sync(_MANIFESTS)
+        # A backup that another listing shows may have been added, deleted or only omitted. Its objects are unknown in
+        # each case, so the next run deletes the unused objects.
+        if read.issuperset([*earlier, *self.names()]):
+            self._delete_unused_objects([each for each in catalog.manifests if each.name not in retention.deleted], new)
+        return retention
+
+    def _delete_unused_objects(self, kept: Collection[Manifest], new: Manifest) -> None:
+        referenced = {stored.name for each in kept for stored in each.objects}
+        # The age of an object is measured with the store's own clock, because this machine's clock may differ from it.
+        now = dict(self._store.files(_MANIFESTS)).get(new.name + _SUFFIX, 0.0)
         for name, changed_at in self._store.files(_OBJECTS):
             is_ours = _OBJECT_FILE.fullmatch(name) or name.endswith(PARTIAL_SUFFIX)
             if is_ours and name not in referenced and changed_at < now - _GRACE_SECONDS:
                 self._store.delete(_OBJECTS, name)
-        return retention

@@ -88,7 +88,8 @@ class DirectoryStore:
         with os.scandir(self._root / folder) as entries:
             for entry in entries:
                 try:
-                    yield entry.name, entry.stat().st_mtime
+                    # A link whose target is unavailable is listed, so that its backup does not count as deleted.
+                    yield entry.name, entry.stat(follow_symlinks=False).st_mtime
                 except FileNotFoundError:
                     # Another backup has renamed its partial file in the meantime.
                     continue

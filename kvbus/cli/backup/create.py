@@ -67,11 +67,17 @@ def backup(
     from kvbus.backup.procedure import BackupOptions
     from kvbus.backup.repository import Repository
 
-    options = BackupOptions(run_id=os.urandom(16), keyspaces=ks or (), each_group=each_group, allows_stale=cl == "one")
     with report_errors(output):
         repository = Repository(location)
         # List the backups now, so that an unreachable store fails before the cluster does any work.
         earlier, started_at = repository.names(), monotonic()
+        options = BackupOptions(
+            run_id=os.urandom(16),
+            sequence=repository.next_sequence(),
+            keyspaces=ks or (),
+            each_group=each_group,
+            allows_stale=cl == "one",
+        )
         with (
             connected(cluster, DEFAULT_KEYSPACE, "topology") as connection,
             waiting("backup", "partitions") as progress,
@@ -107,13 +113,18 @@ def apply_keep(
     repository: Repository, keep: int, new: Manifest, earlier: Collection[str], existing: Collection[str]
 ) -> Retention:
     """Delete the backups that ``--keep`` selects. Every error says that the backup ``new`` is complete."""
-    from kvbus.backup.repository import CorruptBackup
+    from kvbus.backup.repository import CorruptBackup, MissingManifest
 
     complete = f"backup {new.name} is complete, but --keep"
     try:
         retention = repository.prune(keep, new, earlier, existing)
     except CorruptBackup as error:
-        raise CorruptBackup(f"{complete} deleted nothing, because {error}; remove that file") from error
+        fix = (
+            "check the store if the next run reports it again"
+            if isinstance(error, MissingManifest)
+            else "remove that file"
+        )
+        raise CorruptBackup(f"{complete} deleted nothing, because {error}; {fix}") from error
     except (ConfigError, OSError) as error:
         raise ConfigError(f"{complete} could not delete older backups: {error}") from error
     if retention.deleted and repository.is_versioned:

@@ -39,14 +39,18 @@ def backups(
 
     The command exits with status 1 if it finds a damaged backup, and with status 3 if there is no backup.
     """
+    from kvbus.backup.manifest import backup_time_ms
     from kvbus.backup.repository import Repository
 
     with report_errors(output):
         repository = Repository(location)
         catalog, corrupt = repository.catalog()
         entries = [_inspect(repository, catalog, manifest, verify=verify) for manifest in catalog.manifests]
+        # The objects of a backup that --keep has deleted in the meantime are missing, but that is no damage.
+        entries = [each for each in entries if not (each["problems"] and repository.was_deleted(each["name"]))]
     entries += [{"name": name, "verified": False, "problems": [str(error)]} for name, error in corrupt.items()]
-    entries.sort(key=lambda entry: entry["name"])
+    positions = {each.name: each.position for each in catalog.manifests}
+    entries.sort(key=lambda entry: positions.get(entry["name"]) or backup_time_ms(entry["name"]))
     if output is Output.JSON:
         print_json({"backups": entries})
     elif entries:

@@ -114,8 +114,8 @@ def restore(
 async def _restore(
     connection: ClusterConnection, repository: Repository, name: str, selection: _Selection, *, at: str | None
 ) -> tuple[Manifest, dict[str, Counts]]:
-    """Restore the backup ``name``. Unless ``at`` is that name, check the choice first."""
-    from kvbus.backup.repository import CorruptBackup
+    """Restore the backup ``name``, which was chosen by its date. Unless ``at`` is that name, check the choice first."""
+    from kvbus.backup.repository import CorruptBackup, MissingManifest
     from kvbus.backup.restore import Restore, cluster_clock
     from kvbus.backup.survey import survey_members
     from kvbus.backup.targets import select_targets
@@ -129,10 +129,14 @@ async def _restore(
             manifest = repository.read_manifest(name)
             if at != name:
                 catalog, _ = repository.catalog()
+                if manifest not in catalog.manifests:
+                    raise MissingManifest("the store has stopped returning its manifest")
                 if at is None:
+                    manifest = catalog.manifests[-1]
+                    name = manifest.name
                     ambiguity = catalog.ambiguity(selection.keyspaces, survey.node_ids, clock())
                 else:
-                    ambiguity = catalog.ambiguity_of_time(manifest, survey.node_ids)
+                    ambiguity = catalog.ambiguity_of_time(manifest, survey.node_ids, clock())
                 if ambiguity:
                     resumed = None if at else await _interrupted_restore(connection, survey, catalog, selection)
                     if resumed is None:
@@ -154,6 +158,13 @@ async def _restore(
             limits = cast("Mapping[str, int]", connection.hello["limits"])
             return manifest, await operation.run(driver, survey, limits["value_bytes"])
         except CorruptBackup as error:
+            if repository.was_deleted(name):
+                raise CorruptBackup(
+                    f"backup {name} was deleted during the restore, probably by kvbus backup --keep; suspend the "
+                    "scheduled backups, and restore another backup"
+                ) from error
+            if isinstance(error, MissingManifest):
+                raise CorruptBackup(f"backup {name} cannot be read: {error}; run the same command again") from error
             raise CorruptBackup(f"backup {name} is damaged: {error}; choose an earlier backup with --at") from error
 
 
@@ -199,7 +210,7 @@ def _summary(manifest: Manifest) -> str:
 
 
 def choose_backup(names: Sequence[str], at: str | None, location: str) -> str:
-    """Return the name of the newest backup that began no later than ``at``. ``names`` must be sorted.
+    """Return the name of the backup with the latest date up to ``at``. ``names`` must be sorted.
 
     ``at`` stands for a whole period. For example, a date without a time includes all backups of that day.
 

@@ -74,6 +74,7 @@ class Location:
         is_restoring: bool = False,
     ) -> None:
         """Start the equivalent of ``kvbus backup --keep``. ``callback`` receives the manifest or the error."""
+        options = replace(options, sequence=Catalog(self.manifests.values()).next_sequence)
         backup, earlier = Backup(options, lambda done, total: None), list(self.manifests)
         order = replaces_up_to = self._orders.setdefault((cluster, driver.now), len(self._orders))
         procedure = backup.run()

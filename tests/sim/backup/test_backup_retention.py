@@ -30,7 +30,7 @@ def test_checker_accepts_the_deletion_of_a_replaced_or_degraded_backup():
     assert retention_violation([OLD], [NEW]) == retention_violation([OLD._replace(is_complete=False)], []) == ""
 
 
-def test_backup_that_began_first_but_reached_the_cluster_last_is_kept_for_a_dropped_keyspace():
+def test_overlapping_backups_are_both_kept_for_a_dropped_keyspace():
     world, location, manifests = World(1, partitions=1), Location(), []
     world.settle()
     world.change_members("admin.keyspace", {"name": "dropped", "mode": "ap"})
@@ -52,6 +52,6 @@ def test_backup_that_began_first_but_reached_the_cluster_last_is_kept_for_a_drop
     world.change_members("admin.drop_keyspace", {"name": "dropped"})
     world.timeline.run(2)
     back_up(SimulatedDriver)
-    _, delayed, last = manifests
-    assert list(location.manifests) == [delayed.name, last.name]
+    overlapping, delayed, last = manifests
+    assert list(location.manifests) == [overlapping.name, delayed.name, last.name]
     assert location.violation == ""

@@ -3,6 +3,7 @@
 import json
 from dataclasses import replace
 from hashlib import sha256
+from itertools import permutations
 
 import pytest
 
@@ -97,14 +98,60 @@ def test_keep_spares_an_overlapping_run_whatever_its_date(at):
     )
 
 
+def in_sequence(*backups):
+    """Return the backups with the sequence numbers that they get if each begins after the previous one has ended."""
+    taken = []
+    for each in backups:
+        taken.append(replace(each, sequence=Catalog(taken).next_sequence))
+    return taken
+
+
+@pytest.mark.parametrize("dates", [*permutations([10, 20, 30, 40])])
+def test_dates_change_neither_the_order_nor_the_retention(dates):
+    first, last, later, new = taken = in_sequence(
+        *(backup(at, default=1, **({"dropped": 1} if number < 2 else {})) for number, at in enumerate(dates))
+    )
+    assert Catalog(reversed(taken)).manifests == taken
+    assert Catalog(taken).ambiguity((), "abc", NOW_MS) == ""
+    assert retention(new, first, last, later).deleted == [first.name, later.name]
+    assert retention(new, first, last, later, keep=2).deleted == [first.name]
+
+
+def test_overlapping_runs_both_stay_as_the_last_backup_of_a_dropped_keyspace():
+    first, one = in_sequence(backup(1, bank=1), backup(7, bank=1))
+    other = replace(one, taken_at_ms=3)
+    assert retention(in_sequence(first, one, backup(9))[-1], first, one, other).deleted == [first.name]
+
+
+def test_backups_of_earlier_versions_and_other_locations_are_ordered_by_their_dates():
+    first, second = in_sequence(backup(10), backup(30))
+    (copied,), before, between, after = in_sequence(backup(40)), backup(5), backup(20), backup(50)
+    catalog = Catalog([after, between, before, copied, second, first])
+    assert catalog.manifests == [before, first, between, second, copied, after]
+    assert catalog.ambiguity((), "abc", NOW_MS) == ""
+
+
+def test_backup_that_an_earlier_version_adds_after_a_fast_clock_is_in_doubt():
+    _, second, new = in_sequence(backup(900), backup(10, bank=1), backup(30))
+    added = backup(20, bank=1)
+    assert "contradict their order" in Catalog([second, added]).ambiguity((), "abc", NOW_MS)
+    assert retention(new, second, added).deleted == []
+
+
+def test_time_is_ambiguous_if_a_past_date_contradicts_the_order():
+    first, slow, third, fast, last = taken = in_sequence(*map(backup, [20, 10, 30, 2 * NOW_MS, 40]))
+    doubts = [bool(Catalog(taken).ambiguity_of_time(each, "abc", NOW_MS)) for each in (first, slow, third, fast, last)]
+    assert doubts == [True, True, False, True, False]
+
+
 def test_degraded_backup_replaces_nothing():
     assert retention(backup(5, is_degraded=True), backup(1)).deleted == []
 
 
 def test_manifest_of_an_earlier_version_has_no_lineage():
-    new = replace(backup(1), replicas=3, selection=("default",))
+    new = replace(backup(1), replicas=3, selection=("default",), sequence=7)
     fields = json.loads(new.encode().splitlines()[0])
-    del fields["node_ids"], fields["replicas"], fields["selection"]
+    del fields["node_ids"], fields["replicas"], fields["selection"], fields["sequence"]
     del fields["keyspaces"]["default"]["is_restoring"], fields["keyspaces"]["default"]["missing_partitions"]
     body = json.dumps(fields).encode()
     assert Manifest.decode(b"%b\n%b\n" % (body, sha256(body).hexdigest().encode())) == backup(1, "")
@@ -178,4 +225,4 @@ def test_newest_backup_that_lacks_the_keyspace_is_not_called_empty():
 )
 def test_time_is_ambiguous_if_another_cluster_shared_the_location(others, target, is_ambiguous):
     chosen = backup(3)
-    assert bool(Catalog([chosen, *others]).ambiguity_of_time(chosen, target)) is is_ambiguous
+    assert bool(Catalog([chosen, *others]).ambiguity_of_time(chosen, target, NOW_MS)) is is_ambiguous

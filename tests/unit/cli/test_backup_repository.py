@@ -1,16 +1,22 @@
 """The files of backups: verification, listing, ``--keep``, ``--at``, and the checks of locations."""
 
+import asyncio
 import json
 import os
 import time
+from contextlib import nullcontext
+from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
 
 from kvbus.backup.manifest import Manifest
 from kvbus.backup.repository import CorruptBackup, Repository
-from kvbus.backup.stores import open_store
-from kvbus.cli.backup.restore import choose_backup
+from kvbus.backup.restore import Restore
+from kvbus.backup.stores import DirectoryStore, open_store
+from kvbus.backup.survey import Survey
+from kvbus.cli.backup.create import apply_keep
+from kvbus.cli.backup.restore import _restore, _Selection, choose_backup
 from kvbus.cli.main import app
 from kvbus.core.backup.page import Page
 from kvbus.errors import ConfigError
@@ -100,6 +106,103 @@ def test_keep_deletes_nothing_if_a_kept_manifest_is_corrupt(tmp_path):
         repository.prune(2, repository.read_manifest(names[2]), names, ["default"])
     assert (repository.names(), len(os.listdir(tmp_path / "objects"))) == (names, 3)
     assert backups(tmp_path).exit_code == 1
+
+
+@pytest.fixture
+def two_old_backups(tmp_path):
+    """A repository, the names of its backups, and the newest backup. All objects are old enough to be deleted."""
+    repository = Repository(str(tmp_path))
+    *_, new = (store(repository, number, b"%d" % number) for number in range(3))
+    age_objects(tmp_path, 2 * DAY_SECONDS)
+    return repository, repository.names(), new
+
+
+def test_keep_deletes_nothing_if_a_listed_manifest_is_not_returned(tmp_path, two_old_backups):
+    repository, names, new = two_old_backups
+    (path := tmp_path / "manifests" / f"{names[1]}.manifest").unlink()
+    path.symlink_to("unmounted")
+    with pytest.raises(CorruptBackup, match=f"deleted nothing, because manifests/{names[1]}.* is listed, but"):
+        apply_keep(repository, 1, new, names[:2], new.keyspaces)
+    assert (repository.names(), len(os.listdir(tmp_path / "objects"))) == (names, 3)
+    assert (backups(tmp_path).exit_code, repository.next_sequence()) == (1, 3)
+
+
+def test_keep_deletes_nothing_if_the_new_manifest_is_not_listed(tmp_path, two_old_backups):
+    repository, names, new = two_old_backups
+    (tmp_path / "manifests" / f"{new.name}.manifest").unlink()
+    with pytest.raises(CorruptBackup, match="does not list"):
+        repository.prune(1, new, names[:2], new.keyspaces)
+    assert repository.names() == names[:2]
+
+
+def test_objects_of_a_manifest_that_has_left_the_listing_stay_until_the_next_run(tmp_path, two_old_backups):
+    repository, names, new = two_old_backups
+    (tmp_path / "manifests" / f"{names[1]}.manifest").unlink()
+    for earlier, objects in ((names, 3), (names[2:], 1)):
+        repository.prune(1, new, earlier, new.keyspaces)
+        assert len(os.listdir(tmp_path / "objects")) == objects
+
+
+def test_sequence_needs_no_right_to_read_manifests(two_old_backups, monkeypatch):
+    def refuse(*arguments):
+        raise PermissionError
+
+    monkeypatch.setattr(DirectoryStore, "read", refuse)
+    assert two_old_backups[0].next_sequence() == 3
+
+
+def keep_one_before_first_read(monkeypatch, folder, repository, names, new):
+    read, pending = DirectoryStore.read, [new]
+
+    def read_after_keep(self, from_folder, name):
+        if from_folder == folder and pending:
+            repository.prune(1, pending.pop(), names, new.keyspaces)
+        return read(self, from_folder, name)
+
+    monkeypatch.setattr(DirectoryStore, "read", read_after_keep)
+
+
+@pytest.mark.parametrize("folder", ["manifests", "objects"])
+def test_backups_that_are_deleted_during_a_verification_are_not_damaged(tmp_path, two_old_backups, monkeypatch, folder):
+    keep_one_before_first_read(monkeypatch, folder, *two_old_backups)
+    done = backups(tmp_path, "--verify", "-o", "json")
+    assert (done.exit_code, len(json.loads(done.stdout)["backups"])) == (0, 1)
+
+
+@pytest.fixture
+def restore(monkeypatch):
+    """Return a function that restores without a cluster, and returns the backup's values."""
+
+    async def survey(procedure):
+        return Survey(partitions=1, replies={}, errors={}, node_ids=(), replicas=1)
+
+    async def read_values(self, *arguments):
+        return [value for each in self.manifest.objects for value in self.repository.read_page(each).values]
+
+    driver, connection = SimpleNamespace(run=survey), SimpleNamespace(hello={"limits": {"value_bytes": 1}})
+    monkeypatch.setattr("kvbus.cli.backup.connections.open_driver", lambda *arguments: nullcontext(driver))
+    monkeypatch.setattr(Restore, "run", read_values)
+
+    def restore(repository, at=None):
+        name, everything = choose_backup(repository.names(), at, "here"), _Selection((), None, b"", False, False)
+        return asyncio.run(_restore(connection, repository, name, everything, at=at))[1]
+
+    return restore
+
+
+@pytest.mark.parametrize("folder", ["manifests", "objects"])
+def test_restore_says_that_its_backup_was_deleted(two_old_backups, restore, monkeypatch, folder):
+    repository, names, _ = two_old_backups
+    keep_one_before_first_read(monkeypatch, folder, *two_old_backups)
+    with pytest.raises(CorruptBackup, match=f"backup {names[0]} was deleted during the restore"):
+        restore(repository, at=names[0])
+
+
+def test_last_backup_is_restored_and_listed_last_although_its_clock_was_slow(tmp_path, restore):
+    repository = Repository(str(tmp_path))
+    names = [store(repository, at, b"%d" % at, sequence=repository.next_sequence()).name for at in (30, 20, 10)]
+    assert restore(repository) == [b"10"]
+    assert [each["name"] for each in json.loads(backups(tmp_path, "-o", "json").stdout)["backups"]] == names
 
 
 NAMES = ["20261224T020000.300Z", "20261225T020000.300Z", "20261225T020000.900Z", "20261225T140000.000Z"]
