@@ -33,7 +33,7 @@ from kvbus.wire.raft_frames import (
 )
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.raft.corrupt_replicas import CorruptReplicas
-from kvbus_modes.cp.raft.entries import Applied, Outcome, apply, deletion, removal
+from kvbus_modes.cp.raft.entries import Applied, Outcome, apply, decode, deletion, removal
 from kvbus_modes.cp.raft.expiry import ExpiryCollector
 from kvbus_modes.cp.raft.full_disks import FullDisks
 from kvbus_modes.cp.raft.group_store import GroupStore
@@ -525,7 +525,14 @@ class Replicas:
                 if group.accepts_proposals(now):
                     group.propose([deletion(keys, self.confirmed_ms)], self.output)
                     self.mark_unsynced(group_id)
-        return has_receipts
+        return has_receipts or any(self._has_unapplied_receipts(group.log) for group in self.groups.values())
+
+    def _has_unapplied_receipts(self, log: GroupLog) -> bool:
+        """Return whether a receipt is only in the log, because a write is acknowledged before it is applied."""
+        if self.leader_transfer.is_witness or not log.is_complete:
+            return False
+        changes = map(decode, log.entries(log.applied_index + 1, log.last_index))
+        return any(self.receipt_keys.is_receipt(key) for change in changes for key in change.keys)
 
     def collection_lag_seconds(self) -> int:
         """Return how long the oldest expired record or obsolete receipt has waited in the led groups."""

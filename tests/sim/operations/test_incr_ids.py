@@ -117,3 +117,18 @@ def test_receipts_move_with_their_replica():
     world.timeline.run(5)
     assert [receipt_key_lengths(world, name) for name in world.members()] == [[SHORT]] * 3
     assert receipt_key_lengths(world, source) == []
+
+
+@pytest.mark.parametrize("kills_leader", [False, True])
+def test_forget_ids_is_pending_until_the_newest_id_is_forgotten(kills_leader):
+    world = three_nodes()
+    leader = next(name for name in world.names if world.processes[name].node.stats()["cp_leaders"])
+    nodes = [world.client(name) for name in world.names if not (kills_leader and name == leader)]
+    for node in nodes:
+        node.ping()
+    world.client(leader).incr(b"counter", id=b"order")
+    if kills_leader:
+        world.kill(leader)
+    while [node for node in nodes if node.admin("forget_ids")["pending"]]:
+        assert world.timeline.now < 30
+    assert nodes[0].incr(b"counter", id=b"order") == 2
