@@ -207,6 +207,9 @@ class Disk(Folder, Protocol):
     def sync(self, path: str) -> None:
         """Make a file's contents durable, including data that a killed process wrote but did not fsync.
 
+        Call this before reading a file that an earlier process wrote. Data whose fsync had failed is written again. If
+        the disk has no space for it, later reads return what a power failure would have left.
+
         Args:
             path: The file.
 

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import fcntl
 import os
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager, suppress
 from errno import EDQUOT, EEXIST, ENOSPC
 from pathlib import Path
 from time import sleep
 
 from kvbus.errors import ConfigError
 from kvbus.ports.disk import BLANK_NAME
+from kvbus.runtime.disk.page_cache import evict, evict_lost_pages
 from kvbus.runtime.disk.read_files import OsReadFile, ReadFiles
 from kvbus.runtime.disk.stamp_file import STAMP_NAME, recreate_stamp_file, stamp_of
 from kvbus.runtime.disk.writeback import start_writeback
@@ -118,10 +119,14 @@ class OsFolder:
         sync_folder(target.parent)
 
     def sync(self, path: str) -> None:
-        """Make the file's contents durable, regardless of which process wrote them."""
+        """Make the file's contents durable, even after a failed fsync. See :meth:`kvbus.ports.disk.Disk.sync`."""
         descriptor = os.open(self._path(path), os.O_RDONLY | os.O_CLOEXEC)
         try:
             _sync_data(descriptor)
+            if lost := dict(evict_lost_pages(descriptor)):
+                _write_again(self._path(path), lost)
+                # Reads must show what the disk has accepted.
+                evict(descriptor, 0, 0)
         finally:
             os.close(descriptor)
 
@@ -284,11 +289,9 @@ class OsAppendFile:
         """Close the file without an fsync. See :class:`~kvbus.ports.disk.AppendFile`."""
         try:
             if self._preallocated_end > self._offset and not keeps_fill:
-                os.ftruncate(self._descriptor, self._offset)
-        except OSError as error:
-            # On btrfs, a truncation needs space. The zeros are harmless.
-            if error.errno not in (ENOSPC, EDQUOT):
-                raise
+                # On btrfs, a truncation needs space. The zeros are harmless.
+                with _ignoring_full_disk():
+                    os.ftruncate(self._descriptor, self._offset)
         finally:
             os.close(self._descriptor)
 
@@ -323,6 +326,28 @@ def _write_all(descriptor: int, data: bytes, offset: int) -> None:
     written = os.pwrite(descriptor, data, offset)
     while written < len(data):
         written += os.pwrite(descriptor, memoryview(data)[written:], offset + written)
+
+
+def _write_again(path: Path, pages: Mapping[int, bytes]) -> None:
+    """Write pages at their offsets durably, as far as the disk has space. No fsync has ever succeeded for them."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
+    try:
+        with _ignoring_full_disk():
+            for offset, page in pages.items():
+                _write_all(descriptor, page, offset)
+        with _ignoring_full_disk():
+            _sync_data(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+@contextmanager
+def _ignoring_full_disk() -> Generator[None]:
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (ENOSPC, EDQUOT):
+            raise
 
 
 def _fill_with_zeros(path: Path, size_bytes: int) -> None:

@@ -91,6 +91,12 @@ def recover_log(disk: Disk, base: int, sink: Sink) -> LogTail:
 
 def _recover(disk: Disk, base: int, sink: Sink) -> LogTail:
     segments = _list_segments(disk, base)
+    # An earlier process may have left records only in the page cache. Make them durable before they are read, because
+    # the next segment's header will refer to them. A last segment without a header may be a spare for the one before.
+    for segment in reversed(segments[-2:]):
+        disk.sync(segment_name(segment))
+        if _read_header(disk, segment) is not None:
+            break
     headers = [_read_header(disk, segment) for segment in segments]
     # An invalid header in the base segment always means corruption rather than an interrupted creation, because a
     # segment becomes the base only after its header is complete.
@@ -112,9 +118,7 @@ def _recover(disk: Disk, base: int, sink: Sink) -> LogTail:
         end, last_lsn, torn = _replay_segment(disk, segment, known_end, header.last_lsn, sink)
         sizes[segment] = end
     if segments:
-        # A killed process may have left records, or a segment's directory entry, that were never fsynced. Make them
-        # durable now, because reads will see those records and the next segment's header will refer to them.
-        disk.sync(segment_name(segments[-1]))
+        # A killed process may not have fsynced the last segment's directory entry.
         disk.sync_folder()
     return LogTail(
         segment=segments[-1] if segments else 0,

@@ -91,15 +91,15 @@ def read_manifest(disk: Disk) -> tuple[int, list[VersionEdit]]:
     """
     names = disk.list()
     numbers = sorted(number for name in names if (number := manifest_number(name)) is not None)
+    # An earlier process may have left its last edit only in the page cache, and recovery will act on that edit.
+    for number in numbers:
+        disk.sync(manifest_name(number))
     if numbers == [1] and not any(table_number(name) is not None for name in names) and _was_being_created(disk):
         return 0, []
     errors: dict[str, CorruptionError] = {}
     for number in reversed(numbers):
         try:
             edits = _read_edits(disk, number)
-            # Fsync the manifest before recovery acts on its edits. A killed process may have left the last edit only in
-            # the page cache.
-            disk.sync(manifest_name(number))
         except CorruptionError as error:
             errors[manifest_name(number)] = error
             continue
