@@ -1,8 +1,9 @@
-"""The record of the released Python interface, and its comparison with the code.
+"""The record of the released interfaces, and its comparison with the code.
 
-Each line of ``interface.txt`` is a name, with its parameters if it can be called. A line is never removed. For a new
-release, ``python -m tests.tidy.interface`` adds the names that the API reference lists. The comparison imports the
-code, because a static tool such as griffe misses the aliases and the attributes that are assigned in a tuple.
+Each line of ``interface.txt`` is either a Python name, with its parameters if it can be called, or one of the facts of
+``interface_facts.py``. A line is never removed. For a new release, ``python -m tests.tidy.interface`` adds the current
+facts, the names that the API reference lists and those of ``kvbus.contrib``. The comparison imports the code, because a
+static tool such as griffe misses the aliases and the attributes that are assigned in a tuple.
 """
 
 import ast
@@ -16,10 +17,12 @@ from textwrap import dedent
 from typing import is_typeddict
 
 import kvbus
+from tests.tidy.interface_facts import FACTS, facts
 
 RECORD = Path(__file__).with_suffix(".txt")
-HEADING = f"# The public names of all releases up to {kvbus.__version__}. See interface.py."
+HEADING = f"# The public interfaces of all releases up to {kvbus.__version__}. See interface.py."
 _REFERENCE = Path(__file__).parents[2] / "docs/reference/python-api"
+_CONTRIB = ("kvbus.contrib.cachelib", "kvbus.contrib.django", "kvbus.contrib.opentelemetry")
 _OPERATORS = re.compile(r"__(a?enter|a?exit|a?iter|a?next|await|bool|call|contains|(get|set|del)item|len)__")
 # Plug-ins only call these protocols. They implement all others.
 _RECEIVED = ("kvbus.ports.disk", "kvbus.ports.worker")
@@ -33,6 +36,16 @@ def documented():
     """Return the names that the API reference lists, as ``module:name``."""
     text = "\n".join(page.read_text(encoding="utf-8") for page in _REFERENCE.glob("*.md"))
     return [f"{module}:{name}" for module, name in re.findall(r"^::: ([\w.]+)\.(\w+)$", text, re.MULTILINE)]
+
+
+def contributed():
+    """Return the classes and functions that the public modules of ``kvbus.contrib`` define, as ``module:name``."""
+    return [
+        f"{module}:{name}"
+        for module in _CONTRIB
+        for name, value in vars(resolve_name(module)).items()
+        if not name.startswith("_") and callable(value) and value.__module__ == module
+    ]
 
 
 def describe(path):
@@ -92,10 +105,15 @@ def _is_protocol(value):
 
 def breaks(lines):
     """Return a sentence for each way in which the code no longer serves a user of these lines."""
-    released = {}
+    released, released_facts = {}, set()
     for line in lines:
-        released.setdefault(re.match(r"[\w.]+:\w+", line)[0], []).append(_split(line))
-    return [problem for path, entries in released.items() for problem in _breaks_of(path, entries)]
+        if line.partition(" ")[0] in FACTS:
+            released_facts.add(line)
+        else:
+            released.setdefault(re.match(r"[\w.]+:\w+", line)[0], []).append(_split(line))
+    lost = released_facts - facts({line.partition(" ")[0] for line in released_facts})
+    problems = [problem for path, entries in released.items() for problem in _breaks_of(path, entries)]
+    return [*problems, *(f"no longer true: {line}" for line in sorted(lost))]
 
 
 def _split(line):
@@ -150,5 +168,5 @@ def _parameters(signature):
 if __name__ == "__main__":
     if problems := breaks(recorded()):
         raise SystemExit("\n".join(problems))
-    merged = {*recorded(), *(line for path in documented() for line in describe(path))}
+    merged = {*recorded(), *facts(), *(line for path in (*documented(), *contributed()) for line in describe(path))}
     RECORD.write_text("\n".join([HEADING, *sorted(merged)]) + "\n", encoding="utf-8")

@@ -1,12 +1,19 @@
-"""The code keeps the public Python interface of every release, and gains public names only through the reference."""
+"""The code keeps the public interfaces of every release, and gains public Python names only through the reference."""
 
 import ast
 from importlib import import_module
 from pkgutil import resolve_name
 
 import pytest
+from prometheus_client import CollectorRegistry, Gauge
 
+import kvbus
+from kvbus.cli.backup import listing
+from kvbus.config.schema import ClusterSection
+from kvbus.contrib import opentelemetry
+from kvbus.gateway.metrics import Metrics
 from kvbus.ports import Links, Mode
+from kvbus.testing import plugin
 from tests.tidy.interface import HEADING, RECORD, breaks, documented, recorded
 from tests.tidy.tree import imports, sources
 
@@ -57,3 +64,51 @@ def test_planted_change_is_classified(cls, name, member, is_break, monkeypatch):
         monkeypatch.setattr(cls, name, member, raising=False)
     problems = breaks([line for line in recorded() if line.startswith(f"kvbus.ports:{cls.__name__}")])
     assert any(f".{name}" in problem for problem in problems) == is_break
+
+
+class LockLost(Exception):
+    """The released class without its base."""
+
+
+def backups_without_verify(location: str) -> None: ...
+
+
+def gateway_metrics_with_another_label(self):
+    self.registry = CollectorRegistry()
+    Gauge("kvbus_gateway_connections", "Open connections.", ["port"], registry=self.registry)
+
+
+def only_the_seed_option(parser):
+    parser.getgroup("kvbus").addoption("--kvbus-seed", default=0)
+
+
+def instrument_without_keys(*, tracer_provider=None): ...
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "value", "line"),
+    [
+        (kvbus.Conflict, "code", "clash", "error Conflict has the code conflict"),
+        (kvbus, "LockLost", LockLost, "error LockLost is caught as KvbusError"),
+        (listing, "backups", backups_without_verify, "command kvbus backups --verify is a flag"),
+        (ClusterSection.model_fields["partitions"], "default", 128, "setting cluster.partitions defaults to 64"),
+        (
+            Metrics,
+            "__init__",
+            gateway_metrics_with_another_label,
+            "metric kvbus_gateway_connections has the label protocol",
+        ),
+        (plugin, "pytest_addoption", only_the_seed_option, "pytest option --kvbus-nodes exists"),
+        (
+            opentelemetry,
+            "instrument",
+            instrument_without_keys,
+            "kvbus.contrib.opentelemetry:instrument(*, tracer_provider=None, capture_keys=False)",
+        ),
+    ],
+)
+def test_planted_change_breaks_its_line_of_the_record(owner, name, value, line, monkeypatch):
+    assert line in recorded()
+    monkeypatch.setattr(owner, name, value)
+    (problem,) = breaks([line])
+    assert line in problem

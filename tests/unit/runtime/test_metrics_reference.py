@@ -7,13 +7,9 @@ import pytest
 from kvbus.autoscale.metrics import AutoscaleMetrics
 from kvbus.autoscale.policy import Rules
 from kvbus.gateway.metrics import Metrics as GatewayMetrics
-from kvbus.plugins import mode_plugin
-from kvbus.runtime.metrics import _RUNTIME_HELP, NodeCollector
-from kvbus.runtime.resources import resources
 from tests.monitoring import metrics_asked_for
-from tests.sim.bench import Bench
+from tests.node_metrics import node_metric_families
 from tests.tidy.tree import CHECKOUT
-from tests.unit.storage.flushed_engine import flushed
 
 
 def documented(page):
@@ -29,11 +25,7 @@ def name_of(family):
 @pytest.fixture(scope="module")
 def node_metrics():
     """Return the labels of each metric of a node that has all optional parts."""
-    node = Bench(1, plugin=mode_plugin("cp")).nodes[0]
-    _, node.engine, _ = flushed()
-    node.metrics.resources = lambda: resources(".")
-    collector = NodeCollector(node, lambda: dict.fromkeys(_RUNTIME_HELP, 0), float)
-    return {name_of(family): ",".join(family._labelnames) for family in collector.collect()}
+    return {name_of(family): ",".join(family._labelnames) for family in node_metric_families()}
 
 
 def test_reference_lists_every_node_metric_with_its_labels(node_metrics):
