@@ -27,6 +27,8 @@ _OTHER_FILES = {
     "ARCHITECTURE.md": "internals/architecture.md",
     "CONTRIBUTING.md": "internals/contributing.md",
     "tests/README.md": "internals/tests.md",
+    "kvbus/torture/CHECKERS.md": "internals/torture-checkers.md",
+    "kvbus/torture/PLANS.md": "internals/torture-plans.md",
     "kvbus/backup/FORMAT.md": "internals/backup-format.md",
     "kvbus/wire/PEER_PROTOCOL.md": "internals/peer-protocol.md",
     "modes/kvbus_modes/ap/RECORD.md": "internals/record-format.md",

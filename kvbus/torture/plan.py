@@ -110,7 +110,7 @@ FAULT_FIELDS: Mapping[str, Mapping[str, type]] = {
     "lose_log_tail": {"node": str, "bytes": int},
     "fail_permanently": {"node": str, "how": str, "remedy": str},
 }
-"""The fault kinds and their parameters, apart from the time. Source: docs/internals/simulation.md, "Plans"."""
+"""The fault kinds and their parameters, apart from the time. Source: PLANS.md."""
 
 
 @dataclass(frozen=True, slots=True)
