@@ -124,7 +124,7 @@ def _known_fields(header: Header, columns: Columns) -> list[str]:
     # "members" and "fields" are common titles. With --skip-others, they count only in a dump, which has value_b64.
     known = KNOWN - {*COLLECTION_FIELDS} if columns.skips_others and "value_b64" not in header.fields else KNOWN
     for title, field in zip(header.titles, header.fields, strict=True):
-        if field in fields and field in known:
+        if field in known and field in fields:
             raise ConfigError(f"the table has two columns for the {field}; rename or remove one")
         if not field or field in known:
             fields.append(field)

@@ -62,7 +62,9 @@ def _by_plain_names(decoded: object) -> _Fields:
 
 
 def _etcd_reply(reply: _Fields, note: Note) -> Iterator[Record | BadRecord]:
-    entries = [_by_plain_names(entry) for entry in cast("list[object]", reply.get("kvs") or [])]
+    if not isinstance(listed := reply.get("kvs") or [], list):
+        raise BadRecord("kvs must be a list, as in the output of etcdctl get -w json")
+    entries = [_by_plain_names(entry) for entry in cast("list[object]", listed)]
     if entries and not any("value" in entry for entry in entries):
         yield EmptyValues([_etcd_entry(entry, note) for entry in entries])
     else:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from base64 import b64decode, b64encode
+from collections import Counter
 from collections.abc import Callable, Mapping
 from decimal import Decimal, InvalidOperation
 from typing import NamedTuple, cast
@@ -306,13 +307,20 @@ def _parse_ttl(ttl_ms: object) -> int:
 
 def _compact(value: object) -> str:
     """Serialise a value as JSON without whitespace. Numbers keep their original text."""
+    try:
+        return _serialised(value)
+    except RecursionError:
+        raise BadRecord("nested too deeply") from None
+
+
+def _serialised(value: object) -> str:
     if isinstance(value, Number):
         return value
     if isinstance(value, dict):
         members = cast("dict[str, object]", value).items()
-        return f"{{{','.join(f'{_compact(name)}:{_compact(member)}' for name, member in members)}}}"
+        return f"{{{','.join(f'{_serialised(name)}:{_serialised(member)}' for name, member in members)}}}"
     if isinstance(value, list):
-        return f"[{','.join(map(_compact, cast('list[object]', value)))}]"
+        return f"[{','.join(map(_serialised, cast('list[object]', value)))}]"
     return json.dumps(value, ensure_ascii=False)
 
 
@@ -339,8 +347,8 @@ def utf8(text: str) -> bytes:
 def _object(pairs: list[tuple[str, object]]) -> dict[str, object]:
     fields = dict(pairs)
     if len(fields) < len(pairs):
-        names = [name for name, _ in pairs]
-        raise BadRecord(f"{next(name for name in names if names.count(name) > 1)!r} appears twice")
+        counts = Counter(name for name, _ in pairs)
+        raise BadRecord(f"{next(name for name in counts if counts[name] > 1)!r} appears twice")
     return fields
 
 

@@ -2,14 +2,16 @@
 
 The decoder rejects duplicate keys, nesting deeper than 16, keys that are neither text nor bytes, and trailing bytes. It
 accepts only the tags that restate a type of the protocol, and it never produces more data than the body contains.
+A node counts the items of a large request before it decodes them.
 
-Source: RFC 8949; PROTOCOL.md, "Body".
+Source: RFC 8949; PROTOCOL.md, "Body" and "Limits and safety".
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from io import BytesIO
 from itertools import chain
 from struct import Struct
@@ -18,9 +20,34 @@ from typing import Any
 
 from cbor2 import CBORDecodeError, CBORDecoder, CBORTag, dumps
 
-__all__ = ["ARRAY", "BYTES", "MAX_DEPTH", "NUMBER", "CborError", "decode_map", "dumps", "head", "with_lists_of_one"]
+from kvbus.errors import TooLarge
+
+__all__ = [
+    "ARRAY",
+    "BYTES",
+    "MAX_DEPTH",
+    "MAX_ITEMS",
+    "MAX_TYPED_ITEMS",
+    "NUMBER",
+    "CborError",
+    "check_items",
+    "decode_map",
+    "dumps",
+    "head",
+    "with_lists_of_one",
+]
 
 MAX_DEPTH = 16
+MAX_ITEMS = 1 << 18
+"""The limit for a request without sets and maps. A body of at most this many bytes therefore needs no check."""
+MAX_TYPED_ITEMS = 1 << 21
+"""The limit for a write to a typed keyspace. 1,024 maps of the default maximum size have up to 1.8 million items."""
+_MAX_OTHER_ITEMS = 80_000
+"""The limit on items that are not flat. A body has room for 65,000 long strings."""
+_MAX_ARRAY_ITEMS = 1 << 19
+"""The largest set that a put may contain has 460,000 members."""
+_RUN_ITEMS = 16
+_TEXT = 0x60
 
 # cbor2 decodes these tags itself and never passes them to tag_hook, so each needs a decoder that rejects it.
 _BUILT_IN_TAGS = (0, 1, 2, 3, 4, 5, 25, 28, 29, 30, 35, 36, 37, 52, 54, 100, 256, 258, 260, 261, 1004, 43000, 55799)
@@ -113,6 +140,47 @@ def _with_text_keys(fields: dict[str | bytes, object]) -> dict[str, object]:
             raise CborError(f"duplicate map key {text!r}")
         texts[text] = value
     return texts
+
+
+def check_items(body: bytes, max_items: int) -> None:
+    """Count the items of a body that may be malformed. An item that is not flat may count as up to 17.
+
+    A decoded item can cost 70 times its encoded size, so the size limit does not bound the cost of a refusal. Only the
+    items that make up sets and maps are numerous in a valid request. These *flat* items are short byte strings, null
+    and the heads of pairs. A pattern skips them several times faster than the decoder creates them.
+
+    Raises:
+        TooLarge: The body has too many items.
+    """
+    match_run, position, items, other_items, end = _run_pattern(), 0, 0, 0, len(body)
+    while position < end:
+        if run := match_run(body, position):
+            items += min(_RUN_ITEMS, run.end() - position)
+            position = run.end()
+        else:
+            items, other_items = items + 1, other_items + 1
+            major, size, position = body[position] & 0xE0, body[position] & 0x1F, position + 1
+            if size >= 24:
+                start, position = position, position + (1 << size - 24 if size < 28 else 0)
+                size = int.from_bytes(body[start:position])
+            if major in (BYTES, _TEXT):
+                position += size
+            elif major == ARRAY and size > _MAX_ARRAY_ITEMS:
+                break
+        if items > max_items or other_items > _MAX_OTHER_ITEMS:
+            break
+    else:
+        return
+    raise TooLarge("the request has too many CBOR items; send fewer keys, members or fields")
+
+
+@cache
+def _run_pattern() -> Callable[[bytes, int], re.Match[bytes] | None]:
+    tiny = b"|".join(rb"\x%02x.{%d}" % (BYTES + size, size) for size in range(24))
+    short = b"|".join(rb"\x%02x.{%d}" % (size, size) for size in range(256))
+    # Java's encoders give pairs an indefinite length, and JavaScript's encoders tag each byte string.
+    flat = rb"\x82|%b|\x58(?:%b)|\xf6|\xff|\x9f(?![\x80-\xbf\xff])|\xd8\x40(?=[\x40-\x5b])" % (tiny, short)
+    return re.compile(rb"(?:%b){1,%d}+" % (flat, _RUN_ITEMS), re.DOTALL).match
 
 
 def with_lists_of_one(fields: Mapping[str, object], name: str, lists: list[list[bytes]]) -> bytes:

@@ -35,7 +35,7 @@ from kvbus.core.typed.writes import INCREMENT, max_put_bytes
 from kvbus.errors import BadRequest, ClientError, Overloaded, TooLarge, UnknownKeyspace, UnknownOp, Unsupported
 from kvbus.ports.mode import Limits
 from kvbus.wire import request_fields
-from kvbus.wire.cbor import CborError, decode_map
+from kvbus.wire.cbor import MAX_ITEMS, MAX_TYPED_ITEMS, CborError, check_items, decode_map
 from kvbus.wire.plain_requests import plain_request
 from kvbus.wire.request_options import ServedKeyspace, check_names, options_of
 from kvbus.wire.request_summary import KEYSPACE_KINDS, summarize
@@ -46,7 +46,7 @@ __all__ = ["RequestParser", "ServedKeyspace"]
 # Queueing time is rounded down to this step, so that requests keep equal deadlines and can share columns.
 _WAIT_STEP_MS = 50
 # When load is shed, a body longer than this is not decoded to find its id.
-_DECODED_SHED_BYTES = 1 << 18
+_DECODED_SHED_BYTES = MAX_ITEMS
 _KEY_ONLY_READS = frozenset(
     op for op, kind in KIND_OF.items() if kind in READS and OPERATIONS[op].arguments == ("key",)
 )
@@ -66,6 +66,7 @@ class RequestParser:
     ) -> None:
         self.keyspaces = keyspaces
         self._limits = limits
+        self._checked_bytes = min(MAX_ITEMS, limits.request_bytes)
         self._wait_queue = wait_queue
         self._columns: dict[tuple[str, str, Options], RequestColumns] = {}
         # The columns of the previous request. They are cached because the next request usually joins the same columns.
@@ -111,8 +112,10 @@ class RequestParser:
                     if waited_ms:
                         call.queue_seconds = waited_ms / 1000
                     return call
-            if len(body) > self._limits.request_bytes:
-                raise TooLarge(f"a request body may have {self._limits.request_bytes} bytes, this one has {len(body)}")
+            if len(body) > self._checked_bytes:
+                self._check_size(body)
+                request_id = request_fields.leading_id(body)
+                check_items(body, self._max_items(origin))
             fields = decode_map(body)
             request_id = request_fields.request_id(fields)
             named = fields.get("op")
@@ -137,6 +140,19 @@ class RequestParser:
         else:
             return call
         return None
+
+    def _check_size(self, body: bytes) -> None:
+        if len(body) > self._limits.request_bytes:
+            raise TooLarge(f"a request body may have {self._limits.request_bytes} bytes, this one has {len(body)}")
+
+    def _max_items(self, origin: ClientOrigin | PeerOrigin) -> int:
+        """Return the limit on a request's items. It is higher for a sender that may write sets and maps."""
+        grant = origin.grant if type(origin) is ClientOrigin else None
+        may_write_typed = (grant is None or grant.role != "read") and any(
+            keyspace.typed and (grant is None or grant.keyspaces is None or name in grant.keyspaces)
+            for name, keyspace in self.keyspaces.items()
+        )
+        return MAX_TYPED_ITEMS if may_write_typed else MAX_ITEMS
 
     def shed(self, origin: ClientOrigin, body: bytes, error: Overloaded) -> None:
         """Reject a request with ``error``. Only its id is parsed."""

@@ -212,6 +212,15 @@ def decode_welcome(frame: bytes) -> tuple[bool, Hello | None]:
     return frame[1:2] == bytes([FILLS]), decode_hello(frame[2:]) if len(frame) > 2 else None
 
 
+def is_plausible_offer(offer: bytes, own_document: bytes) -> bool:
+    """Return whether a topology document from an unknown node has few enough JSON items to be decoded.
+
+    Both documents have the same partitions. The margin allows 32 times as many replicas, and 30,000 further members.
+    """
+    offered, own = (sum(map(document.count, b",[{")) for document in (offer, own_document))
+    return offered <= 32 * own + (1 << 19)
+
+
 def encode_refusal(reason: str, fences: bool = False, has_left: bool = False) -> bytes:
     """Encode the response to a rejected hello. ``reason`` should explain how to fix the problem."""
     return bytes([LEFT if has_left else FENCED if fences else REFUSED]) + reason.encode()

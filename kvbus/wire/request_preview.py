@@ -14,9 +14,10 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.operations import DIRECT_GET, KIND_OF, OPERATIONS, WATCH, WRITES
 from kvbus.core.request import DEFAULT_DEADLINE_MS, MAX_DEADLINE_MS
 from kvbus.core.transaction import TXN
-from kvbus.errors import ClientError
+from kvbus.errors import ClientError, TooLarge
 from kvbus.wire import request_fields
-from kvbus.wire.cbor import CborError, decode_map
+from kvbus.wire.cbor import MAX_ITEMS, MAX_TYPED_ITEMS, CborError, check_items, decode_map
+from kvbus.wire.request_summary import summarize
 
 Preview = tuple[str, bool, int | None, int, bytes | None]
 """A request's keyspace, whether it writes, its number of keys, its deadline and its encoded id.
@@ -49,7 +50,14 @@ def preview(body: bytes, keyspaces: Container[str]) -> Preview:
             if _DEADLINE_FIELD not in body:
                 return name, write is not None, 1, DEFAULT_DEADLINE_MS, encoded_id
     try:
+        if len(body) > MAX_ITEMS:
+            check_items(body, MAX_ITEMS)
         return _preview_of(decode_map(body), keyspaces)
+    except TooLarge:
+        # Only a write to a typed keyspace may have this many items, and decoding it twice would take too long.
+        name, _, keys = summarize(body)
+        deadline_ms = int.from_bytes(body[-2:]) if body[-15:-2] == _DEADLINE_AT_END else DEFAULT_DEADLINE_MS
+        return name if name and name in keyspaces else "", True, keys or 1, deadline_ms, None
     except (CborError, ClientError):
         return "", False, 1, MAX_DEADLINE_MS, None
 
@@ -71,8 +79,10 @@ def _preview_of(fields: dict[str, object], keyspaces: Container[str]) -> Preview
 def keys_in(body: bytes) -> list[bytes]:
     """Return the keys that a request names."""
     try:
+        if len(body) > MAX_ITEMS:
+            check_items(body, MAX_TYPED_ITEMS)
         fields = decode_map(body)
-    except CborError:
+    except (CborError, TooLarge):
         return []
     items = [fields.get("key")]
     for name in ("keys", "expect", "put", "delete", "get"):

@@ -45,14 +45,19 @@ def check_origin(request: Request) -> None:
         Refused: The request comes from such a page.
     """
     headers = request.headers
+    # The browser's own verdict holds even if a proxy has changed Host. Browsers send it only to localhost and over
+    # HTTPS, so a page cannot obtain it by DNS rebinding.
+    if (site := headers.get("sec-fetch-site", "none")) == "same-origin":
+        return
     host = headers.get("host", "").lower()
     # Both schemes are accepted, because a proxy may terminate TLS.
     is_same_origin = all(
         origin.lower() in (f"http://{host}", f"https://{host}") for origin in headers.getlist("origin")
     )
     # Browsers send no Origin for images, scripts and links.
-    if not is_same_origin or headers.get("sec-fetch-site", "none") not in ("none", "same-origin"):
-        raise Refused(403, "cross_origin", "web pages of other origins may not use kvbus; call it from your server")
+    if not is_same_origin or site != "none":
+        advice = "call it from your server, or make your proxy pass on the Host header"
+        raise Refused(403, "cross_origin", f"web pages of other origins may not use kvbus; {advice}")
 
 
 def bearer_token(request: Request) -> bytes:

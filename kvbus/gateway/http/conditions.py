@@ -45,10 +45,12 @@ class Conditions(NamedTuple):
 
     def failed_header(self, tag: str | None, *, exists: bool) -> str | None:
         """Return the name of the first header whose condition is false for a key with this ETag, or None."""
-        if self.if_match is not None and not _matches(self.if_match, [tag], exists):
+        # A proxy that compresses a response weakens its tag, but the tag still names exactly one version. If-Match
+        # therefore uses the weak comparison too.
+        tags = [tag, f"W/{tag}"]
+        if self.if_match is not None and not _matches(self.if_match, tags, exists):
             return IF_MATCH.name
-        # Only If-None-Match uses the weak comparison.
-        if self.if_none_match is not None and _matches(self.if_none_match, [tag, f"W/{tag}"], exists):
+        if self.if_none_match is not None and _matches(self.if_none_match, tags, exists):
             return IF_NONE_MATCH.name
         return None
 

@@ -34,7 +34,7 @@ from kvbus.gateway.http.responses import Refused, json_content
 MAX_KEY_BYTES = 1024
 RAW = "application/octet-stream"
 JSON = "application/json"
-_OWN_TAG = re.compile(r'"(?:rev-(?P<rev>[0-9]{1,19})|ctx-(?P<ctx>(?:[0-9a-f]{2})*))"')
+_OWN_TAG = re.compile(r'(?:W/)?"(?:rev-(?P<rev>[0-9]{1,19})|ctx-(?P<ctx>(?:[0-9a-f]{2})*))"')
 _DEFAULT_DEADLINE_MS = 5000
 _REPLICAS = integer(1, 255)
 

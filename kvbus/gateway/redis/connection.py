@@ -11,7 +11,7 @@ import structlog
 from prometheus_client import Counter
 
 from kvbus.gateway.redis.job import SET, Job, Pending
-from kvbus.gateway.redis.parser import MAX_REQUEST_BYTES, ProtocolError, RequestParser
+from kvbus.gateway.redis.parser import MAX_REQUEST_BYTES, ProtocolError, RequestParser, RequestTooLarge
 from kvbus.gateway.redis.replies import RedisError, Reply, encode, encode_in_steps, needs_steps
 from kvbus.gateway.redis.requests.store import MIN_READ_KEYS
 from kvbus.gateway.redis.service import Service
@@ -198,8 +198,12 @@ class RedisConnection(asyncio.Protocol):
                     self._awaits_exclusive, self._is_finishing = is_exclusive, session.has_quit
                     break
         except ProtocolError as error:
-            replies.append(RedisError(f"Protocol error: {error}"))
-            self._is_finishing = True
+            # After a closed connection, clients resend the whole pipeline, including the commands that were applied.
+            if isinstance(error, RequestTooLarge) and session.user is not None:
+                replies.append(session.refuse(RedisError(str(error), kind="request_size")))
+            else:
+                replies.append(RedisError(f"Protocol error: {error}"))
+                self._is_finishing = True
         for name, count in counts.items():
             (self._request_counters.get(name) or self._request_counter(name)).inc(count)
         return is_starved

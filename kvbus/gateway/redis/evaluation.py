@@ -12,7 +12,7 @@ from kvbus.core.transaction import MAX_KEYS
 from kvbus.errors import ClientError
 from kvbus.gateway.redis.commands.hashes import hexists, hget, hlen, hmget, hstrlen
 from kvbus.gateway.redis.commands.keys import delete, exists, ttl, type_
-from kvbus.gateway.redis.commands.sets import combine, combine_and_store, scard, sismember, smismember
+from kvbus.gateway.redis.commands.sets import combine, combine_in_steps, scard, sismember, smismember
 from kvbus.gateway.redis.commands.strings import mset, msetnx, set_, setex
 from kvbus.gateway.redis.job import Call, Job, Transaction
 from kvbus.gateway.redis.replies import MAX_REPLY_BYTES, NULL_ARRAY, REPLY_TOO_LARGE, RedisError, Reply
@@ -34,9 +34,7 @@ _MAX_REPLY_ITEMS = MAX_REPLY_BYTES // len(b"$1\r\nx\r\n")
 _COLLECTION_WEIGHT = 4
 """An item of a set or a hash in a reply counts as this many, because it keeps its hash table in memory."""
 _IGNORE_VALUES = frozenset({delete, exists, ttl, type_, mset, msetnx, setex})
-_ACCEPT_PACKED = _IGNORE_VALUES.union(
-    (combine, combine_and_store, scard, sismember, smismember, hexists, hget, hlen, hmget, hstrlen)
-)
+_ACCEPT_PACKED = _IGNORE_VALUES.union((combine, scard, sismember, smismember, hexists, hget, hlen, hmget, hstrlen))
 """The commands that neither change a set or a hash in place nor return it as a whole."""
 _TOO_MANY_KEYS = f"a script may use {MAX_KEYS} keys, and nothing was written; split its work"
 _TOO_MANY_RUNS = "the script kept using new keys, and nothing was written; pass them in KEYS"
@@ -196,9 +194,22 @@ class Evaluation:
         if call.script is not None:
             return await call.script.run(view, self._attempt)
         if monotonic() >= self._yield_at:
-            await asyncio.sleep(0)
-            self._yield_at = monotonic() + _STEP_SECONDS
-        return run(call, view)
+            await self._serve_others()
+        if call.command.run is not combine:
+            return run(call, view)
+        reply: Reply = None
+        try:
+            for step in combine_in_steps(view, call.arguments):
+                reply = step
+                if monotonic() >= self._yield_at:
+                    await self._serve_others()
+        except RedisError as error:
+            return error.as_reply()
+        return reply
+
+    async def _serve_others(self) -> None:
+        await asyncio.sleep(0)
+        self._yield_at = monotonic() + _STEP_SECONDS
 
 
 def new_view(keyspace: KeyspaceInfo, stored: Mapping[bytes, Stored], now_ms: int | None = None) -> View:

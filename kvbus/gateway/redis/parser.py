@@ -40,11 +40,15 @@ _ESCAPED = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
 
 
 class ProtocolError(KvbusError):
-    """A client sent bytes that are not a request or that exceed a limit. Its connection must be closed."""
+    """A client sent bytes that are not a request or that exceed a limit."""
+
+
+class RequestTooLarge(ProtocolError):
+    """An array exceeds a limit. The parser discards the rest of it, so the connection may stay open."""
 
 
 class RequestParser:
-    """Splits the bytes of one connection into requests. It cannot be used after it has raised an error."""
+    """Splits the bytes of one connection into requests. It cannot be used after an error but ``RequestTooLarge``."""
 
     def __init__(self) -> None:
         self._reader = hiredis.Reader()
@@ -54,6 +58,9 @@ class RequestParser:
         self._fed = 0
         # While a request is incomplete, the position of its first argument that has not been skipped.
         self._next_argument: int = 0
+        # The number of arguments from ``_next_argument`` on.
+        self._arguments_left = 0
+        self._is_discarding = False
         self.request_bytes = 0
         """The size of the request that ``next_request`` returned last."""
 
@@ -75,13 +82,15 @@ class RequestParser:
         Raises:
             ProtocolError: The input is malformed, or the request exceeds a limit.
         """
+        if self._is_discarding and not self._discard():
+            return None
         buffer, reader = self._buffer, self._reader
         while (start := self._position) < (end := len(buffer)):
             search_from = start + 1
             if self._fed:
                 search_from = max(search_from, self._next_argument)
                 if not reader.has_data():
-                    _check_argument_header(buffer, start, max_bytes)
+                    self._check_argument_header(max_bytes)
             elif buffer[start : start + 4] not in _COMMON_HEADERS:
                 if buffer[start] != _ARRAY:
                     return self._inline_request(min(max_bytes, MAX_INLINE_BYTES))
@@ -103,17 +112,44 @@ class RequestParser:
                 size = self._fed if request is False else len(b"".join(request))
             except (hiredis.ProtocolError, TypeError, ValueError):
                 raise ProtocolError("a request must be an array of bulk strings") from None
-            if size > max_bytes:
-                raise _too_large(max_bytes)
             if request is not False:
                 if reader.has_data():
                     self._take_back_surplus(request, start)
                 self.request_bytes, self._fed = size, 0
+                if size > max_bytes:
+                    raise _too_large(max_bytes)
                 return request
             if self._fed == end - start:
                 self._next_argument = buffer.index(b"\n", start) + 1
+                self._arguments_left = int(buffer[start + 1 : self._next_argument])
             self._skip_arguments()
+            if size > max_bytes:
+                self._begin_discarding()
+                raise _too_large(max_bytes)
         return None
+
+    def _check_argument_header(self, max_bytes: int) -> None:
+        if self._buffer[self._position] in _AGGREGATES:
+            raise ProtocolError("a request must be an array of bulk strings, without nesting")
+        if (header := _STRING_HEADER.match(self._buffer, self._position)) and int(header[1]) > max_bytes:
+            self._begin_discarding()
+            raise _too_large(max_bytes)
+
+    def _begin_discarding(self) -> None:
+        self._is_discarding, self._fed, self._reader = True, 0, hiredis.Reader()
+        self._position = max(0, min(self._next_argument, len(self._buffer)))
+
+    def _discard(self) -> bool:
+        """Skip the arguments of a refused request as they arrive, and return whether its end has been reached."""
+        buffer, start, left = self._buffer, self._next_argument, self._arguments_left
+        # The position is negative if ``feed`` has dropped an item that was not a bulk string.
+        while left and start >= 0 and (header := _WHOLE_STRING_HEADER.match(buffer, start)):
+            start, left = header.end() + int(header[1]) + 2, left - 1
+        if left and (start < 0 or len(buffer) - start >= _LONGEST_HEADER or b"\n" in buffer[start:]):
+            raise ProtocolError("a request must be an array of bulk strings")
+        self._position, self._next_argument, self._arguments_left = min(start, len(buffer)), start, left
+        self._is_discarding = left > 0 or start > len(buffer)
+        return not self._is_discarding
 
     def _skip_arguments(self) -> None:
         """Move ``_next_argument`` past the strings whose headers hiredis has begun to read."""
@@ -121,6 +157,7 @@ class RequestParser:
             header := _WHOLE_STRING_HEADER.match(self._buffer, self._next_argument)
         ):
             self._next_argument = header.end() + int(header[1]) + 2
+            self._arguments_left -= 1
 
     def _array_header(self) -> re.Match[bytes] | None:
         """Check the header of the next request, and return None if it is incomplete."""
@@ -128,7 +165,9 @@ class RequestParser:
         if header is None and (self.buffered_bytes >= _LONGEST_HEADER or b"\n" in self._buffer[self._position :]):
             raise ProtocolError("invalid multibulk length")
         if header is not None and int(header[1]) > MAX_ARGUMENTS:
-            raise ProtocolError(f"a request may have {MAX_ARGUMENTS} arguments; send several smaller requests")
+            self._next_argument, self._arguments_left = header.end(), int(header[1])
+            self._begin_discarding()
+            raise RequestTooLarge(f"a request may have {MAX_ARGUMENTS} arguments; send several smaller requests")
         return header
 
     def _take_back_surplus(self, request: list[bytes], start: int) -> None:
@@ -156,17 +195,10 @@ class RequestParser:
         return _split_words(line)
 
 
-def _check_argument_header(buffer: bytes, start: int, max_bytes: int) -> None:
-    if buffer[start] in _AGGREGATES:
-        raise ProtocolError("a request must be an array of bulk strings, without nesting")
-    if (header := _STRING_HEADER.match(buffer, start)) and int(header[1]) > max_bytes:
-        raise _too_large(max_bytes)
-
-
 def _too_large(max_bytes: int) -> ProtocolError:
     if max_bytes < MAX_REQUEST_BYTES:
         return ProtocolError(f"a request may have {max_bytes} bytes before authentication; send AUTH first")
-    return ProtocolError(f"a request may have {max_bytes} bytes, and each value is limited by value_bytes")
+    return RequestTooLarge(f"a request may have {max_bytes} bytes, and each value is limited by value_bytes")
 
 
 def _split_words(line: bytes) -> list[bytes]:

@@ -109,10 +109,14 @@ class Session:
                 return self._queue(Call(command, arguments))
             return self.submit(_job(name, keys, Call(command, arguments)))
         except RedisError as error:
-            if self.queued is not None and self.rejection is None:
-                # The client has already sent the rest of the transaction, so it stays open until EXEC rejects it.
-                self.rejection = error
-            return self._error_reply(error)
+            return self.refuse(error)
+
+    def refuse(self, error: RedisError) -> RedisError:
+        """Return the reply to a request that cannot start."""
+        if self.queued is not None and self.rejection is None:
+            # The client has already sent the rest of the transaction, so it stays open until EXEC rejects it.
+            self.rejection = error
+        return self._error_reply(error)
 
     def _error_reply(self, error: RedisError) -> RedisError:
         if self._database is not None:

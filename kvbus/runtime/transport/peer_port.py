@@ -43,6 +43,7 @@ from kvbus.wire.peer_frames import (
     decode_welcome,
     encode_refusal,
     encode_welcome,
+    is_plausible_offer,
 )
 
 _MESSAGES_PER_TICK = 512
@@ -382,7 +383,10 @@ class PeerPort:
         self.has_events = True
         if first[:1] == _DOCUMENT_BYTE and routing_id in self._document_requests:
             self._document_requests.remove(routing_id)
-            self._offer = first[1:]
+            if is_plausible_offer(first, self._handshake.offer()):
+                self._offer = first[1:]
+            else:
+                self.dropped_messages_total += 1
             return
         if first[:1] != _HELLO_BYTE:
             self.dropped_messages_total += 1

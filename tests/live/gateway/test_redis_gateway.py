@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shlex
 import socket
-from contextlib import suppress
 from pathlib import Path
 from time import sleep
 
@@ -138,11 +136,13 @@ def test_client_that_never_reads_is_disconnected(gateway):
     assert "redis_client_stalled" in gateway.log.read_text(encoding="utf-8")
 
 
-def test_oversized_request_gets_its_error_before_the_connection_closes(gateway):
-    with socket.create_connection(("127.0.0.1", gateway.port), timeout=30) as raw, raw.makefile("rb") as replies:
-        with suppress(ConnectionError):
-            raw.sendall(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$4000000\r\n" + b"x" * 4_000_000)
-        assert re.fullmatch(rb"-ERR Protocol error: .* value_bytes\r\n", replies.read())
+def test_commands_beside_an_oversized_one_are_applied_once(gateway):
+    with redis.Redis("127.0.0.1", gateway.port, socket_timeout=30) as client:
+        pipeline = client.pipeline(transaction=False).incr("views").set("page", bytes(4_000_000)).incr("views")
+        first, error, last = pipeline.execute(raise_on_error=False)
+    assert (first, last) == (1, 2)
+    assert "value_bytes" in str(error)
+    assert "request_size" in gateway.log.read_text(encoding="utf-8")
 
 
 def test_password_over_tls_selects_a_role(nodes, tmp_path):

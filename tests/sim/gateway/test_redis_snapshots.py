@@ -9,6 +9,7 @@ import hiredis
 import pytest
 
 from kvbus.gateway.redis import evaluation
+from kvbus.gateway.redis.commands import sets as set_commands
 from kvbus.gateway.redis.refusals import RefusalLog
 from kvbus.gateway.redis.replies import encode_in_steps
 from kvbus.gateway.redis.requests import store
@@ -170,3 +171,27 @@ def test_results_from_packed_sets_count_with_their_memory(tight, monkeypatch):
     assert len(redis("SUNION", *sets)) == 218
     assert "read fewer keys" in redis.pipeline("MULTI", "SET k v", *[("SUNION", *sets)] * 2, "EXEC")[-1]
     assert redis("GET k") is None
+
+
+def test_other_connections_are_served_between_the_sets_of_a_union(tight, gateway, monkeypatch):
+    redis, sets, _ = tight
+    turns, count_unpacked = [], set_commands._count_unpacked
+
+    def observed(view, members):
+        gateway.loop.call_soon(turns.append, "other")
+        turns.append("set")
+        return count_unpacked(view, members)
+
+    monkeypatch.setattr(set_commands, "_count_unpacked", observed)
+    monkeypatch.setattr("kvbus.gateway.redis.evaluation._STEP_SECONDS", 0)
+    assert len(redis("SUNION", *sets)) == 218
+    assert turns == ["set", "other"] * 12
+
+
+@pytest.mark.parametrize("oversized", [("SET", "k", bytes(3 << 20)), ("DEL", *["k"] * 40_000)], ids=["bytes", "items"])
+def test_oversized_command_aborts_its_transaction_and_leaves_the_connection_open(gateway, oversized):
+    redis = gateway.connect("typed")
+    replies = redis.pipeline("MULTI", "INCR n", oversized, "INCR n", "EXEC", "INCR n")
+    assert "a request may have" in replies[2]
+    assert replies[4].startswith("EXECABORT")
+    assert replies[5] == 1

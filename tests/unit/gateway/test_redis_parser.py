@@ -6,8 +6,18 @@ import tracemalloc
 
 import hiredis
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from kvbus.gateway.redis.parser import MAX_ARGUMENTS, MAX_INLINE_BYTES, MAX_REQUEST_BYTES, ProtocolError, RequestParser
+from kvbus.gateway.redis import parser as parser_module
+from kvbus.gateway.redis.parser import (
+    MAX_ARGUMENTS,
+    MAX_INLINE_BYTES,
+    MAX_REQUEST_BYTES,
+    ProtocolError,
+    RequestParser,
+    RequestTooLarge,
+)
 from kvbus.gateway.redis.patterns import compile_pattern
 from kvbus.gateway.redis.replies import MAX_REPLY_BYTES, NULL_ARRAY, RedisError, encode
 
@@ -101,6 +111,40 @@ def test_bad_input_is_rejected_without_allocating_for_it(data, message, piece_by
 def test_oversized_request_is_rejected_before_it_is_complete(data):
     with pytest.raises(ProtocolError, match=r"may have \d+ bytes"):
         parse(data, 1 << 16)
+
+
+_WORDS = st.sampled_from([b"", b"a", b"*2\r\n$1\r\n", b"x" * 700, b"$99999\r\n" * 700, b"\r\n" * 6000])
+
+
+@given(st.lists(st.lists(_WORDS, min_size=1, max_size=14), max_size=6), st.integers(5, 30_000))
+def test_requests_around_an_oversized_one_are_parsed_once(requests, piece_bytes):
+    data, parser, parsed = b"".join(hiredis.pack_command(tuple(each)) for each in requests), RequestParser(), []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(parser_module, "MAX_REQUEST_BYTES", 4000)
+        patch.setattr(parser_module, "MAX_ARGUMENTS", 11)
+        for start in range(0, len(data), piece_bytes):
+            parser.feed(data[start : start + piece_bytes])
+            while True:
+                try:
+                    if (request := parser.next_request(4000)) is None:
+                        break
+                    parsed.append(request)
+                except RequestTooLarge:
+                    parsed.append(None)
+    assert parsed == [each if len(each) <= 11 and sum(map(len, each)) <= 4000 else None for each in requests]
+    assert parser.buffered_bytes == 0
+
+
+@pytest.mark.parametrize(
+    "item", [b"+" + b"x" * MAX_REQUEST_BYTES, b"$3000000\r\n" + bytes(3_000_002) + b"*1\r\n"], ids="ab"
+)
+def test_malformed_rest_of_an_oversized_request_is_a_protocol_error(item):
+    parser = RequestParser()
+    parser.feed(b"*2\r\n" + item)
+    with pytest.raises(RequestTooLarge):
+        parser.next_request()
+    with pytest.raises(ProtocolError, match="bulk strings"):
+        parser.next_request()
 
 
 @pytest.mark.parametrize(

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import gzip
+import json
+import sys
+from contextlib import suppress
 from io import BufferedReader, BytesIO
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from kvbus.errors import ConfigError
 from kvbus.system.text_files import opened_text
+from kvbus.transfer.csv_tables import Columns
 from kvbus.transfer.file_formats import entries
-from kvbus.transfer.records import BadRecord, Record, Version, record_line
+from kvbus.transfer.records import KNOWN, BadRecord, Record, Version, record_line
 
 PEAR = ("pear", "2.50", None)
 PLUM = ("plum", "a, b", 60_000)
@@ -188,3 +192,44 @@ def test_truncated_file_is_reported() -> None:
 def test_file_in_an_unknown_format_is_rejected_entirely(content: bytes, reason: str) -> None:
     with pytest.raises(ConfigError, match=reason):
         read(content)
+
+
+@pytest.mark.parametrize("depth", [400, 100_000])
+@pytest.mark.parametrize(
+    "template",
+    [
+        '{"key": "k", "value": VALUE}\n{"key": "j", "value": 1}\n',
+        '[{"key": "k", "value": VALUE}]',
+        '{"k": VALUE}',
+        '{"key": "k", "value": 1, "ttl_ms": VALUE}',
+        'key,members\nk,"[VALUE]"\n',
+    ],
+)
+def test_deep_value_is_a_problem_of_its_line(template, depth):
+    value = '{"a":' * depth + "1" + "}" * depth
+    _, problems = read(template.replace("VALUE", value.replace('"', '""') if template[0] == "k" else value).encode())
+    assert len(problems) == 1 or (depth == 400 and sys.version_info >= (3, 12))
+
+
+@pytest.mark.timeout(30)
+def test_wide_object_and_wide_header_take_linear_time():
+    names = "".join(f'"{number}": 1,' for number in range(200_000))
+    assert read(f'{{{names} "x": 1, "x": 2}}'.encode())[1][1].startswith("'x' appears twice")
+    header = "key,value," + ",".join(f"c{number}" for number in range(200_000))
+    assert len(list(entries([header + "," * 200_000 + "\n", "k,v\n"], Columns(skips_others=True)))) == 1
+
+
+_NAMES = st.sampled_from([*sorted(KNOWN), "header", "revision", "kvs", "flags", "mod_revision", "b64", "keyspaces"])
+_JSON = st.recursive(
+    st.sampled_from([None, True, 1, "", "a", "YQ=="]),
+    lambda items: st.lists(items, max_size=3) | st.dictionaries(_NAMES, items, max_size=4),
+    max_leaves=8,
+)
+
+
+@given(st.lists(st.dictionaries(_NAMES, _JSON, max_size=4), min_size=1, max_size=2))
+@example([{"header": {"revision": 1}, "kvs": True}])
+def test_any_json_gives_records_or_a_clear_error(documents):
+    with suppress(ConfigError):
+        for _, entry in entries(json.dumps(each) + "\n" for each in documents):
+            assert isinstance(entry, Record | BadRecord)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from collections.abc import Set as AbstractSet
+from collections import deque
+from collections.abc import Iterator
 
 from kvbus.core.typed.writes import ITEM_OVERHEAD_BYTES
 from kvbus.errors import TooLarge
@@ -67,35 +67,42 @@ def smove(view: View, arguments: list[bytes]) -> Reply:
     return 1
 
 
-def combine(view: View, arguments: list[bytes]) -> frozenset[bytes]:
-    """Serve ``SUNION``, ``SINTER`` and ``SDIFF``."""
-    first, others = view.members(arguments[1]), [view.members(key) for key in dict.fromkeys(arguments[2:])]
-    command, is_packed = arguments[0].upper(), PackedSet in map(type, (first, *others))
-    if command == b"SUNION":
-        return _unpacked_union(view, [first, *others]) if is_packed else frozenset(first).union(*others)
-    members = frozenset(first).intersection(*others) if command == b"SINTER" else frozenset(first).difference(*others)
-    return _unpacked_union(view, [members]) if is_packed else members
+def combine(view: View, arguments: list[bytes]) -> Reply:
+    """Serve ``SUNION``, ``SINTER`` and ``SDIFF``, and their forms with ``STORE``."""
+    return deque(combine_in_steps(view, arguments), maxlen=1)[0]
 
 
-def _unpacked_union(view: View, sets: Sequence[AbstractSet[bytes]]) -> frozenset[bytes]:
-    """Return a union whose members the read has not counted in full, or raise ``TooLarge`` for the whole job."""
-    union: set[bytes] = set()
-    for members in sets:
-        added = set(members) - union
-        view.unpacked_bytes += sum(map(len, added)) + ITEM_MEMORY_BYTES * len(added)
-        if view.unpacked_bytes > _MAX_UNPACKED_BYTES:
-            raise TooLarge("the result has too many members, and nothing was written; read fewer keys")
-        union |= added
-    return frozenset(union)
+def combine_in_steps(view: View, arguments: list[bytes]) -> Iterator[Reply]:
+    """Yield None after each set, so that the caller can serve other connections, and finally yield the reply."""
+    name = arguments[0].upper()
+    command, is_stored = name.removesuffix(b"STORE"), name.endswith(b"STORE")
+    first, *others = arguments[1 + is_stored :]
+    sets = [view.members(key) for key in (first, *dict.fromkeys(others))]
+    is_packed = PackedSet in map(type, sets)
+    members: set[bytes] = set()
+    for index, each in enumerate(sets):
+        if command == b"SUNION" and is_packed:
+            members |= _count_unpacked(view, set(each) - members)
+        elif command == b"SUNION" or not index:
+            members.update(each)
+        elif command == b"SINTER":
+            members.intersection_update(each)
+        else:
+            members.difference_update(each)
+        yield None
+    result = frozenset(_count_unpacked(view, members) if is_packed and command != b"SUNION" else members)
+    if is_stored:
+        view.keyspace.check_collection_size(sum(map(len, result)) + ITEM_OVERHEAD_BYTES * len(result))
+        view.replace(arguments[1], result or None, None)
+    yield len(result) if is_stored else result
 
 
-def combine_and_store(view: View, arguments: list[bytes]) -> Reply:
-    """Serve ``SUNIONSTORE``, ``SINTERSTORE`` and ``SDIFFSTORE``."""
-    command, target, *sources = arguments
-    members = combine(view, [command.upper().removesuffix(b"STORE"), *sources])
-    view.keyspace.check_collection_size(sum(map(len, members)) + ITEM_OVERHEAD_BYTES * len(members))
-    view.replace(target, members or None, None)
-    return len(members)
+def _count_unpacked(view: View, members: set[bytes]) -> set[bytes]:
+    """Count members that the read has not counted in full and return them, or raise ``TooLarge`` for the whole job."""
+    view.unpacked_bytes += sum(map(len, members)) + ITEM_MEMORY_BYTES * len(members)
+    if view.unpacked_bytes > _MAX_UNPACKED_BYTES:
+        raise TooLarge("the result has too many members, and nothing was written; read fewer keys")
+    return members
 
 
 def smembers(view: View, arguments: list[bytes]) -> Reply:

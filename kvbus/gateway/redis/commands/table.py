@@ -103,9 +103,9 @@ COMMANDS: Mapping[bytes, Command] = {
     b"SUNION": Command(sets.combine, -2, _ALL_KEYS, needs_cp=True),
     b"SINTER": Command(sets.combine, -2, _ALL_KEYS, needs_cp=True),
     b"SDIFF": Command(sets.combine, -2, _ALL_KEYS, needs_cp=True),
-    b"SUNIONSTORE": Command(sets.combine_and_store, -3, _ALL_KEYS, writes=True, needs_cp=True),
-    b"SINTERSTORE": Command(sets.combine_and_store, -3, _ALL_KEYS, writes=True, needs_cp=True),
-    b"SDIFFSTORE": Command(sets.combine_and_store, -3, _ALL_KEYS, writes=True, needs_cp=True),
+    b"SUNIONSTORE": Command(sets.combine, -3, _ALL_KEYS, writes=True, needs_cp=True),
+    b"SINTERSTORE": Command(sets.combine, -3, _ALL_KEYS, writes=True, needs_cp=True),
+    b"SDIFFSTORE": Command(sets.combine, -3, _ALL_KEYS, writes=True, needs_cp=True),
 }
 
 _MISSING_FEATURES = {
