@@ -35,9 +35,9 @@ class _Parser(h11.Connection):
 
     def next_event(self) -> Any:
         event = super().next_event()
-        if type(event) is h11.Request:
+        if isinstance(event, h11.Request):
             self.chunks = 0
-        elif type(event) is h11.Data:
+        elif isinstance(event, h11.Data):
             self.chunks += event.chunk_start
             if self.chunks > MAX_BODY_CHUNKS:
                 raise h11.RemoteProtocolError("too many chunks")
