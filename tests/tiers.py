@@ -39,6 +39,7 @@ _SAMPLES = (
 # Long simulations that check or replay torture runs, run all cases of disk faults, or fuzz the peer protocol.
 _NIGHTLY = (
     "tidy/test_example_types.py",  # mypy starts without a cache.
+    "sim/client/test_seeded_reports.py",  # Each test starts pytest.
     "sim/torture/test_campaign.py",
     "sim/torture/test_cp_campaign.py",
     "sim/torture/test_saved_plans.py",

@@ -39,6 +39,10 @@ class ClientShell:
 
     ``end`` is the client's network endpoint. During a network partition, the client is always on the same side as the
     node ``beside``. If ``beside`` is None, network partitions do not affect the client.
+
+    Attributes:
+        on_request: Receives the address and the body of each request that is sent.
+        loses_reply: Receives the body of each reply, and returns whether the reply is lost.
     """
 
     def __init__(
@@ -59,6 +63,8 @@ class ClientShell:
         )
         self.end = end
         self.timeline = timeline
+        self.on_request: Callable[[str, bytes], None] | None = None
+        self.loses_reply: Callable[[bytes], bool] | None = None
         self._network = network
         self._port = port
         self._connections: dict[str, SimConnection] = {}
@@ -80,7 +86,9 @@ class ClientShell:
     def deliver_reply(self, address: str, session_number: int, body: bytes) -> None:
         """Send a node's reply to this client. Drop the reply if the request's connection has been replaced."""
         connection = self._connections.get(address)
-        if connection is not None and connection.session_number == session_number:
+        if connection is None or connection.session_number != session_number:
+            return
+        if self.loses_reply is None or not self.loses_reply(body):
             self._network.send(connection, False, partial(self._received, address, body))
 
     def reconnect(self, address: str) -> None:
@@ -140,6 +148,8 @@ class ClientShell:
             arrive = partial(self._port.deliver, connection.acceptor, self.end, connection.session_number, body)
             if not self._network.send(connection, True, arrive):
                 self.machine.not_sent(request_id, now)
+            elif self.on_request is not None:
+                self.on_request(address, body)
         self._schedule()
 
     def _sweep(self) -> None:
@@ -158,6 +168,9 @@ class SimClient(BlockingOperations):
         pass_time: Advances virtual time until the given predicate is true.
         keyspace: The default keyspace.
         deadline_ms: The default timeout of a request, in milliseconds.
+
+    Attributes:
+        run_exclusively: Runs each action that uses the simulator. Replace it if several threads share the simulator.
     """
 
     def __init__(
@@ -177,12 +190,13 @@ class SimClient(BlockingOperations):
         self._shell = shell
         self._pass_time = pass_time
         self._closed = False
+        self.run_exclusively: Callable[[Callable[[], object]], object] = lambda action: action()
 
     def close(self) -> None:
         """Close every connection; the client cannot be used afterwards."""
         if not self._closed:
             self._closed = True
-            self._shell.close()
+            self.run_exclusively(self._shell.close)
 
     @property
     def degraded_writes(self) -> int:
@@ -198,14 +212,20 @@ class SimClient(BlockingOperations):
         raise ConfigError("a simulated Client has no locks; use AsyncClient, or run pytest with --kvbus-mode real")
 
     def _sleep(self, seconds: float) -> None:
-        timeline = self._shell.timeline
-        end = timeline.now + seconds
-        timeline.at(end, lambda: None)
-        self._pass_time(lambda: timeline.now >= end)
+        def sleep() -> None:
+            timeline = self._shell.timeline
+            end = timeline.now + seconds
+            timeline.at(end, lambda: None)
+            self._pass_time(lambda: timeline.now >= end)
+
+        self.run_exclusively(sleep)
 
     def _run(self, operations: Sequence[Operation]) -> None:
         if self._closed:
             raise RuntimeError("the client is closed; open a new one")
+        self.run_exclusively(partial(self._complete, operations))
+
+    def _complete(self, operations: Sequence[Operation]) -> None:
         for operation in operations:
             self._shell.submit(operation)
         self._pass_time(lambda: all(operation.outcome is not None for operation in operations))

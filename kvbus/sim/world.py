@@ -120,6 +120,8 @@ class World:
         self.pending_admin_commands = 0
         # The virtual time at which any node last learnt of a topology change.
         self.topology_changed_at = 0.0
+        # This receives the name and the text of each event that :meth:`log_event` records.
+        self.on_event: Callable[[str, str], object] = lambda name, event: None
         self._config = NodeConfig(
             name="", data_dir="", listen=Listen(client="", peer="", gossip="", http=""), cluster="sim",
             partitions=partitions, raft_groups=raft_groups or max(1, partitions // 2), copysets=copysets,
@@ -627,6 +629,7 @@ class World:
     def log_event(self, name: str, event: str) -> None:
         """Add an event to the trace."""
         self.trace.log_event(self.timeline.now, name, event, {})
+        self.on_event(name, event)
 
     # Former names, which tests outside this repository may use.
     tell, is_moving = log_event, is_rebalancing

@@ -17,11 +17,14 @@ from __future__ import annotations
 import re
 import shlex
 import sys
+import warnings
 from argparse import ArgumentTypeError
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from importlib import import_module
 from os.path import relpath
 from typing import TYPE_CHECKING, Any, cast
+from weakref import WeakKeyDictionary
 
 import pytest
 
@@ -29,17 +32,26 @@ if TYPE_CHECKING:
     from kvbus.config.data_centres import Sites
     from kvbus.core.keyspace import Keyspace
     from kvbus.testing.harness.cluster import Cluster
+    from kvbus.testing.harness.seeded_test import SeededTest
+    from kvbus.testing.harness.simulated import SimulatedCluster
     from kvbus.testing.harness.virtual_time import VirtualTime
 
 MODES = ("real", "sim")
+_CLOCKS = ("virtual", "loop", "real")
 _DEFAULT_NODES = 3
 _MAX_NODES = 100
 _REPLICAS = 3
-_KNOWN = ("nodes", "mode", "keyspaces", "seed", "secure", "delay_ms", "time_limit_s")
+_KNOWN = ("nodes", "mode", "keyspaces", "seed", "secure", "delay_ms", "time_limit_s", "clocks")
 _FIXTURES = frozenset({"kvbus_cluster", "kvbus_cluster_factory"})
 _SEED_FIXTURE = "_kvbus_seed"
 _STARTED = pytest.StashKey["list[Cluster]"]()
 """The clusters that were started during the current test."""
+_ITEM = pytest.StashKey[pytest.Item]()
+_SEEDED = pytest.StashKey["SeededTest"]()
+"""The current test, and its clocks and randomness if it has a simulated cluster."""
+_USERS = pytest.StashKey["WeakKeyDictionary[Cluster, dict[pytest.Item, None]]"]()
+"""The tests that have used each simulated cluster, in order."""
+_LACKS_TIME_MACHINE = pytest.StashKey[bool]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -55,6 +67,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption(
         "--kvbus-seeds", type=_seeds, metavar="SEEDS", help="run each simulated test with each seed, as in 1-200 or 3,7"
     )
+    group.addoption(
+        "--kvbus-clocks",
+        choices=_CLOCKS,
+        default=_CLOCKS[0],
+        help="the clocks that show virtual time: all (virtual), the event loop's (loop) or none (real)",
+    )
 
 
 def _seeds(text: str) -> list[int]:
@@ -67,14 +85,15 @@ def _seeds(text: str) -> list[int]:
     return list(dict.fromkeys(seeds))
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the ``kvbus`` marker, and choose the default mode."""
+    """Register the ``kvbus`` marker, and choose the default mode before a ``conftest.py`` reads it."""
     config.option.kvbus_mode = config.option.kvbus_mode or ("sim" if config.option.kvbus_seeds else "real")
-    config.stash[_STARTED] = []
+    config.stash[_STARTED], config.stash[_USERS] = [], WeakKeyDictionary()
     config.addinivalue_line(
         "markers",
-        "kvbus(nodes=3, mode='real', keyspaces={...}, seed=0, secure=False, delay_ms=0, time_limit_s=600): "
-        "configure kvbus_cluster",
+        "kvbus(nodes=3, mode='real', keyspaces={...}, seed=0, secure=False, delay_ms=0, time_limit_s=600, "
+        "clocks='virtual'): configure kvbus_cluster",
     )
 
 
@@ -89,13 +108,13 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 @pytest.fixture(scope="session", name=_SEED_FIXTURE)
-def default_seed(request: pytest.FixtureRequest) -> int:
-    """Provide the seed of clusters that set none. pytest restarts the shared clusters whenever it changes."""
-    return cast("int", getattr(request, "param", request.config.getoption("--kvbus-seed")))
+def swept_seed(request: pytest.FixtureRequest) -> int | None:
+    """Provide the current seed of ``--kvbus-seeds``. pytest restarts the shared clusters whenever it changes."""
+    return getattr(request, "param", None)
 
 
 @pytest.fixture
-def kvbus_cluster(request: pytest.FixtureRequest, _kvbus_seed: int) -> Iterator[Cluster]:
+def kvbus_cluster(request: pytest.FixtureRequest, _kvbus_seed: int | None) -> Iterator[Cluster]:
     """Start a cluster for this test, and remove it afterwards.
 
     Args:
@@ -108,12 +127,12 @@ def kvbus_cluster(request: pytest.FixtureRequest, _kvbus_seed: int) -> Iterator[
     Raises:
         pytest.UsageError: The marker or an option is invalid.
     """
-    with _start(request.config, {"seed": _kvbus_seed, **_marker_settings(request)}) as cluster:
+    with _start(request.config, _kvbus_seed, _marker_settings(request)) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="session")
-def kvbus_cluster_factory(request: pytest.FixtureRequest, _kvbus_seed: int) -> Iterator[Callable[..., Cluster]]:
+def kvbus_cluster_factory(request: pytest.FixtureRequest, _kvbus_seed: int | None) -> Iterator[Callable[..., Cluster]]:
     """Provide a function that starts a cluster, for fixtures of any scope.
 
     Args:
@@ -129,18 +148,22 @@ def kvbus_cluster_factory(request: pytest.FixtureRequest, _kvbus_seed: int) -> I
         def start(**settings: object) -> Cluster:
             if unknown := [name for name in settings if name not in _KNOWN]:
                 raise pytest.UsageError(f"a kvbus cluster has no setting {unknown[0]!r}; use {', '.join(_KNOWN)}")
-            return clusters.enter_context(_start(request.config, {"seed": _kvbus_seed, **settings}))
+            return clusters.enter_context(_start(request.config, _kvbus_seed, settings))
 
         yield start
 
 
-def _start(config: pytest.Config, settings: Mapping[str, object]) -> Cluster:
+def _seed(config: pytest.Config, swept: int | None, settings: Mapping[str, object]) -> int:
+    return cast("int", settings.get("seed", config.getoption("--kvbus-seed") if swept is None else swept))
+
+
+def _start(config: pytest.Config, swept: int | None, settings: Mapping[str, object]) -> Cluster:
     nodes = _nodes(settings.get("nodes", config.getoption("--kvbus-nodes")))
     delay_ms = cast("int", settings.get("delay_ms", 0))
     if type(delay_ms) is not int or delay_ms < 0:
         raise pytest.UsageError(f"delay_ms must be a whole number of at least 0, not {delay_ms!r}")
     mode = settings.get("mode", config.getoption("--kvbus-mode"))
-    seed = cast("int", settings["seed"])
+    seed = _seed(config, swept, settings)
     keyspaces = {"default": "ap", **cast("Mapping[str, Any]", settings.get("keyspaces", {}))}
     if mode not in MODES:
         raise pytest.UsageError(f"kvbus mode {mode!r}: choose one of {', '.join(MODES)}")
@@ -150,30 +173,102 @@ def _start(config: pytest.Config, settings: Mapping[str, object]) -> Cluster:
     limit = settings.get("time_limit_s")
     if limit is not None and not (isinstance(limit, int | float) and limit > 0):
         raise pytest.UsageError(f"time_limit_s must be a positive number of seconds, not {limit!r}")
+    clocks = str(settings.get("clocks", config.getoption("--kvbus-clocks")))
+    if clocks not in _CLOCKS:
+        raise pytest.UsageError(f"kvbus clocks {clocks!r}: choose one of {', '.join(_CLOCKS)}")
+    if mode == "real" and _SEEDED in config.stash:
+        config.stash[_SEEDED].close()
     cluster = (
-        _simulated(nodes, keyspaces, seed, delay_ms, limit)
+        _simulated(nodes, keyspaces, seed, delay_ms, limit, clocks)
         if mode == "sim"
-        else _real(nodes, keyspaces, secure, delay_ms)
+        else _real(nodes, keyspaces, seed, delay_ms, secure)
     )
     config.stash[_STARTED].append(cluster)
+    _follow_cluster(config)
     return cluster
 
 
-@pytest.hookimpl(wrapper=True)
+# The innermost wrapper has restored the clocks when other plug-ins, such as pytest-timeout, read them.
+@pytest.hookimpl(wrapper=True, trylast=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Run the event loops of a simulated test in virtual time, from the setup of its fixtures to their teardown."""
-    # Test suites that never start a cluster do not pay for the import. On Windows, the import fails in the fixture.
-    needs_cluster = sys.platform != "win32" and not _FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
-    if not needs_cluster and "kvbus.testing.harness" not in sys.modules:
-        return (yield)
-    from kvbus.testing.harness.virtual_time import offer_to_loops, restore_loops
+    """Run a simulated test in virtual time, from the setup of its fixtures to their teardown."""
+    stash = item.config.stash
+    stash[_ITEM] = item
+    with ExitStack() as stack:
+        stack.callback(_end_test, item.config)
+        # Test suites that never start a cluster do not pay for the import. On Windows, the import fails in the fixture.
+        needs_cluster = sys.platform != "win32" and not _FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
+        if needs_cluster or "kvbus.testing.harness" in sys.modules:
+            # The import saves the functions of the module time, so it must precede a fixture that replaces them.
+            import_module("kvbus.testing.harness.application_clocks")
+            from kvbus.testing.harness.virtual_time import offer_to_loops
 
-    try:
-        with offer_to_loops(lambda: _clock_of(item)):
-            return (yield)
-    finally:
-        restore_loops()
-        item.config.stash[_STARTED].clear()
+            stack.enter_context(offer_to_loops(lambda: _clock_of(item)))
+        return (yield)
+
+
+def _end_test(config: pytest.Config) -> None:
+    config.stash[_STARTED].clear()
+    del config.stash[_ITEM]
+    if _SEEDED in config.stash:
+        config.stash[_SEEDED].close()
+        del config.stash[_SEEDED]
+    if (virtual_time := sys.modules.get("kvbus.testing.harness.virtual_time")) is not None:
+        virtual_time.restore_loops()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_fixture_setup(fixturedef: pytest.FixtureDef[object], request: pytest.FixtureRequest) -> None:
+    """Seed a test before its first own fixture. Fixtures of a wider scope do not run again for each test."""
+    config = request.config
+    if fixturedef.scope != "function" or _SEEDED in config.stash or (item := config.stash.get(_ITEM, None)) is None:
+        return
+    marker = item.get_closest_marker("kvbus")
+    settings: Mapping[str, object] = {} if marker is None else marker.kwargs
+    if "kvbus_cluster" in request.fixturenames and settings.get("mode", config.getoption("--kvbus-mode")) == "sim":
+        _seeded(item).seed(_seed(config, _swept_seed(item), settings))
+    else:
+        _follow_cluster(config)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_call(item: pytest.Item) -> None:
+    """Seed a test that has only fixtures of a wider scope."""
+    _follow_cluster(item.config)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
+    """Warn about the tasks of a simulated test that have died unnoticed."""
+    clusters = _simulated_clusters_of(item)
+    yield
+    deaths = [death for cluster in clusters for _, death in cluster.journal.dead_tasks]
+    for description in dict.fromkeys(death.description for death in deaths if not death.is_noticed):
+        warnings.warn_explicit(description, RuntimeWarning, str(item.path), (item.location[1] or 0) + 1)
+
+
+def _follow_cluster(config: pytest.Config) -> None:
+    """Tie the clocks and the randomness to the current test's simulated cluster, if it has one."""
+    item = config.stash.get(_ITEM, None)
+    if item is not None and (clock := _clock_of(item)) is not None:
+        from kvbus.testing.harness.application_clocks import HAS_TIME_MACHINE
+
+        _seeded(item).follow(_simulated_clusters_of(item)[-1])
+        if clock.clocks == "virtual" and not HAS_TIME_MACHINE:
+            config.stash[_LACKS_TIME_MACHINE] = True
+
+
+def _seeded(item: pytest.Item) -> SeededTest:
+    from kvbus.testing.harness.seeded_test import SeededTest
+
+    # A seed gives the same run under --kvbus-seed and under --kvbus-seeds, which adds it to the name.
+    seed = f"seed{_swept_seed(item)}"
+    name = re.sub(rf"\[{seed}\]|(?<=[\[-]){seed}-|-{seed}(?=\])", "", item.nodeid.partition("::")[2])
+    return item.config.stash.setdefault(_SEEDED, SeededTest(name))
+
+
+def _swept_seed(item: pytest.Item) -> int | None:
+    return cast("Any", item).callspec.params.get(_SEED_FIXTURE) if hasattr(item, "callspec") else None
 
 
 def _clusters_of(item: pytest.Item) -> list[Cluster]:
@@ -193,24 +288,45 @@ def _clock_of(item: pytest.Item) -> VirtualTime | None:
     return clocks[-1] if clocks and None not in clocks else None
 
 
+def _simulated_clusters_of(item: pytest.Item) -> list[SimulatedCluster]:
+    return [cast("SimulatedCluster", each) for each in _clusters_of(item) if hasattr(each, "virtual_time")]
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Add the command that reproduces a simulated run to the report of a failed test."""
+    """Add the timeline of a simulated run, and the command that reproduces it, to the report of a failed test."""
     report = yield
-    if report.failed and (seeds := [vars(each)["seed"] for each in _clusters_of(item) if hasattr(each, "seed")]):
-        config = item.config
-        swept = (
-            item.callspec.params.get(_SEED_FIXTURE)
-            if isinstance(item, pytest.Function) and hasattr(item, "callspec")
-            else None
-        )
-        # The id of a test contains its seed only under --kvbus-seeds.
-        options = f"--kvbus-seed {seeds[0]}" if swept is None else f"--kvbus-seeds {swept}"
-        if (nodes := config.getoption("--kvbus-nodes")) != _DEFAULT_NODES:
-            options += f" --kvbus-nodes {nodes}"
-        test = shlex.quote(f"{relpath(item.path, config.invocation_params.dir)}::{item.nodeid.partition('::')[2]}")
-        report.sections.append(("kvbus_cluster", f"repeat with: pytest {test} --kvbus-mode sim {options}"))
+    if not (clusters := _simulated_clusters_of(item)):
+        return report
+    users = item.config.stash[_USERS]
+    for cluster in clusters:
+        users.setdefault(cluster, {})[item] = None
+    if report.failed:
+        if timeline := clusters[-1].journal.render():
+            report.sections.append(("kvbus timeline", timeline))
+        # The run of a shared cluster depends on all tests that have used it.
+        tests = list(dict.fromkeys(test for cluster in clusters for test in users[cluster] if test is not item))
+        report.sections.append(("kvbus_cluster", f"repeat with: {_repeat_command([*tests, item], clusters[0].seed)}"))
     return report
+
+
+def _repeat_command(tests: Sequence[pytest.Item], seed: int) -> str:
+    config = tests[-1].config
+    # The id of a test contains its seed only under --kvbus-seeds.
+    swept = next((each for each in map(_swept_seed, tests) if each is not None), None)
+    options = f"--kvbus-seed {seed}" if swept is None else f"--kvbus-seeds {swept}"
+    for option, default in (("--kvbus-nodes", _DEFAULT_NODES), ("--kvbus-clocks", _CLOCKS[0])):
+        if (value := config.getoption(option)) != default:
+            options += f" {option} {value}"
+    ids = [f"{relpath(test.path, config.invocation_params.dir)}::{test.nodeid.partition('::')[2]}" for test in tests]
+    return f"pytest {shlex.join(ids)} --kvbus-mode sim {options}"
+
+
+def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
+    """Report a missing package. A warning would fail the suites that treat warnings as errors."""
+    if _LACKS_TIME_MACHINE in config.stash:
+        message = "kvbus: time.time and datetime.now did not follow virtual time; run pip install time-machine"
+        terminalreporter.write_line(message, yellow=True)
 
 
 def _marker_settings(request: pytest.FixtureRequest) -> dict[str, object]:
@@ -242,7 +358,7 @@ def _nodes(settings: object) -> int | Sites:
 
 
 def _simulated(
-    nodes: int | Sites, keyspaces: Mapping[str, Any], seed: int, delay_ms: int, limit_s: float | None
+    nodes: int | Sites, keyspaces: Mapping[str, Any], seed: int, delay_ms: int, limit_s: float | None, clocks: str
 ) -> Cluster:
     from asyncio import get_running_loop
 
@@ -252,7 +368,7 @@ def _simulated(
     replicas = min(_REPLICAS, nodes) if isinstance(nodes, int) else sum(nodes.replicas.values())
     parsed = {name: _keyspace(name, setting, replicas) for name, setting in keyspaces.items()}
     cluster = SimulatedCluster(
-        nodes, parsed, seed=seed, delay_ms=delay_ms, time_limit_s=limit_s or DEFAULT_LIMIT_SECONDS
+        nodes, parsed, seed=seed, delay_ms=delay_ms, time_limit_s=limit_s or DEFAULT_LIMIT_SECONDS, clocks=clocks
     )
     # A loop is running if an async test or fixture has called the factory.
     with suppress(RuntimeError):
@@ -260,11 +376,11 @@ def _simulated(
     return cluster
 
 
-def _real(nodes: int | Sites, keyspaces: Mapping[str, Any], secure: bool, delay_ms: int) -> Cluster:
+def _real(nodes: int | Sites, keyspaces: Mapping[str, Any], seed: int, delay_ms: int, secure: bool) -> Cluster:
     from kvbus.testing.harness.real import RealCluster
 
     parsed = {name: _settings(name, setting) for name, setting in keyspaces.items()}
-    return RealCluster(nodes, parsed, secure=secure, delay_ms=delay_ms)
+    return RealCluster(nodes, parsed, secure=secure, delay_ms=delay_ms, seed=seed)
 
 
 def _settings(name: str, setting: object) -> dict[str, object]:

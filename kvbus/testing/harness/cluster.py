@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import warnings
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
+from random import Random
 from types import TracebackType
 from typing import NamedTuple, Self, cast
 
@@ -16,7 +19,9 @@ from kvbus.core.capabilities import keyspace_capabilities
 from kvbus.core.faults.link_rules import PARTITION, Rule
 from kvbus.core.faults.partition_spec import LinkDirection, parse_partition
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.errors import ConfigError
 from kvbus.testing.harness.gateway import Gateway
+from kvbus.testing.harness.random_faults import KINDS, LOST_REPLY, timed_faults
 from kvbus.testing.harness.recording import RecordingClient
 from kvbus.testing.history import History
 from kvbus.testing.history_file import write_history
@@ -25,6 +30,10 @@ from kvbus.testing.recorder import Recorder
 DEFAULT_TIMEOUT_SECONDS = 30.0
 _REBALANCING_SECONDS = 120.0
 """The timeout for rebalancing, which runs in the background and is slow on a busy machine."""
+_RANDOM_DELAYS_MS = (100, 400, 1500)
+_SETTLE_SECONDS = 1.0
+"""The time for which held messages can still arrive after a fault has ended, and clients avoid a failed node."""
+_NO_LOST_REPLIES = "a real cluster cannot lose a reply; run pytest with --kvbus-mode sim"
 
 
 class NotConverged(AssertionError):
@@ -79,6 +88,8 @@ class Cluster(ABC):
         self._link_faults: dict[Fault, LinkFault] = {}
         self._opened: list[BlockingOperations | Gateway] = []
         self._recorded = 0
+        self._fault_rng = Random(0)
+        self._has_random_faults = False
 
     def __enter__(self) -> Self:
         return self
@@ -233,6 +244,48 @@ class Cluster(ABC):
         """
         return self._inject(Rule(kind=PARTITION if chance == 1 else "drop", sides=text, chance=chance))
 
+    @contextmanager
+    def random_faults(self, *kinds: str) -> Generator[None]:
+        """Let the seed choose up to four faults while the calls in the ``with`` block are in flight.
+
+        When the block exits, all faults end, including the test's own. Unless the block has raised an exception, this
+        method then waits until the cluster has recovered.
+
+        Args:
+            *kinds: The permitted faults, out of ``"lost_reply"``, ``"partition"``, ``"hang"``, ``"kill"`` and
+                ``"delay"``. By default, all are permitted. A real cluster cannot lose a reply, and warns about that.
+
+        Raises:
+            ConfigError: A kind is unknown or impossible in this cluster, or the blocks are nested.
+            NotConverged: The cluster did not recover.
+        """
+        if unknown := [kind for kind in kinds if kind not in KINDS]:
+            raise ConfigError(f"unknown kind of fault {unknown[0]!r}; pass any of {', '.join(map(repr, KINDS))}")
+        if self._has_random_faults:
+            raise ConfigError("random_faults is already active; use one block at a time")
+        impossible = self._impossible_faults()
+        if named := [kind for kind in kinds if kind in impossible]:
+            raise ConfigError(f"{impossible[named[0]]}, or omit {named[0]!r}")
+        if not kinds and LOST_REPLY in impossible:
+            warnings.warn(f"random_faults omits {LOST_REPLY!r}: {_NO_LOST_REPLIES}", RuntimeWarning, stacklevel=3)
+        self._has_random_faults = True
+        try:
+            with self._choose_faults([kind for kind in KINDS if kind in (kinds or KINDS) and kind not in impossible]):
+                yield
+        finally:
+            self._has_random_faults = False
+            self._end_faults()
+        self.sleep(_SETTLE_SECONDS)
+        self._wait(self._describe_recovery, DEFAULT_TIMEOUT_SECONDS)
+
+    def lose_next_reply(self) -> None:
+        """Lose the reply to the next write that succeeds (simulated mode only), so its caller gets a timeout.
+
+        Raises:
+            ConfigError: The cluster is real.
+        """
+        raise ConfigError(_NO_LOST_REPLIES)
+
     def heal(self) -> None:
         """End all network partitions, delays and drops."""
         self._link_faults.clear()
@@ -249,12 +302,7 @@ class Cluster(ABC):
             NotConverged: The cluster did not recover.
         """
         self._close_opened()
-        self.heal()
-        for name in self.names:
-            if self.is_up(name):
-                self.resume(name)
-            else:
-                self.start(name)
+        self._end_faults()
         self.wait_converged()
         with self.client(deadline_ms=int(DEFAULT_TIMEOUT_SECONDS * 1000)) as client:
             hello = client.hello()
@@ -466,6 +514,46 @@ class Cluster(ABC):
     @abstractmethod
     def _describe_divergence(self) -> str:
         """Describe the partitions whose replicas differ. Return an empty string if there are none."""
+
+    def _describe_recovery(self) -> str:
+        """Describe why a request could still fail or miss a write, or return an empty string."""
+        if problem := self._describe_down_links() or self._describe_learners():
+            return problem
+        leaderless = [name for name in self.names if self._stats(name).get("cp_groups_without_leader")]
+        return f"{', '.join(leaderless)} must still learn of a leader" if leaderless else self._describe_divergence()
+
+    def _impossible_faults(self) -> dict[str, str]:
+        """Return the kinds of random faults that this cluster does not support, each with the reason and the remedy."""
+        needs_peers = ("partition", "delay") if len(self.names) == 1 else ()
+        return {LOST_REPLY: _NO_LOST_REPLIES, **dict.fromkeys(needs_peers, "a single node has no links; add nodes")}
+
+    def _choose_faults(self, kinds: Sequence[str]) -> AbstractContextManager[None]:
+        return timed_faults(kinds, self._fault_rng, self._start_fault)
+
+    def _start_fault(self, kind: str, name: str | None) -> Callable[[], None]:
+        """Start a random fault at the node ``name``, or at any node that is up. Return the function that ends it."""
+        running = [each for each in self.names if self.is_up(each)]
+        if not running:
+            return lambda: None
+        node = name if name is not None and name in running else self._fault_rng.choice(running)
+        sides = f"{node} | {','.join(each for each in self.names if each != node)}"
+        if kind == "kill":
+            self.kill(node)
+            return lambda: self._revive([node])
+        if kind == "delay":
+            return self.delay(sides, ms=self._fault_rng.choice(_RANDOM_DELAYS_MS)).end
+        return (self.hang(node) if kind == "hang" else self.partition(sides)).end
+
+    def _end_faults(self) -> None:
+        self.heal()
+        self._revive(self.names)
+
+    def _revive(self, names: Iterable[str]) -> None:
+        for name in names:
+            if self.is_up(name):
+                self.resume(name)
+            else:
+                self.start(name)
 
     def _inject(self, rule: Rule) -> Fault:
         fault = Fault(lambda: self._end_link_fault(fault))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from itertools import count
+from random import Random
 from time import monotonic, sleep
 from typing import cast
 
@@ -36,6 +37,7 @@ class RealCluster(Cluster):
         keyspaces: The settings of each keyspace, as in a configuration file.
         secure: Whether to start a secured cluster.
         delay_ms: The round-trip time between data centres, in milliseconds.
+        seed: The seed that chooses the random faults.
 
     Raises:
         ConfigError: The settings of a keyspace are invalid.
@@ -49,6 +51,7 @@ class RealCluster(Cluster):
         *,
         secure: bool = False,
         delay_ms: int = 0,
+        seed: int = 0,
     ) -> None:
         sites = nodes if isinstance(nodes, Sites) else None
         size = nodes if isinstance(nodes, int) else len(nodes.dcs)
@@ -58,6 +61,7 @@ class RealCluster(Cluster):
         self._lost: tuple[object, ...] = ()
         self._steady_since = 0.0
         super().__init__(list(self._processes.nodes))
+        self._fault_rng = Random(f"faults {seed}")
         try:
             self._wait(self._describe_learners, _START_SECONDS)
         except BaseException:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
-from functools import partial
+from functools import partial, wraps
 from itertools import count
 from math import inf
 from random import Random
-from typing import NoReturn, cast
+from typing import Any, NoReturn, TypeVar, cast
 
 from kvbus.client import AsyncClient, Client
 from kvbus.client.machine.state_machine import Routing
@@ -20,11 +21,13 @@ from kvbus.core.faults.partition_spec import LinkDirection
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.core.quorum import mask_of
 from kvbus.errors import ConfigError
-from kvbus.sim.client import ClientShell
+from kvbus.sim.client import ClientShell, SimClient
 from kvbus.sim.network import BadLine
 from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
 from kvbus.testing.harness.cluster import Cluster, LinkFault, NotConverged
+from kvbus.testing.harness.journal import FAULT
+from kvbus.testing.harness.random_faults import LOST_REPLY, RequestFaults
 from kvbus.testing.harness.virtual_time import DEFAULT_LIMIT_SECONDS, VirtualTime
 
 _POLL_SECONDS = 0.05
@@ -34,6 +37,17 @@ _NO_SOCKETS = (
     'mark the test with kvbus(mode="real"), or run pytest with --kvbus-mode real'
 )
 _numbers = count(1)
+Method = TypeVar("Method", bound=Callable[..., object])
+
+
+def _exclusive(method: Method) -> Method:
+    """Make a method that uses the simulator safe to call from any thread."""
+
+    @wraps(method)
+    def run(self: Any, *arguments: object, **options: object) -> object:
+        return self.virtual_time.run_exclusively(partial(method, self, *arguments, **options))
+
+    return cast("Method", run)
 
 
 class SimulatedCluster(Cluster):
@@ -47,6 +61,7 @@ class SimulatedCluster(Cluster):
         seed: The random seed, which determines every delay.
         delay_ms: The round-trip time between data centres, in milliseconds.
         time_limit_s: The virtual time for which a test's event loop may wait, in seconds.
+        clocks: The clocks that show virtual time, as in the ``kvbus`` marker.
     """
 
     def __init__(
@@ -57,6 +72,7 @@ class SimulatedCluster(Cluster):
         seed: int = 0,
         delay_ms: int = 0,
         time_limit_s: float = DEFAULT_LIMIT_SECONDS,
+        clocks: str = "virtual",
     ) -> None:
         self.seed = seed
         self.key = ""
@@ -66,9 +82,14 @@ class SimulatedCluster(Cluster):
         size = nodes if isinstance(nodes, int) else len(nodes.dcs)
         delay = delay_ms / 2000
         self.world = World(size, seed=seed, keyspaces=keyspaces, grows=True, sites=sites, site_delay=delay)
-        self.virtual_time = VirtualTime(self.world.timeline, seed, time_limit_s)
-        self.is_closed = False
+        self.virtual_time = VirtualTime(self.world.timeline, seed, time_limit_s, clocks)
+        self.journal, self.is_closed = self.virtual_time.journal, False
         super().__init__(self.world.names)
+        self._fault_rng, self._client_numbers = Random(f"faults {seed}"), count(1)
+        note = partial(self.journal.note, FAULT)
+        self._request_faults = RequestFaults(self.world.timeline, self._fault_rng, self._start_fault, note)
+        self._noted_link_faults = ""
+        self.world.on_event = lambda name, event: None if name == "network" else note(f"{name} {event}")
         self.world.settle()
         self._wait(self._describe_learners, _START_SECONDS)
 
@@ -105,25 +126,38 @@ class SimulatedCluster(Cluster):
         )
         return url
 
+    @_exclusive
     def client(self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000) -> Client:
         """Open a blocking client that runs in virtual time. See :meth:`Cluster.client`."""
         if name is not None:
             self._check(name)
-        client = self.world.client(name, keyspace=keyspace, deadline_ms=deadline_ms)
+        shell = self._open_shell(name, "topology", packing=True)
+        client = SimClient(
+            shell, lambda until: shell.timeline.run(inf, until), keyspace=keyspace, deadline_ms=deadline_ms
+        )
+        client.run_exclusively = self.virtual_time.run_exclusively
         self._opened.append(client)
         return cast("Client", client)
 
+    @_exclusive
+    def lose_next_reply(self) -> None:
+        """Lose the reply to the next write that succeeds. See :meth:`Cluster.lose_next_reply`."""
+        self._request_faults.replies_to_lose += 1
+
+    @_exclusive
     def kill(self, name: str) -> None:
         """Crash a node as SIGKILL does. Use ``world.lose_power`` to lose unsynced writes as well."""
         self._check(name)
         self.world.kill(name)
 
+    @_exclusive
     def stop(self, name: str) -> None:
         """Shut a node down cleanly, and wait until it has exited."""
         self._check(name)
         self.world.stop(name)
         self._wait(lambda: f"{name} did not stop" if self.is_up(name) else "", 10.0)
 
+    @_exclusive
     def start(self, name: str) -> None:
         """Start a node that was killed or stopped."""
         self._check(name)
@@ -135,10 +169,12 @@ class SimulatedCluster(Cluster):
         self._check(name)
         return self.world.processes[name].is_up
 
+    @_exclusive
     def resume(self, name: str) -> None:
         """Resume a paused or hung node."""
         self.world.resume(name)
 
+    @_exclusive
     def sleep(self, seconds: float) -> None:
         """Advance the virtual time."""
         if not 0 <= seconds < inf:
@@ -151,16 +187,37 @@ class SimulatedCluster(Cluster):
 
     def close(self) -> None:
         """Withdraw the cluster's URLs. A simulated cluster holds no external resources."""
-        self.is_closed = True
+        self.is_closed = self.virtual_time.is_closed = True
         for url in [url for url in simulated_urls if url.endswith(self._url_query)]:
             del simulated_urls[url]
 
+    @_exclusive
     def _connect(self, name: str | None, routing: Routing, packing: bool) -> Simulation:
-        nodes = [name] if name else self.names
-        shell = self.world.open_shell(*nodes, routing="direct" if name else routing, beside=name, packing=packing)
+        shell = self._open_shell(name, routing, packing=packing)
         rng = Random(self.world.rng.getrandbits(64))
         return Simulation(_ShellTransport(shell, self), self.now, rng, self.virtual_time.claim_running_loop)
 
+    def _open_shell(self, name: str | None, routing: Routing, *, packing: bool) -> ClientShell:
+        nodes = [name] if name else self.names
+        shell = self.world.open_shell(*nodes, routing="direct" if name else routing, beside=name, packing=packing)
+        client = f"client {next(self._client_numbers)}{f' at {name}' if name else ''}"
+        self.journal.watch(shell.machine, client)
+        shell.on_request = partial(self._request_faults.on_request, client)
+        shell.loses_reply = partial(self._request_faults.loses_reply, client)
+        return shell
+
+    def _impossible_faults(self) -> dict[str, str]:
+        return {kind: reason for kind, reason in super()._impossible_faults().items() if kind != LOST_REPLY}
+
+    def _choose_faults(self, kinds: Sequence[str]) -> AbstractContextManager[None]:
+        return self._request_faults.choosing(kinds)
+
+    @_exclusive
+    def _end_faults(self) -> None:
+        self._request_faults.replies_to_lose = 0
+        super()._end_faults()
+
+    @_exclusive
     def _join(self) -> str:
         name = f"n{len(self.world.names) + 1}"
         self.world.join(name)
@@ -173,6 +230,7 @@ class SimulatedCluster(Cluster):
     def _dcs(self) -> Mapping[str, str]:
         return self.world.dcs()
 
+    @_exclusive
     def _apply(self, fault: LinkFault) -> None:
         directions, rule = fault
         if rule.kind == PARTITION:
@@ -184,13 +242,23 @@ class SimulatedCluster(Cluster):
                 self._lines[direction] = delayed if rule.kind == "delay" else replace(line, loss=rule.chance)
                 self.world.rule([direction], self._lines[direction])
         self._mark_faulty_peers()
+        self._note_link_faults()
 
+    @_exclusive
     def _reapply_link_faults(self) -> None:
         self.world.heal()
         self._lines.clear()
         self._mark_faulty_peers()
         for fault in self._link_faults.values():
             self._apply(fault)
+        self._note_link_faults()
+
+    def _note_link_faults(self) -> None:
+        rules = [fault.rule for fault in self._link_faults.values()]
+        text = "; ".join(f"{rule.kind} {rule.sides}{f' by {rule.ms} ms' if rule.ms else ''}" for rule in rules)
+        if text != self._noted_link_faults:
+            self._noted_link_faults = text
+            self.journal.note(FAULT, f"network: {text or 'healed'}")
 
     def _mark_faulty_peers(self) -> None:
         """Mark the links of each node that have a fault, as the transport of a real node does."""
@@ -205,14 +273,17 @@ class SimulatedCluster(Cluster):
         if name not in self.names:
             raise ConfigError(f"no node {name!r}; there are: {', '.join(self.names)}")
 
+    @_exclusive
     def _pause(self, name: str) -> None:
         self._check(name)
         self.world.pause(name)
 
+    @_exclusive
     def _hang(self, name: str) -> None:
         self._check(name)
         self.world.hang(name)
 
+    @_exclusive
     def _wait(self, problem: Callable[[], str], timeout_s: float) -> None:
         deadline = self.now() + timeout_s
         while message := problem():
@@ -261,4 +332,4 @@ class _ShellTransport:
         return _POLL_SECONDS
 
     def close(self) -> None:
-        self._shell.close()
+        self._cluster.virtual_time.run_exclusively(self._shell.close)

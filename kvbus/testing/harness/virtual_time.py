@@ -10,22 +10,34 @@ The loop keeps its first-in, first-out order of callbacks, because correct progr
 from __future__ import annotations
 
 import asyncio
+import os
+import socket
+import sys
 import threading
 from collections.abc import Callable, Generator
-from contextlib import contextmanager, suppress
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache, partial
 from math import inf
 from random import Random
+from stat import S_ISSOCK
 from time import monotonic
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeVar
 from unittest.mock import patch
 
 from kvbus.errors import ConfigError
 from kvbus.sim.timeline import Timeline
+from kvbus.testing.harness.dead_tasks import WatchedTask
+from kvbus.testing.harness.journal import Journal
+
+T = TypeVar("T")
 
 DEFAULT_LIMIT_SECONDS = 600.0
 _REAL_WAIT_SECONDS = 10.0
 """The longest wait for a thread or a socket, in real time."""
 _POLL_SECONDS = 0.1
+_BLOCKED_LOOP_SECONDS = 1.0
+"""An event loop that does not take over a thread's call in this real time is taken to be waiting for that thread."""
 _TIE_BREAK_SECONDS = 1e-6
 """Each timer is late by a random part of this, so the seed decides the order of timers that are due together."""
 _FREE_ITERATIONS, _ITERATION_SECONDS = 1000, 0.001
@@ -44,11 +56,46 @@ class SimulationStalled(BaseException):
 
 
 class VirtualTime:
-    """The clock of one simulated cluster, for event loops in the thread that has created the cluster."""
+    """The clock of one simulated cluster, for event loops in the thread that has created the cluster.
 
-    def __init__(self, timeline: Timeline, seed: int, limit_seconds: float) -> None:
+    ``clocks`` is the setting of the ``kvbus`` marker.
+    """
+
+    def __init__(self, timeline: Timeline, seed: int, limit_seconds: float, clocks: str) -> None:
         self.timeline, self.rng, self.limit_seconds = timeline, Random(seed), limit_seconds
-        self._thread = threading.current_thread()
+        self.clocks, self.is_closed, self.journal = clocks, False, Journal(lambda: timeline.now)
+        self.thread, self._lock = threading.current_thread(), threading.RLock()
+        self._holder: threading.Thread | None = None
+
+    def run_exclusively(self, action: Callable[[], T]) -> T:
+        """Run ``action``, which uses the simulator, while no other thread does.
+
+        The simulator completes the futures of asyncio clients, so their event loop runs the actions of other threads.
+        """
+        result: Future[T] = Future()
+
+        def run_in_loop() -> None:
+            if result.set_running_or_notify_cancel():
+                try:
+                    result.set_result(self._run_locked(action))
+                except BaseException as error:
+                    result.set_exception(error)
+
+        with self._lock:
+            loops = [loop for loop, each in _attached.copy().items() if each.has_client and loop.is_running()]
+            if not loops or threading.current_thread() in (self.thread, self._holder):
+                return self._run_locked(action)
+        loops[0].call_soon_threadsafe(run_in_loop)
+        wait([result], _BLOCKED_LOOP_SECONDS)
+        return self._run_locked(action) if result.cancel() else result.result()
+
+    def _run_locked(self, action: Callable[[], T]) -> T:
+        with self._lock:
+            holder, self._holder = self._holder, threading.current_thread()
+            try:
+                return action()
+            finally:
+                self._holder = holder
 
     @property
     def is_in_use(self) -> bool:
@@ -56,8 +103,9 @@ class VirtualTime:
         return any(each.clock is self for each in _attached.values())
 
     def offer(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Put ``loop`` on this clock if it can be simulated and has no virtual clock yet."""
-        if loop not in _attached:
+        """Put ``loop`` on this clock if it can be simulated and is not on the clock of a running cluster."""
+        previous = _attached[loop].clock if loop in _attached else None
+        if self.clocks != "real" and previous is not self and (previous is None or previous.is_closed):
             with suppress(ConfigError):
                 self._attach(loop)
 
@@ -70,10 +118,11 @@ class VirtualTime:
         loop = asyncio.get_running_loop()
         if loop not in _attached or _attached[loop].clock is not self:
             self._attach(loop)
-        _attached[loop].has_client = True
+        with self._lock:
+            _attached[loop].has_client = True
 
     def _attach(self, loop: asyncio.AbstractEventLoop) -> None:
-        if threading.current_thread() is not self._thread:
+        if threading.current_thread() is not self.thread:
             raise ConfigError(
                 "the simulator cannot run an event loop in another thread, such as that of Starlette's TestClient; "
                 f"write an async test with httpx.ASGITransport, or {_USE_REAL_MODE}"
@@ -84,8 +133,10 @@ class VirtualTime:
                 f"{_USE_REAL_MODE}"
             )
         if (previous := _attached.get(loop)) is not None:
-            if previous.has_client:
-                raise ConfigError(f"an event loop can use only one simulated cluster; for several, {_USE_REAL_MODE}")
+            if previous.has_client and not previous.clock.is_closed:
+                raise ConfigError(
+                    f"an event loop can use only one simulated cluster at a time; close the first, or {_USE_REAL_MODE}"
+                )
             previous.restore()
         _attached[loop] = _VirtualLoop(loop, self)
 
@@ -100,8 +151,38 @@ def offer_to_loops(find_clock: Callable[[], VirtualTime | None]) -> Generator[No
             clock.offer(loop)
         run_forever(loop)
 
-    with patch.object(asyncio.BaseEventLoop, "run_forever", run):
+    with ExitStack() as stack:
+        stack.enter_context(patch.object(asyncio.BaseEventLoop, "run_forever", run))
+        for backend in _anyio_backends() if "anyio" in sys.modules else ():
+            counted = _counting_jobs(backend.run_sync_in_worker_thread)
+            stack.enter_context(patch.object(backend, "run_sync_in_worker_thread", staticmethod(counted)))
         yield
+
+
+@cache
+def _anyio_backends() -> list[Any]:
+    """Return the implementations of ``anyio.abc.AsyncBackend``, which every call of a worker thread passes through."""
+    import anyio.abc
+
+    # anyio loads a backend on first use. A run in this thread would unset the thread's event loop.
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(anyio.run, anyio.sleep, 0).result()
+    return anyio.abc.AsyncBackend.__subclasses__() if hasattr(anyio.abc, "AsyncBackend") else []
+
+
+def _counting_jobs(run_in_thread: Callable[..., Any]) -> Callable[..., Any]:
+    async def run(*arguments: object, **options: object) -> object:
+        jobs: set[object] = set()
+        # The loop may be on real time, or it may be trio's.
+        with suppress(KeyError, RuntimeError):
+            jobs = _attached[asyncio.get_running_loop()].jobs
+        jobs.add(job := object())
+        try:
+            return await run_in_thread(*arguments, **options)
+        finally:
+            jobs.discard(job)
+
+    return run
 
 
 def restore_loops() -> None:
@@ -116,23 +197,29 @@ class _VirtualLoop:
     Attributes:
         has_client: Whether a simulated ``AsyncClient`` has used the loop. Until then, real sockets work in real time,
             because a test with only blocking clients does not depend on the loop's clock.
+        jobs: The calls that the loop awaits in an executor or in anyio's thread pool, which FastAPI uses.
     """
 
     def __init__(self, loop: Any, clock: VirtualTime) -> None:
         self.clock, self.has_client = clock, False
+        self.jobs: set[object] = set()
         self._loop, self._selector, self._timeline = loop, loop._selector, clock.timeline
         self._real_select: Callable[[float], list[Any]] = self._selector.select
         self._real_call_at, self._real_run_in_executor = loop.call_at, loop.run_in_executor
-        self._jobs: set[asyncio.Future[object]] = set()
         self._busy_iterations = 0
         # The virtual time that the loop has waited in all, and the real time since the last real event.
         self._virtual_seconds = self._silent_seconds = 0.0
         self._shift_timers(self._timeline.now - loop.time())
         loop.time, loop.call_at, loop.run_in_executor = self._time, self._call_at, self._run_in_executor
         self._selector.select = self._select
+        self._task_factory = partial(WatchedTask, clock.journal.note_dead_task)
+        if loop.get_task_factory() is None:
+            loop.set_task_factory(self._task_factory)
 
     def restore(self) -> None:
         loop = self._loop
+        if loop.get_task_factory() is self._task_factory:
+            loop.set_task_factory(None)
         del loop.time, loop.call_at, loop.run_in_executor, self._selector.select
         self._shift_timers(loop.time() - self._timeline.now)
 
@@ -148,25 +235,27 @@ class _VirtualLoop:
 
     def _run_in_executor(self, *arguments: object, **options: object) -> object:
         job = self._real_run_in_executor(*arguments, **options)
-        self._jobs.add(job)
-        job.add_done_callback(self._jobs.discard)
+        self.jobs.add(job)
+        job.add_done_callback(self.jobs.discard)
         return job
 
     def _select(self, timeout: float | None) -> list[Any]:
         """Wait until the loop has work. ``timeout`` is the time to its next timer, and 0 if it has work already."""
         if timeout == 0:
             self._busy_iterations += 1
-            if not self._has_thread_jobs():
+            if not self.jobs:
                 self._advance(_ITERATION_SECONDS if self._busy_iterations > _FREE_ITERATIONS else 0)
             return self._poll(0)
         self._busy_iterations = 0
-        if self._has_thread_jobs():
+        if self.jobs:
             return self._wait_really(inf, "a worker thread, during which virtual time stands still")
         # The first descriptor is the pipe through which other threads wake the loop.
-        if len(self._selector.get_map()) > 1:
+        if descriptors := list(self._selector.get_map())[1:]:
             if self.has_client:
                 self._fail(
-                    f"the test waits for a real socket or subprocess; replace it with a fake, or {_USE_REAL_MODE}"
+                    "the event loop waits for a real socket or subprocess, which virtual time cannot do, even if it is "
+                    f"idle: {', '.join(map(_describe_descriptor, descriptors[:_LISTED_TASKS]))}; close it, replace it "
+                    f"with a fake, or {_USE_REAL_MODE}"
                 )
             started_at = monotonic()
             events = self._wait_really(timeout or inf, "a real socket or subprocess")
@@ -180,15 +269,9 @@ class _VirtualLoop:
             self._fail("the test is deadlocked: every task waits, and no request or timer is pending")
         return self._wait_really(inf, "another thread or is deadlocked, because no request or timer is pending")
 
-    def _has_thread_jobs(self) -> bool:
-        """Return whether the loop awaits an executor, or a thread of anyio's pool, which FastAPI uses."""
-        threads: list[Any] = threading.enumerate()
-        workers = [each for each in threads if hasattr(each, "idle_workers") and each.loop is self._loop]
-        return bool(self._jobs) or any(not each.stopping and each not in each.idle_workers for each in workers)
-
     def _advance(self, seconds: float, until: Callable[[], bool] | None = None) -> None:
         started_at = self._timeline.now
-        self._timeline.run(seconds, until)
+        self.clock.run_exclusively(lambda: self._timeline.run(seconds, until))
         self._virtual_seconds += self._timeline.now - started_at
         if self._virtual_seconds > self.clock.limit_seconds:
             self._fail(
@@ -211,6 +294,15 @@ class _VirtualLoop:
         self._virtual_seconds, self._silent_seconds, self.has_client = 0.0, 0.0, False
         places = sorted({_describe_wait(task) for task in asyncio.all_tasks(self._loop)} - {""})
         raise SimulationStalled("\n  a task waits in ".join([problem, *places[:_LISTED_TASKS]]))
+
+
+def _describe_descriptor(descriptor: int) -> str:
+    if not S_ISSOCK(os.fstat(descriptor).st_mode):
+        return f"a pipe or process (file descriptor {descriptor})"
+    with socket.socket(fileno=os.dup(descriptor)) as copy:
+        with suppress(OSError):
+            return f"the connection to {copy.getpeername() or 'a local peer'}"
+        return f"the socket at {copy.getsockname()}"
 
 
 def _describe_wait(task: asyncio.Task[object]) -> str:

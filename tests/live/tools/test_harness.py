@@ -190,9 +190,8 @@ def test_documented_examples_pass_in_real_and_simulated_mode(pytester: pytest.Py
         )
         if "def test_" in example
     ]
-    # The first two examples find bugs, and tests/live/deployment/test_examples.py runs them.
-    for name in ("test_wishlist.py", "test_billing.py"):
-        assert (CHECKOUT / "examples" / name).read_text(encoding="utf-8").endswith(examples.pop(0))
+    # The first example finds a bug, and tests/sim/client/test_seeded_reports.py runs it.
+    del examples[0]
     assert examples
     for number, example in enumerate(examples):
         pytester.makepyfile(**{f"test_page_{number}": example})
