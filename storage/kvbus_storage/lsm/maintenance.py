@@ -28,6 +28,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from enum import Enum, auto
 from functools import partial
 from math import inf
 
@@ -78,6 +79,24 @@ _JOINT_FLUSH_BYTES = 32 << 20
 Outcome = list[TableMeta] | Exception
 
 
+class _Job(Enum):
+    """A kind of job that can take its turn before a flush."""
+
+    SWEEP = auto()
+    COMPACTION = auto()
+    LOAD = auto()
+
+
+class _Postponed(Enum):
+    """Work that waits for an fsync in flight."""
+
+    GUARDS = auto()
+    """Update the keys at which tables are split."""
+    REMOVAL = auto()
+    """Remove the tables whose keys are all deleted."""
+    NEXT_JOB = auto()
+
+
 class Maintenance:
     """Submits background jobs and installs their results, to bound memory use and the depth of level 0.
 
@@ -121,11 +140,9 @@ class Maintenance:
         # commit, and is None if the engine does not fsync in the background.
         self._deferred: Callable[[], None] | None = None
         self.begin_commit: Callable[[], None] | None = None
-        # These flags mark work that was postponed because an fsync was in flight: updating the guards (the keys at
-        # which tables are split), removing tables whose keys are all deleted, and starting the next job.
-        self._are_guards_due = self._is_removal_due = self._is_job_due = False
-        # These flags let a file deletion, a compaction and a load precede the next flush.
-        self._sweeps_first = self._compacts_first = self._loads_first = False
+        self._postponed: set[_Postponed] = set()
+        # The jobs that each get one turn before the next flush, in this order.
+        self._before_flush: deque[_Job] = deque()
         self._flushes_out_of_space = 0
         # The functions for the time index of new tables, by keyspace number.
         self.record_times: dict[int, RecordTimes] = {}
@@ -180,35 +197,33 @@ class Maintenance:
 
     def resume_after_sync(self) -> None:
         """Continue the work that waited for background fsyncs. Call this only when no fsync is in flight."""
-        if self._are_guards_due:
-            self._are_guards_due, self._is_job_due = False, True
+        if not self._postponed and self._deferred is None:
+            return
+        if self._take_postponed(_Postponed.GUARDS):
+            self._postponed.add(_Postponed.NEXT_JOB)
             self._installer.attempt(self._installer.update_guards)
-        if self._is_removal_due:
-            self._is_removal_due = False
+        if self._take_postponed(_Postponed.REMOVAL):
             self._remove_deleted_tables()
         if self._deferred is not None and not self._catalog.is_syncing:
             deferred, self._deferred = self._deferred, None
             deferred()
-        if self._is_job_due and not self._catalog.is_syncing:
-            self._is_job_due = False
+        if not self._catalog.is_syncing and self._take_postponed(_Postponed.NEXT_JOB):
             self._start_next_job()
+
+    def _take_postponed(self, work: _Postponed) -> bool:
+        """Return whether ``work`` was postponed, and leave it to the caller."""
+        was_postponed = work in self._postponed
+        self._postponed.discard(work)
+        return was_postponed
 
     def flush_next(self) -> bool:
         """Start flushing the oldest frozen memtables if the worker is idle, and return whether a flush started."""
         if not self._memtables.frozen or not self._can_submit():
             return False
-        if self._sweeps_first or self._log.reserve.is_low:
-            self._sweeps_first = False
-            if self._sweep_next():
-                return False
-        if self._compacts_first:
-            self._compacts_first = False
-            # Picking a compaction may edit the manifest without starting a job.
-            if self._compact_next() or not self._can_submit():
-                return False
-        if self._loads_first:
-            self._loads_first = False
-            if self._load_next():
+        if self._log.reserve.is_low and _Job.SWEEP not in self._before_flush:
+            self._before_flush.appendleft(_Job.SWEEP)
+        while self._before_flush:
+            if self._take_turn(self._before_flush.popleft()):
                 return False
         oldest = self._memtables.oldest_frozen(self._joint_flush_bytes())
         frozen = oldest[-1]
@@ -226,8 +241,24 @@ class Maintenance:
             deleted_ranges=[(each.start, each.end) for each in self.range_tombstones if each.lsn > frozen.lsn],
         )
         self._submit(flush, task, partial(self._prepare_flush_install, frozen))
-        self._loads_first = True
+        self._before_flush.append(_Job.LOAD)
         return True
+
+    def _take_turn(self, job: _Job) -> bool:
+        """Start a job of this kind if there is one, and return whether the flush must wait."""
+        match job:
+            case _Job.SWEEP:
+                return self._sweep_next()
+            case _Job.COMPACTION:
+                # Picking a compaction may edit the manifest without starting a job.
+                return self._compact_next() or not self._can_submit()
+            case _Job.LOAD:
+                return self._load_next()
+
+    def _plan_next_flush(self, *, frees_space_first: bool) -> None:
+        """Decide whether a sweep and a compaction precede the next flush. A load keeps its turn."""
+        jobs = [_Job.SWEEP, _Job.COMPACTION] if frees_space_first else []
+        self._before_flush = deque(jobs + [job for job in self._before_flush if job is _Job.LOAD])
 
     def _joint_flush_bytes(self) -> int:
         reserve = self._log.reserve
@@ -483,7 +514,7 @@ class Maintenance:
     def _can_submit(self) -> bool:
         """Return whether the worker can accept a job."""
         if self._catalog.is_syncing or self._log.is_rotating:
-            self._is_job_due = True
+            self._postponed.add(_Postponed.NEXT_JOB)
             return False
         is_idle = not self._installer.is_busy and self._log.running and self.throttle.may_start_job()
         return is_idle and self._installer.is_ready()
@@ -563,10 +594,10 @@ class Maintenance:
         elif (failure := self._installer.attempt(lambda: self._install_flush(frozen, outcome))) is None:
             self.throttle.record_flush(sum(meta.size_bytes for meta in outcome))
             is_starved = self.throttle.is_compaction_starved(self._depth_to_compact)
-            self._sweeps_first = self._compacts_first = is_starved or self._log.reserve.is_low
+            self._plan_next_flush(frees_space_first=is_starved or self._log.reserve.is_low)
             self._start_next_job()
         if isinstance(failure, ReadOnly) or (isinstance(failure, OSError) and is_out_of_space(failure)):
-            self._sweeps_first = self._compacts_first = True
+            self._plan_next_flush(frees_space_first=True)
             self._flushes_out_of_space += 1
 
     def _on_compaction_done(self, task: CompactionTask, output_level: int, number: int, outcome: Outcome) -> None:
@@ -606,7 +637,7 @@ class Maintenance:
         if self._installer.attempt(lambda: self._install(edit)) is None:
             self._remove_deleted_tables()
             if 0 < self._memtables.frozen_bytes < self._joint_flush_bytes():
-                self._sweeps_first = self._compacts_first = self.throttle.holds_back_flushes(self._depth_to_compact)
+                self._plan_next_flush(frees_space_first=self.throttle.holds_back_flushes(self._depth_to_compact))
             self._start_next_job()
 
     def _on_ingest_done(self, ingestion: Ingestion, outcome: Outcome) -> None:
@@ -691,13 +722,16 @@ class Maintenance:
 
     def _install(self, edit: VersionEdit) -> None:
         self._installer.install(edit)
-        self._are_guards_due = self._catalog.is_syncing
+        # The installer has updated the guards, unless the edit is still being fsynced.
+        self._postponed.discard(_Postponed.GUARDS)
+        if self._catalog.is_syncing:
+            self._postponed.add(_Postponed.GUARDS)
         self.update_throttle()
 
     def _remove_deleted_tables(self) -> None:
         """Remove tables whose keys are all deleted, except for those that a running compaction will remove."""
         if self._catalog.is_syncing:
-            self._is_removal_due = True
+            self._postponed.add(_Postponed.REMOVAL)
             return
         deleted = [table.number for table in self._catalog.levels.tables() if table.is_fully_deleted]
         if removable := [number for number in deleted if number not in self._compacting_tables]:
