@@ -4,11 +4,11 @@ Operations share a batch only if they have the same replica set, so fewer sets m
 centre with its own replication factor N is placed separately, in four steps:
 
 1. The nodes form as many *lanes* as possible. Lanes are disjoint sets of N nodes that satisfy the rack rule. The
-   largest sets of the previous table remain lanes, so the table is the only state. The other nodes are *spare*.
+   largest sets of the previous table remain lanes, so the table is the only state. The other nodes are *spare*. Spare
+   nodes that share a rack are exchanged with lane members if that gives a further lane.
 2. Each lane receives as many partitions as the nodes' quotas allow, and a proportional number of Raft groups.
 3. The remaining partitions go to the spare nodes and to the lane members that are below their quotas.
-4. If the result moves more than twice the minimum number of replicas, moves are cancelled as far as the loads stay
-   within 25 % of the nodes' shares.
+4. Partitions swap their replica sets until the Raft groups are spread evenly.
 
 Rules 1, 2 and 5 of :mod:`kvbus.core.placement.table` hold. Unlike there, a join or a leave may also move replicas
 between the other nodes. Epoch 1 is computed and not stored, so the result without a previous table must never change.
@@ -27,7 +27,6 @@ from kvbus.core.placement.assignment import Assignment, allow_all
 from kvbus.core.placement.preference import balance_first_replicas
 from kvbus.core.placement.table import Group, PlacedNode, Table, placement_groups
 
-_TOLERANCE = Fraction(1, 4)
 _Nodes = tuple[int, ...]
 
 
@@ -78,15 +77,19 @@ class _LanePlacement:
         self._nodes = range(len(group.names))
         number = {name: node for node, name in enumerate(group.names)}
         self._before = [tuple(sorted(number[name] for name in row if name in number)) for row in previous]
+        self._is_first = not any(previous)
         self._state = self._empty(self._partitions)
         self._lanes = self._form_lanes()
+        while not self._is_first and (lanes := self._with_further_lane()):
+            self._lanes = lanes
         self._lane_of = {node: lane for lane in self._lanes for node in lane}
+        self._quotas = group.plan.quotas if self._is_first else self._quotas_by_lane()
 
     def run(self) -> Assignment:
         """Return the finished assignment."""
-        rest = self._fill_lanes(self._lane_sizes())
-        self._fill_rest(rest)
-        self._limit_moves([*rest, *self._order])
+        self._fill_rest(self._fill_lanes(self._lane_sizes()))
+        if not self._is_first:
+            self._balance_heads()
         return self._state
 
     def _empty(self, partitions: int) -> Assignment:
@@ -95,8 +98,8 @@ class _LanePlacement:
     def _form_lanes(self) -> list[_Nodes]:
         """Form the lanes, reusing the previous table's replica sets where possible.
 
-        Sets whose nodes all remain come first, ordered by their number of partitions. Next, sets that have lost nodes
-        are completed with free nodes. The nodes that are still free form new lanes.
+        The sets whose remaining nodes share the most replicas come first. A set that has lost nodes is completed with
+        the free nodes that are least attached to other sets. The nodes that are still free form new lanes.
         """
         lanes: list[_Nodes] = []
         free = dict.fromkeys(self._nodes)
@@ -105,8 +108,10 @@ class _LanePlacement:
             remains: Counter[_Nodes] = Counter({(): 0})
             for nodes, count in sets.items():
                 remains[tuple(node for node in nodes if node in free)] += count
-            seeds = sorted(remains, key=lambda nodes: (-len(nodes), -remains[nodes], nodes))
-            lane = next(filter(None, (self._complete(seed, list(free)) for seed in seeds)), None)
+            seeds = sorted(remains, key=lambda nodes: (-(len(nodes) ** 2) * remains[nodes], -len(nodes), nodes))
+            attachment = {node: -rank for rank, seed in reversed(list(enumerate(seeds))) for node in seed}
+            loosest = sorted(free, key=lambda node: attachment.get(node, -len(seeds)))
+            lane = next(filter(None, (self._complete(seed, loosest) for seed in seeds)), None)
             if lane is None:
                 return lanes
             lanes.append(lane)
@@ -123,18 +128,62 @@ class _LanePlacement:
                 lane.add(0, node)
         return None if lane.open_slots(0) else tuple(lane.holders[0])
 
+    def _with_further_lane(self) -> list[_Nodes] | None:
+        """Return the lanes and one more, or None if no further lane can be formed.
+
+        The spare nodes of a new machine share a rack, so they cannot form a lane alone. Some of them replace members of
+        existing lanes, and the replaced members complete the new lane.
+        """
+        racks, new = self._group.racks, len(self._lanes)
+        lanes = self._empty(new + 1)
+        for at, lane in enumerate(self._lanes):
+            for node in lane:
+                lanes.add(at, node)
+        while lanes.open_slots(new):
+            spares = [node for node in self._nodes if not lanes.load(node)]
+            sizes = Counter(racks[node] for node in spares)
+            spares.sort(key=lambda node: -sizes[racks[node]])
+            node = next((spare for spare in spares if lanes.may_fill(new, spare)), None)
+            if node is None:
+                exchanges = (
+                    (at, member, spare)
+                    for at in reversed(range(new))
+                    for member in lanes.holders[at]
+                    for spare in spares
+                    if lanes.may_fill(new, member) and lanes.may_replace(at, member, spare)
+                )
+                if (exchange := next(exchanges, None)) is None:
+                    return None
+                at, node, spare = exchange
+                lanes.drop(at, node)
+                lanes.add(at, spare)
+            lanes.add(new, node)
+        return [tuple(lane) for lane in lanes.holders]
+
+    def _quotas_by_lane(self) -> Sequence[int]:
+        """Reorder the quotas of nodes with equal shares, so that the members of a lane are rounded the same way."""
+        quotas = self._group.plan.quotas
+        by_quota = sorted(self._nodes, key=lambda node: (self._shares[node], -quotas[node]))
+        by_lane = sorted(dict.fromkeys((*self._lane_of, *self._nodes)), key=self._shares.__getitem__)
+        aligned = [quotas[other] for _, other in sorted(zip(by_lane, by_quota, strict=True))]
+        return aligned if self._is_feasible(aligned, self._partitions) else quotas
+
     def _lane_sizes(self) -> list[int]:
-        """Return the number of partitions of each lane."""
+        """Return the number of partitions of each lane.
+
+        The first placement lets the lanes grow in turn. Later ones fill one lane after the other, so that only the
+        members of the last lanes share partitions with the spare nodes.
+        """
         min_shares = [min(self._shares[node] for node in lane) for lane in self._lanes]
         if len(self._lane_of) == len(self._nodes) and sum(map(ceil, min_shares)) >= self._partitions:
             # The lanes can hold all partitions. Round per lane, because rounding per node would create additional
             # replica sets.
             return _rounded(min_shares, self._partitions)
         sizes = [0] * len(self._lanes)
-        room, left = list(self._group.plan.quotas), self._partitions
+        room, left = list(self._quotas), self._partitions
         growing = list(range(len(sizes)))
         while growing:
-            for at in list(growing):
+            for at in list(growing) if self._is_first else growing[:1]:
                 after = [count - (node in self._lanes[at]) for node, count in enumerate(room)]
                 if self._is_feasible(after, left - 1):
                     room, left = after, left - 1
@@ -158,7 +207,9 @@ class _LanePlacement:
         """Give each lane the partitions that its nodes already hold most replicas of. Return the other partitions."""
         outside = len(sizes)
         sizes = [*sizes, self._partitions - sum(sizes)]
-        heads = _rounded([Fraction(size, self._stride) for size in sizes], self._partitions // self._stride)
+        held = Counter(self._before[:: self._stride])
+        previous = [held[tuple(sorted(lane))] for lane in self._lanes]
+        heads = _rounded([Fraction(size, self._stride) for size in sizes], self._partitions // self._stride, previous)
         room = {True: heads, False: [size - count for size, count in zip(sizes, heads, strict=True)]}
         offers: list[tuple[int, int, int, int]] = []
         for rank, partition in enumerate(self._order):
@@ -183,7 +234,7 @@ class _LanePlacement:
 
     def _fill_rest(self, rest: Sequence[int]) -> None:
         """Place the partitions that are in no lane, so that every node reaches its quota."""
-        limits = [quota - self._state.load(node) for node, quota in enumerate(self._group.plan.quotas)]
+        limits = [quota - self._state.load(node) for node, quota in enumerate(self._quotas)]
         state = self._empty(len(rest))
         spare = [node for node in self._nodes if node not in self._lane_of]
 
@@ -210,50 +261,51 @@ class _LanePlacement:
             for node in holders:
                 self._state.add(partition, node)
 
-    def _minimum_moves(self) -> int:
-        """Return the minimum number of replicas that the change must move.
+    def _balance_heads(self) -> None:
+        """Let heads swap their nodes with other partitions, until no node runs more than its share of Raft groups.
 
-        This is the number of replicas that have no valid owner or, if it is larger, the total share of the new nodes.
-        If both are 0, it is the largest difference between a node's previous load and its new share.
+        A swap changes neither the nodes' loads nor the replica sets.
         """
-        old = self._empty(self._partitions)
-        for partition, nodes in enumerate(self._before):
-            for node in nodes:
-                old.add(partition, node)
-            while misplaced := old.misplaced(partition):
-                old.drop(partition, misplaced[0])
-        homeless = sum(map(old.open_slots, range(self._partitions)))
-        joined = sum(floor(share) for node, share in enumerate(self._shares) if not old.load(node))
-        return max(homeless, joined) or max(floor(abs(self._shares[node] - old.load(node))) for node in self._nodes)
+        state, heads = self._state, range(0, self._partitions, self._stride)
+        others = [partition for partition in self._order if partition % self._stride]
+        room = [ceil(share / self._stride) for share in self._shares]
+        for head in heads:
+            for node in state.holders[head]:
+                room[node] -= 1
 
-    def _limit_moves(self, order: Sequence[int]) -> None:
-        """Cancel moves by returning replicas to their previous owners.
+        def cost(head: int, other: int) -> tuple[int, int]:
+            """Return by how much a swap raises the number of excess groups, and the number of moves."""
+            old, new = state.holders[head], state.holders[other]
+            excess = sum(room[node] <= 0 for node in new if node not in old)
+            excess -= sum(room[node] < 0 for node in old if node not in new)
+            moves = sum((node in old) - (node in new) for node in self._before[head])
+            return excess, moves + sum((node in new) - (node in old) for node in self._before[other])
 
-        Stop when at most twice the minimum number of moves remain, or when every further cancellation would put a
-        node's load outside the tolerance.
-        """
-        state = self._state
-        moves = sum(node not in old for old, row in zip(self._before, state.holders, strict=True) for node in row)
-        excess = moves - 2 * self._minimum_moves()
-        max_loads = [max(ceil(share), floor(share * (1 + _TOLERANCE))) for share in self._shares]
-        min_loads = [min(floor(share), ceil(share * (1 - _TOLERANCE))) for share in self._shares]
-        while excess > 0:
-            at_start = excess
-            for partition in order:
-                before, holders = self._before[partition], state.holders[partition]
-                for source, target in [(old, new) for old in before for new in holders if new not in before]:
-                    has_room = state.load(source) < max_loads[source] and state.load(target) > min_loads[target]
-                    if excess and has_room and target in holders and state.may_replace(partition, target, source):
-                        state.drop(partition, target)
-                        state.add(partition, source)
-                        excess -= 1
-            if excess == at_start:
+        while True:
+            crowded = [head for head in heads if any(room[node] < 0 for node in state.holders[head])]
+            swaps = [(*cost(head, other), head, other) for head in crowded for other in others]
+            if not (helpful := [(moves, head, other) for excess, moves, head, other in swaps if excess < 0]):
                 return
+            _, head, other = min(helpful)
+            old, new = list(state.holders[head]), list(state.holders[other])
+            for partition, sources, targets in ((head, old, new), (other, new, old)):
+                for node in sources:
+                    state.drop(partition, node)
+                for node in targets:
+                    state.add(partition, node)
+            for source, target in zip(old, new, strict=True):
+                room[source] += 1
+                room[target] -= 1
 
 
-def _rounded(shares: Sequence[Fraction], total: int) -> list[int]:
-    """Round ``shares`` to integers that sum to ``total``, largest remainder first."""
+def _rounded(shares: Sequence[Fraction], total: int, previous: Sequence[int] = ()) -> list[int]:
+    """Round ``shares`` to integers that sum to ``total``.
+
+    The shares whose ``previous`` counts were higher are rounded up first, and then those with the largest remainders.
+    """
     counts = [floor(share) for share in shares]
-    for at in sorted(range(len(shares)), key=lambda at: counts[at] - shares[at])[: total - sum(counts)]:
+    were_higher = {at for at, count in enumerate(previous) if count > shares[at] > counts[at]}
+    order = sorted(range(len(shares)), key=lambda at: (at not in were_higher, counts[at] - shares[at]))
+    for at in order[: total - sum(counts)]:
         counts[at] += 1
     return counts

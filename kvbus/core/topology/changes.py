@@ -7,8 +7,8 @@ change.
 =========================  ====================================================================================
 ``add_member``             Adds a member that owns nothing yet, or updates the addresses of an existing member.
 ``set_weight``             Changes a member's share of the replicas.
-``decommission``           Starts to move all replicas off a member.
-``cancel_decommission``    Keeps a member that is being decommissioned, and gives it its share of replicas again.
+``decommission``           Starts to move all replicas off some members.
+``cancel_decommission``    Keeps members that are being decommissioned, and gives them their replicas again.
 ``force_remove_members``   Removes members that will not return. Their replicas start empty on other nodes.
 ``transfer_ownership``     Makes a target node the owner of the partitions that it has copied in advance.
 ``finish_moves``           Records that a target node has all data of the previous owners.
@@ -24,8 +24,10 @@ therefore waits, and resumes when its nodes are running again.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
 from kvbus.core.keyspace import DroppedKeyspace, Keyspace
 from kvbus.core.placement.strategy import place_replicas
@@ -62,6 +64,13 @@ def add_member(document: Document, member: Member, voter: str) -> Document:
     return with_new_goal(document, (*document.entries, Entry(member=member, voter=voter)))
 
 
+def has_uneven_racks(document: Document) -> bool:
+    """Return whether the racks of a data centre differ in size, as they do while the nodes of a machine join."""
+    staying = [each.member for each in document.entries if not (each.is_gone or each.is_leaving or each.member.witness)]
+    sizes = Counter((member.dc, member.rack) for member in staying)
+    return len({(dc, size) for (dc, _), size in sizes.items()}) > len({dc for dc, _ in sizes})
+
+
 def set_weight(document: Document, name: str, weight: float) -> Document:
     """Change a member's weight, which determines its share of the replicas.
 
@@ -80,36 +89,61 @@ def set_weight(document: Document, name: str, weight: float) -> Document:
 
 
 def decommission(document: Document, name: str) -> Document:
-    """Start to decommission a member by assigning all its replicas to other nodes.
+    """Start to decommission the members in the comma-separated list ``name``, by assigning their replicas to others.
 
     Raises:
-        BadRequest: The member does not exist or is a witness, or too few nodes would remain for the replication factor.
+        BadRequest: A member does not exist or is a witness, or too few nodes would remain for the replication factor.
     """
-    node = _member(document, name)
-    entry = document.entries[node]
-    _reject_witness(entry.member)
-    if entry.is_leaving:
+    # A repeated command may list members that have left in the meantime. It fails only if all of them have.
+    nodes = _removable(document, name) or [_member(document, names_in(name)[0])]
+    if all(document.entries[node].is_leaving for node in nodes):
         return document
-    after = with_new_goal(document, document.with_entry(node, replace(entry, is_leaving=True)))
+    after = with_new_goal(document, _changed_entries(document.entries, nodes, partial(replace, is_leaving=True)))
     return _require_replication_factor(document, after, f"without {name}", "add a node first")
 
 
 def cancel_decommission(document: Document, name: str) -> Document:
-    """Keep a member that is being decommissioned.
+    """Keep the members in the comma-separated list ``name`` if they are being decommissioned.
 
     Raises:
-        BadRequest: The member does not exist or has already left.
+        BadRequest: A member does not exist or has already left.
     """
-    if document.named(name) is None and any(entry.member.name == name for entry in document.entries):
-        raise BadRequest(f"{name} has already left; to use it again, let it join with an empty data directory")
-    node = _member(document, name)
-    entry = document.entries[node]
-    if not entry.is_leaving:
+    if former := [each for each in names_in(name) if _has_left(document, each)]:
+        raise BadRequest(f"{former[0]} has already left; to use it again, let it join with an empty data directory")
+    nodes = [_member(document, each) for each in names_in(name)]
+    if not any(document.entries[node].is_leaving for node in nodes):
         return document
-    # Compute the new goal from the current owners. The old goal omits the member, so starting from it would cause
+    # Compute the new goal from the current owners. The old goal omits the members, so starting from it would cause
     # needless moves.
-    current = tuple(tuple(each for each in row if not document.entries[each].is_gone) for row in document.owners)
-    return with_new_goal(replace(document, goal=current), document.with_entry(node, replace(entry, is_leaving=False)))
+    entries = _changed_entries(document.entries, nodes, partial(replace, is_leaving=False))
+    return with_new_goal(replace(document, goal=_living_owners(document)), entries)
+
+
+def names_in(text: str) -> list[str]:
+    """Return the member names in a comma-separated list."""
+    return [name.strip() for name in text.split(",")]
+
+
+def _has_left(document: Document, name: str) -> bool:
+    return document.named(name) is None and any(entry.member.name == name for entry in document.entries)
+
+
+def _removable(document: Document, name: str) -> list[NodeIndex]:
+    """Return the members in the comma-separated list ``name`` that have not left yet."""
+    nodes = [_member(document, each) for each in names_in(name) if not _has_left(document, each)]
+    for node in nodes:
+        _reject_witness(document.entries[node].member)
+    return nodes
+
+
+def _changed_entries(
+    entries: Sequence[Entry], nodes: Collection[NodeIndex], change: Callable[[Entry], Entry]
+) -> tuple[Entry, ...]:
+    return tuple(change(entry) if node in nodes else entry for node, entry in enumerate(entries))
+
+
+def _living_owners(document: Document) -> Rows:
+    return tuple(tuple(each for each in row if not document.entries[each].is_gone) for row in document.owners)
 
 
 def force_remove_members(document: Document, name: str) -> Document:
@@ -118,43 +152,32 @@ def force_remove_members(document: Document, name: str) -> Document:
     Raises:
         BadRequest: A member does not exist or is a witness, or the members hold the only replicas of some keys.
     """
-    after, known = document, {entry.member.name for entry in document.entries}
-    for each in names_in(name):
-        if after.named(each) is not None or each not in known:
-            after = _force_remove_member(replace(after, epoch=document.epoch), _member(document, each))
-    return after
-
-
-def names_in(text: str) -> list[str]:
-    """Return the member names in a comma-separated list."""
-    return [name.strip() for name in text.split(",")]
-
-
-def _force_remove_member(document: Document, node: NodeIndex) -> Document:
-    member = document.entries[node].member
-    _reject_witness(member)
-    if any(_is_needed(document, node, partition) for partition in range(len(document.owners))):
-        raise BadRequest(f"{member.name} has the only replica of some keys; restart it, or create a new cluster")
-    after = with_new_goal(document, document.with_entry(node, replace(document.entries[node], is_gone=True)))
-    for other in document.current_members():
-        if other != node and after.entries[other].is_leaving and len(after.goal[0]) < len(document.goal[0]):
+    if not (nodes := _removable(document, name)):
+        return document
+    if any(_is_needed(document, nodes, partition) for partition in range(len(document.owners))):
+        names = ", ".join(document.entries[node].member.name for node in nodes)
+        verb, pronoun = ("has", "it") if len(nodes) == 1 else ("have", "one of them")
+        raise BadRequest(f"{names} {verb} the only replica of some keys; restart {pronoun}, or create a new cluster")
+    after = with_new_goal(document, _changed_entries(document.entries, nodes, partial(replace, is_gone=True)))
+    for other in after.current_members():
+        if after.entries[other].is_leaving and len(after.goal[0]) < len(document.goal[0]):
             # Cancel the decommissioning of a member whose replicas now have nowhere else to go.
             cancelled = with_new_goal(
                 document, after.with_entry(other, replace(after.entries[other], is_leaving=False))
             )
             after = cancelled if len(cancelled.goal[0]) > len(after.goal[0]) else after
-    # If a replica was moving to the removed node, it is lost like that node's other replicas. If a replica was moving
-    # from the removed node, it is rebuilt from the other owners.
+    # If a replica was moving to a removed node, it is lost like that node's other replicas. If a replica was moving
+    # from a removed node, it is rebuilt from the other owners.
     moves = {
-        partition: move._replace(source=None) if move.source == node else move
+        partition: move._replace(source=None) if move.source in nodes else move
         for partition, move in document.moves.items()
-        if move.target != node
+        if move.target not in nodes
     }
     if moves != document.moves:
         after = replace(after, moves=moves, least=after.epoch)
     if len(after.goal[0]) == len(document.goal[0]):
         return after
-    # No node is left to take over the removed member's replicas, so the replication factor drops.
+    # No node is left to take over the removed members' replicas, so the replication factor drops.
     owners = tuple(_shrink_row(after, row, len(after.goal[0])) for row in document.owners)
     return replace(after, owners=owners, least=after.epoch)
 
@@ -168,8 +191,8 @@ def _shrink_row(document: Document, row: tuple[NodeIndex, ...], count: int) -> t
     return tuple(owner for owner in row if owner not in surplus)
 
 
-def _is_needed(document: Document, node: NodeIndex, partition: int) -> bool:
-    """Return whether removing ``node`` would leave the partition without a complete replica.
+def _is_needed(document: Document, nodes: Collection[NodeIndex], partition: int) -> bool:
+    """Return whether removing ``nodes`` would leave the partition without a complete replica.
 
     A replica that is being moved is complete only with both its source node and its target node.
     """
@@ -177,7 +200,7 @@ def _is_needed(document: Document, node: NodeIndex, partition: int) -> bool:
     living = [owner for owner in document.owners[partition] if not document.entries[owner].is_gone]
     replicas = [{owner} if move is None or owner != move.target else {owner, move.source} for owner in living]
     replicas = [each for each in replicas if None not in each]
-    return bool(replicas) and all(node in each for each in replicas)
+    return bool(replicas) and all(each.intersection(nodes) for each in replicas)
 
 
 def partitions_to_copy(document: Document, node: NodeIndex) -> list[int]:
@@ -386,8 +409,13 @@ def _goal(document: Document, entries: Sequence[Entry]) -> Rows:
         if not (entry.is_gone or entry.is_leaving or entry.member.witness)
     }
     if not remaining:
-        raise BadRequest("it is the only member; to delete the cluster, stop the node and delete its data directory")
-    before = tuple(tuple(entries[node].member.name for node in row) for row in document.goal)
+        raise BadRequest(
+            "no member would remain; to delete the cluster, stop the nodes and delete their data directories"
+        )
+    # With copysets, a change also moves replicas between the other members. Starting from the owners drops such moves
+    # from an unfinished plan, so changes in quick succession move no more than a single change would.
+    rows = _living_owners(document) if document.copysets else document.goal
+    before = tuple(tuple(entries[node].member.name for node in row) for row in rows)
     members = [entries[node].member for node in remaining.values()]
     table = place_replicas(
         before, members, partitions=len(document.goal), replicas=document.replicas, raft_groups=document.raft_groups,

@@ -86,4 +86,4 @@ def test_a_node_that_cannot_join_leaves_nothing_behind(tmp_path: Path) -> None:
         assert "'bad name' is not a valid" in kvbus(cluster, "cluster", "add", "bad name", code=1)
         assert cluster.names == ["n1"]
         assert not (cluster.folder / "bad name").exists()
-        assert "it is the only member" in kvbus(cluster, "leave", "n1", code=1)
+        assert "no member would remain" in kvbus(cluster, "leave", "n1", code=1)

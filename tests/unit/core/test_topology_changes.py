@@ -157,7 +157,7 @@ def test_invalid_change_is_rejected_with_the_fix() -> None:
     alone = first(1)
     with pytest.raises(BadRequest, match=r"n1 has the only replica of some keys"):
         force_remove_members(alone, "n1")
-    with pytest.raises(BadRequest, match=r"it is the only member"):
+    with pytest.raises(BadRequest, match=r"no member would remain"):
         decommission(alone, "n1")
 
 
