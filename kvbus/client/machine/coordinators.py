@@ -1,4 +1,4 @@
-"""Chooses a small set of coordinator nodes that together hold a replica of every partition (greedy set cover).
+"""Chooses a small set of coordinator nodes that together hold a replica of every partition (a set cover).
 
 Operations with the same coordinator share one request, so fewer coordinators mean fewer and larger requests.
 """
@@ -6,6 +6,8 @@ Operations with the same coordinator share one request, so fewer coordinators me
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping, Sequence
+from random import Random
 
 from kvbus.client.machine.routing import RoutingTable
 
@@ -16,7 +18,7 @@ class Coordinators:
     Args:
         table: The routing table.
         local: The local nodes, which are preferred. An empty set means no preference.
-        offset: Any number. It selects the first coordinator and breaks ties, which spreads clients over all nodes.
+        offset: Any number. It seeds the choices, which spreads clients over all nodes.
 
     Attributes:
         of_group: The coordinator of each replica set. A set is missing if none of its replicas has an address.
@@ -34,18 +36,29 @@ class Coordinators:
             for number, group in enumerate(table.groups)
             if group
         }
-        nodes = sorted({address for group in uncovered.values() for address in group})
+        # The generator is seeded, so the choice is a pure function of the arguments.
+        rng = Random(offset)
         while uncovered:
-            gains: Counter[str] = Counter()
-            for number, group in uncovered.items():
-                gains.update(dict.fromkeys(group, table.sizes[number]))
-            max_gain = max(gains.values())
-            best = [address for address in nodes if gains[address] == max_gain] if self.addresses else nodes
-            offset, index = divmod(offset, len(best))
-            # Keep the remainder in the offset, so that a small offset also varies the later choices.
-            offset += index
-            covered = [number for number, group in uncovered.items() if best[index] in group]
-            self.addresses.append(best[index])
+            if table.has_copysets:
+                # Few sets overlap, so a greedy choice would save few requests, and all clients would make the same one.
+                (number,) = rng.choices(list(uncovered), [table.sizes[number] for number in uncovered])
+                address = rng.choice(uncovered[number])
+            elif self.addresses:
+                address = rng.choice(_with_most_partitions(uncovered, table))
+            else:
+                nodes = sorted({address for group in uncovered.values() for address in group})
+                address = nodes[offset % len(nodes)]
+            covered = [number for number, group in uncovered.items() if address in group]
+            self.addresses.append(address)
             for number in covered:
-                self.of_group[number], self.merged[number] = best[index], covered[0]
+                self.of_group[number], self.merged[number] = address, covered[0]
                 del uncovered[number]
+
+
+def _with_most_partitions(groups: Mapping[int, Sequence[str]], table: RoutingTable) -> list[str]:
+    """Return the nodes that hold the most partitions of the replica sets in ``groups``."""
+    partitions: Counter[str] = Counter()
+    for number, group in groups.items():
+        partitions.update(dict.fromkeys(group, table.sizes[number]))
+    most = max(partitions.values())
+    return [address for address, count in partitions.items() if count == most]

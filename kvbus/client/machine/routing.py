@@ -36,6 +36,7 @@ class RoutingTable:
         leaders: The leader of each partition's Raft group as an index into ``nodes``, or None if it is unknown.
         raft_keyspaces: The CP keyspaces. Nodes of version 0.1.0 name them only in ``raft_groups``, if at all.
         read_quorums: The number of replicas that a direct get asks, by keyspace and the first replica's data centre.
+        has_copysets: Whether the cluster places its replicas in mostly disjoint sets.
 
     Attributes:
         addresses: The client address of each node, or an empty string.
@@ -59,8 +60,9 @@ class RoutingTable:
         leaders: Sequence[int | None] = (),
         raft_keyspaces: Iterable[str] = (),
         read_quorums: Mapping[str, Mapping[str, int]] = NO_QUORUMS,
+        has_copysets: bool = False,
     ) -> None:
-        self.epoch = epoch
+        self.epoch, self.has_copysets = epoch, has_copysets
         self.addresses = [address for address, _ in nodes]
         self.leaders = {partition: nodes[node][0] for partition, node in enumerate(leaders) if node is not None}
         self.raft_keyspaces = frozenset((*raft_groups, *raft_keyspaces))
@@ -101,7 +103,8 @@ class RoutingTable:
         try:
             groups, leaders = _raft_groups(reply, len(rows)), _leaders(reply, len(members))
             raft_keyspaces, quorums = _raft_keyspaces(reply), _read_quorums(reply)
-            return cls(epoch, members, rows, groups, dcs, _placements(reply), leaders, raft_keyspaces, quorums)
+            placements, has_copysets = _placements(reply), reply.get("copysets") is True
+            return cls(epoch, members, rows, groups, dcs, placements, leaders, raft_keyspaces, quorums, has_copysets)
         except ValueError as error:
             raise MalformedReply(str(error)) from error
 

@@ -9,8 +9,8 @@ factor.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Sequence
+from collections import Counter, deque
+from collections.abc import Hashable, Sequence
 from math import lcm
 
 
@@ -38,6 +38,41 @@ def balance_first_replicas(orders: list[list[int]], nodes: int) -> None:
             deficit[node] = min_counts[node]
             spare = [source for source in range(nodes) if len(led[source]) > min_counts[source]]
             _move_first_position(spare, deficit, orders, led)
+
+
+def balance_racks(orders: list[list[int]], racks: Sequence[Hashable]) -> None:
+    """Spread the first positions over the racks, while the nodes stay balanced. ``racks`` has the rack of each node.
+
+    :func:`balance_first_replicas` may round up all nodes of one rack, and round down all nodes of another.
+    """
+    whole = lcm(*map(len, orders))
+    # The first positions that each node and each rack has beyond its share, in units of 1 / ``whole``.
+    surplus, rack_surplus = Counter[int](), Counter[Hashable]()
+
+    def add(node: int, amount: int) -> None:
+        surplus[node] += amount
+        rack_surplus[racks[node]] += amount
+
+    for order in orders:
+        add(order[0], whole)
+        for node in order:
+            add(node, -(whole // len(order)))
+    is_improving = True
+    while is_improving:
+        is_improving = False
+        for order in orders:
+            first, *others = order
+            best = min(
+                (node for node in others if surplus[node] < 0 < surplus[first]),
+                key=lambda node: rack_surplus[racks[node]],
+                default=first,
+            )
+            if rack_surplus[racks[first]] - rack_surplus[racks[best]] > whole:
+                add(first, -whole)
+                add(best, whole)
+                order.remove(best)
+                order.insert(0, best)
+                is_improving = True
 
 
 def _move_first_position(

@@ -60,6 +60,7 @@ CLUSTER_TIME = "cluster_time"
 SWITCH_MODE = "switch_mode"
 FILE_KEYSPACES = "file_keyspaces"
 STORAGE_BACKLOG = "storage_backlog"
+RACK_LEADERS = "rack_leaders"
 
 FRAGMENTS = "fragments"
 SORTED_LOADS = "sorted_loads"
@@ -81,6 +82,7 @@ FEATURES: dict[str, Feature] = {
     RAISE_REPLICAS: Feature(),
     DROP_KEYSPACE: Feature(),
     COPYSETS: Feature(),
+    RACK_LEADERS: Feature(),
     PRUNE_CLOCKS: Feature(),
     EMPTY_PARTITIONS: Feature(),
     RANGE_REPAIR: Feature(),

@@ -6,14 +6,14 @@ from collections.abc import Mapping, Sequence
 
 from kvbus.core.capabilities import ALL_OWNERS, Capabilities, default_capabilities
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.placement.preference import balance_first_replicas
+from kvbus.core.placement.preference import balance_first_replicas, balance_racks
 from kvbus.core.placement.ring import partition_shift
 from kvbus.core.placement.strategy import place_replicas
 from kvbus.core.placement.table import Table
 from kvbus.core.quorum import ReplicaSet, mask_of
 from kvbus.core.topology.addresses import in_domain, is_wildcard
 from kvbus.core.topology.changes import pending_moves
-from kvbus.core.topology.document import Document, Entry
+from kvbus.core.topology.document import Document, Entry, Rows
 from kvbus.core.topology.features import COPYSETS
 from kvbus.core.topology.member import Member, MemberHealth
 from kvbus.core.topology.switch import origin_spaces
@@ -40,6 +40,7 @@ class Topology:
         raft_group_of: The Raft group of each partition.
         raft_owners: The Raft replicas of each partition, with the preferred leader first. Nodes in ``leader_dc``
             precede all others.
+        earlier_raft_owners: The rows of ``raft_owners`` in the order of versions without the feature ``rack_leaders``.
         raft_voters: The rows of ``raft_owners``, each followed by the witnesses.
     """
 
@@ -117,17 +118,21 @@ class Topology:
         rows = self.raft_owners if capabilities.uses_raft_groups else self.owners
         return rows if capabilities.replicas in (None, ALL_OWNERS) else [row[: capabilities.replicas] for row in rows]
 
-    def _in_leader_order(self) -> tuple[tuple[NodeIndex, ...], ...]:
+    def _in_leader_order(self, *, by_rack: bool) -> Rows:
         """Return each partition's Raft replicas, ordered so that the preferred leaders are balanced across the nodes.
 
-        The preferred leader is in ``leader_dc`` if the group has a replica there.
+        The preferred leader is in ``leader_dc`` if the group has a replica there. With ``by_rack``, the leaders are
+        also balanced across the racks.
         """
-        if self._partitions_per_group == 1 and not self.leader_dc:
+        if self._partitions_per_group == 1 and not self.leader_dc and not by_rack:
             return self.owners
         rows = self.owners[:: self._partitions_per_group]
         local_nodes = [[node for node in row if self.members[node].dc == self.leader_dc] for row in rows]
         orders: list[list[int]] = [list(dc_nodes or row) for dc_nodes, row in zip(local_nodes, rows, strict=True)]
-        balance_first_replicas(orders, len(self.members))
+        if self._partitions_per_group > 1 or self.leader_dc:
+            balance_first_replicas(orders, len(self.members))
+        if by_rack:
+            balance_racks(orders, [(member.dc, member.rack) for member in self.members])
         for order, row in zip(orders, rows, strict=True):
             order += [node for node in row if node not in order]
         rows_by_group = [tuple(map(NodeIndex, order)) for order in orders]
@@ -155,7 +160,8 @@ class Topology:
             if number == len(self.groups):
                 self.groups.append(self._replica_set(nodes))
             self.group_of.append(number)
-        self.raft_owners = self._in_leader_order()
+        self.earlier_raft_owners = self._in_leader_order(by_rack=False)
+        self.raft_owners = self._in_leader_order(by_rack=True) if state.copysets else self.earlier_raft_owners
         witnesses = tuple(node for node in state.current_members() if self.members[node].witness)
         self.witnesses: NodeMask = mask_of(witnesses)
         self.raft_voters = tuple((*row, *witnesses) for row in self.raft_owners) if witnesses else self.raft_owners

@@ -8,6 +8,7 @@ from math import inf
 from kvbus.consensus.group import Group, Role
 from kvbus.consensus.messages import Output
 from kvbus.core.quorum import mask_of
+from kvbus.core.topology.features import RACK_LEADERS
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.ports.mode import ModeContext
 from kvbus_modes.cp.frames import REACHES_ALL, REACHES_SOME
@@ -29,7 +30,7 @@ class LeaderTransfer:
 
     def __init__(self, context: ModeContext, groups: Mapping[int, Group], full_disks: FullDisks) -> None:
         self._me, self._links = context.me, context.links
-        self._topology = context.topology
+        self._topology, self._peer_supports = context.topology, context.peer_supports
         self._groups = groups
         self._full_disks = full_disks
         self._return_at = 0.0
@@ -100,6 +101,13 @@ class LeaderTransfer:
         is therefore preferred.
         """
         owners, members, dc = self._topology.raft_owners[group_id], self._topology.members, self._topology.leader_dc
+        if not all(
+            self._peer_supports(each, RACK_LEADERS)
+            for each in owners
+            if each != self._me and self._links.reachable() >> each & 1
+        ):
+            # Members that prefer different leaders would pass the leadership back and forth.
+            owners = self._topology.earlier_raft_owners[group_id]
         flags = self.peer_flags
         if self._unreachable & mask_of(self._topology.raft_voters[group_id]):
             owners = (
@@ -122,4 +130,6 @@ class LeaderTransfer:
         """Return the other responsive members that can lead a group, in order of preference."""
         responsive = self._links.responsive(now) & ~(1 << self._me)
         owners = [owner for owner in self._topology.raft_owners[group_id] if responsive >> owner & 1]
-        return sorted(owners, key=lambda owner: self._full_disks.peers >> owner & 1)
+        # Two owners whose replicas are both moving away would pass the leadership back and forth.
+        goal = self._topology.state.goal[group_id]
+        return sorted(owners, key=lambda owner: (self._full_disks.peers >> owner & 1, owner not in goal))
