@@ -64,6 +64,10 @@ class FailureDetector:
         self._increased_in_round[member] = self._round
         self._heartbeat_at_link_up[member] = self.heartbeat(member)
 
+    def keep_reporters(self, members: NodeMask) -> None:
+        """Forget the reports of all nodes that are not in ``members``."""
+        self._suspicions = {node: report for node, report in self._suspicions.items() if members >> node & 1}
+
     def heartbeat(self, member: NodeIndex) -> Heartbeat:
         """Return the highest known heartbeat of ``member``."""
         return self._heartbeats.get(member, NO_HEARTBEAT)

@@ -71,6 +71,7 @@ class Gossip:
         self.rounds_total += 1
         detector, members = self._failure_detector, [NodeIndex(i) for i in range(len(topology.members))]
         detector.begin_round((self._incarnation, self.rounds_total), connected)
+        detector.keep_reporters(topology.member_mask)
         current_members = [member for member in members if topology.member_mask >> member & 1]
         suspected = sum(1 << member for member in current_members if detector.suspects(member))
         others = [member for member in current_members if member != self._me]
@@ -84,5 +85,6 @@ class Gossip:
         self._failure_detector.record_link_up(member)
 
     def member_health(self, topology: Topology) -> dict[NodeIndex, MemberHealth]:
-        """Return the failure detector's status for each member."""
-        return {NodeIndex(i): self._failure_detector.health(NodeIndex(i)) for i in range(len(topology.members))}
+        """Return the failure detector's status for each member. A former member is down."""
+        former = dict.fromkeys(map(NodeIndex, range(len(topology.members))), MemberHealth("down", ()))
+        return former | {member: self._failure_detector.health(member) for member in topology.state.current_members()}

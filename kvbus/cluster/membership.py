@@ -41,7 +41,7 @@ from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import changes
 from kvbus.core.topology.document import Document, decode_document
 from kvbus.core.topology.features import RAISE_REPLICAS
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import BadRequest, ClientError, NoQuorum, Overloaded, PeerProtocolError, Unsupported
 from kvbus.ports.mode import Mode, ModeContext
 from kvbus.store.disk_reserve import reserve_of
@@ -56,6 +56,11 @@ _REANNOUNCE_SECONDS = 1.0
 _DEADLINE_SECONDS = 10.0
 _MAX_WAITING_CHANGES = 256
 _RETRY_AFTER_MS = 1000
+_JOIN_WINDOW_SECONDS = 10.0
+"""How long replicas keep their owners after a join that further nodes of the same machine may follow.
+
+The joins then share one plan, and no replica moves twice.
+"""
 _PROGRESS_BATCH_SECONDS = 30.0
 """How long a node may delay reporting a move's progress in order to batch it with other moves.
 
@@ -119,8 +124,12 @@ class Membership:
         # The epoch of the document that each peer is known to have.
         self._peer_epochs: dict[NodeIndex, int] = {}
         self._announce_at = 0.0
-        # The epoch of the newest document that this node has sent to all members.
-        self._announced_epoch = context.topology.epoch
+        # The newest epoch that this node has announced, and the epoch that it had at its last check for outdated peers.
+        self._announced_epoch = self._checked_epoch = context.topology.epoch
+        # The peers that have neither received the newest document from this node nor reported that they have it.
+        self.unannounced: NodeMask = 0
+        # The number of members whose join this node has seen, and the time until which it waits for further joins.
+        self._member_count, self._joins_end_at = len(context.topology.members) - is_started_by_join, 0.0
         self._completed: list[tuple[Call, Document | ClientError]] = []
         self._previews: list[tuple[Call, Callable[[Document], Document | None]]] = []
         self._force_removals: dict[Call, ForceRemoval] = {}
@@ -350,7 +359,7 @@ class Membership:
                 document = decode_document(frame[1:])
                 self._peer_epochs[peer] = document.epoch
                 self._paxos.learn(document)
-                out.send_peer(peer, bytes([DOCUMENT_ACK]) + json.dumps(self._paxos.durable_document.epoch).encode())
+                out.send_peer(peer, self._epoch_frame())
             elif frame[0] == DOCUMENT_ACK:
                 self._peer_epochs[peer] = int(json.loads(frame[1:]))
                 for self_removal in self._self_removals.values():
@@ -393,13 +402,31 @@ class Membership:
     def _apply_and_announce(self, out: Effects) -> None:
         """Apply the newest document that is on disk, and announce the newest decided document.
 
-        The announcement is sent before any frame that depends on that document.
+        The proposer sends the document to all members. The other members send only its epoch, because the bytes would
+        otherwise grow with the cube of the cluster's size.
         """
         if self._paxos.durable_document.epoch > self._topology.epoch:
             self._apply_document(self._paxos.durable_document, out)
-        if self._paxos.state.document.epoch > self._announced_epoch:
-            self._announced_epoch = self._paxos.state.document.epoch
-            self._announce_to_outdated(out)
+        document = self._paxos.state.document
+        if document.epoch > self._announced_epoch:
+            self._announced_epoch, outdated = document.epoch, self._peers_before(document.epoch)
+            self.unannounced = mask_of(outdated) & self._links.reachable()
+            if self._paxos.decided_epoch == document.epoch:
+                self._announce(outdated, out)
+            for node in document.current_members():
+                self._send(out, node, self._epoch_frame())
+
+    def announce_before_frames(self, out: Effects) -> None:
+        """Put the newest document ahead of this step's frames for each peer that may lack it.
+
+        A peer rejects a request or a proposal from an epoch that it does not know.
+        """
+        document = self._paxos.state.document
+        self.unannounced &= mask_of(self._peers_before(document.epoch)) & self._links.reachable()
+        for peer, frames in out.peer_frames.items():
+            if self.unannounced >> peer & 1 and any(frame[0] != DOCUMENT_ACK for frame in frames):
+                self.unannounced &= ~(1 << peer)
+                frames.insert(0, self._document_frame())
 
     def _apply_document(self, document: Document, out: Effects) -> None:
         self._readiness.record_document(document, self._paxos.state.voter)
@@ -423,10 +450,15 @@ class Membership:
         if now >= self._announce_at:
             self._announce_at = now + _REANNOUNCE_SECONDS
             self._paxos.retry_save()
-            self._announce_to_outdated(out)
+            # A peer that lacks only a recent document is probably about to receive it from the proposer.
+            self._announce(self._peers_before(self._checked_epoch), out)
+            self._checked_epoch = document.epoch
         if document.epoch > self._topology.epoch:
             # The modes still report their progress under an older document.
             return
+        if len(document.entries) > self._member_count:
+            self._member_count = len(document.entries)
+            self._joins_end_at = now + _JOIN_WINDOW_SECONDS if changes.has_uneven_racks(document) else now
         to_copy = changes.partitions_to_copy(document, self._me)
         self._rebalance_estimate.update(len(to_copy) - len(self._copied_partitions(document)), now)
         if any(adds_replica(document, partition) for partition in to_copy):
@@ -454,7 +486,7 @@ class Membership:
         )
         if now < self._report_progress_at:
             finished, copied = finished if finished == incoming else [], copied if copied == to_copy else []
-        copied = self._keeping_quorums(copied) if copied else []
+        copied = self._keeping_quorums(copied) if copied and now >= self._joins_end_at else []
         if finished or copied:
             return partial(changes.advance_moves, target=me, finished=finished, copied=copied)
         if entry.is_leaving and all(mode.holds_nothing() for mode in modes):
@@ -496,16 +528,22 @@ class Membership:
     def _automatic_change_done(self, outcome: Document | ClientError) -> None:
         self._is_proposing, self._report_progress_at = False, inf
 
-    def _announce_to_outdated(self, out: Effects) -> None:
-        document = self._paxos.state.document
-        self._announce(
-            [node for node in document.current_members() if self._peer_epochs.get(node, 0) < document.epoch], out
-        )
+    def _peers_before(self, epoch: int) -> list[NodeIndex]:
+        """Return the other members that are not known to have reached ``epoch``."""
+        members = self._paxos.state.document.current_members()
+        return [node for node in members if node != self._me and self._peer_epochs.get(node, 0) < epoch]
 
     def _announce(self, nodes: Sequence[NodeIndex], out: Effects) -> None:
-        frame = announcement_frame(self._change_requests.with_served_modes(self._paxos.state.document))
+        self.unannounced &= ~mask_of(nodes)
+        frame = self._document_frame()
         for node in nodes:
             self._send(out, node, frame)
+
+    def _document_frame(self) -> bytes:
+        return announcement_frame(self._change_requests.with_served_modes(self._paxos.state.document))
+
+    def _epoch_frame(self) -> bytes:
+        return bytes([DOCUMENT_ACK]) + json.dumps(self._paxos.durable_document.epoch).encode()
 
     def _send(self, out: Effects, node: NodeIndex, frame: bytes) -> None:
         if node != self._me and self._links.reachable() >> node & 1:

@@ -94,6 +94,8 @@ class Paxos:
         self.state = state
         self.durable_document = state.document
         self.changes: list[Change] = []
+        # The epoch of the last document that this node's own proposal has decided.
+        self.decided_epoch = 0
         self._me = me
         self._save = save
         self._rng = rng
@@ -160,7 +162,7 @@ class Paxos:
         kind, fields = frame[0], cast("dict[str, object]", json.loads(frame[1:]))
         next_epoch = self.state.document.epoch + 1
         if fields["epoch"] != next_epoch:
-            if cast("int", fields["epoch"]) < next_epoch:
+            if cast("int", fields["epoch"]) < next_epoch and kind in (PREPARE, ACCEPT):
                 send(sender, announcement_frame(self.state.document))
             return
         ballot = _ballot(fields["ballot"])
@@ -209,6 +211,7 @@ class Paxos:
             return
         if self._phase == ACCEPTED:
             assert self._proposed is not None, "the accept phase begins with a proposal"
+            self.decided_epoch = self._proposed.epoch
             self.learn(self._proposed)
             return
         if self._proposed is None or self._proposed is self.state.document:
@@ -291,9 +294,6 @@ class Paxos:
     def _broadcast(self, kind: int, fields: Mapping[str, object], send: Send) -> None:
         self._phase, self._votes, self._write_failures = PROMISE if kind == PREPARE else ACCEPTED, {}, []
         for node in self.state.document.voters():
-            if kind == PREPARE and node != self._me:
-                # An acceptor votes only on the successor of its own document, so send it the current document first.
-                send(node, announcement_frame(self.state.document))
             self._send(kind, node, {"ballot": self._ballot, **fields}, send)
 
     def _send(self, kind: int, to: NodeIndex, fields: Mapping[str, object], send: Send) -> None:

@@ -284,8 +284,11 @@ class Node:
         if readiness.is_rebuilding and self._is_rebuilt_durably(tick):
             out.rebuild_finished = True
             readiness.is_rebuilding, self._rebuilt_lsns = False, {}
+        if (membership := self._membership) is not None and membership.unannounced:
+            membership.announce_before_frames(out)
         self._has_observers = bool(
-            (watches is not None and watches.is_active)
+            (membership is not None and membership.unannounced)
+            or (watches is not None and watches.is_active)
             or (relay is not None and relay.is_active)
             or self._backups.pins
             or readiness.is_rebuilding

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from kvbus.cluster.paxos import DOCUMENT, Change, Paxos, PaxosState
+from kvbus.cluster.paxos import DOCUMENT, PREPARE, Change, Paxos, PaxosState, announcement_frame
 from kvbus.core.topology import Topology
 from kvbus.core.topology.changes import add_member, force_remove_members, set_weight
 from kvbus.core.topology.document import Document, decode_document
@@ -50,6 +50,9 @@ class Cluster:
     def send(self, sender: int, to: int, frame: bytes) -> None:
         if self.cut_off in (sender, to):
             return
+        if frame[0] == PREPARE:
+            # A node puts its document ahead of its frames for a peer that may lack it.
+            self.send(sender, to, announcement_frame(self.nodes[sender].state.document))
         for _ in range(self.rng.choice([1, 1, 1, 2])):
             if self.rng.random() >= self.loss:
                 self.under_way.append((sender, to, frame))
