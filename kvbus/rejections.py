@@ -27,3 +27,8 @@ def rejected_field(error: ClientError) -> str | None:
 def predates_joins(error: ClientError) -> bool:
     """Return whether the reply to ``admin.join`` comes from a release that does not have this operation."""
     return isinstance(error, Unsupported) and "admin.join" in error.message
+
+
+def predates_name_lists(error: ClientError, name: str) -> bool:
+    """Return whether a node has taken the comma-separated list in ``admin.leave`` for the name of one member."""
+    return isinstance(error, BadRequest) and "," in name[:64] and f"no member is called {name[:64]!r}" in error.message

@@ -6,7 +6,7 @@ The cluster commits the change immediately. Rebalancing runs in the background, 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Collection, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from math import inf
 from time import monotonic, sleep
@@ -25,8 +25,9 @@ from kvbus.cli.status.survey import survey_cluster
 from kvbus.config.data_centres import critical_dcs
 from kvbus.core.capabilities import keyspace_capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
-from kvbus.errors import ClientError, ConfigError, ReadOnly
+from kvbus.errors import ClientError, ConfigError, ReadOnly, Unsupported
 from kvbus.local.folder import ClusterFolder, LocalNode
+from kvbus.rejections import predates_name_lists
 
 _POLL_SECONDS = 0.5
 _DEADLINE_MS = 15_000
@@ -70,79 +71,120 @@ def add(
 
 
 def leave(
-    name: NameArgument,
+    names: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[NAME]...", help="The nodes' names, such as n2 or n3,n4.", show_default=False),
+    ] = None,
+    rack: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Remove all nodes of this rack, such as those of one machine.")
+    ] = None,
     lost: Annotated[
-        bool,
-        typer.Option(
-            "--lost",
-            help="Force-remove a permanently lost node without waiting for its data. NAME may be a list: n3,n4.",
-        ),
+        bool, typer.Option("--lost", help="Force-remove permanently lost nodes without waiting for their data.")
     ] = False,
     force: Annotated[
         bool, typer.Option("--force", help="With --lost, proceed even if acknowledged writes may be lost.")
     ] = False,
     cancel: Annotated[
-        bool, typer.Option("--cancel", help="Cancel a decommission in progress, so that the node stays a member.")
+        bool, typer.Option("--cancel", help="Cancel a decommission in progress, so that the nodes stay members.")
     ] = False,
     preview: PreviewOption = False,
     timeout: TimeoutOption = 600.0,
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Decommission a node: move its data to the other nodes and remove it from the cluster.
+    """Decommission nodes: move their data to the other nodes and remove them from the cluster.
 
-    Interrupting the command does not cancel the decommission, but --cancel does.
+    All nodes of one command share one rebalance. Interrupting the command does not cancel it, but --cancel does.
     """
-    name = name.replace(" ", "")
-    fields = {"name": name, **({"lost": True} if lost else {}), **({"force": True} if force else {})}
+    name = ",".join(each for text in names or () for each in text.replace(" ", "").split(",") if each)
+    if bool(name) == (rack is not None):
+        raise typer.BadParameter("give either the names of nodes or --rack")
     with report_errors(output):
+        if cancel and (lost or force):
+            raise ConfigError("--cancel cannot undo a force-removal; omit --lost and --force")
+        if force and not lost:
+            raise ConfigError("--force applies only to permanently lost nodes; add --lost")
+        name = name if rack is None else ",".join(_nodes_of_rack(cluster, rack))
         if cancel:
-            if lost or force or "," in name:
-                raise ConfigError("--cancel takes one name and cannot undo a force-removal; omit --lost and --force")
             _cancel_leave(name, preview, timeout, cluster, output)
             return
-        if not lost and (force or "," in name):
-            raise ConfigError("--force and several names apply only to permanently lost nodes; add --lost")
-        # The node may have left already, if the user interrupted this command earlier and is now repeating it.
+        leaving = list(dict.fromkeys(name.split(",")))
+        fields = {"name": name, **({"lost": True} if lost else {}), **({"force": True} if force else {})}
+        # The nodes may have left already, if the user interrupted this command earlier and is now repeating it.
         epoch = None
         if _has_left(cluster, name):
             if preview:
-                raise ConfigError(f"{name} has already left")
-        elif not (epoch := _request_change(cluster, "leave", fields, preview, output)):
-            return
-        elif unavailable := ",".join(
-            each for each in _unavailable_members(cluster) if not lost or each not in name.split(",")
-        ):
-            print_stderr(
-                f"rebalancing may wait for nodes that are down; if they are lost, run: kvbus leave {unavailable} --lost"
-            )
+                raise ConfigError(f"{name} {_inflected(name, 'has', 'have')} already left")
+        else:
+            epoch = _request_change(cluster, "leave", fields, preview, output)
+            _warn_of_shared_racks(cluster, leaving)
+            if not epoch:
+                return
+            if unavailable := ",".join(
+                each for each in _unavailable_members(cluster) if not lost or each not in leaving
+            ):
+                advice = f"if they are lost, run: kvbus leave {unavailable} --lost"
+                print_stderr(f"rebalancing may wait for nodes that are down; {advice}")
         with _report_on_interrupt(f"decommissioning of {name} continues"):
-            moved = _wait_for_rebalancing(cluster, timeout, name, inf if lost or not epoch else epoch)
+            moved = _wait_for_rebalancing(cluster, timeout, leaving, inf if lost or not epoch else epoch)
         is_gone = moved or _has_left(cluster, name)
-        local = [_remove_local_node(cluster, each) for each in name.split(",")] if is_gone else []
+        local = [_remove_local_node(cluster, each) for each in leaving] if is_gone else []
         if output is Output.JSON:
             print_json({"name": name, "gone": is_gone, "moved": moved})
         elif is_gone:
-            for each, node in zip(name.split(","), local, strict=True):
+            for each, node in zip(leaving, local, strict=True):
                 end = f" and was stopped; you can delete its directory: {node.folder}" if node else _STOP_ADVICE
                 say(f"{each} has left{end}")
             if not moved:
-                say(f"the other nodes are still rebuilding its replicas; {_SEE}")
+                say(f"the other nodes are still rebuilding {_inflected(name, 'its', 'their')} replicas; {_SEE}")
         else:
-            say(f"{name} is leaving; its data is still moving to the other nodes; {_SEE}")
+            state = _inflected(name, "is leaving; its", "are leaving; their")
+            say(f"{name} {state} data is still moving to the other nodes; {_SEE}")
         if not is_gone:
             raise typer.Exit(EXIT_ERROR)
+
+
+def _inflected(name: str, singular: str, plural: str) -> str:
+    return plural if "," in name else singular
+
+
+def _nodes_of_rack(cluster: ClusterOptions, rack: str) -> list[str]:
+    """Return the names of a rack's members, or of its former members if all of them have left."""
+    with connected(cluster, DEFAULT_KEYSPACE) as connection:
+        members = connection.members
+        current = {node.name for node in members}
+        former = [node for node in connection.nodes if node.name not in current]
+    nodes = [node for node in members if node.rack == rack] or [node for node in former if node.rack == rack]
+    if not nodes:
+        racks = ", ".join(dict.fromkeys(node.rack for node in members))
+        raise ConfigError(f"no member is in rack {rack!r}; the racks are: {racks}")
+    if len(dcs := dict.fromkeys(node.dc for node in nodes)) > 1:
+        raise ConfigError(f"the data centres {' and '.join(dcs)} each have a rack {rack!r}; name the nodes instead")
+    return list(dict.fromkeys(node.name for node in nodes))
+
+
+def _warn_of_shared_racks(cluster: ClusterOptions, leaving: Collection[str]) -> None:
+    """Warn if the nodes ``leaving`` empty a rack, and fewer racks than replicas remain in its data centre."""
+    with connected(cluster, DEFAULT_KEYSPACE) as connection:
+        nodes, owners = connection.nodes, cast("Sequence[Sequence[int]]", connection.topology["owners"])
+        staying = [each for each in connection.members if not (each.name in leaving or each.is_leaving)]
+    for dc, count in Counter(nodes[node].dc for node in owners[0]).items():
+        racks = Counter(each.rack for each in staying if each.dc == dc and not each.is_witness)
+        empties_rack = any(each.name in leaving and each.dc == dc and each.rack not in racks for each in nodes)
+        if empties_rack and len(racks) < min(count, racks.total()):
+            print_stderr(f"the remaining racks are too few for {count} replicas, so some share a rack; add a machine")
 
 
 def _cancel_leave(name: str, preview: bool, timeout: float, cluster: ClusterOptions, output: Output) -> None:
     if not _request_change(cluster, "leave", {"name": name, "cancel": True}, preview, output):
         return
-    with _report_on_interrupt(f"{name} stays a member, and rebalancing continues"):
+    result = f"{name} {_inflected(name, 'stays a member', 'stay members')}"
+    with _report_on_interrupt(f"{result}, and rebalancing continues"):
         moved = _wait_for_rebalancing(cluster, timeout)
     if output is Output.JSON:
         print_json({"name": name, "gone": False, "moved": moved})
     else:
-        say(f"{name} stays a member" + ("" if moved else f"; rebalancing continues; {_SEE}"))
+        say(result + ("" if moved else f"; rebalancing continues; {_SEE}"))
 
 
 def weight(
@@ -264,7 +306,7 @@ def _request_change(
 
     With ``preview``, only print the change's effects and return None.
     """
-    with connected(cluster, DEFAULT_KEYSPACE) as connection:
+    with connected(cluster, DEFAULT_KEYSPACE) as connection, _advice_for_lists(operation, fields):
         # A force-removal and a cancellation are remedies, so a lack of space must not block them.
         if not (fields.get("lost") or fields.get("cancel")):
             plan = connection.client.admin(operation, {**fields, "preview": True}, deadline_ms=_DEADLINE_MS)
@@ -274,6 +316,17 @@ def _request_change(
         if preview:
             _print_preview(connection, reply, output)
     return None if preview else cast("int", reply["epoch"])
+
+
+@contextmanager
+def _advice_for_lists(operation: str, fields: Mapping[str, object]) -> Generator[None]:
+    """Explain the error of a node whose version takes a list of names for one name."""
+    try:
+        yield
+    except ClientError as error:
+        if operation != "leave" or not predates_name_lists(error, str(fields["name"])):
+            raise
+        raise Unsupported("this node's version accepts only one name; upgrade it, or name one node at a time") from None
 
 
 def _check_disks(connection: ClusterConnection, moving: Sequence[tuple[int, int | None, int]]) -> None:
@@ -307,12 +360,12 @@ def _print_preview(connection: ClusterConnection, reply: Mapping[str, object], o
 
 
 def _wait_for_rebalancing(
-    cluster: ClusterOptions, timeout: float, leaving: str | None = None, leaving_at: float = inf
+    cluster: ClusterOptions, timeout: float, leaving: Collection[str] = (), leaving_at: float = inf
 ) -> bool:
-    """Wait until rebalancing has finished and the node ``leaving`` is no longer a member. Return False on timeout.
+    """Wait until rebalancing has finished and the nodes ``leaving`` are no longer members. Return False on timeout.
 
-    ``leaving_at`` is the epoch of a topology in which that node was being decommissioned. If a later topology shows the
-    node as an ordinary member, the decommission was cancelled, and this function raises ``ConfigError``.
+    ``leaving_at`` is the epoch of a topology in which those nodes were being decommissioned. If a later topology shows
+    one as an ordinary member, the decommission was cancelled, and this function raises ``ConfigError``.
     """
     deadline = monotonic() + timeout
     total = 0
@@ -321,7 +374,7 @@ def _wait_for_rebalancing(
             try:
                 with connected(cluster, DEFAULT_KEYSPACE) as connection:
                     remaining = len(moving_replicas(connection.topology))
-                    members: dict[str | None, bool] = {node.name: node.is_leaving for node in connection.members}
+                    members = {node.name: node.is_leaving for node in connection.members if node.name in leaving}
                     epoch = cast("int", connection.topology["epoch"])
             except ClientError as error:
                 # Retry until the timeout, because the contacted node may have just been decommissioned.
@@ -331,13 +384,14 @@ def _wait_for_rebalancing(
             else:
                 total = max(total, remaining)
                 progress(total - remaining, total)
-                if not remaining and leaving not in members:
+                if not remaining and not members:
                     return True
-                if members.get(leaving):
+                kept = next((name for name, is_leaving in members.items() if not is_leaving), None)
+                if members and kept is None:
                     leaving_at = epoch
-                elif leaving in members and epoch > leaving_at:
+                elif kept is not None and epoch > leaving_at:
                     raise ConfigError(
-                        f"{leaving} remains a member because its decommission was cancelled, with --cancel or because "
+                        f"{kept} remains a member because its decommission was cancelled, with --cancel or because "
                         "another member was lost; in the second case, add a node and try again"
                     )
             if monotonic() > deadline:

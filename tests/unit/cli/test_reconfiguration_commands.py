@@ -1,4 +1,4 @@
-"""``kvbus leave --cancel``, ``kvbus replicas`` and ``kvbus keyspace drop`` against a simulated cluster."""
+"""``kvbus leave``, ``kvbus replicas`` and ``kvbus keyspace drop`` against a simulated cluster."""
 
 from contextlib import contextmanager
 from types import SimpleNamespace
@@ -9,14 +9,15 @@ from kvbus.cli.cluster import keyspace, members
 from kvbus.cli.connection import ClusterConnection
 from kvbus.cli.status.survey import NodeReport, Survey
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.topology import changes
 from tests.sim.worlds import settled_world
 from tests.unit.cli.invocation import kvbus
 
 
 @pytest.fixture
-def world(monkeypatch):
+def world(monkeypatch, request):
     keyspaces = {"default": Keyspace(name="default", mode="cp"), "old": Keyspace(name="old", mode="cp")}
-    world = settled_world(4, seed=1, partitions=4, keyspaces=keyspaces)
+    world = settled_world(seed=1, partitions=4, keyspaces=keyspaces, **getattr(request, "param", {"nodes": 4}))
 
     @contextmanager
     def connected(options, name):
@@ -74,3 +75,27 @@ def test_drop_needs_yes_or_the_name_typed_in_a_terminal(world, monkeypatch):
     kvbus("keyspace", "add", "old")
     kvbus("keyspace", "drop", "old", "--yes")
     assert [each.mode for each in world.topology.state.dropped] == ["cp", "ap"]
+
+
+MACHINES = pytest.mark.parametrize(
+    "world", [{"nodes": 6, "racks": {f"n{n + 1}": "aabbcc"[n] for n in range(6)}}], indirect=True
+)
+
+
+@MACHINES
+def test_leave_removes_a_rack_and_warns_that_replicas_share_one(world):
+    assert "the racks are: a, b, c" in kvbus("leave", "--rack", "d", code=1)
+    assert "either the names of nodes or --rack" in kvbus("leave", "n3", "--rack", "b", code=2)
+    assert "some share a rack" in kvbus("leave", "--rack", "c", "--preview")
+    assert "some share a rack" not in kvbus("leave", "n4", "n6", "--preview")
+    assert "n5,n6 are leaving" in kvbus("leave", "--rack", "c", "--timeout", "0", code=1)
+    assert kvbus("leave", "n5", "n6", "--cancel") == "n5,n6 stay members"
+    for _ in range(2):
+        assert kvbus("leave", "--rack", "c").count("has left") == 2
+    assert world.members() == ["n1", "n2", "n3", "n4"]
+
+
+@MACHINES
+def test_leave_explains_that_an_earlier_version_takes_one_name(world, monkeypatch):
+    monkeypatch.setattr(changes, "names_in", lambda text: [text])
+    assert "accepts only one name" in kvbus("leave", "n4,n6", code=1)
