@@ -114,6 +114,8 @@ class Network:
     """All connections of a simulated cluster. ``lost_messages`` counts the messages that were dropped."""
 
     def __init__(self, timeline: Timeline, rng: Random) -> None:
+        # The shortest one-way latency, and the most that chance adds to it.
+        self.delay_seconds = (_DELAY_SECONDS, _DELAY_SPREAD_SECONDS)
         self._timeline = timeline
         self._rng = rng
         self._connections: dict[Direction, SimConnection] = {}
@@ -163,7 +165,7 @@ class Network:
         if not connection.is_up:
             return False
         session = connection.session
-        delay = _DELAY_SECONDS + self._rng.random() * _DELAY_SPREAD_SECONDS
+        delay = self.delay_seconds[0] + self._rng.random() * self.delay_seconds[1]
         if self._latencies:
             delay += self._latencies.get(self._direction(connection, is_forward), 0.0)
         if self._rules:

@@ -74,6 +74,8 @@ class World:
         site_delay: The additional one-way latency between data centres, in seconds.
         find_mode: Returns the plug-in for the name of a mode.
         slow_cpus: Whether steps take virtual time, so that the cluster can be overloaded.
+        racks: The rack of each node by name, also for the nodes that join later. The default rack is ``r1``.
+        process_class: The class of the nodes' processes, for another model of the CPU than that of ``slow_cpus``.
     """
 
     def __init__(
@@ -100,6 +102,8 @@ class World:
         site_delay: float = 0.04,
         find_mode: Callable[[str], ModePlugin] = mode_plugin,
         slow_cpus: bool = False,
+        racks: Mapping[str, str] | None = None,
+        process_class: type[Process] | None = None,
     ) -> None:
         self.rng, self.timeline, self.trace = Random(seed), Timeline(), Trace()
         self.network = Network(self.timeline, self.rng)
@@ -107,13 +111,15 @@ class World:
         n = min(replicas, nodes)
         configured = keyspaces or {DEFAULT_KEYSPACE: Keyspace(name=DEFAULT_KEYSPACE, n=n, r=min(2, n), w=min(2, n))}
         self._keyspaces = configured
+        self._racks = racks or {}
         members = tuple(_member(name, sites) for name in self.names)
+        members = tuple(replace(each, rack=self._racks.get(each.name, each.rack)) for each in members)
         self._clients: dict[int, ClientShell | PlainClient] = {}
         self.processes: dict[str, Process] = {}
         self._process_of: dict[int, Process] = {}
         self._handshakes = PeerHandshakes(self._process_of, self.log_event)
         self._find_mode = find_mode
-        self._process_class = SlowProcess if slow_cpus else Process
+        self._process_class = process_class or (SlowProcess if slow_cpus else Process)
         self._waited_ms = 0
         self._admin_clients: dict[str, PlainClient] = {}
         # The number of admin commands that have been sent but not yet applied or rejected.
@@ -193,6 +199,8 @@ class World:
         """
         voter = f"{self.rng.getrandbits(128):032x}"
         fields = {"name": name, "client": address_of(name), "peer": name, "gossip": name, "voter": voter}
+        if name in self._racks:
+            fields["rack"] = self._racks[name]
         if name in self.members():
             fields["dc"] = self.dcs()[name]
         elif isinstance(replicas := self.topology.replicas, Mapping):

@@ -35,7 +35,7 @@ BOTH_MODES = "both"
 """The ``mode`` of a swarm plan whose cluster starts with one AP keyspace and one CP keyspace."""
 WORKLOADS = ("deletes", "ttls", "sets", "registers", "counters", "watches", "touches", "bank", "typed", "direct_gets")
 """The workloads that a swarm plan may run in addition to puts and gets."""
-_SWARM_FIELDS = ("spare_nodes", "layout", "workloads", "copysets", "small_logs")
+_SWARM_FIELDS = ("spare_nodes", "layout", "workloads", "copysets", "small_logs", "racks")
 _SWARM_FAULTS = (
     "force_remove",
     "add_keyspace",
@@ -111,6 +111,8 @@ FAULT_FIELDS: Mapping[str, Mapping[str, type]] = {
     "fail_permanently": {"node": str, "how": str, "remedy": str},
 }
 """The fault kinds and their parameters, apart from the time. Source: PLANS.md."""
+REMOVALS = ("leave", "cancel_leave", "force_remove")
+"""The fault kinds whose ``node`` may be a comma-separated list."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,10 +141,10 @@ class Plan:
 
     In an overload plan, ``rate`` applies to the light clients, and ``keys`` is the batch size of the heavy clients.
 
-    A swarm plan has five more fields. ``spare_nodes`` is the number of nodes that may join later. ``layout`` lists the
+    A swarm plan has six more fields. ``spare_nodes`` is the number of nodes that may join later. ``layout`` lists the
     data centres, such as ``"east=2,west=2,north=witness"``. ``workloads`` is a subset of :data:`WORKLOADS`.
     ``copysets`` selects the placement with few replica sets. ``small_logs`` makes lagging members catch up from the
-    Raft archive.
+    Raft archive. ``racks`` is the number of racks that the initial members are in, or 0 if all nodes share one.
     """
 
     seed: int
@@ -162,6 +164,7 @@ class Plan:
     workloads: tuple[str, ...] = ()
     copysets: bool = False
     small_logs: bool = False
+    racks: int = 0
 
     def names(self) -> list[str]:
         """Return the names of the initial members, followed by the names of the nodes that may join later."""
@@ -181,6 +184,11 @@ class Plan:
         if self.layout:
             return Sites.read(self.layout)
         return two_sites(self.nodes, self.mode) if self.sites else None
+
+    def rack_layout(self) -> dict[str, str]:
+        """Return the rack of each node. The initial members fill the racks in turn, and the others share a new rack."""
+        names = self.names() if self.racks else []
+        return {name: f"r{(at % self.racks if at < self.nodes else self.racks) + 1}" for at, name in enumerate(names)}
 
     def to_json(self) -> str:
         """Return the plan as a JSON document."""
@@ -268,7 +276,8 @@ def _validate(plan: Plan) -> None:
         except ConfigError as error:
             raise ConfigError(f"{location}: {error}") from None
         for name in ("node", "via"):
-            if params.get(name, names[0]) not in names:
+            value = str(params.get(name, names[0]))
+            if not set(value.split(",") if name == "node" and fault.kind in REMOVALS else [value]) <= set(names):
                 raise ConfigError(f"{location}: no node {params[name]!r}; there are: {', '.join(names)}")
         choices = {"mode": ("ap", "cp"), "r": LEVELS, "w": LEVELS, "step": SWITCH_STEPS, "event": SWITCH_EVENTS}
         for name, known in {**choices, "how": PERMANENT_FAULTS, "remedy": REMEDIES}.items():

@@ -90,7 +90,7 @@ def run_plan(plan: Plan, *, watch: Callable[[World], object] = lambda world: Non
         storage=replace(STORAGE, max_load_bytes=_max_load_bytes(plan)),
         limits=Limits() if is_swarm else _limits(plan), slow_cpus=is_overload,
         tombstone_grace_seconds=OVERLOAD_GRACE_SECONDS if is_overload else _GRACE_SECONDS,
-        sites=plan.site_layout(), prunable_actors=_PRUNABLE_ACTORS,
+        sites=plan.site_layout(), racks=plan.rack_layout(), prunable_actors=_PRUNABLE_ACTORS,
         repair_far_bytes_s=_WAN_REPAIR_BYTES_S, raft_log_bytes=_SMALL_LOG_BYTES if plan.small_logs else None,
     )  # fmt: skip
     watch(world)

@@ -16,6 +16,7 @@ _DENSITIES = (0.15, 0.25, 0.4)
 _ADDED_KEYSPACES = ("orders", "users")
 _QUORUMS = ("one", "quorum", "all")
 _MIN_NODES_WITH_WRONG_CLOCK = 3
+_MIN_NODES_WITH_RACKS = 4
 _SMALL_DISK_BYTES = 1 << 20
 _CLOCK_SHIFTS_HOURS = (2, -2, 48, -48, 8760, -8760)
 
@@ -44,6 +45,10 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
         keys=4, workloads=_draw_workloads(rng), copysets=Random(f"copysets {seed}").random() < 0.5,
         small_logs=Random(f"small logs {seed}").random() < 0.3,
     )  # fmt: skip
+    racks_rng = Random(f"racks {seed}")
+    if nodes >= _MIN_NODES_WITH_RACKS and not layout and racks_rng.random() < 1 / 2:
+        racks = racks_rng.choice((3, 3, 3, 4))
+        plan = replace(plan, racks=racks, spare_nodes=max(2, nodes // racks))
     nemesis, density = SwarmNemesis(rng, plan), rng.choice(_DENSITIES)
     features = [name for name in _FEATURES if rng.random() < density and (layout or name != "outages")]
     faults: list[Fault] = [fault for name in features for fault in getattr(nemesis, name)()]
@@ -65,6 +70,7 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
     rng = Random(f"manifests {seed}")
     if rng.random() < 1 / 6:
         faults += SwarmNemesis(rng, plan).damaged_manifests()
+    faults += SwarmNemesis(racks_rng, plan).machines() if plan.racks else ()
     faults += _draw_backups(seed, seconds, faults)
     faults += _draw_switches(plan, faults)
     faults = _draw_file_edits(plan, faults) + faults
@@ -152,6 +158,7 @@ class SwarmNemesis(Nemesis):
     def __init__(self, rng: Random, plan: Plan) -> None:
         super().__init__(rng, plan.names(), plan.seconds, plan.site_layout())
         self._initial_members, self._spares = self._names[: plan.nodes], self._names[plan.nodes :]
+        self._racks = plan.rack_layout()
         self._keyspaces = [*plan.keyspaces(), *_ADDED_KEYSPACES]
 
     def long_outages(self) -> Iterator[Fault]:
@@ -275,6 +282,27 @@ class SwarmNemesis(Nemesis):
                 yield Fault(before, "partition", {"sides": name})
             yield from self._command(at, "force_remove", node=name)
             yield from self._rejoin(at, name)
+
+    def machines(self) -> Iterator[Fault]:
+        """Let the nodes of a new rack join together, and decommission or force-remove whole racks."""
+        rng = self._rng
+        yield from self._join_together(rounded(self._instant() / 2), self._spares)
+        for at in self._some_instants(2):
+            rack = self._racks[rng.choice(self._names)]
+            names = [name for name in self._names if self._racks[name] == rack]
+            kind = rng.choice(("leave", "force_remove"))
+            if kind == "force_remove":
+                before = rounded(max(0.0, at - rng.uniform(0.0, 3.0)))
+                yield from (Fault(before, "lose_power", {"node": name}) for name in names)
+            yield from self._command(at, kind, node=",".join(names))
+            if kind == "leave" and rng.random() < 0.3:
+                yield from self._command(rounded(at + rng.uniform(0.0, 2.0)), "cancel_leave", node=",".join(names))
+            elif rng.random() < 0.4:
+                yield from self._join_together(at + rng.uniform(1.0, 10.0), names)
+
+    def _join_together(self, at: float, names: list[str]) -> Iterator[Fault]:
+        for name in names:
+            yield from self._command(rounded(at + self._rng.choice((0.0, 0.0, 0.5, 2.0))), "join", node=name)
 
     def weights(self) -> Iterator[Fault]:
         """Change the weights of nodes."""

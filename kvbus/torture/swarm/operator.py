@@ -15,8 +15,10 @@ from copy import deepcopy
 from functools import partial
 from typing import NamedTuple, cast
 
+from kvbus.core.quorum import mask_of
+from kvbus.core.topology.document import Document
 from kvbus.core.topology.replication_factor import total_replicas
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.node.verification import can_start, verify_directory
 from kvbus.plugins import engine_tools
 from kvbus.sim.disk import MemoryDisk
@@ -82,16 +84,16 @@ class Operator:
                 self._join(name, via)
         elif not name:
             self.injector.apply(fault)
-        elif not self._is_managed(name):
+        elif not (managed := [each for each in name.split(",") if self._is_managed(each)]):
             return
         elif kind == "leave":
-            self._remove(name, {"name": name}, via)
+            self._remove(managed, {}, via)
         elif kind == "cancel_leave":
-            self._world.change_members("admin.leave", {"name": name, "cancel": True}, via=via)
+            self._world.change_members("admin.leave", {"name": ",".join(managed), "cancel": True}, via=via)
         elif kind == "weigh":
             self._world.change_members("admin.weigh", {"name": name, "weight": params["weight"]}, via=via)
         elif kind == "force_remove":
-            self._defer(partial(self._force_remove, name, via))
+            self._defer(partial(self._force_remove, managed, via))
         elif kind == "wrong_clock":
             self.clocks.shift(name, cast("int", params["by_hours"]) * _HOUR_MS)
         elif kind == "edit_file":
@@ -243,42 +245,44 @@ class Operator:
 
         self._world.timeline.at(self._world.timeline.now + _RESTART_SECONDS, again)
 
-    def _remove(self, name: str, fields: Mapping[str, object], via: str) -> None:
+    def _remove(self, names: list[str], fields: Mapping[str, object], via: str) -> None:
         def done(reply: object = None) -> None:
-            self._removals[name] -= 1
+            self._removals.subtract(names)
             if fields.get("lost"):
                 # The node may have accepted a write without a quorum since the last poll.
                 self.losses.weak_writes_after = self._world.timeline.now
 
-        self._removals[name] += 1
-        self._world.change_members("admin.leave", fields, done, via=via, refused=done)
+        self._removals.update(names)
+        self._world.change_members("admin.leave", {"name": ",".join(names), **fields}, done, via=via, refused=done)
         self.clocks.keep_minority()
 
-    def _force_remove(self, name: str, via: str) -> bool:
-        """Force-remove a member, even while another member is being rebuilt.
+    def _force_remove(self, names: list[str], via: str) -> bool:
+        """Force-remove members with one command, even while another member is being rebuilt.
 
         Return False, which postpones the removal, if another node has corrupt tables or a truncated log. The cluster
         may be unaware of such damage.
         """
         world, losses = self._world, self.losses
-        if not self._is_managed(name):
+        if not (names := [name for name in names if self._is_managed(name)]):
             return True
-        if any(other != name for other in (*self.injector.corrupted, *self._truncating, *self._truncated)):
+        if any([other] != names for other in (*self.injector.corrupted, *self._truncating, *self._truncated)):
             return False
-        node, is_second_loss, started_at = world.topology.index[name], not losses.can_lose(name), world.timeline.now
+        nodes, started_at = mask_of([world.topology.index[name] for name in names]), world.timeline.now
+        is_second_loss = not all(map(losses.can_lose, names))
 
         def is_repaired() -> bool:
-            nonlocal started_at
-            if self._removals[name] or world.is_rebalancing():
+            nonlocal started_at, is_second_loss
+            is_removing = any(self._removals[name] for name in names)
+            is_second_loss = is_second_loss or _share_a_partition(world.topology.state, nodes)
+            if is_removing or world.is_rebalancing():
                 started_at = losses.weak_writes_after = world.timeline.now
                 if is_second_loss:
                     losses.ap_writes_after = started_at
-            return not self._removals[name] and (
-                bool(world.topology.member_mask >> node & 1) or losses.have_caught_up(started_at)
-            )
+            return not is_removing and (not nodes & ~world.topology.member_mask or losses.have_caught_up(started_at))
 
-        self._remove(name, {"name": name, "lost": True}, via)
-        losses.add(name, is_repaired)
+        self._remove(names, {"lost": True}, via)
+        for name in names:
+            losses.add(name, is_repaired)
         is_repaired()
         return True
 
@@ -433,3 +437,10 @@ class Operator:
         if self.losses.have_caught_up(truncated_at):
             self._truncated.pop(name, None)
         return name not in self._truncated
+
+
+def _share_a_partition(document: Document, nodes: NodeMask) -> bool:
+    """Return whether several of ``nodes`` hold data of one partition, as its owners or as the source of a move."""
+    sources = {partition: [move.source] for partition, move in document.moves.items() if move.source is not None}
+    rows = (mask_of([*row, *sources.get(partition, ())]) for partition, row in enumerate(document.owners))
+    return any((row & nodes).bit_count() > 1 for row in rows)

@@ -1,0 +1,1 @@
+"""How a simulated cluster scales by whole machines."""
