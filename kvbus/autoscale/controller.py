@@ -14,7 +14,7 @@ from dataclasses import replace
 from math import inf
 from typing import Protocol
 
-from kvbus.autoscale.policy import Decision, Rules, Sample, decide, is_unneeded
+from kvbus.autoscale.policy import Decision, Rules, Sample, decide, desired_nodes, is_unneeded, next_baseline
 from kvbus.autoscale.providers import Provider
 from kvbus.autoscale.view import View
 from kvbus.errors import KvbusError
@@ -24,6 +24,8 @@ _JOIN_SECONDS = 300.0
 """How long a new node may take to join before its request is reported as unmet."""
 _LINGER_SECONDS = 35.0
 """How long a decommissioned node keeps running to redirect clients, which refresh the topology every 30 s."""
+_INTERRUPTIONS = ("member away", "change under way", "request unmet")
+"""The causes of the decisions after which a resize continues."""
 
 
 class Cluster(Protocol):
@@ -66,6 +68,8 @@ class Controller:
         self._linger = linger
         # The size at which the current resize by several nodes ends.
         self._goal: int | None = None
+        # The sample that shows whether the nodes added since then have relieved a cluster that refuses operations.
+        self._baseline: Sample | None = None
         # ``_requested_at`` maps each new node to the time at which the provider was asked to start it. ``_left_at``
         # maps each former member to the time at which the controller first saw that it had left.
         self._requested_at: dict[str, float] = {}
@@ -91,18 +95,30 @@ class Controller:
             min_nodes = max(self._rules.min, view.replicas)
             stride, nodes = view.replicas if view.copysets else 1, len(view.staying)
             rules = replace(self._rules, min=min_nodes, max=max(self._rules.max, min_nodes), stride=stride)
-            if self._goal is not None and not 0 < abs(self._goal - nodes) <= stride:
+            if self._goal is not None and not 0 < abs(self._goal - nodes) <= max(stride, nodes):
                 self._goal = None
             self._continue_requests(rules, view, now)
-            decision = self._unmet_request(now) or decide(rules, self._history, now, self._goal)
+            decision = self._unmet_request(now) or decide(rules, self._history, now, self._goal, self._baseline)
             if decision.step and not self._is_dry:
                 self._step(decision, rules, view, now)
-                goal = self._goal or rules.next_size(nodes, decision.step)
-                continues = rules.min <= nodes <= rules.max and goal != nodes + decision.step
-                self._goal = goal if continues else None
+                self._plan_resize(decision, rules)
+            elif decision.cause not in _INTERRUPTIONS:
+                self._goal = None
+            if decision.cause in ("on target", "below target", "at min"):
+                self._baseline = None
         except (KvbusError, OSError) as error:
             return Decision(0, "failed", " ".join(str(error).split()))
         return decision
+
+    def _plan_resize(self, decision: Decision, rules: Rules) -> None:
+        """Set the size at which the resize ends, after ``decision`` has been carried out."""
+        last = self._history[-1]
+        if decision.cause == "above target":
+            self._baseline = next_baseline(self._baseline, last)
+        if decision.cause in ("above target", "below target"):
+            self._goal = rules.resized(last.nodes, decision.step, desired_nodes(rules, last))
+        if self._goal == last.nodes + decision.step or decision.cause in ("below min", "above max"):
+            self._goal = None
 
     def _record_sample(self, view: View, now: float) -> None:
         unavailable = ", ".join(f"{member.name} is {member.status}" for member in view.current if member.status != "up")

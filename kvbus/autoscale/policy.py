@@ -6,9 +6,12 @@ seconds. Scaling in requires it to stay below the current size for ``in_after`` 
 changes nothing. A cluster that refuses operations needs more nodes whatever its load is, because a slow disk or a CPU
 quota can saturate a node at a low load.
 
+A resize goes to the desired number of nodes, but at most doubles or halves the cluster. Refusals stop calling for more
+nodes once a larger cluster has served no more work, as happens when the load is on one partition.
+
 A cluster with copysets is cheapest to run if its size is a multiple of the replication factor. A size in between has
 more replica sets, and the busiest node may be no less busy. Such a cluster is therefore resized from one multiple to
-the next, one node at a time.
+another, one node at a time.
 """
 
 from __future__ import annotations
@@ -23,6 +26,8 @@ SCALE_IN_THRESHOLD = 0.8
 The margin prevents the autoscaler from adding the node again right away.
 """
 _TOLERATED_REFUSALS = 0.01
+_TRIAL_GROWTH, _MIN_RELIEF = 1.25, 1.1
+"""A refusing cluster that has grown by the first factor must serve more work by the second one to grow further."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -43,6 +48,15 @@ class Rules:
         """Return the size at which scaling out (``step`` is 1) or scaling in (``step`` is -1) from ``nodes`` ends."""
         multiple = nodes // self.stride + 1 if step > 0 else (nodes - 1) // self.stride
         return max(self.min, min(self.max, multiple * self.stride))
+
+    def resized(self, nodes: int, step: int, desired: float) -> int:
+        """Return the size at which a resize from ``nodes`` ends, if the cluster needs ``desired`` nodes."""
+        size = self.next_size(nodes, step)
+        while (following := self.next_size(size, step)) != size and nodes / 2 <= following <= 2 * nodes:
+            if not _calls_for_step(self, size, step, desired):
+                break
+            size = following
+        return size
 
     @property
     def window_seconds(self) -> float:
@@ -76,6 +90,11 @@ class Sample:
         """Whether the cluster refuses so many operations that it is too small."""
         return self.refused > _TOLERATED_REFUSALS
 
+    @property
+    def work(self) -> float:
+        """The number of CPUs that the nodes use together."""
+        return self.nodes * (self.load or 0.0)
+
 
 @dataclass(frozen=True, slots=True)
 class Decision:
@@ -98,10 +117,31 @@ def desired_nodes(rules: Rules, sample: Sample) -> float:
     return max(by_targets, sample.nodes + 1) if sample.is_refusing else by_targets
 
 
-def decide(rules: Rules, history: Sequence[Sample], now: float, goal: int | None = None) -> Decision:
+def _calls_for_step(rules: Rules, nodes: int, step: int, desired: float) -> bool:
+    """Return whether a cluster that needs ``desired`` nodes should scale out or in from ``nodes``."""
+    if step > 0:
+        return desired > nodes
+    return desired <= SCALE_IN_THRESHOLD * min(nodes - 1, rules.next_size(nodes, -1))
+
+
+def next_baseline(baseline: Sample | None, last: Sample) -> Sample | None:
+    """Return the sample against which the relief is measured, when a scale-out begins with the sample ``last``."""
+    if not last.is_refusing or last.load is None:
+        return None
+    return last if baseline is None or last.nodes >= _TRIAL_GROWTH * baseline.nodes else baseline
+
+
+def _brings_no_relief(rules: Rules, baseline: Sample, last: Sample) -> bool:
+    is_refusing_only = last.is_refusing and last.load is not None and last.disk <= rules.disk_target
+    return is_refusing_only and last.nodes >= _TRIAL_GROWTH * baseline.nodes and last.work < _MIN_RELIEF * baseline.work
+
+
+def decide(
+    rules: Rules, history: Sequence[Sample], now: float, goal: int | None = None, baseline: Sample | None = None
+) -> Decision:
     """Decide the next step. ``history`` lists the samples, oldest first, and spans at least ``window_seconds``.
 
-    ``goal`` is the size at which a resize in progress ends.
+    ``goal`` is the size at which a resize in progress ends. ``baseline`` is the result of :func:`next_baseline`.
     """
     last = history[-1]
     if last.unavailable:
@@ -109,7 +149,11 @@ def decide(rules: Rules, history: Sequence[Sample], now: float, goal: int | None
     if last.change:
         return Decision(0, "change under way", last.change)
     if goal is not None and goal != last.nodes:
-        return Decision(1 if goal > last.nodes else -1, "resizing", f"the cluster is being resized to {goal} nodes")
+        step = 1 if goal > last.nodes else -1
+        # A long resize ends early if the load has changed in the meantime.
+        is_needed = last.load is not None and _calls_for_step(rules, last.nodes, step, desired_nodes(rules, last))
+        if is_needed or last.nodes % rules.stride:
+            return Decision(step, "resizing", f"the cluster is being resized to {goal} nodes")
     stable_seconds = now - _changed_at(history)
     if stable_seconds < rules.pause:
         return Decision(0, "pause", f"membership has been stable for {stable_seconds:.0f} s of {rules.pause:.0f} s")
@@ -117,6 +161,9 @@ def decide(rules: Rules, history: Sequence[Sample], now: float, goal: int | None
         return Decision(1, "below min", f"the cluster has {last.nodes} nodes, fewer than min ({rules.min})")
     if last.nodes > rules.max:
         return Decision(-1, "above max", f"the cluster has {last.nodes} nodes, more than max ({rules.max})")
+    if baseline is not None and _brings_no_relief(rules, baseline, last):
+        reason = f"{_describe_load(rules, last)}, and serve no more than {baseline.nodes} nodes did"
+        return Decision(0, "no relief", f"{reason}; look for a hot key, or a keyspace with placement one")
     return _by_target(rules, history, now)
 
 
@@ -144,12 +191,15 @@ def _by_target(rules: Rules, history: Sequence[Sample], now: float) -> Decision:
         if since < rules.out_after:
             return Decision(0, "not for long", f"{figures}, for {since:.0f} s of {rules.out_after:.0f} s")
         return Decision(1, "above target", figures)
-    room = SCALE_IN_THRESHOLD * min(last.nodes - 1, rules.next_size(last.nodes, -1))
-    if desired_nodes(rules, last) > room:
+
+    def is_too_large(sample: Sample) -> bool:
+        return sample.load is not None and _calls_for_step(rules, last.nodes, -1, desired_nodes(rules, sample))
+
+    if not is_too_large(last):
         return Decision(0, "on target", figures)
     if last.nodes == rules.min:
         return Decision(0, "at min", f"{figures}; the cluster is at its minimum size")
-    since = now - _true_since(history, lambda each: each.load is not None and desired_nodes(rules, each) <= room)
+    since = now - _true_since(history, is_too_large)
     if since < rules.in_after:
         return Decision(0, "not for long", f"{figures}, for {since:.0f} s of {rules.in_after:.0f} s")
     return Decision(-1, "below target", figures)

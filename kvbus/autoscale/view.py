@@ -29,6 +29,7 @@ class Member:
     """The member's status according to gossip: ``up``, ``suspect`` or ``down``."""
     node_id: str = ""
     dc: str = ""
+    rack: str = ""
     is_leaving: bool = False
     is_gone: bool = False
     is_witness: bool = False
@@ -65,6 +66,14 @@ class View:
         """The members that hold data and are not leaving. This excludes witnesses, which the autoscaler ignores."""
         return [member for member in self.current if not (member.is_leaving or member.is_witness)]
 
+    @property
+    def racks(self) -> dict[tuple[str, str], list[Member]]:
+        """The members that stay, oldest first, by data centre and rack."""
+        racks: dict[tuple[str, str], list[Member]] = {}
+        for member in self.staying:
+            racks.setdefault((member.dc, member.rack), []).append(member)
+        return racks
+
     def has_left(self, name: str) -> bool:
         """Return True if a former member had this name and no current member has it."""
         gone_flags = [member.is_gone for member in self.members if member.name == name]
@@ -80,6 +89,7 @@ def read_members(topology: Mapping[str, object]) -> tuple[Member, ...]:
             status=str(entry.get("gossip_status", entry["status"])),
             node_id=str(entry.get("node_id") or ""),
             dc=str(entry.get("dc", "")),
+            rack=str(entry.get("rack", "")),
             is_leaving=entry.get("leaving") is True,
             is_gone=entry["status"] == "gone",
             is_witness=entry.get("witness") is True,

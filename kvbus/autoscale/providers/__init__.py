@@ -50,16 +50,20 @@ class Provider(Protocol):
 
 
 def oldest_removable_member(view: View, keep: int) -> str:
-    """Return the member to remove next: the oldest one, apart from the first ``keep`` members.
+    """Return the member to remove next: the oldest one of the largest rack, apart from the first ``keep`` members.
 
-    The first members stay because clients use them as seed addresses. The other members leave oldest first, so the
-    former member with the highest number in its name is the one that left last. A restarted controller uses this to
-    find the node that it still has to stop.
+    The first members stay because clients use them as seed addresses. They are taken from a data centre's racks in
+    turn. The other members of a rack leave oldest first, so its newest former member is the one that left last. A
+    restarted controller uses this to find the node that it still has to stop.
 
     With several data centres, the member is chosen from the data centre that has the most nodes relative to its
     replication factor.
     """
-    candidates = view.staying[keep:]
-    nodes = Counter(member.dc for member in view.staying)
-    chosen = max(candidates, key=lambda member: nodes[member.dc] / view.dcs.get(member.dc, 1))
+    racks, nodes = view.racks, Counter(member.dc for member in view.staying)
+    has_racks = len(racks) > len(nodes)
+    in_turn = sorted(view.staying, key=lambda member: racks[member.dc, member.rack].index(member) if has_racks else 0)
+    chosen = max(
+        in_turn[keep:],
+        key=lambda member: (nodes[member.dc] / view.dcs.get(member.dc, 1), len(racks[member.dc, member.rack])),
+    )
     return chosen.name

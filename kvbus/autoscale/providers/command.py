@@ -63,18 +63,20 @@ class CommandProvider:
         return True
 
     def choose_node_to_remove(self, view: View, keep: int) -> str:
-        """Choose the oldest member after the first ``keep``."""
+        """Choose the oldest member of the largest rack, after the first ``keep``."""
         return oldest_removable_member(view, keep)
 
     def left(self, view: View) -> Sequence[str]:
-        """Return the most recently decommissioned node, unless this provider has already removed it.
+        """Return the most recently decommissioned node, and that of each rack, unless this provider has removed them.
 
-        Nodes that left earlier need not be listed, because they were removed before this node left.
+        Nodes that left earlier need not be listed, because they were removed before these nodes left.
         """
         prefix, numbers = _numbers(view)
-        former = [number for number in numbers if view.has_left(f"{prefix}{number}")]
-        name = f"{prefix}{max(former, default=0)}"
-        return [name] if former and name not in self._removed else []
+        newest = [f"{prefix}{number}" for number in sorted(numbers) if view.has_left(f"{prefix}{number}")][-1:]
+        if len(racks := view.racks) > len({dc for dc, _ in racks}):
+            former = {(each.dc, each.rack): each.name for each in view.members if each.is_gone}
+            newest += [name for rack, name in former.items() if rack in racks and view.has_left(name)]
+        return [name for name in dict.fromkeys(newest) if name not in self._removed]
 
     def remove(self, name: str, view: View) -> None:
         """Run the command that stops a node."""
@@ -120,6 +122,11 @@ def _run(command: Sequence[str], name: str, view: View) -> None:
         variables["KVBUS_NODE__DC"] = least_populated_dc(
             (member.dc for member in view.staying if member.name != name), view.dcs
         )
+    dc = variables.get("KVBUS_NODE__DC")
+    sizes = {rack: len(members) for (rack_dc, rack), members in view.racks.items() if dc in (None, rack_dc)}
+    if len(sizes) > 1:
+        # This is no node setting, because only the command knows whether it can start a node in that rack.
+        variables["KVBUS_RACK"] = min(sizes, key=sizes.__getitem__)
     # Capture the output in a file. A node that the command starts could inherit a pipe and keep it open after the
     # command has exited.
     with TemporaryFile() as output:

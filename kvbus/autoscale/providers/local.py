@@ -69,7 +69,7 @@ class LocalProvider:
         return True
 
     def choose_node_to_remove(self, view: View, keep: int) -> str:
-        """Choose the oldest member after the first ``keep``."""
+        """Choose the oldest member of the largest rack, after the first ``keep``."""
         return oldest_removable_member(view, keep)
 
     def left(self, view: View) -> Sequence[str]:

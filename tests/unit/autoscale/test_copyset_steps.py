@@ -43,8 +43,8 @@ def test_min_and_max_limit_a_resize(monkeypatch):
     cluster = CopysetWorld()
     steps = controller(cluster, by_command(cluster, monkeypatch)(), rules=replace(RULES, min=4, max=8))
     assert resting_sizes(cluster, steps, 1.0) == [3, 4]
-    assert resting_sizes(cluster, steps, 9.0) == [4, 6, 8]
-    assert resting_sizes(cluster, steps, 1.0) == [8, 6, 4]
+    assert resting_sizes(cluster, steps, 9.0) == [4, 8]
+    assert resting_sizes(cluster, steps, 1.0) == [8, 4]
 
 
 @pytest.mark.parametrize("racks", [1, 3])
