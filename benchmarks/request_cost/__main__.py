@@ -5,8 +5,9 @@ All figures are per key. Those of the nodes are sums over all three, and include
 code and the kernel are not counted, so confirm a gain with ``python -m benchmarks``.
 
 The loads ``x1`` and ``x64`` are 1 and 64 clients on plain sockets, which have one request each and do not route.
-``client`` is the blocking Python client with one key per call, and ``batch`` is that client with 256 keys per call. A
-transaction checks and writes two keys.
+``client`` is the blocking Python client with one key per call, and ``batch`` is that client with 256 keys per call.
+``shared`` sends such batches to each node in turn, as many clients do that write the same keys. A transaction checks
+and writes two keys.
 """
 
 from __future__ import annotations

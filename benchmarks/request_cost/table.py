@@ -11,7 +11,8 @@ from benchmarks.harness.measurement import BenchmarkError
 
 PYTHON = "3.11"
 PATH = Path(__file__).with_name(f"python{PYTHON}.txt")
-CASES = (*map(" ".join, product(("ap", "cp"), ("put", "get"), ("x1", "x64", "client", "batch"))), "cp txn client")
+_LOADS = (*map(" ".join, product(("put", "get"), ("x1", "x64", "client", "batch"))), "put shared")
+CASES = (*map(" ".join, product(("ap", "cp"), _LOADS)), "cp txn client")
 _CHECKED = ("bytecodes", "client_bytecodes", "fsyncs")
 _TOLERANCE_PERCENT = 1
 _UPDATE = "python -m benchmarks.request_cost --update"

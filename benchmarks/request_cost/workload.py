@@ -22,7 +22,7 @@ _VALUE = b"v" * VALUE_BYTES
 # Every node has coordinated each key of the plain clients. A key of the Python client has only one coordinator.
 _PLAIN_KEYS, _CLIENT_KEYS = ([b"%s-%012d" % (name, number) for number in range(1024)] for name in (b"key", b"own"))
 _PLAIN_CLIENTS = {"x1": 1, "x64": 64}
-_REQUESTS = {"x1": 100, "x64": 800, "client": 100, "batch": 10}
+_REQUESTS = {"x1": 100, "x64": 800, "client": 100, "batch": 10, "shared": 12}
 _BATCH_KEYS, _TAGS = 256, 16
 _SENDS_PER_ROUND = 32
 """The limit for plain requests that start together. It results in the batch sizes of a real cluster."""
@@ -75,7 +75,10 @@ class Workload:
         self._run(op, load)
         self._reset_counts(is_enabled=True)
         self._run(op, load)
-        keys, steps = _REQUESTS[load] * (_BATCH_KEYS if load == "batch" else 1), nodes.calls_of(Node.step.__code__)
+        keys, steps = (
+            _REQUESTS[load] * (_BATCH_KEYS if load in ("batch", "shared") else 1),
+            nodes.calls_of(Node.step.__code__),
+        )
         totals = (*nodes.totals(), steps, lockstep.wake_ups, lockstep.fsyncs, *client.totals())
         return Cost(*(total / keys for total in totals)), client.ledger(keys) + nodes.ledger(keys)
 
@@ -90,6 +93,11 @@ class Workload:
             value = {"value": _VALUE} if op == "put" else {}
             requests = [{"op": op, "key": key, **value} for key in random.sample(_PLAIN_KEYS, count)]
             self._send(self._sockets[: _PLAIN_CLIENTS[load]], requests, _LOAD_SECONDS / count)
+            return
+        if load == "shared":
+            for socket in self._sockets[:count]:
+                keys, values = random.sample(_PLAIN_KEYS, _BATCH_KEYS), [_VALUE] * _BATCH_KEYS
+                self._send([socket], [{"op": "mput", "keys": keys, "values": values}], _LOAD_SECONDS / count)
             return
         for _ in range(count):
             self._call(op, load)

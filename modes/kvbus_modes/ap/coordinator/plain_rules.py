@@ -107,12 +107,12 @@ class PlainRules(WriteRules):
         assert len(records) == len(tokens) == count, "each write has one record and one token"
         assert others or not records or self._epoch_lease.has_issued(records[-1]), "a dot is outside the epoch lease"
         siblings = self._metrics.siblings
-        if len(others) < count:
-            siblings.observe(1, count - len(others))
         if not others:
+            siblings.observe(1, count)
             return Versions(located, seal_all(keys, tokens), records, wall_ms, current)
         confirmed_ms = self._replica.confirmed_ms(wall_ms)
         rejected: dict[int, None] = {}
+        with_siblings = 0
         if latest_records is not None:
             latest_records.update({key: record for key, record in zip(keys, records, strict=True) if record})
         for index in others:
@@ -126,10 +126,12 @@ class PlainRules(WriteRules):
                 rejected[index] = None
                 self._replies.fail_one(columns, index, error, out)
             else:
-                record = records[index]
-                siblings.observe(1 if record.startswith(ONE_SIBLING) else live_count(record, wall_ms))
+                if not records[index].startswith(ONE_SIBLING):
+                    with_siblings += 1
+                    siblings.observe(live_count(records[index], wall_ms))
                 if latest_records is not None:
                     latest_records[keys[index]] = records[index]
+        siblings.observe(1, count - with_siblings - len(rejected))
         versions = Versions(located, seal_all(keys, tokens), records, wall_ms, current)
         if rejected:
             versions = versions.select([index for index in range(len(keys)) if index not in rejected])

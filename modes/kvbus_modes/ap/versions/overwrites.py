@@ -230,11 +230,11 @@ def _is_vector_without(context: bytes, actor: bytes, counter: int) -> bool:
     head = _VECTOR_HEADS.get(len(context))
     if head is None or not context.startswith(head):
         return False
-    last = (-1, -1)
+    last, own = (-1, -1), _actor(actor)
     for server, epoch, upto in ENTRY.iter_unpack(context[_HEAD_BYTES:]):
         if (server, epoch) <= last or not upto:
             return False
         last = (server, epoch)
-        if upto >= counter and (last == _actor(actor) or (upto == MAX_COUNTER and (server, 0) <= _actor(actor) < last)):
+        if upto >= counter and (last == own or (upto == MAX_COUNTER and (server, 0) <= own < last)):
             return False
     return True
