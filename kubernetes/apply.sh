@@ -15,6 +15,13 @@ fi
 file=$(dirname "$0")/kvbus.yaml
 replicas=$(kubectl get statefulset kvbus --ignore-not-found --output 'jsonpath={.spec.replicas}' "$@")
 if [ -z "$replicas" ]; then
+  # Only a new cluster can get copysets. The volumes of an existing one outlive its StatefulSet.
+  claims=$(kubectl get persistentvolumeclaim data-kvbus-0 data-kvbus-1 data-kvbus-2 --ignore-not-found --output name "$@")
+  if [ -z "$claims" ]; then
+    kubectl apply --filename - "$@" <<EOF
+{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "kvbus-placement"}, "data": {"copysets": "true"}}
+EOF
+  fi
   exec kubectl apply --filename "$file" "$@"
 fi
 

@@ -94,6 +94,10 @@ spec:
             - { name: KVBUS_NODE__CLIENT_DOMAIN, value: $(NAMESPACE).svc }
             - { name: KVBUS_CLUSTER__NAME, value: kvbus }
             - { name: KVBUS_CLUSTER__RAFT_GROUPS, value: "8" }
+            # apply.sh creates this ConfigMap for a new cluster. Older clusters have no copysets, and cannot get them.
+            - name: KVBUS_CLUSTER__COPYSETS
+              valueFrom:
+                configMapKeyRef: { name: kvbus-placement, key: copysets, optional: true }
             # The host * covers IPv4 and IPv6.
             - { name: KVBUS_LISTEN__CLIENT, value: "tcp://*:7400" }
             - { name: KVBUS_LISTEN__PEER, value: "tcp://*:7401" }

@@ -31,8 +31,8 @@ def check(
 
     The command prints "ok" if the cluster is healthy. Otherwise it prints one line per problem and exits with status 1.
     It reports members that are down, hung or suspect, links that are down, keyspaces that reject requests, and missing
-    replicas. It also warns on standard error if a disk is filling up or replicas of a partition share a host. A warning
-    is not a failure.
+    replicas. It also warns on standard error if a disk is filling up, replicas of a partition share a host, or the
+    cluster has outgrown its Raft groups. A warning is not a failure.
     """
     with report_errors(output), connected(cluster, DEFAULT_KEYSPACE) as connection:
         survey = survey_cluster(connection, deadline_ms)
@@ -61,4 +61,13 @@ def check(
 def _warnings(topology: Mapping[str, object]) -> list[str]:
     nodes = cast("Sequence[Mapping[str, str | None]]", topology["nodes"])
     hosts = [host_of(node["client"] or "") for node in nodes]
-    return shared_host_warnings(hosts, cast("Sequence[Sequence[int]]", topology["owners"]))
+    owners = cast("Sequence[Sequence[int]]", topology["owners"])
+    warnings = shared_host_warnings(hosts, owners)
+    groups = max(cast("Mapping[str, int]", topology.get("raft_groups", {})).values(), default=0)
+    holders = sum(not (node.get("status") == "gone" or node.get("leaving") or node.get("witness")) for node in nodes)
+    if 0 < (usable := groups * max(map(len, owners))) < holders:
+        warnings.append(
+            f"{groups} Raft groups can use only {usable} of the {holders} nodes, so further nodes do not speed up CP "
+            "keyspaces; for more groups, copy the data into a cluster from kvbus init --expect-nodes"
+        )
+    return warnings

@@ -32,8 +32,8 @@ for machine in a b c; do
   ssh $machine "mkdir -p /opt/kvbus/bin /etc/systemd/system; cp $TOOLS/kvbus.sh /opt/kvbus/bin/kvbus"
   ssh $machine 'useradd --system kvbus; install -d /etc/kvbus'
   scp prod/$machine/* root@$machine:/etc/kvbus/
-  ssh $machine 'chown kvbus /etc/kvbus/*.toml /etc/kvbus/*.key; cp /etc/kvbus/kvbus@.service /etc/systemd/system/'
-  ssh $machine systemctl enable --now kvbus@1 kvbus@2 kvbus@3 kvbus@4
+  ssh $machine 'chown kvbus /etc/kvbus/*.toml /etc/kvbus/*.key; cp /etc/kvbus/kvbus[@.]* /etc/systemd/system/'
+  ssh $machine systemctl enable --now kvbus.target
 done
 export KVBUS_KEY=$PWD/prod/keys/admin.key KVBUS_CONNECT=10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400 PATH
 """

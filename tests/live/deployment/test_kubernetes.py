@@ -132,6 +132,16 @@ def test_the_apply_script_keeps_the_number_of_pods(namespace, installed):
 def test_the_apply_script_creates_three_pods(namespace):
     namespace.plane.run("kubernetes/apply.sh", "--namespace", namespace.name)
     assert namespace.replicas == 3
+    assert namespace.get("configmap", "kvbus-placement")["data"] == {"copysets": "true"}
+
+
+def test_the_apply_script_gives_no_copysets_to_existing_volumes(namespace):
+    namespace.apply(FIRST)
+    namespace.wait_for_pods(3)
+    namespace.plane.run("kubernetes/apply.sh", "--namespace", namespace.name)
+    namespace.kubectl("delete", "statefulset", "kvbus")
+    namespace.plane.run("kubernetes/apply.sh", "--namespace", namespace.name)
+    assert namespace.kubectl("get", "configmap", "kvbus-placement", check=False).returncode == 1
 
 
 @pytest.mark.parametrize("upgraded", [False, True])

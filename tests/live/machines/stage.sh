@@ -1,6 +1,6 @@
 #!/bin/bash
 # Runs the file $2 beside four machines, 10.0.0.1 to 10.0.0.4: a network namespace each, with an /etc, /opt and /var/lib of
-# its own. a, b and c are the names of the first three. $1 is an empty folder, $3 the Python with kvbus.
+# its own. Their names are a, b, c and d. $1 is an empty folder, $3 the Python with kvbus.
 set -eu
 STAGE=$1
 TOOLS=$(cd "$(dirname "$0")" && pwd)
@@ -43,5 +43,6 @@ mount --bind "$STAGE/own-hosts" /etc/hosts
 name a 10.0.0.1
 name b 10.0.0.2
 name c 10.0.0.3
+name d 10.0.0.4
 PATH=$STAGE/bin:$PATH
 . "$2"

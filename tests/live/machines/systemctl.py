@@ -7,11 +7,13 @@ the unit's user can read the configuration files.
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import signal
 import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from configparser import ConfigParser
 from pathlib import Path
 from time import sleep
@@ -20,6 +22,15 @@ UNIT = Path("/etc/systemd/system/kvbus.service")
 TEMPLATE = UNIT.with_stem("kvbus@")
 PID = Path("/etc/kvbus.pid")
 LOG = Path("/etc/kvbus.log")
+
+
+def pid_file(instance: str) -> Path:
+    return PID.with_stem(PID.stem + instance)
+
+
+def instances() -> list[str]:
+    """Return the instances of the template unit that ``kvbus.target`` starts."""
+    return re.findall(r"kvbus@(\d+)\.service", UNIT.with_suffix(".target").read_text(encoding="utf-8"))
 
 
 def start(instance: str = "") -> None:
@@ -41,7 +52,7 @@ def start(instance: str = "") -> None:
             env={**os.environ, "NOTIFY_SOCKET": notify_socket.getsockname().decode().replace("\0", "@", 1)},
             stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
         )  # fmt: skip
-        PID.with_stem(PID.stem + instance).write_text(str(process.pid), encoding="utf-8")
+        pid_file(instance).write_text(str(process.pid), encoding="utf-8")
         while process.poll() is None:
             try:
                 if notify_socket.recv(100) == b"READY=1":
@@ -51,9 +62,9 @@ def start(instance: str = "") -> None:
     sys.exit(f"the node has ended: {LOG.read_text(encoding='utf-8')[-2000:]}")
 
 
-def stop() -> None:
+def stop(instance: str = "") -> None:
     """Stop the node cleanly."""
-    command = Path("/proc", PID.read_text(encoding="utf-8"), "cmdline")
+    command = Path("/proc", pid_file(instance).read_text(encoding="utf-8"), "cmdline")
     os.kill(int(command.parent.name), signal.SIGTERM)
     # A zombie process has an empty command line.
     while command.exists() and command.read_bytes():
@@ -61,9 +72,12 @@ def stop() -> None:
 
 
 match sys.argv[1:]:
-    case ["enable", "--now", *units] if all(unit.startswith("kvbus@") for unit in units):
-        for name in units:
-            start(name.removeprefix("kvbus@"))
+    case ["enable", "--now", "kvbus.target"]:
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(start, [each for each in instances() if not pid_file(each).exists()]))
+    case ["disable", "--now", "kvbus.target"]:
+        for each in instances():
+            stop(each)
     case ["enable", "--now", unit_file]:
         UNIT.parent.mkdir(parents=True, exist_ok=True)
         UNIT.symlink_to(unit_file)

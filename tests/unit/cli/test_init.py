@@ -172,7 +172,9 @@ def test_new_cluster_uses_saved_credentials(tmp_path: Path) -> None:
     assert cluster_keys(Path(config(tmp_path, "n1").keys)) == cluster_keys(tmp_path / "keys")
 
 
-@pytest.mark.parametrize(("nodes", "partitions", "groups"), [(3, 64, 8), (10, 64, 16), (19, 64, 32), (20, 256, 32)])
+@pytest.mark.parametrize(
+    ("nodes", "partitions", "groups"), [(3, 64, 8), (11, 64, 8), (19, 64, 16), (20, 256, 16), (48, 256, 64)]
+)
 def test_expected_size_sets_partitions_and_groups(tmp_path: Path, nodes: int, partitions: int, groups: int) -> None:
     assert "must be at least 3" in init(tmp_path, THREE, "--expect-nodes", "2")
     init(tmp_path, THREE, "--expect-nodes", str(nodes))

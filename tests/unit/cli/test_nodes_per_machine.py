@@ -31,7 +31,7 @@ def configs(folder, machine="*"):
 
 
 def test_every_partition_has_one_replica_on_each_machine(tmp_path):
-    assert "systemctl enable --now kvbus@1 kvbus@2 kvbus@3 kvbus@4\n" in init(tmp_path, THREE, *FOUR_EACH).output
+    assert "systemctl enable --now kvbus.target\n" in init(tmp_path, THREE, *FOUR_EACH).output
     found = configs(tmp_path)
     assert len({each.settings_fingerprint() for each in found}) == 1
     assert len({address for each in found for address in (each.listen.client, each.listen.http)}) == 24
@@ -55,6 +55,26 @@ def test_a_machine_that_joins_is_a_new_rack(tmp_path, option, count):
     init(tmp_path, "d=10.0.0.4", *option)
     assert [(each.members[0].rack, len(each.join)) for each in configs(tmp_path, "d")] == [("d", 12)] * count
     assert "10.0.0.4 is the address of d-1" in init(tmp_path, "e=10.0.0.4").output
+
+
+def test_existing_machines_get_the_nodes_that_they_lack(tmp_path):
+    init(tmp_path, THREE, "--nodes-per-machine", "2")
+    before = {path: path.read_bytes() for path in tmp_path.glob("*/kvbus-*.toml")}
+    assert "raise --nodes-per-machine" in init(tmp_path, THREE, "--nodes-per-machine", "2").output
+    assert "a-1 is at tcp://10.0.0.1:7400" in init(tmp_path, "a=10.0.0.9", *FOUR_EACH).output
+    output = init(tmp_path, f"{THREE},d=10.0.0.4", *FOUR_EACH).output
+    assert "systemctl enable --now kvbus.target" in output
+    assert "--lost" not in output
+    assert {path: path.read_bytes() for path in before} == before
+    assert [(each.name, len(each.join)) for each in configs(tmp_path, "b")] == [
+        ("b-1", 0), ("b-2", 0), ("b-3", 6), ("b-4", 6),
+    ]  # fmt: skip
+    assert [host_of(address) for address in configs(tmp_path, "d")[0].join[:3]] == ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
+    for machine in "ad":
+        wanted = re.findall(r"kvbus@(\d)\.service", (tmp_path / machine / "kvbus.target").read_text())
+        assert wanted == ["1", "2", "3", "4"]
+        assert "PartOf=kvbus.target" in (tmp_path / machine / "kvbus@.service").read_text()
+    assert (tmp_path / "monitoring" / "targets.yml").read_text().count(":74") == 16
 
 
 def test_a_data_centre_has_at_most_one_replica_per_machine(tmp_path):
@@ -89,6 +109,18 @@ def test_check_warns_without_failing(monkeypatch, host, warns):
     done = CliRunner().invoke(app, ["check", "--output", "json"])
     assert (done.exit_code, json.loads(done.stdout)["ok"]) == (0, True)
     assert ("1 of 2 partitions have several replicas" in done.stderr) == warns
+
+
+@pytest.mark.parametrize(("groups", "warns"), [({"bank": 1}, True), ({"bank": 2}, False), ({}, False)])
+def test_check_warns_if_the_raft_groups_cannot_use_all_nodes(monkeypatch, groups, warns):
+    check = import_module("kvbus.cli.status.check")
+    nodes = [{"client": None, "status": status} for status in ("up", "up", "up", "up", "gone")]
+    found = Survey("a", {"cluster": "c"}, {"nodes": nodes, "owners": [[0, 1], [2, 3]], "raft_groups": groups}, [], {})
+    monkeypatch.setattr(check, "connected", lambda *_: nullcontext())
+    monkeypatch.setattr(check, "survey_cluster", lambda *_: found)
+    monkeypatch.setattr(check, "findings", lambda _: [])
+    done = CliRunner().invoke(app, ["check", "--output", "json"])
+    assert (done.exit_code, "can use only 2 of the 4 nodes" in done.stderr) == (0, warns)
 
 
 def test_the_actual_number_of_nodes_chooses_the_partitions(tmp_path):

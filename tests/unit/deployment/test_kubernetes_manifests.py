@@ -36,6 +36,9 @@ def environment(container: dict[str, Any]) -> dict[str, str]:
     for each in container["env"]:
         if each.get("valueFrom") == {"fieldRef": {"fieldPath": "metadata.namespace"}}:
             variables[each["name"]] = "data"
+        elif "configMapKeyRef" in each.get("valueFrom", {}):
+            # A cluster from earlier manifests has no such ConfigMap.
+            assert each["valueFrom"]["configMapKeyRef"]["optional"]
         else:
             variables[each["name"]] = re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], each["value"])
     return variables

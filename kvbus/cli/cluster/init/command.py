@@ -83,6 +83,7 @@ def init(
     The files include the Prometheus configuration, the alert rules and the Grafana dashboards.
 
     If the directory already contains the files of a cluster, the new machines are configured to join that cluster.
+    A higher --nodes-per-machine adds nodes to existing machines.
     If it contains only saved credentials, the new cluster uses them.
     """
     if image is not None and not kubernetes:
@@ -226,7 +227,7 @@ def _print_monitoring(folder: Path) -> None:
 def _print_steps(folder: Path, deployment: Plan) -> None:
     """Print deployment commands that a user with root access can run unchanged."""
     from kvbus.cli.cluster.init.node_files import CONFIG_FILE
-    from kvbus.cli.cluster.init.plan import KEYS, TEMPLATE_UNIT_FILE, UNIT_FILE
+    from kvbus.cli.cluster.init.plan import KEYS, TARGET_FILE, TEMPLATE_UNIT_FILE, UNIT_FILE
     from kvbus.security.key_files import FIRST_CLIENT
 
     quoted = shell_word(folder)
@@ -242,8 +243,8 @@ def _print_steps(folder: Path, deployment: Plan) -> None:
     say("On each machine:")
     say(f"  chown kvbus {owned_files}")
     if deployment.instances:
-        say(f"  cp {CONFIG_DIR}/{TEMPLATE_UNIT_FILE} /etc/systemd/system/")
-        say(f"  systemctl enable --now {' '.join(f'kvbus@{number}' for number in deployment.instances)}")
+        say(f"  cp {CONFIG_DIR}/{TEMPLATE_UNIT_FILE} {CONFIG_DIR}/{TARGET_FILE} /etc/systemd/system/")
+        say(f"  systemctl enable --now {TARGET_FILE}")
     else:
         say(f"  systemctl enable --now {CONFIG_DIR}/{UNIT_FILE}")
     say("On this machine:")

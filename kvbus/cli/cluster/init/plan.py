@@ -30,6 +30,7 @@ from kvbus.cli.cluster.init.templates import (
     write_targets,
 )
 from kvbus.config.loader import load_config
+from kvbus.core.placement.table import PlacedNode
 from kvbus.errors import ConfigError
 from kvbus.local.config_files import cluster_name
 from kvbus.local.toml_writer import toml_text
@@ -37,18 +38,29 @@ from kvbus.security.key_files import CLIENTS_FILE, CLUSTER_FILE, client_grants, 
 from kvbus.security.new_keys import make_cluster
 
 UNIT_FILE, KEYS = "kvbus.service", "keys"
-TEMPLATE_UNIT_FILE = "kvbus@.service"
+TEMPLATE_UNIT_FILE, TARGET_FILE = "kvbus@.service", "kvbus.target"
 _TEMPLATE_CHANGES = {
     "systemctl edit kvbus": "systemctl edit kvbus@",
-    "Description=kvbus node": "Description=kvbus node %i",
+    "Description=kvbus node": f"Description=kvbus node %i\nPartOf={TARGET_FILE}",
     CONFIG_FILE: NUMBERED_CONFIG_FILE.format("%i"),
     "StateDirectory=kvbus": "StateDirectory=kvbus/%i",
 }
 """The replacements that turn the systemd unit into a template unit, whose instance name is the node's number."""
+_TARGET = """\
+# Starts, stops and restarts all kvbus nodes of this machine.
+[Unit]
+Description=kvbus nodes
+Wants={}
+
+[Install]
+WantedBy=multi-user.target
+"""
 _HEADING = "# {}; docs/reference/configuration.md has all settings.\n"
 _MAX_REPLICAS = 3
 # Eight Raft groups suit up to five nodes (docs/reference/configuration.md, "Raft groups").
 _RAFT_GROUPS, _NODES_PER_GROUP_SET = 8, 5
+# Until a cluster has reached its expected size, each node runs many groups, which makes CP keyspaces slower.
+_MAX_GROUPS_PER_EXPECTED_SET = 4
 # More partitions spread the data more evenly over many nodes, but they make scans and repairs slower.
 _MANY_NODES, _PARTITIONS_FOR_MANY = 20, 256
 
@@ -61,7 +73,8 @@ class Plan:
     addresses of the existing nodes through which the new ones join, and is empty for a new cluster.
 
     ``orphans`` names the members of replaced machines that no new node takes over. The directory keeps no record of a
-    machine that joined later, so ``may_have_orphans`` says that such a machine may have had more nodes.
+    machine that joined later, so ``may_have_orphans`` says that such a machine may have had more nodes. ``extended``
+    names the machines that already run nodes.
     """
 
     nodes: Sequence[Node]
@@ -69,6 +82,7 @@ class Plan:
     join_addresses: Sequence[str] = ()
     orphans: Sequence[str] = ()
     may_have_orphans: bool = False
+    extended: Sequence[str] = ()
 
     @property
     def machines(self) -> list[Machine]:
@@ -114,6 +128,7 @@ class Plan:
         if moves_monitoring and MOVED_MONITORING in names:
             raise ConfigError(f"--members: the monitoring files need the name {MOVED_MONITORING}; choose another name")
         new_names = [MOVED_MONITORING if moves_monitoring and name == MONITORING else name for name in names]
+        new_names = [name for name in new_names if name not in self.extended]
         check_absent(folder, [*new_names, KEYS] if makes_keys else new_names)
         if self.is_secured and self.join_addresses and not (folder / KEYS / CLUSTER_FILE).exists():
             raise ConfigError(
@@ -137,13 +152,15 @@ class Plan:
         folder.mkdir()
         for node in (node for node in self.nodes if node.machine == machine):
             settings = toml_text({**node.own_settings(joins=bool(self.join_addresses)), **self.shared})
-            name = NUMBERED_CONFIG_FILE.format(node.number) if node.number else CONFIG_FILE
-            (folder / name).write_text(_HEADING.format(node.name) + settings, encoding="utf-8")
+            (folder / _config_name(node)).write_text(_HEADING.format(node.name) + settings, encoding="utf-8")
         unit = files("kvbus.cli.cluster.init").joinpath(UNIT_FILE).read_text(encoding="utf-8")
         for plain, templated in _TEMPLATE_CHANGES.items() if self.instances else ():
             unit = unit.replace(plain, templated)
         (folder / (TEMPLATE_UNIT_FILE if self.instances else UNIT_FILE)).write_bytes(unit.encode())
-        if self.is_secured:
+        if self.instances:
+            instances = (f"kvbus@{number}.service" for number in range(1, max(self.instances) + 1))
+            (folder / TARGET_FILE).write_bytes(_TARGET.format(" ".join(instances)).encode())
+        if self.is_secured and machine.name not in self.extended:
             # Use symbolic links, so that the directory has the current credentials whenever it is copied to its
             # machine.
             for name in (CLUSTER_FILE, CLIENTS_FILE):
@@ -159,6 +176,8 @@ def plan(
     nodes_per_machine: int | None = None,
 ) -> Plan:
     """Plan a new cluster, or plan joining nodes if ``folder`` already contains the files of a cluster.
+
+    A machine that already has files gets the nodes that it lacks.
 
     Raises:
         ConfigError: An existing file cannot be read, or the nodes cannot join the existing cluster.
@@ -185,7 +204,34 @@ def plan(
         raise ConfigError(
             f"{folder} already contains a cluster, and new nodes inherit its security settings; omit --insecure"
         )
-    return _join_plan(configs, nodes, has_fewer_nodes=count < usual_count)
+    return _join_plan(configs, _missing_nodes(configs, nodes), has_fewer_nodes=count < usual_count)
+
+
+def _missing_nodes(configs: NodeFiles, nodes: Sequence[Node]) -> list[Node]:
+    """Return the nodes that have no configuration file yet.
+
+    Raises:
+        ConfigError: A machine has no such node, or its existing nodes have another address or data centre.
+    """
+    paths = {(path.parent.name, path.name): path for path in configs}
+    existing = {node: path for node in nodes if (path := paths.get((node.machine.name, _config_name(node))))}
+    missing = [node for node in nodes if node not in existing]
+    for node, path in existing.items():
+        if all(each.machine != node.machine for each in missing):
+            more = "raise --nodes-per-machine, " if node.number else ""
+            raise ConfigError(f"{path.parent} already exists; {more}move it, or choose another --dir")
+        config = load_config(path, {})
+        member = next(each for each in config.members if each.name == config.name)
+        if (member.client, member.dc) != (node.client, node.machine.dc or PlacedNode(name="").dc):
+            raise ConfigError(
+                f"--members: {node.name} is at {member.client} in data centre {member.dc}; use that address and data "
+                f"centre, or remove {path.parent} to replace the machine"
+            )
+    return missing
+
+
+def _config_name(node: Node) -> str:
+    return NUMBERED_CONFIG_FILE.format(node.number) if node.number else CONFIG_FILE
 
 
 def _new_cluster_settings(
@@ -194,9 +240,7 @@ def _new_cluster_settings(
     if expected_nodes is not None and expected_nodes < len(nodes):
         what = "nodes on the machines" if nodes[0].number else "machines"
         raise ConfigError(f"--expect-nodes must be at least {len(nodes)}, the number of {what} in --members")
-    groups = _RAFT_GROUPS
-    while groups * _NODES_PER_GROUP_SET < (expected_nodes or len(nodes)) * _RAFT_GROUPS:
-        groups *= 2
+    groups = _raft_groups(len(nodes), expected_nodes)
     # With one node per machine, the partitions depend only on --expect-nodes. A repeated command, for example after a
     # disaster, must write the number that earlier versions wrote, because the data directories require it.
     size = expected_nodes or (len(nodes) if nodes[0].number else 0)
@@ -210,6 +254,17 @@ def _new_cluster_settings(
         "keyspaces": {"default": {"mode": "ap"}},
         "security": {"insecure": True} if insecure else {"keys": "."},
     }
+
+
+def _raft_groups(nodes: int, expected_nodes: int | None) -> int:
+    groups = _RAFT_GROUPS
+    if expected_nodes is None:
+        while groups * _NODES_PER_GROUP_SET < nodes * _RAFT_GROUPS:
+            groups *= 2
+    else:
+        while 2 * groups * _MAX_REPLICAS <= expected_nodes * _MAX_GROUPS_PER_EXPECTED_SET:
+            groups *= 2
+    return groups
 
 
 def _join_plan(configs: NodeFiles, nodes: Sequence[Node], *, has_fewer_nodes: bool) -> Plan:
@@ -236,9 +291,14 @@ def _join_plan(configs: NodeFiles, nodes: Sequence[Node], *, has_fewer_nodes: bo
     running = {*names, *owners}
     machines = {name.rpartition("-")[0] for name in running}
     dead = [name for name, machine in machine_of.items() if machine in machines and name not in running]
-    replaced = {node.machine.name for node in nodes}
+    extended = sorted({node.machine.name for node in nodes if node.number} & {path.parent.name for path in configs})
+    replaced = {node.machine.name for node in nodes}.difference(extended)
     # A new machine may reuse the address of a force-removed member, so do not join through a new node's address.
-    join_addresses = [client for name, client in clients.items() if name not in (*names, *dead) and client not in new]
+    contacts = [name for name, client in clients.items() if name not in (*names, *dead) and client not in new]
+    if nodes[0].number:
+        # A joining node waits for each address in turn, so consecutive ones should not fail together.
+        contacts.sort(key=lambda name: (name not in owners, clients[name].rpartition(":")[2]))
+    join_addresses = [clients[name] for name in contacts]
     shared = {name: table for name, table in existing.items() if name not in ("node", "listen", "cluster")}
     # The members compare these settings. A joining node gets the others of the section from the topology.
     compared = {name: cluster[name] for name in ("name", "leader_dc") if name in cluster}
@@ -248,4 +308,5 @@ def _join_plan(configs: NodeFiles, nodes: Sequence[Node], *, has_fewer_nodes: bo
         join_addresses,
         orphans=[name for name in dead if machine_of[name] in replaced],
         may_have_orphans=has_fewer_nodes and not replaced <= set(machine_of.values()),
+        extended=extended,
     )

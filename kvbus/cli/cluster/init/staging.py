@@ -23,14 +23,19 @@ def check_absent(folder: Path, names: Iterable[str]) -> None:
 
 @contextmanager
 def staging(folder: Path) -> Generator[Path]:
-    """Yield an empty directory, whose contents move into ``folder`` if the block succeeds."""
+    """Yield an empty directory, whose contents move into ``folder`` if the block succeeds.
+
+    A subdirectory that exists in both is merged.
+    """
     is_new = not folder.exists()
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     try:
         with TemporaryDirectory(dir=folder, prefix=".new-") as staged:
             yield Path(staged)
             for path in sorted(Path(staged).iterdir()):
-                path.rename(folder / path.name)
+                is_merged = path.is_dir() and (folder / path.name).is_dir()
+                for each in sorted(path.iterdir()) if is_merged else [path]:
+                    each.replace(folder / each.relative_to(staged))
     except BaseException:
         if is_new:
             with suppress(OSError):
