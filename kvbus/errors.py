@@ -25,8 +25,27 @@ Source: PROTOCOL.md, "Error codes".
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import ClassVar, Self
+
+_Z85 = r"[\w.:+=^!/*?&<>()\[\]{}@%$#-]"
+_SECRETS = (
+    # A line of a credentials file or a users file, even if a shell has removed its quotes
+    r"""(?<=secret = )(?:\[?["'][^"'\s]+["']?(?:, "[^"]+"\])?|\S{38,})|(?<=password = )"[!#-~]{16,}\"""",
+    # A word that contains a key by itself, which is recognised by its mix of characters, or a whole file in Base64
+    rf"(?<!{_Z85})(?!{_Z85}*\*\*\*@)(?={_Z85}*[A-Z])(?={_Z85}*[+^!*&<>(){{}}%$#]){_Z85}{{38,}}"
+    r"|(?=\w{0,75}[A-Z])[A-Za-z0-9+]{76}[A-Za-z0-9+/=\s]*",
+    # The password of a URL
+    r"(?<=://)[^\s/:]*:\S+(?=@)|(?<=password=)[^&\s]+",
+)
+
+
+def without_secrets(text: str) -> str:
+    """Return a message without the credentials that it quotes from a setting into which they were put by mistake."""
+    for pattern in _SECRETS:
+        text = re.sub(pattern, "***", text)
+    return text
 
 
 class KvbusError(Exception):
@@ -35,6 +54,9 @@ class KvbusError(Exception):
 
 class ConfigError(KvbusError):
     """A setting, a command-line argument or a data directory is invalid. The message says how to fix it."""
+
+    def __init__(self, *args: object) -> None:
+        super().__init__(*(without_secrets(each) if isinstance(each, str) else each for each in args))
 
 
 class CorruptionError(KvbusError):

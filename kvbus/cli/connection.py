@@ -21,6 +21,7 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.topology.addresses import is_wildcard
 from kvbus.errors import UnknownKeyspace
 from kvbus.local.folder import ClusterFolder
+from kvbus.security.key_files import is_inline
 from kvbus.system.shell_quoting import shell_word
 
 if TYPE_CHECKING:
@@ -59,12 +60,12 @@ class NodeView:
     """Whether the member is connected but has stopped responding."""
 
 
-_chosen_key: list[Path] = []
+_chosen_key: list[str | Path] = []
 
 
-def choose_key(key: Path | None) -> None:
+def choose_key(key: str | None) -> None:
     """Record the credentials file from the global ``--key`` option, which overrides all other sources."""
-    _chosen_key[:] = [] if key is None else [key]
+    _chosen_key[:] = [] if key is None else [key if is_inline(key) else Path(key)]
 
 
 def key_for(cluster: ClusterOptions) -> str | Path | None:
@@ -90,6 +91,9 @@ class Target(NamedTuple):
     address: str
     member: MemberId
     key: str | Path | None
+
+    def __repr__(self) -> str:
+        return f"Target({self.address!r}, {self.member!r})"
 
 
 def node_views(topology: Mapping[str, object], reached: str) -> list[NodeView]:

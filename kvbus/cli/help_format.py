@@ -44,7 +44,9 @@ class PlainGroup(TyperGroup):
 
 def _with_plain_types(params: Any) -> Any:
     for param in params:
-        param.display_type_rich = partial(_plain_type, param.display_type_rich, _placeholders_for(param))
+        # The method is not part of Typer's public API. Versions before 0.28 show their own placeholders.
+        if hasattr(param, "display_type_rich"):
+            param.display_type_rich = partial(_plain_type, param.display_type_rich, _placeholders_for(param))
     return params
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -12,6 +11,7 @@ from kvbus import __version__
 from kvbus.cli.connection import choose_key
 from kvbus.cli.error_handling import one_line_for_each_error, open_closed_streams
 from kvbus.cli.lazy_commands import LazyGroup
+from kvbus.errors import without_secrets
 
 _HELP = """A distributed key-value store with AP and CP (Raft) keyspaces.
 
@@ -97,11 +97,13 @@ class _Commands(LazyGroup):
     panels = _PANELS
 
     def invoke(self, ctx: Any) -> Any:
-        """Run a command. A usage error may quote a misplaced URL, whose password must not appear."""
+        """Run a command. A usage error may quote a misplaced password or key, which must not appear."""
         try:
             return super().invoke(ctx)
-        except typer.TyperException as error:
-            error.message = re.sub(r"(?<=://)\S+(?=@)|(?<=password=)[^&\s]+", "***", error.message)
+        except Exception as error:
+            # The class of usage errors depends on the version of Typer.
+            if isinstance(message := vars(error).get("message"), str):
+                vars(error)["message"] = without_secrets(re.sub(r"(?<=://)\S+(?=@)", "***", message))
             raise
 
 
@@ -126,7 +128,7 @@ def common_options(
         bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version.")
     ] = False,
     key: Annotated[
-        Path | None,
+        str | None,
         typer.Option(metavar="FILE", help="Credentials file for a secured cluster (or set KVBUS_KEY)."),
     ] = None,
 ) -> None:

@@ -180,6 +180,16 @@ class CollectionGet(HoldsCollection, GetReply):
     """A read reply for a set or a map."""
 
 
+class DeletedCount(int):
+    """The number of keys that ``delete_prefix`` has deleted.
+
+    Attributes:
+        degraded: Whether too few replicas responded to the scan or to a deletion, so that keys may remain.
+    """
+
+    degraded: bool = False
+
+
 class ScanEntry(NamedTuple):
     """One key returned by a scan.
 

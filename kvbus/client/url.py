@@ -99,7 +99,7 @@ def _host_and_port(part: str, whole: str) -> str:
     if not host.strip("[]"):
         raise ConfigError(f"{whole!r} has a node without a host; {_EXAMPLE}")
     if not _HOST.fullmatch(host):
-        raise ConfigError(f"{whole!r} has a host that is neither a name nor an address: {host!r}; {_EXAMPLE}")
+        raise ConfigError(f"{whole!r} has a host that is neither a name nor an address; {_EXAMPLE}")
     number = rest[1:] if rest else str(DEFAULT_PORT)
     if (rest and rest[0] != ":") or not (number.isascii() and number.isdigit()) or not 0 < int(number) < 65_536:
         raise ConfigError(f"{whole!r} has a port that is not from 1 to 65535 (put IPv6 hosts in brackets); {_EXAMPLE}")

@@ -11,7 +11,8 @@ from typing import Any
 from cachelib import BaseCache
 from cachelib.serializers import BaseSerializer
 
-from kvbus.contrib.expiring_values import ExpiringValues, Missing, Present, connect, to_ttl_ms
+from kvbus.contrib.expiring_values import ExpiringValues, Missing, Present, ValuesOrMisses, connect, to_ttl_ms
+from kvbus.contrib.outages import CircuitBreaker
 
 _DEFAULT_PREFIX = "cache/"
 
@@ -27,6 +28,7 @@ class KvbusCache(BaseCache):
         key_prefix: The prefix of all keys, or a function that returns it. :meth:`clear` deletes only the keys with
             this prefix. The default is ``CACHE_KEY_PREFIX`` under Flask-Caching, and ``cache/`` otherwise.
         ignore_delete_many_errors: Passed to cachelib's ``BaseCache``.
+        ignore_outages: Whether reads miss and writes are dropped while the cluster is unavailable, instead of raising.
         **options: Additional arguments for :class:`kvbus.Client`.
     """
 
@@ -38,11 +40,15 @@ class KvbusCache(BaseCache):
         default_timeout: int | timedelta = 300,
         key_prefix: str | Callable[[], str] | None = None,
         ignore_delete_many_errors: bool = True,
+        *,
+        ignore_outages: bool = False,
         **options: Any,
     ) -> None:
         super().__init__(default_timeout, ignore_delete_many_errors)
         self.key_prefix = (_flask_caching_prefix() or _DEFAULT_PREFIX) if key_prefix is None else key_prefix
-        self._values = ExpiringValues(connect(location, **options), self._get_prefix)
+        client = connect(location, **options)
+        values = ExpiringValues(client, self._get_prefix)
+        self._values = ValuesOrMisses(values, CircuitBreaker(client)) if ignore_outages else values
 
     def get(self, key: str) -> Any:
         """Read a value.
@@ -137,8 +143,7 @@ class KvbusCache(BaseCache):
         Returns:
             The keys that no longer have a value, which includes those that had none.
         """
-        self._values.delete_many(keys)
-        return list(keys)
+        return list(keys) if self._values.delete_many(keys) else []
 
     def has(self, key: str) -> bool:
         """Check whether a key is cached.
@@ -153,8 +158,7 @@ class KvbusCache(BaseCache):
 
     def clear(self) -> bool:
         """Delete all values whose keys begin with the prefix."""
-        self._values.clear()
-        return True
+        return self._values.clear()
 
     def inc(self, key: str, delta: int = 1) -> int:
         """Add ``delta`` to a number and keep its remaining TTL. A missing key starts at 0 with the default timeout.

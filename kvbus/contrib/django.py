@@ -12,7 +12,8 @@ from django.contrib.sessions.backends.cache import SessionStore  # pyright: igno
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache  # pyright: ignore[reportMissingTypeStubs]
 
 from kvbus.client import Client
-from kvbus.contrib.expiring_values import ExpiringValues, connect, to_ttl_ms
+from kvbus.contrib.expiring_values import ExpiringValues, ValuesOrMisses, connect, to_ttl_ms
+from kvbus.contrib.outages import CircuitBreaker
 
 _PREFIX = "django/"
 
@@ -27,6 +28,9 @@ def _client(location: str | tuple[str, ...], options: tuple[tuple[str, Any], ...
     return connect(location, **dict(options))
 
 
+_breaker_of = cache(CircuitBreaker)
+
+
 class KvbusCache(BaseCache):  # type: ignore[misc]
     """A Django cache backend that stores its values in a kvbus keyspace.
 
@@ -35,15 +39,18 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
     Args:
         location: The ``LOCATION`` setting. A URL such as ``kvbus://db1:7400,db2:7400/sessions``, or a list of node
             addresses.
-        params: The other cache settings. ``OPTIONS`` contains arguments for :class:`kvbus.Client`.
+        params: The other cache settings. ``OPTIONS`` contains arguments for :class:`kvbus.Client`. With its entry
+            ``ignore_outages``, reads miss and writes are dropped while the cluster is unavailable.
     """
 
     def __init__(self, location: str | Sequence[str], params: dict[str, Any]) -> None:
         super().__init__(params)
         hashable_location = location if isinstance(location, str) else tuple(location)
-        self._values = ExpiringValues(
-            _client(hashable_location, tuple(params.get("OPTIONS", {}).items())), lambda: _PREFIX
-        )
+        options = dict(params.get("OPTIONS", {}))
+        ignores_outages = options.pop("ignore_outages", False)
+        client = _client(hashable_location, tuple(options.items()))
+        values = ExpiringValues(client, lambda: _PREFIX)
+        self._values = ValuesOrMisses(values, _breaker_of(client)) if ignores_outages else values
 
     def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
         """Read a value.

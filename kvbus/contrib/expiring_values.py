@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import logging
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from typing import Any, TypeVar
 
 from kvbus.client import Client, GetReply, Siblings
+from kvbus.contrib.outages import OUTAGES, CircuitBreaker, logger
 from kvbus.errors import ClientError, Conflict, RequestTimeout, TooLarge, Unsupported
 
 FOR_EVER_MS = 1 << 46
@@ -23,8 +23,6 @@ _TAG_BYTES = 16
 _DELETE_ATTEMPTS = 3
 
 Result = TypeVar("Result")
-
-logger = logging.getLogger("kvbus.contrib")
 
 
 class Present(Exception):
@@ -109,12 +107,13 @@ class ExpiringValues:
             return False
         return True
 
-    def set_many(self, values: Mapping[str, bytes], ttl_ms: int | None) -> list[str]:
+    def set_many(self, values: Mapping[str, bytes], ttl_ms: int | None, *, raise_outage: bool = False) -> list[str]:
         """Store several values.
 
         Args:
             values: The values to store, by key.
             ttl_ms: The TTL in milliseconds, or None for no expiry.
+            raise_outage: Whether to raise an error if an outage has kept every value from being stored.
 
         Returns:
             The keys that could not be stored. If a value is too large, the previous value of its key is deleted.
@@ -126,6 +125,8 @@ class ExpiringValues:
         if timed_out := {key: values[key] for key, error in errors.items() if isinstance(error, RequestTimeout)}:
             errors = {key: error for key, error in errors.items() if key not in timed_out}
             errors |= self._put_many(timed_out, ttl_ms)
+        if raise_outage and errors and all(isinstance(errors.get(key), OUTAGES) for key in values):
+            raise next(iter(errors.values()))
         if too_large := [key for key, error in errors.items() if isinstance(error, TooLarge)]:
             _warn_too_large(errors[too_large[0]])
             self.delete_many(too_large)
@@ -196,8 +197,8 @@ class ExpiringValues:
             # Raise the timeout, because the stored value may be this call's or an equal value from another caller.
             raise
 
-    def modify(self, key: str, change: Callable[[bytes | None], bytes], ttl_ms: int | None = None) -> None:
-        """Replace a value with the result of ``change``.
+    def modify(self, key: str, change: Callable[[bytes | None], bytes], ttl_ms: int | None = None) -> bool:
+        """Replace a value with the result of ``change``, and return True.
 
         Args:
             key: The cache key.
@@ -205,6 +206,7 @@ class ExpiringValues:
             ttl_ms: The new TTL in milliseconds, or None to keep the remaining TTL.
         """
         self._client.modify(self._stored_key(key), lambda values: change(values[0] if values else None), ttl_ms=ttl_ms)
+        return True
 
     def touch(self, key: str, ttl_ms: int | None) -> bool:
         """Set a value's TTL, counted from now.
@@ -264,19 +266,21 @@ class ExpiringValues:
         self.delete_many([key])
         return bool(reply.values)
 
-    def delete_many(self, keys: Iterable[str]) -> None:
-        """Delete several values.
+    def delete_many(self, keys: Iterable[str]) -> bool:
+        """Delete several values, and return True.
 
         Args:
             keys: The cache keys.
         """
         stored_keys = self._stored_keys(keys)
         _retry_on_timeout(lambda: self._client.delete_many(stored_keys, raise_on_error=True))
+        return True
 
-    def clear(self) -> None:
-        """Delete all values whose keys start with the prefix."""
+    def clear(self) -> bool:
+        """Delete all values whose keys start with the prefix, and return True."""
         stored_keys = [entry.key for entry in self._client.scan(self._prefix())]
         _retry_on_timeout(lambda: self._client.delete_many(stored_keys, raise_on_error=True))
+        return True
 
     def _put_many(self, values: Mapping[str, bytes], ttl_ms: int | None) -> dict[str, ClientError]:
         """Store the values, and return the error of each key that failed."""
@@ -294,6 +298,49 @@ class ExpiringValues:
             return full
         suffix = _HASH_SEPARATOR + sha256(full).hexdigest().encode()
         return full[: _KEY_BYTES - len(suffix)] + suffix
+
+
+class ValuesOrMisses:
+    """The methods of :class:`ExpiringValues`, for a cache that is empty and drops all writes during an outage.
+
+    Args:
+        values: The values.
+        breaker: The circuit breaker of their client.
+    """
+
+    def __init__(self, values: ExpiringValues, breaker: CircuitBreaker) -> None:
+        self._values, self._call = values, breaker.call
+
+    def get(self, key: str) -> bytes | None:
+        return self._call(lambda: self._values.get(key), None)
+
+    def get_many(self, keys: Collection[str]) -> list[bytes | None]:
+        return self._call(lambda: self._values.get_many(keys), [None for _ in keys])
+
+    def set(self, key: str, value: bytes, ttl_ms: int | None) -> bool:
+        return self._call(lambda: self._values.set(key, value, ttl_ms), False)
+
+    def set_many(self, values: Mapping[str, bytes], ttl_ms: int | None) -> list[str]:
+        return self._call(lambda: self._values.set_many(values, ttl_ms, raise_outage=True), list(values))
+
+    def add(self, key: str, value: bytes, ttl_ms: int | None, **options: bool) -> bool:
+        return self._call(lambda: self._values.add(key, value, ttl_ms, **options), False)
+
+    def modify(self, key: str, change: Callable[[bytes | None], bytes], ttl_ms: int | None = None) -> None:
+        if not self._call(lambda: self._values.modify(key, change, ttl_ms), False):
+            change(None)
+
+    def touch(self, key: str, ttl_ms: int | None) -> bool:
+        return self._call(lambda: self._values.touch(key, ttl_ms), False)
+
+    def delete(self, key: str) -> bool:
+        return self._call(lambda: self._values.delete(key), False)
+
+    def delete_many(self, keys: Iterable[str]) -> bool:
+        return self._call(lambda: self._values.delete_many(keys), False)
+
+    def clear(self) -> bool:
+        return self._call(self._values.clear, False)
 
 
 def to_ttl_ms(seconds: float) -> int:

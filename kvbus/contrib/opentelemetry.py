@@ -28,12 +28,17 @@ from kvbus.client.sync.operations import BlockingOperations
 from kvbus.errors import ClientError, Conflict
 
 try:
+    from opentelemetry import context
     from opentelemetry.trace import Span, SpanKind, StatusCode, Tracer, TracerProvider, get_tracer, use_span
 except ImportError as error:
     raise ImportError("tracing needs the package opentelemetry-api; install kvbus with the extra 'tracing'") from error
 
 _BATCHES = ("get_many", "put_many", "delete_many", "pipeline")
 _RETRY_CONFLICTS = ("modify", "transact")
+_CONDITIONAL = ("cas", "txn")
+"""A conflict is an ordinary result of these calls, so it does not mark their span as an error."""
+_SUPPRESSION_KEYS = (vars(context)["_SUPPRESS_INSTRUMENTATION_KEY"], "suppress_instrumentation")
+"""The context's entries that ``opentelemetry.instrumentation.utils.suppress_instrumentation`` sets."""
 _UNTRACED = ("close", "lock", "pipeline", "scan", "watch")
 """These methods send no request themselves, or return an endless stream."""
 _SUBMITTERS = (
@@ -68,12 +73,12 @@ def instrument(*, tracer_provider: TracerProvider | None = None, capture_keys: b
     for owner, name, call_name in methods:
         _undo.callback(setattr, owner, name, vars(owner)[name])
         setattr(owner, name, _traced(vars(owner)[name], call_name, tracer, capture_keys))
-    ClientMachine.on_send = _record_send
+    ClientMachine.on_send, ClientMachine.on_degraded = _record_send, _record_degraded
 
 
 def uninstrument() -> None:
     """Stop reporting calls."""
-    ClientMachine.on_send = None
+    ClientMachine.on_send = ClientMachine.on_degraded = None
     _undo.close()
 
 
@@ -85,6 +90,8 @@ def _traced(method: Callable[..., Any], name: str | None, tracer: Tracer, captur
         operations: Sequence[Operation] = () if name else [args[0]] if isinstance(args[0], Operation) else args[0]
         if name is None and (call := _current.get()) is not None and call.is_open:
             call.attach(operations)
+            return method(owner, *args, **kwargs)
+        if any(map(context.get_value, _SUPPRESSION_KEYS)):
             return method(owner, *args, **kwargs)
         call = _Call(tracer, name or (operations[0].kind if operations else "batch"), capture_keys)
         call.attach(operations)
@@ -108,6 +115,11 @@ def _record_send(operations: Sequence[Operation], address: str, node: str) -> No
         if (call := _call_of.get(operation)) is not None:
             call.retries += call.is_sent.get(operation, False)
             call.is_sent[operation], call.address, call.node = True, address, node
+
+
+def _record_degraded(operations: Sequence[Operation]) -> None:
+    for call in filter(None, map(_call_of.get, operations)):
+        call.mark_degraded()
 
 
 class _Call:
@@ -138,6 +150,9 @@ class _Call:
             del self.is_sent[completed], _call_of[completed]
         self.is_sent.update(dict.fromkeys(operations, False))
         _call_of.update(dict.fromkeys(operations, self))
+
+    def mark_degraded(self) -> None:
+        self._span.set_attribute("kvbus.degraded", True)
 
     @contextmanager
     def running(self) -> Generator[None]:
@@ -176,7 +191,7 @@ class _Call:
         if isinstance(error, ClientError):
             span.set_attribute("db.response.status_code", error.code)
             outcome = "failed" if error.definite else "unknown"
-        if isinstance(error, Exception):
+        if isinstance(error, Exception) and not (isinstance(error, Conflict) and self._name in _CONDITIONAL):
             span.set_attribute("error.type", error.code if isinstance(error, ClientError) else type(error).__qualname__)
             span.set_status(StatusCode.ERROR)
         if self.address:

@@ -76,7 +76,7 @@ class Settings:
     """Whether the gateway creates the missing keyspaces of ``databases``."""
     allow_flush: bool = False
     """Whether Redis clients may run ``FLUSHDB`` and ``FLUSHALL``."""
-    key: str | Path | None = None
+    key: str | Path | None = field(default=None, repr=False)
     """The credentials file that is used if there is no users file."""
     users: Path | None = None
     tls_cert: Path | None = None

@@ -17,7 +17,7 @@ from kvbus.client.aio.client import AsyncClient
 from kvbus.client.replies import Fields
 from kvbus.core.capabilities import Capabilities, keyspace_capabilities
 from kvbus.errors import BadRequest, ClientError, ConfigError, UnknownKeyspace, Unsupported, WrongType
-from kvbus.security.key_files import read_secret
+from kvbus.security.key_files import is_inline, read_secret
 
 DEFAULT_USER = "default"
 _FIELDS = ("password", "key")
@@ -193,7 +193,7 @@ def _read_users(path: Path) -> dict[str, tuple[str, Path | str]]:
             raise ConfigError(f'{path}: [{name}] key must be the path of a credentials file, such as "{name}.key"')
         if password in users:
             raise ConfigError(f"{path}: [{users[password][0]}] and [{name}] have the same password; change one")
-        users[password] = (name, path.parent / key if key else "")
+        users[password] = (name, path.parent / key if key and not is_inline(key) else key)
     if not users:
         raise ConfigError(f'{path} names no user; add a table such as [shop] password = "…"')
     return users

@@ -10,7 +10,6 @@ from html import escape
 
 import uvicorn
 from prometheus_client import CollectorRegistry
-from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, JSONResponse, Response
@@ -53,7 +52,7 @@ def http_app(registry: CollectorRegistry, ready: Ready, *, node: str, cluster: s
         return HTMLResponse(page)
 
     async def metrics(_: Request) -> Response:
-        return Response(await exposition(registry), media_type=CONTENT_TYPE_PLAIN_0_0_4)
+        return Response(await exposition(registry), media_type="text/plain; version=0.0.4; charset=utf-8")
 
     async def healthz(_: Request) -> Response:
         return JSONResponse({"status": "ok"})

@@ -13,6 +13,7 @@ Source: docs/operations/security.md.
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, cast
@@ -28,6 +29,7 @@ CLUSTER_FILE, CLIENTS_FILE = "cluster.key", "clients.toml"
 KEY_LENGTH = 40
 FIRST_CLIENT = "admin"
 """The name of the client that is created together with the cluster key."""
+_INLINE = "the text in KVBUS_KEY or key"
 _CLIENT_FIELDS = ("key", "role", "keyspaces")
 # Permission bits that a secret file must not have. A file that root owns may be readable by its group, because
 # orchestrators mount secrets that way.
@@ -39,6 +41,9 @@ class KeyPair(NamedTuple):
 
     public: bytes
     secret: bytes
+
+    def __repr__(self) -> str:
+        return f"KeyPair(public={self.public!r}, secret=***)"
 
 
 class ClientKey(NamedTuple):
@@ -88,10 +93,33 @@ def client_key(path: Path) -> ClientKey:
     Raises:
         ConfigError: The file cannot be used. The message says how to fix it.
     """
-    table = read_secret(path)
+    return _client_key(path, read_secret(path))
+
+
+def is_inline(setting: str) -> bool:
+    """Return whether a client's setting ``key`` holds the contents of a credentials file instead of its path."""
+    return re.search(r"""secret\s*=\s*["'\[\\]|secret = """, setting) is not None
+
+
+def inline_client_key(text: str) -> ClientKey:
+    r"""Parse the contents of a client's credentials file. Spaces or ``\n`` may have replaced its line breaks.
+
+    Raises:
+        ConfigError: The text cannot be used. The message does not quote it.
+    """
+    import tomllib
+
+    lines = re.sub(r"(?:\\[rn]|\s)+(?=(?:server|public|secret)\s*=\s*[\"'\[]|$)", "\n", text.lstrip("\ufeff"))
+    try:
+        return _client_key(_INLINE, tomllib.loads(lines))
+    except (ValueError, RecursionError):
+        raise ConfigError(f"{_INLINE} is not valid TOML; give it the file's contents, including all quotes") from None
+
+
+def _client_key(source: Path | str, table: Mapping[str, object]) -> ClientKey:
     if "server" not in table:
-        raise ConfigError(f"{path} is not a client's credentials file; kvbus keygen NAME creates one")
-    return ClientKey(tuple(_keys(path, table, "server")), _pair(path, _keys(path, table, "secret")[0]))
+        raise ConfigError(f"{source} is not a client's credentials file; kvbus keygen NAME creates one")
+    return ClientKey(tuple(_keys(source, table, "server")), _pair(source, _keys(source, table, "secret")[0]))
 
 
 def read_table(path: Path) -> Mapping[str, object]:
@@ -114,7 +142,7 @@ def read_table(path: Path) -> Mapping[str, object]:
             f"{path} cannot be read by the current user{uid}; give that user access to the file and its directory"
         ) from None
     except (OSError, ValueError, RecursionError) as error:
-        raise ConfigError(f"{path} cannot be read: {error}") from error
+        raise ConfigError(f"{path} cannot be read: {error}") from None
 
 
 def _grant(path: Path, name: str, table: Mapping[str, object]) -> Grant:
@@ -149,7 +177,7 @@ def read_secret(path: Path) -> Mapping[str, object]:
     return table
 
 
-def _keys(path: Path, table: Mapping[str, object], name: str, of: str = "") -> Sequence[bytes]:
+def _keys(path: Path | str, table: Mapping[str, object], name: str, of: str = "") -> Sequence[bytes]:
     given = table.get(name)
     listed = cast("list[object]", given) if isinstance(given, list) else [given]
     keys = [each.strip().encode() for each in listed if isinstance(each, str)]
@@ -158,7 +186,7 @@ def _keys(path: Path, table: Mapping[str, object], name: str, of: str = "") -> S
     return keys
 
 
-def _pair(path: Path, secret: bytes) -> KeyPair:
+def _pair(path: Path | str, secret: bytes) -> KeyPair:
     try:
         return KeyPair(zmq.curve_public(secret), secret)
     except (zmq.ZMQError, ValueError) as error:

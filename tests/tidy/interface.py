@@ -22,7 +22,13 @@ from tests.tidy.interface_facts import FACTS, facts
 RECORD = Path(__file__).with_suffix(".txt")
 HEADING = f"# The public interfaces of all releases up to {kvbus.__version__}. See interface.py."
 _REFERENCE = Path(__file__).parents[2] / "docs/reference/python-api"
-_CONTRIB = ("kvbus.contrib.cachelib", "kvbus.contrib.django", "kvbus.contrib.opentelemetry")
+_CONTRIB = (
+    "kvbus.contrib.apscheduler",
+    "kvbus.contrib.cachelib",
+    "kvbus.contrib.celery",
+    "kvbus.contrib.django",
+    "kvbus.contrib.opentelemetry",
+)
 _OPERATORS = re.compile(r"__(a?enter|a?exit|a?iter|a?next|await|bool|call|contains|(get|set|del)item|len)__")
 # Plug-ins only call these protocols. They implement all others.
 _RECEIVED = ("kvbus.ports.disk", "kvbus.ports.worker")

@@ -12,6 +12,8 @@ from tests.tidy.tree import ROOMS, SHIPPED, Source, imports, sources
 # Each of these modules only wraps one untyped library.
 ADAPTERS: tuple[str, ...] = (
     "kvbus/backup/bucket_store.py",
+    "kvbus/contrib/apscheduler.py",
+    "kvbus/contrib/celery.py",
     "kvbus/contrib/django.py",
     "kvbus/runtime/scheduler.py",
     "kvbus/runtime/thread_stack.py",

@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from kvbus.cli.cluster_options import FROM_ENVIRONMENT
 from kvbus.cli.output import Output, report_errors, say
 from kvbus.core.authorization import ROLES
 from kvbus.errors import ConfigError
 from kvbus.system.shell_quoting import shell_word
 
 _ROLE = "write"
+_DEFAULT_FOLDER = Path("keys")
 ClientArgument = Annotated[
     str | None,
     typer.Argument(metavar="[CLIENT]", help="Client to create a key for. Omit it to create the cluster's keys."),
 ]
 KeysOption = Annotated[
-    Path, typer.Option("--keys", metavar="DIR", help="Directory that holds the cluster's credentials.")
+    Path,
+    typer.Option(
+        "--keys", metavar="DIR", help="Directory that holds the cluster's credentials. KVBUS_DIR's are the fallback."
+    ),
 ]
 RoleOption = Annotated[
     str | None, typer.Option("--role", help=f"The client's role: {', '.join(ROLES)}.", show_default=_ROLE)
@@ -34,8 +40,9 @@ DropOption = Annotated[bool, typer.Option("--drop-old", help="Revoke all keys ex
 
 
 def keygen(
+    context: typer.Context,
     client: ClientArgument = None,
-    folder: KeysOption = Path("keys"),
+    folder: KeysOption = _DEFAULT_FOLDER,
     role: RoleOption = None,
     ks: SpacesOption = None,
     replace: ReplaceOption = False,
@@ -58,7 +65,26 @@ def keygen(
         if client is None:
             _for_the_cluster(folder, replace, drop_old)
         else:
-            _for_a_client(folder, client, role or _ROLE, ks or [], replace, drop_old)
+            is_default = getattr(context.get_parameter_source("folder"), "name", "") == "DEFAULT"
+            _for_a_client(
+                _existing_keys() if is_default else folder, client, role or _ROLE, ks or [], replace, drop_old
+            )
+
+
+def _existing_keys() -> Path:
+    """Return the default directory if it has credentials, and otherwise those of the local cluster in ``KVBUS_DIR``."""
+    from kvbus.local.folder import ClusterFolder
+    from kvbus.security.key_files import CLIENTS_FILE
+
+    if (_DEFAULT_FOLDER / CLIENTS_FILE).exists():
+        return _DEFAULT_FOLDER
+    local = FROM_ENVIRONMENT.local_folder()
+    if local is not None and ClusterFolder(local).exists() and (key := ClusterFolder(local).client_key(os.environ)):
+        return Path(key).parent
+    raise ConfigError(
+        f"there is no file {_DEFAULT_FOLDER / CLIENTS_FILE}; name the directory of your cluster's credentials with "
+        "--keys, or run kvbus keygen without a client to create those of a new cluster"
+    )
 
 
 def _for_the_cluster(folder: Path, replace: bool, drop_old: bool) -> None:

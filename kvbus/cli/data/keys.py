@@ -52,8 +52,6 @@ if TYPE_CHECKING:
     from kvbus.client import GetReply, PutReply
     from kvbus.client.api.options import WriteOptions
 
-_DELETE_BATCH_KEYS = 1000
-"""The number of keys per batch in ``delete --prefix``."""
 _PUT_WITH_CONTEXT = "use kvbus put --ctx with the context from kvbus get --debug"
 
 ValueArgument = Annotated[str, typer.Argument(metavar="VALUE", help="The value, or - to read it from standard input.")]
@@ -98,7 +96,7 @@ def delete(
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     receipt: ReceiptOption = False,
     debug: DebugOption = False,
-    prefix: Annotated[bool, typer.Option("--prefix", help="Delete all keys that begin with KEY.")] = False,
+    prefix: Annotated[bool, typer.Option("--prefix", help="Delete all keys that begin with KEY (not atomic).")] = False,
     output: OutputOption = Output.TABLE,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="With --prefix, list the keys and delete nothing.")
@@ -143,22 +141,14 @@ def _list_deletions(prefix: str, cluster: ClusterOptions, ks: str, output: Outpu
 
 
 def _delete_all(prefix: str, cluster: ClusterOptions, ks: str, options: WriteOptions, output: Output) -> None:
-    count = 0
     with report_errors(output), connected(cluster, ks, "topology") as connection:
-        entries = connection.client.scan(_bytes(prefix))
-        keys = [entry.key for entry in entries]
-        for start in range(0, len(keys), _DELETE_BATCH_KEYS):
-            count += len(
-                connection.client.delete_many(keys[start : start + _DELETE_BATCH_KEYS], raise_on_error=True, **options)
-            )
+        count = connection.client.delete_prefix(_bytes(prefix), **options)
         if output is Output.JSON:
-            print_json({"deleted": count, "degraded": entries.degraded or connection.client.degraded_writes > 0})
+            print_json({"deleted": count, "degraded": count.degraded})
             return
         say(f"deleted {count} key{'' if count == 1 else 's'}" if count else f"no key in {ks} begins with {prefix}")
-        if entries.degraded:
+        if count.degraded:
             print_stderr("degraded: too few replicas answered, so keys may remain; repeat the command later")
-        elif connection.client.degraded_writes:
-            print_stderr(DEGRADED_WRITE)
 
 
 def get(

@@ -22,7 +22,8 @@ from typing import NamedTuple
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.requests import transaction_keys
 from kvbus.client.failures import Unreachable
-from kvbus.client.machine.timeouts import queue_timeout
+from kvbus.client.machine.state_machine import ClientMachine
+from kvbus.client.machine.timeouts import queue_timeout, unreachable
 from kvbus.client.replies import Outcome
 from kvbus.core.transaction import TXN
 
@@ -47,9 +48,11 @@ class CallOrder:
             progress, this attribute is the state machine's own ``submit``, so that ordering adds no overhead.
     """
 
-    def __init__(self, to_machine: Callable[[Operation], bool], clock: Callable[[], float]) -> None:
+    def __init__(self, machine: ClientMachine, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self.submit = self._to_machine = to_machine
+        self._links = machine.links
+        self._to_machine: Callable[[Operation], bool] = machine.submit
+        self.submit = self._to_machine
         # The first item of each queue is the future of the current turn, or a transaction waiting for another key.
         self._queues: dict[KeyId, deque[asyncio.Future[None] | Operation]] = {}
         self._held: dict[Operation, _Wait] = {}
@@ -132,7 +135,7 @@ class CallOrder:
         for key_id in key_ids:
             self._queues.setdefault(key_id, deque()).append(operation)
         seconds = operation.params.deadline_ms / 1000
-        timeout = asyncio.get_running_loop().call_later(seconds, self._fail_held, operation, queue_timeout())
+        timeout = asyncio.get_running_loop().call_later(seconds, self._expire_held, operation)
         self._held[operation] = _Wait(self._clock(), timeout)
         return False
 
@@ -167,6 +170,9 @@ class CallOrder:
         waited_ms = int((self._clock() - since) * 1000) // step_ms * step_ms
         operation.params = operation.params._replace(deadline_ms=max(1, deadline_ms - waited_ms))
         self._to_machine(operation)
+
+    def _expire_held(self, operation: Operation) -> None:
+        self._fail_held(operation, queue_timeout() if self._links.any_up else unreachable(self._links))
 
     def _fail_held(self, operation: Operation, error: Outcome) -> None:
         self._held.pop(operation).timeout.cancel()

@@ -55,7 +55,7 @@ from kvbus.client.api.watch import Watch
 from kvbus.client.machine.batching import FRAME_KEYS
 from kvbus.client.machine.state_machine import ClientMachine, Routing
 from kvbus.client.naming import CLIENT_NAME, new_client_name
-from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
+from kvbus.client.replies import DeletedCount, Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
 from kvbus.client.transport.connection import DealerConnection
 from kvbus.client.transport.credentials import Credentials
 from kvbus.client.transport.simulation import Simulation, Transport, simulated_urls
@@ -86,7 +86,7 @@ class AsyncClient:
         packing: Whether operations that are issued together are batched into shared requests.
         expected: The identity of the node that must respond at each address, if known. Nodes at other addresses must
             belong to the cluster of the first node that the client uses.
-        key: The path of the credentials file for a secured cluster. The default is the value of the environment
+        key: The path or the contents of a secured cluster's credentials file. The default is the environment
             variable ``KVBUS_KEY``. An empty string means no credentials.
 
     Raises:
@@ -149,7 +149,7 @@ class AsyncClient:
             packing: Whether operations that are issued together are batched into shared requests.
             expected: The identity of the node that must respond at each address, if known. Nodes at other addresses
                 must belong to the cluster of the first node that the client uses.
-            key: The path of the credentials file for a secured cluster. The default is the value of the environment
+            key: The path or the contents of a secured cluster's credentials file. The default is the environment
                 variable ``KVBUS_KEY``. An empty string means no credentials.
 
         Returns:
@@ -180,7 +180,7 @@ class AsyncClient:
         self._sockets = SocketPool(self._machine, self._register, self._unregister, Credentials(self._key))
         self._transport: Transport = self._sockets
         self._simulation: Simulation | None = None
-        self._call_order = CallOrder(self._machine.submit, monotonic)
+        self._call_order = CallOrder(self._machine, monotonic)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._flush_scheduled = False
         self._sweep_timer: asyncio.TimerHandle | None = None
@@ -191,7 +191,7 @@ class AsyncClient:
         self._caller = self._caller._replace(
             clock=clock, random=rng.random, random_bytes=rng.randbytes, lock_turns=LockTurns()
         )
-        self._call_order = CallOrder(self._machine.submit, clock)
+        self._call_order = CallOrder(self._machine, clock)
 
     def _can_use(self, loop: asyncio.AbstractEventLoop) -> bool:
         return self._loop is loop or self._loop is None or os.getpid() != self._process
@@ -613,6 +613,39 @@ class AsyncClient:
             ClientError: An operation failed and ``raise_on_error`` is True.
         """
         return await self._perform(procedures.delete_many(self._caller, keys, raise_on_error, options))
+
+    @starts_at_once(_can_use)
+    async def exists(self, key: Text, **options: Unpack[ReadOptions]) -> bool:
+        """Return whether ``key`` has a value, a set or a map. The call costs as much as :meth:`get`.
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            **options: See :class:`~kvbus.client.api.options.ReadOptions`.
+
+        Raises:
+            ClientError: The operation failed.
+        """
+        return await self._perform(procedures.exists(self._caller, key, options))
+
+    @starts_at_once(_can_use)
+    async def delete_prefix(self, prefix: Text, **options: Unpack[WriteOptions]) -> DeletedCount:
+        """Delete the keys that start with ``prefix``, one page of a scan at a time.
+
+        The call is not atomic. Readers can see a part of the keys, and a key that is written meanwhile may remain.
+
+        Args:
+            prefix: The key prefix, which must not be empty.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`. ``ttl_ms`` is not accepted. The deadline
+                applies to each request.
+
+        Returns:
+            The number of deleted keys, as an ``int`` with the attribute ``degraded``.
+
+        Raises:
+            ValueError: The prefix is empty.
+            ClientError: A request failed. Some keys may have been deleted, and you can repeat the call.
+        """
+        return await self._perform(procedures.delete_prefix(self._caller, prefix, options))
 
     @starts_at_once(_can_use)
     async def modify(self, key: Text, merge: Merge, **options: Unpack[WriteOptions]) -> PutReply:

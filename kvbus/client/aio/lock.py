@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from contextvars import Context
 from math import inf
 from types import TracebackType
 from typing import Self
@@ -49,7 +50,8 @@ class AsyncLock(LockState):
         except BaseException:
             await self._release(lease)
             raise
-        self._renewer = asyncio.create_task(self._renew(self._perform, lease), name="kvbus-lock")
+        # The renewals outlive the caller's request, so they must not inherit its context, such as its trace.
+        self._renewer = asyncio.create_task(self._renew(self._perform, lease), name="kvbus-lock", context=Context())
 
     async def release(self) -> None:
         """Stop renewing the lock and release it. In a forked child, the call leaves the parent's lock alone.

@@ -22,11 +22,20 @@ from kvbus.client.api.batch_errors import UnreadErrors
 from kvbus.client.api.lock_turns import LockTurns
 from kvbus.client.api.modify import Absent, Merge, Modification, keep_value
 from kvbus.client.api.operation import Operation
-from kvbus.client.api.options import NO_OPTIONS, Options, RequestParams
+from kvbus.client.api.options import (
+    DELETE_OPTIONS,
+    NO_OPTIONS,
+    READ_OPTIONS,
+    Options,
+    RequestParams,
+    resolve_params,
+    to_bytes,
+)
 from kvbus.client.api.requests import PROTOCOL_VERSION, CallerOptions, Items, OperationFactory, Text
+from kvbus.client.api.scan import Scan
 from kvbus.client.failures import Siblings
-from kvbus.client.replies import Fields, GetReply, PutReply
-from kvbus.errors import ClientError, UnknownOp, Unsupported
+from kvbus.client.replies import DeletedCount, Fields, GetReply, PutReply
+from kvbus.errors import ClientError, UnknownOp, Unsupported, WrongType
 
 T = TypeVar("T")
 
@@ -85,6 +94,32 @@ def delete_many(
     caller: Caller, keys: Iterable[Text], raise_on_error: bool | None, options: CallerOptions
 ) -> Procedure[list[PutReply | ClientError]]:
     return _batch(caller, requests.deletes(caller.factory, caller.defaults, keys, options), raise_on_error)
+
+
+def exists(caller: Caller, key: Text, options: CallerOptions) -> Procedure[bool]:
+    params = resolve_params(caller.defaults, options, READ_OPTIONS, "exists")
+    try:
+        reply: GetReply = yield from reply_to(requests.get(caller.factory, params, key, {}))
+    except WrongType:
+        return True
+    return bool(reply.values)
+
+
+def delete_prefix(caller: Caller, prefix: Text, options: CallerOptions) -> Procedure[DeletedCount]:
+    if not to_bytes(prefix, "prefix"):
+        raise ValueError("the prefix is empty, which would delete every key; give a prefix, or drop the keyspace")
+    params = resolve_params(caller.defaults, options, DELETE_OPTIONS, "delete_prefix")
+    scan = Scan(params._replace(options=NO_OPTIONS), prefix, with_values=False, page_keys=None, options={})
+    count, is_degraded = 0, False
+    while not scan.finished:
+        entries = scan.on_page((yield from reply_to(scan.next_page(caller.factory))))
+        if entries:
+            deletes = requests.deletes(caller.factory, params, [entry.key for entry in entries], {})
+            replies: list[PutReply] = yield from _batch(caller, deletes, raise_on_error=True)
+            count, is_degraded = count + len(replies), is_degraded or any(reply.degraded for reply in replies)
+    deleted = DeletedCount(count)
+    deleted.degraded = is_degraded or scan.degraded
+    return deleted
 
 
 def modify(caller: Caller, key: Text, merge: Merge, options: CallerOptions) -> Procedure[PutReply]:

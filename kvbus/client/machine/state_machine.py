@@ -148,6 +148,8 @@ class ClientMachine:
 
     on_send: ClassVar[Callable[[Sequence[Operation], str, str], None] | None] = None
     """While tracing is on, this receives the operations of each request, and the address and name of its node."""
+    on_degraded: ClassVar[Callable[[Sequence[Operation]], None] | None] = None
+    """While tracing is on, this receives the operations of each degraded write."""
 
     def __init__(
         self,
@@ -446,6 +448,8 @@ class ClientMachine:
             results = [*request.frame.numbers(total)]
         if reply.get("degraded") is True and kind in WRITES:
             self.degraded_writes += sum(not isinstance(outcome, ClientError) for outcome in results)
+            if ClientMachine.on_degraded is not None:
+                ClientMachine.on_degraded(operations)
         if kind == "topology" and self._discovery is not None:
             self._discovery.observe(results[0])
         if request.raft_group is not None:

@@ -50,7 +50,7 @@ class Client(BlockingOperations):
         packing: Whether operations that are issued together are batched into shared requests.
         expected: The identity of the node that must respond at each address, if known. Nodes at other addresses must
             belong to the cluster of the first node that the client uses.
-        key: The path of the credentials file for a secured cluster. The default is the value of the environment
+        key: The path or the contents of a secured cluster's credentials file. The default is the environment
             variable ``KVBUS_KEY``. An empty string means no credentials.
 
     Raises:
@@ -107,7 +107,7 @@ class Client(BlockingOperations):
             packing: Whether operations that are issued together are batched into shared requests.
             expected: The identity of the node that must respond at each address, if known. Nodes at other addresses
                 must belong to the cluster of the first node that the client uses.
-            key: The path of the credentials file for a secured cluster. The default is the value of the environment
+            key: The path or the contents of a secured cluster's credentials file. The default is the environment
                 variable ``KVBUS_KEY``. An empty string means no credentials.
 
         Returns:

@@ -30,7 +30,7 @@ from kvbus.client.api.scan import Entries, Scan, ScanPage
 from kvbus.client.api.transactions import Transaction, TransactLoop, reject_lazy_result
 from kvbus.client.naming import CLIENT_NAME
 from kvbus.client.pipeline import Pipeline
-from kvbus.client.replies import Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
+from kvbus.client.replies import DeletedCount, Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
 from kvbus.client.sync.modify_locks import ModifyLocks
 from kvbus.errors import ClientError
 
@@ -437,6 +437,37 @@ class BlockingOperations(ABC):
             ClientError: An operation failed and ``raise_on_error`` is True.
         """
         return self._perform(procedures.delete_many(self._caller, keys, raise_on_error, options))
+
+    def exists(self, key: Text, **options: Unpack[ReadOptions]) -> bool:
+        """Return whether ``key`` has a value, a set or a map. The call costs as much as :meth:`get`.
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            **options: See :class:`~kvbus.client.api.options.ReadOptions`.
+
+        Raises:
+            ClientError: The operation failed.
+        """
+        return self._perform(procedures.exists(self._caller, key, options))
+
+    def delete_prefix(self, prefix: Text, **options: Unpack[WriteOptions]) -> DeletedCount:
+        """Delete the keys that start with ``prefix``, one page of a scan at a time.
+
+        The call is not atomic. Readers can see a part of the keys, and a key that is written meanwhile may remain.
+
+        Args:
+            prefix: The key prefix, which must not be empty.
+            **options: See :class:`~kvbus.client.api.options.WriteOptions`. ``ttl_ms`` is not accepted. The deadline
+                applies to each request.
+
+        Returns:
+            The number of deleted keys, as an ``int`` with the attribute ``degraded``.
+
+        Raises:
+            ValueError: The prefix is empty.
+            ClientError: A request failed. Some keys may have been deleted, and you can repeat the call.
+        """
+        return self._perform(procedures.delete_prefix(self._caller, prefix, options))
 
     def modify(self, key: Text, merge: Merge, **options: Unpack[WriteOptions]) -> PutReply:
         """Read ``key``, call ``merge`` on its values and write the result with the context of the read.

@@ -12,14 +12,16 @@ from __future__ import annotations
 import os
 import socket
 from collections import Counter
+from collections.abc import Callable
 from enum import Enum, auto
+from functools import partial
 from itertools import count
 from pathlib import Path
 from threading import Thread
 
 import zmq
 
-from kvbus.security.key_files import client_key
+from kvbus.security.key_files import ClientKey, client_key, inline_client_key, is_inline
 
 _PROBE_TIMEOUT_SECONDS = 2.0
 # The signature and the major version. On receiving them, the peer sends its complete greeting.
@@ -50,18 +52,23 @@ class Failure(Enum):
 class Credentials:
     """The credentials that a client presents to nodes.
 
-    They are read from the file at ``path``, or from the file that ``KVBUS_KEY`` names if ``path`` is None. An empty
-    path means no credentials. The file is read for each connection, so changes apply from the next connection.
+    ``key`` is the path or the contents of a credentials file. None selects ``KVBUS_KEY``, and an empty string means no
+    credentials. A file is read for each connection, so changes apply from the next connection.
 
     Raises:
         ConfigError: The file cannot be used.
     """
 
-    def __init__(self, path: str | Path | None) -> None:
-        chosen = os.environ.get("KVBUS_KEY") if path is None else path
-        # Store an absolute path, because the program may change its working directory before it reconnects.
-        self._path = Path(chosen).absolute() if chosen else None
-        self._servers = len(client_key(self._path).servers) if self._path is not None else 0
+    def __init__(self, key: str | Path | None) -> None:
+        chosen = os.environ.get("KVBUS_KEY") if key is None else key
+        self._read_key: Callable[[], ClientKey] | None = None
+        if isinstance(chosen, str) and is_inline(chosen):
+            inline_key = inline_client_key(chosen)
+            self._read_key = lambda: inline_key
+        elif chosen:
+            # Store an absolute path, because the program may change its working directory before it reconnects.
+            self._read_key = partial(client_key, Path(chosen).absolute())
+        self._servers = 0 if self._read_key is None else len(self._read_key().servers)
         self._attempts = count()
         self._hang_ups: Counter[str] = Counter()
         self._mechanisms: dict[str, str] = {}
@@ -69,9 +76,9 @@ class Credentials:
 
     def apply_to(self, dealer: zmq.Socket[bytes]) -> None:
         """Set a socket's CURVE keys. While the cluster key is being rotated, calls try each cluster key in turn."""
-        if self._path is None:
+        if self._read_key is None:
             return
-        key = client_key(self._path)
+        key = self._read_key()
         self._servers = len(key.servers)
         dealer.setsockopt(zmq.CURVE_PUBLICKEY, key.pair.public)
         dealer.setsockopt(zmq.CURVE_SECRETKEY, key.pair.secret)
@@ -90,7 +97,7 @@ class Credentials:
             probe = self._probes[endpoint] = Thread(target=self._probe, args=[endpoint], daemon=True)
             probe.start()
         mechanism = self._mechanisms.get(endpoint)
-        if self._path is None:
+        if self._read_key is None:
             return _NO_KEY if mechanism == _ENCRYPTED else ""
         if mechanism == _ENCRYPTED:
             return _OTHER_CLUSTER if self._hang_ups[endpoint] >= _HANG_UPS * self._servers else ""

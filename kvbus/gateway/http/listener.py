@@ -8,7 +8,6 @@ from contextlib import asynccontextmanager
 from functools import partial
 
 from prometheus_client import generate_latest
-from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from starlette.responses import JSONResponse, Response
 
 from kvbus import __version__
@@ -23,6 +22,7 @@ from kvbus.gateway.http.status import STATUS
 from kvbus.gateway.http.watches import Watches
 
 _DESCRIPTION_PATH = "/v1/openapi.json"
+_METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
 @asynccontextmanager
@@ -35,9 +35,7 @@ async def serve_http(gateway: Gateway, listener: socket.socket) -> AsyncGenerato
         pages={
             "/": lambda: JSONResponse({"name": "kvbus gateway", "version": __version__, "openapi": _DESCRIPTION_PATH}),
             "/healthz": lambda: JSONResponse({"status": "ok"}),
-            "/metrics": lambda: Response(
-                generate_latest(gateway.metrics.registry), media_type=CONTENT_TYPE_PLAIN_0_0_4
-            ),
+            "/metrics": lambda: Response(generate_latest(gateway.metrics.registry), media_type=_METRICS_TYPE),
             _DESCRIPTION_PATH: lambda: JSONResponse(describe(operations, needs_password=needs_password)),
         },
         identify=partial(authenticate, users=gateway.users),

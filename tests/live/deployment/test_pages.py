@@ -22,6 +22,7 @@ KEYSPACES = {
     "default": {"mode": "ap"},
     "bank": {"mode": "cp"},
     "shop": {"mode": "cp", "placement": "tags"},
+    "jobs": {"mode": "cp", "placement": "one"},
     "carts": {"typed": True},
 }
 

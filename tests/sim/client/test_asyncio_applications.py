@@ -185,3 +185,13 @@ def test_loops_that_cannot_be_simulated_are_named(kvbus_cluster, kvbus_cluster_f
         pool.submit(asyncio.run, ping(kvbus_cluster)).result()
     with pytest.raises(ConfigError, match="only one simulated cluster"):
         asyncio.run(ping(kvbus_cluster, kvbus_cluster_factory(mode="sim")))
+
+
+@pytest.mark.asyncio
+@pytest.mark.kvbus(mode="sim", nodes=1)
+async def test_calls_behind_a_modify_are_unreachable_while_no_node_runs(kvbus_cluster):
+    kvbus_cluster.kill("n1")
+    async with kvbus_cluster.async_client(deadline_ms=1000) as client:
+        calls = [client.modify("cart", lambda values: b"1"), client.put("cart", "2"), client.get("cart")]
+        errors = await asyncio.gather(*calls, return_exceptions=True)
+    assert [error.code for error in errors] == ["unreachable"] * 3

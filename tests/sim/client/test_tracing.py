@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
+from opentelemetry import context
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -80,9 +81,40 @@ async def test_spans_report_outcomes_and_retries(kvbus_cluster, traces):
         with pytest.raises(NoQuorum):
             await client.put("secret", "secret")
     assert traces.column("kvbus.outcome") == ["failed", "failed", "cancelled", "unknown", "failed"]
-    assert traces.column("error.type") == ["conflict", "unknown_keyspace", None, "timeout", "no_quorum"]
+    assert traces.column("error.type") == [None, "unknown_keyspace", None, "timeout", "no_quorum"]
     assert traces.column("kvbus.retries") == [0, 0, 0, 0, 1]
-    assert traces.spans()[0].status.status_code is StatusCode.ERROR
+    assert traces.column("db.response.status_code")[0] == "conflict"
+    assert [span.status.status_code for span in traces.spans()[:2]] == [StatusCode.UNSET, StatusCode.ERROR]
+
+
+@pytest.mark.kvbus(mode="sim", keyspaces={"counters": {"typed": True}})
+def test_span_shows_a_degraded_reply(kvbus_cluster, traces):
+    client = kvbus_cluster.client("n1")
+    client.put("secret", "v")
+    kvbus_cluster.partition("n1 | n2,n3")
+    kvbus_cluster.sleep(6)
+    client.put("secret", "v")
+    client.incr("secret", keyspace="counters")
+    client.modify("secret", lambda values: "w")
+    assert traces.column("kvbus.degraded") == [None, True, True, True]
+
+
+def test_suppressed_calls_have_no_span(kvbus_cluster, traces):
+    token = context.attach(context.set_value(context._SUPPRESS_INSTRUMENTATION_KEY, True))
+    kvbus_cluster.client().modify("secret", lambda values: "w")
+    context.detach(token)
+    assert traces.spans() == []
+
+
+@pytest.mark.asyncio
+async def test_renewals_do_not_join_the_trace_that_acquired_the_lock(kvbus_cluster, traces):
+    async with kvbus_cluster.async_client(keyspace="shop") as client:
+        lock = client.lock("secret", ttl_ms=3000)
+        with traces.span("start-up"):
+            await lock.acquire()
+        await asyncio.sleep(2.5)
+        await lock.release()
+    assert traces.parents() == ["start-up", None, None, None]
 
 
 @pytest.mark.asyncio

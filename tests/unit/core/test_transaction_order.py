@@ -1,6 +1,7 @@
 """A transaction waits as a unit for earlier operations on all its keys, in the node and in the clients."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -70,7 +71,11 @@ def test_a_client_releases_the_keys_of_a_transaction_that_waited_too_long():
 def test_a_transaction_behind_a_modify_holds_later_calls_on_its_other_keys(ending):
     async def run():
         sent, loop = [], asyncio.get_running_loop()
-        order, turn, later_turn = CallOrder(sent.append, loop.time), loop.create_future(), loop.create_future()
+        order, turn, later_turn = (
+            CallOrder(SimpleNamespace(submit=sent.append, links=SimpleNamespace(any_up=True)), loop.time),
+            loop.create_future(),
+            loop.create_future(),
+        )
         held, behind = txn("b", "a", deadline_ms=1 if ending == "timeout" else 5000), get("b")
         assert order.join(("default", b"a"), turn)
         order.submit(held)

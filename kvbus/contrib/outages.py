@@ -1,0 +1,84 @@
+"""The two ways in which a backend handles an outage: it waits for a failover, or it stops asking the cluster."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from threading import Thread
+from time import monotonic, sleep
+from typing import TypeVar
+
+from kvbus.client import Client, Unreachable
+from kvbus.errors import ClientError, Internal, NoQuorum, Overloaded, ReadOnly, RequestTimeout, ShuttingDown, StaleEpoch
+
+OUTAGES = (Unreachable, RequestTimeout, NoQuorum, Overloaded, ReadOnly, ShuttingDown, StaleEpoch, Internal)
+"""The errors that may end without any change to the request."""
+FAILOVER_SECONDS = 60.0
+_PAUSE_SECONDS = 0.1
+
+Result = TypeVar("Result")
+
+logger = logging.getLogger("kvbus.contrib")
+
+
+def through_failover(call: Callable[[], Result]) -> Result:
+    """Repeat an idempotent call for up to a minute while the cluster is unavailable.
+
+    Args:
+        call: The call. A write must have an idempotency key, or be harmless if it is applied twice or late.
+    """
+    deadline, unknown = monotonic() + FAILOVER_SECONDS, None
+    while True:
+        try:
+            return call()
+        except OUTAGES as error:
+            unknown = unknown if error.definite else error
+            if monotonic() >= deadline:
+                # The caller must learn that an earlier attempt may have been applied.
+                raise unknown or error from None
+        sleep(_PAUSE_SECONDS)
+
+
+class CircuitBreaker:
+    """Skips all calls after one has found no responding node, until a background thread gets a response again.
+
+    Args:
+        client: The client whose calls are guarded.
+    """
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        # A forked child does not have this thread, so it finds out for itself whether the cluster responds.
+        self._prober: Thread | None = None
+
+    def call(self, call: Callable[[], Result], fallback: Result) -> Result:
+        """Return the result of a call, or ``fallback`` during an outage.
+
+        Args:
+            call: The call.
+            fallback: The result if the call is skipped, or if it fails because of an outage.
+        """
+        if self._is_open():
+            return fallback
+        try:
+            return call()
+        except OUTAGES as error:
+            logger.warning("the cache is unavailable, so reads miss and writes are dropped: %s", error)
+            if isinstance(error, Unreachable | RequestTimeout) and not self._is_open():
+                self._prober = prober = Thread(target=self._probe, name="kvbus-cache-probe", daemon=True)
+                prober.start()
+            return fallback
+
+    def _is_open(self) -> bool:
+        return self._prober is not None and self._prober.is_alive()
+
+    def _probe(self) -> None:
+        # A closed client raises RuntimeError. The next call reports that, and any error from the cluster.
+        with suppress(RuntimeError, ClientError):
+            while True:
+                with suppress(Unreachable, RequestTimeout):
+                    self._client.exists("cache probe")
+                    break
+                sleep(_PAUSE_SECONDS)
+        logger.info("the cache responds again")

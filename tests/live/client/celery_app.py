@@ -1,0 +1,34 @@
+"""A Celery application whose broker is a directory. The environment names that directory and the result backend."""
+
+import os
+from time import sleep
+
+from celery import Celery
+
+
+def application(folder, url):
+    app = Celery("shop", broker="filesystem://", backend=url, set_as_current=False)
+    folders = dict.fromkeys(("data_folder_in", "data_folder_out", "control_folder"), str(folder))
+    app.conf.update(broker_transport_options={**folders, "polling_interval": 0.05}, task_track_started=True)
+
+    @app.task(name="square", shared=False)
+    def square(number):
+        sleep(0.05)
+        return number * number
+
+    @app.task(name="total", shared=False)
+    def total(numbers):
+        return sum(numbers)
+
+    @app.task(name="large", shared=False)
+    def large(fails):
+        if fails:
+            raise ValueError("x" * 20_000)
+        return "x" * 20_000
+
+    return app
+
+
+if __name__ == "__main__":
+    arguments = ["worker", "--concurrency", "2", "--prefetch-multiplier", "0", "--without-heartbeat"]
+    application(os.environ["BROKER_FOLDER"], os.environ["RESULT_URL"]).worker_main(arguments)
