@@ -9,6 +9,7 @@ centre with its own replication factor N is placed separately, in four steps:
 2. Each lane receives as many partitions as the nodes' quotas allow, and a proportional number of Raft groups.
 3. The remaining partitions go to the spare nodes and to the lane members that are below their quotas.
 4. Partitions swap their replica sets until the Raft groups are spread evenly.
+5. The lanes take over a few partitions from the replica sets that overlap.
 
 Rules 1, 2 and 5 of :mod:`kvbus.core.placement.table` hold. Unlike there, a join or a leave may also move replicas
 between the other nodes. Epoch 1 is computed and not stored, so the result without a previous table must never change.
@@ -21,12 +22,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from fractions import Fraction
+from functools import partial
 from math import ceil, floor
 
 from kvbus.core.placement.assignment import Assignment, allow_all
 from kvbus.core.placement.preference import balance_first_replicas
 from kvbus.core.placement.table import Group, PlacedNode, Table, placement_groups
 
+_LANE_SURPLUS, _RELIEF = Fraction(1, 20), Fraction(1, 8)
+"""The most by which a lane exceeds its quota, and the most that the overlapping replica sets give up for it."""
 _Nodes = tuple[int, ...]
 
 
@@ -90,6 +94,7 @@ class _LanePlacement:
         self._fill_rest(self._fill_lanes(self._lane_sizes()))
         if not self._is_first:
             self._balance_heads()
+            self._relieve_overlapping_sets()
         return self._state
 
     def _empty(self, partitions: int) -> Assignment:
@@ -288,14 +293,37 @@ class _LanePlacement:
                 return
             _, head, other = min(helpful)
             old, new = list(state.holders[head]), list(state.holders[other])
-            for partition, sources, targets in ((head, old, new), (other, new, old)):
-                for node in sources:
-                    state.drop(partition, node)
-                for node in targets:
-                    state.add(partition, node)
+            self._reassign(head, new)
+            self._reassign(other, old)
             for source, target in zip(old, new, strict=True):
                 room[source] += 1
                 room[target] -= 1
+
+    def _relieve_overlapping_sets(self) -> None:
+        """Move a few partitions from the replica sets that share nodes to the lanes that share none.
+
+        A node in several sets splits every batch, so it would otherwise limit the whole cluster.
+        """
+        state = self._state
+        separate = [lane for lane in self._lanes if all(state.held[node] == state.held[lane[0]] for node in lane)]
+        nodes = {node for lane in separate for node in lane}
+        overlapping = [partition for partition in self._order if nodes.isdisjoint(state.holders[partition])]
+        receivers = [lane for lane in separate for _ in range(floor(state.load(lane[0]) * _LANE_SURPLUS))]
+        movable = [partition for partition in overlapping if partition % self._stride]
+
+        def priority(lane: _Nodes, partition: int) -> tuple[Fraction, int]:
+            load = sum((state.load(node) / self._shares[node] for node in state.holders[partition]), Fraction())
+            return load, sum(node in lane for node in self._before[partition])
+
+        for lane in receivers[: min(floor(len(overlapping) * _RELIEF), len(movable))]:
+            movable.remove(partition := max(movable, key=partial(priority, lane)))
+            self._reassign(partition, lane)
+
+    def _reassign(self, partition: int, nodes: Sequence[int]) -> None:
+        for node in list(self._state.holders[partition]):
+            self._state.drop(partition, node)
+        for node in nodes:
+            self._state.add(partition, node)
 
 
 def _rounded(shares: Sequence[Fraction], total: int, previous: Sequence[int] = ()) -> list[int]:

@@ -38,7 +38,7 @@ def check_like_a_new_cluster(before, after, new):
     assert len(set(map(frozenset, after.goal))) <= len(set(map(frozenset, new.goal)))
     for rows in (slice(None), slice(None, None, 4)):
         fullest, expected = (max(Counter(n for row in each.goal[rows] for n in row).values()) for each in (after, new))
-        assert fullest <= expected
+        assert fullest <= 1.05 * expected
     assert all(len({after.entries[node].member.rack for node in row}) == 3 for row in after.goal)
     assert len(changes.pending_moves(after)) <= 1.6 * 3 * len(before.owners) / 4
     after.check_invariants()
@@ -51,6 +51,17 @@ def test_a_fourth_machine_gives_as_few_sets_and_as_even_a_load_as_a_new_cluster(
         after = changes.add_member(after, member, "voter")
         assert changes.has_uneven_racks(after) == (member.name != f"d-{per_machine}")
     check_like_a_new_cluster(before, after, created("abcd", per_machine).state)
+
+
+def test_nodes_in_several_replica_sets_hold_fewer_partitions():
+    document = Topology.first(members=nodes("abc", 8), partitions=256, replicas=3, raft_groups=64, copysets=True).state
+    for member in nodes("d", 8):
+        document = changes.add_member(document, member, "voter")
+    partitions, sets = (
+        Counter(node for row in rows for node in row) for rows in (document.goal, set(map(frozenset, document.goal)))
+    )
+    assert all(count <= (22 if sets[node] > 1 else 25) for node, count in partitions.items())
+    assert sets.total() == 3 * 14
 
 
 @pytest.mark.parametrize("remove", [changes.decommission, changes.force_remove_members])
