@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from functools import partial
+from itertools import cycle
 from queue import SimpleQueue
 from random import Random
 from types import FrameType
@@ -15,21 +15,24 @@ from benchmarks.scale.cluster import AP, CP, Call, Machines
 from kvbus.client.replies import Outcome
 from kvbus.sim.client import ClientShell
 
-_CLIENTS = 64
 _VALUE = b"v" * VALUE_BYTES
 _Result = TypeVar("_Result")
 
 
 class Load(NamedTuple):
-    """Closed loops of puts with ``batch`` new keys in each call. ``calls`` are in flight for every three nodes."""
+    """Closed loops of puts with ``batch`` new keys in each call. ``calls`` are in flight for every three nodes.
+
+    The ``clients`` take turns. Each keeps its coordinators, so with few clients, chance decides the busiest node.
+    """
 
     name: str
     keyspace: str
     batch: int
     calls: int
+    clients: int
 
 
-LOADS = (Load("AP put", AP, 1, 96), Load("AP put_many(128)", AP, 128, 8), Load("CP put", CP, 1, 96))
+LOADS = (Load("AP put", AP, 1, 96, 128), Load("AP put_many(128)", AP, 128, 8, 512), Load("CP put", CP, 1, 96, 32))
 
 
 class Capacity(NamedTuple):
@@ -58,14 +61,15 @@ def _count_lines(function: Callable[[], _Result]) -> tuple[_Result, int]:
 
 
 class _Loops:
-    def __init__(self, cluster: Machines, load: Load) -> None:
+    def __init__(self, cluster: Machines, load: Load, shells: list[ClientShell]) -> None:
         self._timeline, self._load, self._rng = cluster.world.timeline, load, Random(1)
+        self._shells = cycle(shells)
         self.completed, self.is_running = 0, True
         self.failures: list[Exception] = []
 
-    def call(self, shell: ClientShell) -> None:
+    def call(self) -> None:
         """Put one batch, and then the next one."""
-        remaining = self._load.batch
+        remaining, shell = self._load.batch, next(self._shells)
 
         def settle(outcome: Outcome) -> None:
             nonlocal remaining
@@ -74,7 +78,7 @@ class _Loops:
             if isinstance(outcome, Exception):
                 self.failures.append(outcome)
             if not remaining and self.is_running:
-                self._timeline.at(self._timeline.now, partial(self.call, shell))
+                self._timeline.at(self._timeline.now, self.call)
 
         for _ in range(remaining):
             shell.submit(Call(self._load.keyspace, b"key%010d" % self._rng.getrandbits(32), _VALUE, settle))
@@ -88,7 +92,7 @@ def measure_capacity(cluster: Machines, load: Load, seconds: float) -> Capacity:
     world, rng = cluster.world, Random(1)
     timeline, members = world.timeline, world.members()
     shells = [
-        world.open_shell(rng.choice(members), routing="topology", packing=load.batch > 1) for _ in range(_CLIENTS)
+        world.open_shell(rng.choice(members), routing="topology", packing=load.batch > 1) for _ in range(load.clients)
     ]
     # A client connects, fetches the topology and learns the Raft leaders during its first calls.
     for _ in range(2):
@@ -96,11 +100,11 @@ def measure_capacity(cluster: Machines, load: Load, seconds: float) -> Capacity:
             for _ in range(3 * world.topology.raft_groups if load.keyspace == CP else 1):
                 shell.submit(Call(load.keyspace, b"warm%d" % rng.getrandbits(32), b"", lambda outcome: None))
         timeline.run(0.5)
-    loops, processes = _Loops(cluster, load), cluster.processes
+    loops, processes = _Loops(cluster, load, shells), cluster.processes
     for process in processes:
         process.line_counter = _count_lines
-    for number in range(load.calls * len(members) // 3):
-        timeline.at(timeline.now + rng.random() * 0.008, partial(loops.call, shells[number % _CLIENTS]))
+    for _ in range(load.calls * len(members) // 3):
+        timeline.at(timeline.now + rng.random() * 0.008, loops.call)
     timeline.run(seconds)
     loops.completed, before = 0, [each.busy_seconds for each in processes]
     timeline.run(seconds)
@@ -109,6 +113,8 @@ def measure_capacity(cluster: Machines, load: Load, seconds: float) -> Capacity:
     for process in processes:
         process.line_counter = None
     timeline.run(0.2)
+    for shell in shells:
+        shell.close()
     if loops.failures:
         raise BenchmarkError(f"{load.name}: {len(loops.failures)} puts have failed: {loops.failures[0]}")
     return capacity
