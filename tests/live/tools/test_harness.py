@@ -102,6 +102,36 @@ def test_nodes_join_and_leave(pytester: pytest.Pytester, mode: str) -> None:
     run(pytester, MEMBERS, "--kvbus-mode", mode).assert_outcomes(passed=1)
 
 
+RANDOM_FAULTS = """
+from contextlib import suppress
+
+import pytest
+from kvbus import ClientError, ConfigError
+
+pytestmark = pytest.mark.kvbus(keyspaces={"bank": "cp"})
+
+
+def test_the_cluster_recovers_from_each_kind(kvbus_cluster):
+    client = kvbus_cluster.client("n1", deadline_ms=20_000)
+    for number, kind in enumerate(["partition", "hang", "kill", "delay"], 1):
+        with kvbus_cluster.random_faults(kind):
+            assert all(map(kvbus_cluster.is_up, kvbus_cluster.names)) == (kind != "kill")
+            kvbus_cluster.sleep(2)
+            with suppress(ClientError):
+                client.put("k", "v", deadline_ms=500)
+        assert not client.put("k", "v", w=3).degraded
+        assert client.incr("counter", keyspace="bank") == number
+    with pytest.raises(ConfigError, match="cannot lose a reply"):
+        kvbus_cluster.lose_next_reply()
+    with pytest.warns(RuntimeWarning, match="omits 'lost_reply'"), kvbus_cluster.random_faults():
+        pass
+"""
+
+
+def test_real_cluster_has_random_faults_except_for_lost_replies(pytester: pytest.Pytester) -> None:
+    run(pytester, RANDOM_FAULTS, "--kvbus-mode", "real").assert_outcomes(passed=1)
+
+
 def test_seed_determines_a_simulated_test(pytester: pytest.Pytester) -> None:
     text = """
         from pathlib import Path
