@@ -36,7 +36,7 @@ except ImportError as error:
 _BATCHES = ("get_many", "put_many", "delete_many", "pipeline")
 _RETRY_CONFLICTS = ("modify", "transact")
 _CONDITIONAL = ("cas", "txn")
-"""A conflict is an ordinary result of these calls, so it does not mark their span as an error."""
+"""A conflict is an ordinary result of these calls, so it does not give their span the status ``ERROR``."""
 _SUPPRESSION_KEYS = (vars(context)["_SUPPRESS_INSTRUMENTATION_KEY"], "suppress_instrumentation")
 """The context's entries that ``opentelemetry.instrumentation.utils.suppress_instrumentation`` sets."""
 _UNTRACED = ("close", "lock", "pipeline", "scan", "watch")
@@ -191,9 +191,10 @@ class _Call:
         if isinstance(error, ClientError):
             span.set_attribute("db.response.status_code", error.code)
             outcome = "failed" if error.definite else "unknown"
-        if isinstance(error, Exception) and not (isinstance(error, Conflict) and self._name in _CONDITIONAL):
+        if isinstance(error, Exception):
             span.set_attribute("error.type", error.code if isinstance(error, ClientError) else type(error).__qualname__)
-            span.set_status(StatusCode.ERROR)
+            if not (isinstance(error, Conflict) and self._name in _CONDITIONAL):
+                span.set_status(StatusCode.ERROR)
         if self.address:
             server = urlsplit(self.address)
             span.set_attributes({"kvbus.node": self.node, "server.address": server.hostname or server.path})

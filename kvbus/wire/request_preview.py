@@ -55,9 +55,9 @@ def preview(body: bytes, keyspaces: Container[str]) -> Preview:
         return _preview_of(decode_map(body), keyspaces)
     except TooLarge:
         # Only a write to a typed keyspace may have this many items, and decoding it twice would take too long.
-        name, _, keys = summarize(body)
+        named, _, keys = summarize(body)
         deadline_ms = int.from_bytes(body[-2:]) if body[-15:-2] == _DEADLINE_AT_END else DEFAULT_DEADLINE_MS
-        return name if name and name in keyspaces else "", True, keys or 1, deadline_ms, None
+        return named if named and named in keyspaces else "", True, keys or 1, deadline_ms, None
     except (CborError, ClientError):
         return "", False, 1, MAX_DEADLINE_MS, None
 

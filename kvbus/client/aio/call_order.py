@@ -52,7 +52,7 @@ class CallOrder:
         self._clock = clock
         self._links = machine.links
         self._to_machine: Callable[[Operation], bool] = machine.submit
-        self.submit = self._to_machine
+        self.submit: Callable[[Operation], bool] = self._to_machine
         # The first item of each queue is the future of the current turn, or a transaction waiting for another key.
         self._queues: dict[KeyId, deque[asyncio.Future[None] | Operation]] = {}
         self._held: dict[Operation, _Wait] = {}

@@ -81,7 +81,7 @@ async def test_spans_report_outcomes_and_retries(kvbus_cluster, traces):
         with pytest.raises(NoQuorum):
             await client.put("secret", "secret")
     assert traces.column("kvbus.outcome") == ["failed", "failed", "cancelled", "unknown", "failed"]
-    assert traces.column("error.type") == [None, "unknown_keyspace", None, "timeout", "no_quorum"]
+    assert traces.column("error.type") == ["conflict", "unknown_keyspace", None, "timeout", "no_quorum"]
     assert traces.column("kvbus.retries") == [0, 0, 0, 0, 1]
     assert traces.column("db.response.status_code")[0] == "conflict"
     assert [span.status.status_code for span in traces.spans()[:2]] == [StatusCode.UNSET, StatusCode.ERROR]
