@@ -13,7 +13,8 @@ from dataclasses import dataclass
 from math import inf
 
 from kvbus.cluster.clock import ClusterClock
-from kvbus.core.links import Links
+from kvbus.core.links import Impairment, Links
+from kvbus.core.quorum import mask_of
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
@@ -46,7 +47,7 @@ class _Peer:
 
 
 class HangDetector:
-    """Maintains ``Links.hung`` and ``Links.slow``. The probes are the queries of ``clock``.
+    """Maintains ``Links.hung`` and the impairment ``SLOW``. The probes are the queries of ``clock``.
 
     Attributes:
         check_at: The time of the next check. Healthy links need no timer, because an idle node steps for gossip.
@@ -88,13 +89,10 @@ class HangDetector:
         links, timed_out = self._links, list[NodeIndex]()
         previous, self._checked_at, self.check_at = self._checked_at, now, now + _CHECK_SECONDS
         due_before, responding = now - len(self._peers) / _PROBES_PER_SECOND, links.readable(now)
-        links.slow = 0
         for peer, state in self._peers.items():
             state.late_probes = state.late_probes + 1 if peer in self._unanswered else 0
             if state.late_probes >= _LATE_PROBES:
                 state.slow_until = now + _SLOW_SECONDS
-            if now < state.slow_until:
-                links.slow |= links.reachable() & 1 << peer
             is_in_use = state.probed_at < min(due_before, links.requested_at(peer))
             is_due = state.late_probes or is_in_use or links.heard_at(peer) <= due_before or not responding >> peer & 1
             if links.heard_at(peer) > previous:
@@ -111,4 +109,6 @@ class HangDetector:
                 state.waited_seconds, state.probed_at = 0.0, now
             if now >= state.paused_at + _PAUSE_MEMORY_SECONDS:
                 state.pause_seconds = 0.0
+        slow = mask_of([peer for peer, state in self._peers.items() if now < state.slow_until])
+        links.mark(Impairment.SLOW, slow & links.reachable())
         return timed_out

@@ -19,11 +19,16 @@ the response, because most reads do not need the disk.
 
 A link is *congested* while data moves over it but is queued on the way. The peer does not become silent then, and
 timeouts are extended by ``Links.delays``.
+
+Other components report a peer's further impairments with :meth:`Links.mark`. Every choice of a peer uses the ranking
+that follows from them, through :meth:`Links.ranked`, :meth:`Links.best` or :meth:`Links.candidates`.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
+from enum import Enum, IntEnum
 from functools import lru_cache
 from math import inf
 
@@ -36,6 +41,21 @@ _MARK_BYTES = 1 << 20
 _MIN_LAG_SECONDS, _MAX_LAG_SECONDS = 0.15, 0.55
 _CONGESTION_SECONDS = 1.0
 """How long a link counts as congested after the last report."""
+
+
+class Impairment(IntEnum):
+    """The reasons to prefer another member to a reachable one. Each outweighs all smaller ones together."""
+
+    SLOW = 2
+    FULL = 4
+    SILENT = 16
+
+
+class Need(Enum):
+    """The purposes for which a member is chosen. The value holds the impairments that do not matter."""
+
+    REQUEST = Impairment.FULL
+    LEADERSHIP = 0
 
 
 class PeerLink:
@@ -122,8 +142,9 @@ class Links:
         self._up: NodeMask = 1 << me
         # The peers that are connected but hung. They are not in ``_up``.
         self.hung: NodeMask = 0
-        # The peers that are up but keep answering probes late.
-        self.slow: NodeMask = 0
+        # The peers that have each impairment, and those that have any. Silence is derived from the links instead.
+        self.marked: dict[Impairment, NodeMask] = dict.fromkeys(Impairment, 0)
+        self._impaired: NodeMask = 0
         self._backpressured: NodeMask = 0
         # For each congested link, the seconds that queueing may add to a round trip. Other objects share this dict.
         self.delays: dict[NodeIndex, float] = {}
@@ -147,7 +168,7 @@ class Links:
     def set(self, peer: NodeIndex, is_up: bool, *, is_hung: bool = False) -> None:
         """Record that the link to ``peer`` has come up or gone down. With ``is_hung``, its connection remains open."""
         self.hung = self.hung | 1 << peer if is_hung else self.hung & ~(1 << peer)
-        self.slow &= ~(1 << peer)
+        self.mark(Impairment.SLOW, self.marked[Impairment.SLOW] & ~(1 << peer))
         link = self._links[peer]
         if link.is_up and not is_up:
             self.lost_total += 1
@@ -357,26 +378,46 @@ class Links:
         """
         return self._links[peer].hedge_after
 
-    def candidates(self, replicas: ReplicaSet, turn: int, now: float) -> list[NodeIndex]:
-        """Return the reachable replicas with the most preferred one last.
+    def mark(self, impairment: Impairment, peers: NodeMask) -> None:
+        """Record that exactly ``peers`` have ``impairment``."""
+        self.marked[impairment], self._impaired = peers, 0
+        for mask in self.marked.values():
+            self._impaired |= mask
 
-        This node is preferred, followed by local replicas, remote replicas and silent or slow replicas. ``turn``
-        rotates the order among replicas of equal rank.
+    def rank(self, node: NodeIndex, now: float, need: Need = Need.REQUEST) -> int:
+        """Return the sum of a node's impairments that matter for ``need``. A lower rank is better, and 0 is healthy."""
+        rank = 0 if self.responsive(now) >> node & 1 else Impairment.SILENT
+        if self._impaired >> node & 1:
+            rank += sum(impairment for impairment, peers in self.marked.items() if peers >> node & 1)
+        return rank & ~need.value
+
+    def ranked(self, nodes: Iterable[NodeIndex], now: float, need: Need = Need.REQUEST) -> list[NodeIndex]:
+        """Return the reachable ones of ``nodes``, with the best first. Nodes of equal rank keep their order."""
+        reachable = [node for node in nodes if self._up >> node & 1]
+        if self._impaired or self.responsive(now) != self._up:
+            reachable.sort(key=lambda node: self.rank(node, now, need))
+        return reachable
+
+    def best(self, nodes: Iterable[NodeIndex], now: float, need: Need = Need.REQUEST) -> list[NodeIndex]:
+        """Return the reachable ones of ``nodes`` that share the best rank."""
+        ranked = self.ranked(nodes, now, need)
+        while len(ranked) > 1 and self.rank(ranked[-1], now, need) > self.rank(ranked[0], now, need):
+            ranked.pop()
+        return ranked
+
+    def candidates(self, replicas: ReplicaSet, turn: int, now: float) -> list[NodeIndex]:
+        """Return the reachable replicas for a request, with the most preferred one last.
+
+        This node is preferred. Among peers of equal rank, the local ones come next, and ``turn`` rotates their order.
         """
-        reachable, responsive = self._up, self.responsive(now) & ~self.slow
         local_mask = replicas.dc_masks.get(self.dc, 0)
-        if replicas.mask == local_mask & responsive:
+        if replicas.mask == local_mask & self.responsive(now) & ~self._impaired:
             rotations = _rotations(replicas.nodes, self.me)
             return [*rotations[turn % len(rotations)]]
-        peers = [node for node in replicas.nodes if node != self.me and reachable >> node & 1]
-        if len(peers) > 1:
-            start = turn % len(peers)
-            peers = peers[start:] + peers[:start]
-            if reachable != responsive or replicas.mask != local_mask:
-                peers.sort(key=lambda node: (responsive >> node & 1, local_mask >> node & 1))
-        if replicas.mask >> self.me & 1:
-            peers.append(self.me)
-        return peers
+        rotations = _rotations(tuple([node for node in replicas.nodes if self._up >> node & 1]), self.me)
+        near = local_mask | 1 << self.me
+        by_distance = sorted(rotations[turn % len(rotations)], key=lambda node: near >> node & 1)
+        return self.ranked(reversed(by_distance), now)[::-1]
 
     def states(self, now: float) -> dict[NodeIndex, str]:
         """Return the state of each node as this node observes it: ``up``, ``silent`` (or hung) or ``down``."""

@@ -5,7 +5,7 @@ Source: PROTOCOL.md, "Avoiding faulty nodes".
 
 from __future__ import annotations
 
-from kvbus.core.links import Links
+from kvbus.core.links import Impairment, Links
 from kvbus.core.request import Call, ClientOrigin, NodeRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
@@ -47,7 +47,8 @@ class LinkReports:
     def _report_changes(self, out: Effects) -> None:
         members = self._topology.member_mask
         removals = len(self._topology.members) - members.bit_count()
-        state = members & ~self._links.reachable(), members & self._links.hung, members & self._links.slow, removals
+        links = self._links
+        state = members & ~links.reachable(), members & links.hung, members & links.marked[Impairment.SLOW], removals
         if state != self._state:
             self._state = state
             self._changes += 1

@@ -233,7 +233,7 @@ class Node:
     def _step_control(self, tick: Tick, has_cluster_input: bool, out: Effects) -> Tick:
         """Step the cluster protocols, the admin requests and the admission control. Return the tick for the modes."""
         now, links, clock, membership = tick.now, self.links, self.clock, self._membership
-        slow_peers = links.slow
+        marked = links.marked.copy()
         if self._hang_detector is not None:
             tick = self._hang_detector.step(tick, out)
         if has_cluster_input or tick.links or tick.jobs or tick.offered_document:
@@ -252,7 +252,7 @@ class Node:
         if self.stopping:
             tick = tick.replace(is_stopping=True)
         self._wait_queue.expire(now, out)
-        links_changed = tick.links or links.slow != slow_peers
+        links_changed = tick.links or links.marked != marked
         if tick.node_requests or tick.disconnected or tick.is_stopping or links_changed or tick.topology_changed:
             tick = self._admin_requests.handle(tick, out)
         if is_switching := self._switch_gate.is_active:

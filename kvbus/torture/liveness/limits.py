@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from math import inf
 
 from kvbus.consensus.group import Role
+from kvbus.core.links import Impairment
 from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.sim.world import World
 from kvbus.torture.checks.raft_invariants import raft_groups_of
@@ -97,7 +98,7 @@ class KnownLimits:
         return self._how in _SLOW and bool(self._led_at)
 
     def _is_marked_slow(self) -> bool:
-        return bool(self._world.processes[self._victim].node.links.slow)
+        return bool(self._world.processes[self._victim].node.links.marked[Impairment.SLOW])
 
     def _excuses_in(self, partition: int, attempt: Attempt) -> bool:
         topology, is_cp = self._world.topology, self._is_cp(attempt.keyspace)

@@ -83,7 +83,7 @@ class Replicas:
         self._context = context
         self.groups: dict[int, Group] = {}
         self.full_disks = FullDisks(context)
-        self.leader_transfer = LeaderTransfer(context, self.groups, self.full_disks)
+        self.leader_transfer = LeaderTransfer(context, self.groups)
 
         self.receipt_keys = ReceiptKeys(
             context.topology.partitions,
@@ -120,7 +120,7 @@ class Replicas:
         # The earliest times for the next step of the scans for corrupt records and for expired records.
         self._scans_at = self._expiry_at = 0.0
         self.wall_ms = 0
-        self.corrupt_replicas = CorruptReplicas(context, self.groups, self.store.key_prefixes)
+        self.corrupt_replicas = CorruptReplicas(context, self.groups, self.store.key_prefixes, self.leader_transfer)
         self._expiry_collector = ExpiryCollector(
             self.store.time_index, self.groups, self.store.user_prefixes, self.corrupt_replicas.suspect
         )
@@ -344,10 +344,8 @@ class Replicas:
         topology = self._topology
         if epoch != topology.epoch and not topology.state.least <= epoch < topology.epoch:
             return
-        if flags & frames.DISK_FULL:
-            self.full_disks.peers |= 1 << peer
-        elif self.full_disks.peers:
-            self.full_disks.peers &= ~(1 << peer)
+        if flags & frames.DISK_FULL or self.full_disks.peers:
+            self.full_disks.record_flag(peer, is_full=bool(flags & frames.DISK_FULL))
         if kind != frames.RAFT:
             self._handle_heartbeats(peer, head, payload, now)
             return

@@ -41,7 +41,7 @@ class FallbackSelector:
             return located
         else:
             count = max(1, requirement.needed - responsive_owners.bit_count())
-        chosen = [node for node in self._candidates(owners) if responsive >> node & 1][:count]
+        chosen = [node for node in self._links.ranked(self._candidates(owners), now) if responsive >> node & 1][:count]
         if not chosen:
             return located
         fallbacks = mask_of(chosen)

@@ -16,6 +16,7 @@ from math import ceil
 from typing import Final
 
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.links import Impairment
 from kvbus.core.locator import Located
 from kvbus.core.quorum import Requirement
 from kvbus.core.request import RequestColumns
@@ -401,7 +402,7 @@ class WriteCoordinator:
         if not (self._contested_keys.keys or self._replica.unreconciled_peers):
             return 0
         is_contested = self._contested_keys.contains_any(batch.versions.located.engine_keys)
-        peers = batch.awaited & ~(self._my_bit | self._links.slow)
+        peers = batch.awaited & ~(self._my_bit | self._links.marked[Impairment.SLOW])
         possibly_newer = peers if is_contested else peers & self._replica.unreconciled_peers
         return possibly_newer if possibly_newer and None in batch.columns.contexts else 0
 

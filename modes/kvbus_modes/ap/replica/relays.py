@@ -51,9 +51,8 @@ class Relays:
             return 0
         relays = 0
         for dc_mask in replicas.dc_masks.values():
-            candidates = [
-                node for node in replicas.nodes if (dc_mask & ~local_mask & responsive & self.capable) >> node & 1
-            ]
+            eligible = dc_mask & ~local_mask & responsive & self.capable
+            candidates = links.best([node for node in replicas.nodes if eligible >> node & 1], now) if eligible else ()
             # A coordinator always uses the same relay, so that its writes to a key stay in order.
             relay = candidates[links.me % len(candidates)] if candidates else None
             if relay is not None and (behind := dc_mask & batch.awaited & ~direct & ~(1 << relay)):

@@ -32,6 +32,7 @@ from kvbus.store.engine_ranges import read_slice
 from kvbus.store.range_removal import prepare_range_drop
 from kvbus.wire.peer_frames import Head, pack_head
 from kvbus_modes.cp import frames
+from kvbus_modes.cp.raft.leader_transfer import LeaderTransfer
 
 _SCAN_BATCH_RECORDS = 512
 """The number of records scanned in one step, which takes about two milliseconds."""
@@ -65,10 +66,14 @@ class CorruptReplicas:
     """
 
     def __init__(
-        self, context: ModeContext, groups: Mapping[int, Group], prefixes: Callable[[int], Sequence[bytes]]
+        self,
+        context: ModeContext,
+        groups: Mapping[int, Group],
+        prefixes: Callable[[int], Sequence[bytes]],
+        leader_transfer: LeaderTransfer,
     ) -> None:
         self._engine, self._topology, self._links = context.engine, context.topology, context.links
-        self._groups, self._prefixes = groups, prefixes
+        self._groups, self._prefixes, self._leader_transfer = groups, prefixes, leader_transfer
         self._health: dict[int, _Health] = {}
         # Maps each group that is being scanned to the keys at which the scan continues, one for each unfinished
         # partition.
@@ -158,16 +163,10 @@ class CorruptReplicas:
         # from one corrupt replica to the next.
         if now < group.leader_state.elected_at + 2 * _RETRY_SECONDS:
             return
+        corrupt = [peer for peer, at in health.reported_at.items() if now < at + _HEALTH_VALID_SECONDS]
+        if self._leader_transfer.transfer(group, now, output, excluded=mask_of(corrupt)):
+            return
         responsive = self._links.responsive(now)
-        for peer in self._topology.raft_owners[group.group_id]:
-            is_suspect = now < health.reported_at.get(peer, -inf) + _HEALTH_VALID_SECONDS
-            if (
-                peer != group.me
-                and responsive >> peer & 1
-                and not is_suspect
-                and group.transfer_leadership(peer, now, output)
-            ):
-                return
         owners = mask_of(self._topology.raft_owners[group.group_id]) & ~(1 << group.me)
         health.is_unrepairable = not owners & ~responsive and group.has_follower_needing_snapshot(owners)
         if health.is_unrepairable and not was_unrepairable:

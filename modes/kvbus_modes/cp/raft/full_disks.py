@@ -12,8 +12,9 @@ from contextlib import suppress
 
 from kvbus.consensus.group import Group
 from kvbus.consensus.messages import AppendEntries
+from kvbus.core.links import Impairment
 from kvbus.core.quorum import mask_of
-from kvbus.core.types import NodeMask
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.engine import Engine
 from kvbus.ports.mode import ModeContext
@@ -66,6 +67,11 @@ class FullDisks:
         self._stuck_since: dict[tuple[int, int, int], float] = {}
         # The highest index in each group for which this node has had no room.
         self._refused_index: dict[int, int] = {}
+
+    def record_flag(self, peer: NodeIndex, *, is_full: bool) -> None:
+        """Record whether a peer's Raft frame has reported a full disk."""
+        self.peers = self.peers & ~(1 << peer) | is_full << peer
+        self._context.links.mark(Impairment.FULL, self.peers)
 
     def trim_for_stuck_followers(self, groups: Mapping[int, Group], now: float) -> None:
         """Trim the logs that a full follower cannot replay, so that it receives a snapshot instead.

@@ -7,12 +7,12 @@ from math import inf
 
 from kvbus.consensus.group import Group, Role
 from kvbus.consensus.messages import Output
+from kvbus.core.links import Impairment, Need
 from kvbus.core.quorum import mask_of
 from kvbus.core.topology.features import RACK_LEADERS
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.ports.mode import ModeContext
 from kvbus_modes.cp.frames import REACHES_ALL, REACHES_SOME
-from kvbus_modes.cp.raft.full_disks import FullDisks
 
 _RETURN_SECONDS = 5.0
 _REPEAT_RETURN_SECONDS = 60.0
@@ -28,11 +28,10 @@ The wait is needed because the preferred leader may have given up the leadership
 class LeaderTransfer:
     """Transfers the leadership of the groups in ``groups`` that this node leads."""
 
-    def __init__(self, context: ModeContext, groups: Mapping[int, Group], full_disks: FullDisks) -> None:
+    def __init__(self, context: ModeContext, groups: Mapping[int, Group]) -> None:
         self._me, self._links = context.me, context.links
         self._topology, self._peer_supports = context.topology, context.peer_supports
         self._groups = groups
-        self._full_disks = full_disks
         self._return_at = 0.0
         # For each group, the term and time of the last leader transfer caused by a problem with this node's disk.
         self._transferred_away: dict[int, tuple[int, float]] = {}
@@ -59,7 +58,7 @@ class LeaderTransfer:
         term, tried_at = self._transferred_away.get(group_id, (0, -inf))
         if group.role is not Role.LEADER or (group.log.term == term and now < tried_at + _RETURN_SECONDS):
             return False
-        if not any(group.transfer_leadership(other, now, output) for other in self._candidates(group_id, now)):
+        if not self.transfer(group, now, output):
             return False
         self._transferred_away[group_id] = group.log.term, now
         return True
@@ -78,7 +77,8 @@ class LeaderTransfer:
         if self.is_witness or now < self._return_at:
             return
         self._return_at = now + _RETURN_SECONDS
-        responsive = self._links.responsive(now) & ~(self._full_disks.peers | self._links.slow)
+        members = self._topology.state.current_members()
+        responsive = mask_of([each for each in members if not self._links.rank(each, now, Need.LEADERSHIP)])
         for group_id, group in self._groups.items():
             preferred = self._preferred_leader(group_id, responsive)
             is_settled = group.leader_state is not None and now >= group.leader_state.elected_at + _MIN_TENURE_SECONDS
@@ -119,17 +119,18 @@ class LeaderTransfer:
 
     def transfer_all(self, now: float, output: Output) -> int:
         """Start transferring all leaderships to other members, and return how many groups this node still leads."""
-        led_count = 0
-        for group_id, group in self._groups.items():
-            if group.role is Role.LEADER:
-                led_count += 1
-                any(group.transfer_leadership(other, now, output) for other in self._candidates(group_id, now))
-        return led_count
+        led = [group for group in self._groups.values() if group.role is Role.LEADER]
+        for group in led:
+            self.transfer(group, now, output)
+        return len(led)
 
-    def _candidates(self, group_id: int, now: float) -> list[NodeIndex]:
-        """Return the other responsive members that can lead a group, in order of preference."""
-        responsive = self._links.responsive(now) & ~(1 << self._me)
-        owners = [owner for owner in self._topology.raft_owners[group_id] if responsive >> owner & 1]
+    def transfer(self, group: Group, now: float, output: Output, excluded: NodeMask = 0) -> bool:
+        """Start a transfer to the best responsive owner that is up to date, and return whether one started."""
+        links, goal = self._links, self._topology.state.goal[group.group_id]
         # Two owners whose replicas are both moving away would pass the leadership back and forth.
-        goal = self._topology.state.goal[group_id]
-        return sorted(owners, key=lambda owner: (self._full_disks.peers >> owner & 1, owner not in goal))
+        owners = sorted(self._topology.raft_owners[group.group_id], key=lambda owner: owner not in goal)
+        return any(
+            group.transfer_leadership(owner, now, output)
+            for owner in links.ranked(owners, now, Need.LEADERSHIP)
+            if owner != self._me and not excluded >> owner & 1 and links.rank(owner, now) < Impairment.SILENT
+        )

@@ -179,7 +179,7 @@ class TransferTarget:
 
     def _choose_source(self, incoming: IncomingReplica, sources: Sequence[NodeIndex], now: float) -> None:
         """Choose the node to fetch from: the previous owner, or another owner if the current source has no data."""
-        reachable = [peer for peer in sources if self._links.reachable() >> peer & 1]
+        reachable = self._links.ranked(sources, now)
         incoming.previous_owner = sources[0] if incoming.is_moving else None
         if incoming.source is None or incoming.source not in reachable:
             incoming.switch_to(next((peer for peer in reachable if incoming.previous_owner in (None, peer)), None))

@@ -274,8 +274,8 @@ class Dispatcher:
         elif peer in (owners := self._topology.raft_owners[group_id]):
             # The peer may never learn the leader, for example if the source of its replica has died. The owners
             # therefore take turns.
-            others = self._links.reachable() & ~(1 << self._me | request.leaderless_peers) | 1 << peer
-            turns = [owner for owner in owners if others >> owner & 1]
+            others = self._best_targets([owner for owner in owners if owner != peer], request, now)
+            turns = [owner for owner in owners if owner == peer or owner in others]
             self._leader_hints[group_id] = turns[turns.index(peer) - 1]
         if response.is_leaderless:
             request.leaderless_peers |= 1 << peer
@@ -503,14 +503,10 @@ class Dispatcher:
 
     def _forward_to_member(self, request: PendingRequest, now: float, out: Effects) -> None:
         owners = self._topology.raft_owners[request.group_request.group]
-        reachable = self._links.reachable() & ~(1 << self._me | request.leaderless_peers)
-        candidates = [owner for owner in owners if reachable >> owner & 1]
+        candidates = self._best_targets(owners, request, now)
         if not candidates and self._me in owners:
             # Only a witness may still reach the leader.
-            voters = self._topology.raft_voters[request.group_request.group]
-            candidates = [voter for voter in voters if (reachable & self._topology.witnesses) >> voter & 1]
-        if slow := self._links.slow:
-            candidates = [owner for owner in candidates if not slow >> owner & 1] or candidates
+            candidates = self._best_targets(self._topology.raft_voters[request.group_request.group], request, now)
         hint = NodeIndex(self._leader_hints.get(request.group_request.group, -1))
         if candidates:
             # If this node cannot reach the leader, another member may relay the operations.
@@ -518,6 +514,10 @@ class Dispatcher:
             self._forward(request, hint if hint in candidates else candidates[0], now, out, may_relay=may_relay)
         else:
             self._abort(request, _NO_LEADER, now, out)
+
+    def _best_targets(self, nodes: Sequence[NodeIndex], request: PendingRequest, now: float) -> list[NodeIndex]:
+        excluded = 1 << self._me | request.leaderless_peers
+        return self._links.best([node for node in nodes if not excluded >> node & 1], now)
 
     def _forward(
         self, request: PendingRequest, peer: NodeIndex, now: float, out: Effects, *, may_relay: bool = False

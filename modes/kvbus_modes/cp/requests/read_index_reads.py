@@ -229,7 +229,7 @@ class ReadIndexReads:
             read.indexes = list(map(self._read_index, read.groups, fields[1::2], fields[2::2]))
         if read.indexes and all(read.indexes):
             read.wall_ms = fields[0] if fields[2] else self._replicas.wall_ms
-            if was_race:
+            if was_race and not self._links.rank(peer, now):
                 self._fastest[read.peers] = peer, now + _RACE_SECONDS
             self._finish(read, now, out)
         else:
