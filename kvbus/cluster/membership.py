@@ -365,7 +365,7 @@ class Membership:
                 for self_removal in self._self_removals.values():
                     self_removal.record_response(peer)
             elif frame[0] == QUERY:
-                is_full = self._engine.read_only or self._reserve.is_reached or self._reserve.is_exhausted
+                is_full = self._engine.read_only or self._reserve.is_full
                 report = local_report(self._topology.epoch, self._modes, is_full=is_full)
                 report = report._replace(unreachable=self._topology.member_mask & ~self._links.reachable())
                 self._send(out, peer, report.encode(int(json.loads(frame[1:]))))

@@ -521,7 +521,7 @@ class Node:
     def _recovery_advice(self, if_unreachable: str) -> str:
         """Return the remedy for replicas that do not become current."""
         reserve = reserve_of(self.engine)
-        if reserve.is_reached or reserve.is_exhausted or reserve.shortfall_bytes:
+        if reserve.is_full or reserve.shortfall_bytes:
             return f"the disk has no room for them, so {FULL_DISK_REMEDIES}"
         if self.topology.member_mask & ~self.links.reachable() & ~(1 << self.links.me):
             return f"if this lasts, {if_unreachable}"

@@ -124,6 +124,11 @@ class DiskReserve:
         self.is_reached = free_bytes < size_bytes * (_RESUME_FACTOR if self.is_reached else 1)
 
     @property
+    def is_full(self) -> bool:
+        """Whether the node refuses new data for lack of space."""
+        return self.is_reached or self.is_exhausted
+
+    @property
     def room_bytes(self) -> int | None:
         """The space that is left for new data, or None if the free space is unknown."""
         if not self.size_bytes:

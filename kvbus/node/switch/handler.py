@@ -216,7 +216,7 @@ class SwitchHandler:
     def _check_disk(self) -> None:
         free_mib = self._context.metrics.resources().get("disk_free_mib", inf)
         reserve = reserve_of(self._context.engine)
-        if self._context.engine.read_only or (reserve.is_reached if reserve.size_bytes else free_mib < _MIN_FREE_MIB):
+        if self._context.engine.read_only or (reserve.is_full if reserve.size_bytes else free_mib < _MIN_FREE_MIB):
             raise ReadOnly("the node's disk is nearly full, and a switch stores the keyspace twice; free disk space")
 
     def _track(self, copy: _Copy, request: NodeRequest, tick: Tick, out: Effects) -> Reply:

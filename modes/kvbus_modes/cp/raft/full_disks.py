@@ -138,4 +138,4 @@ class FullDisks:
         return f"the disk is full on {', '.join(topology.names(full))}" if full else ""
 
     def _members(self) -> NodeMask:
-        return self.peers | (self.reserve.is_reached or self.reserve.is_exhausted) << self._context.me
+        return self.peers | self.reserve.is_full << self._context.me

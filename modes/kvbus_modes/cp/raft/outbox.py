@@ -34,7 +34,7 @@ class Outbox:
         heartbeats: list[Outgoing] = []
         packed: Message | None = None
         frame = b""
-        is_full = self._reserve.is_reached or self._reserve.is_exhausted
+        is_full = self._reserve.is_full
         for group_id, peer, message, after_lsn in messages:
             # All up-to-date followers receive the same message, so it is encoded only once.
             if message is not packed:

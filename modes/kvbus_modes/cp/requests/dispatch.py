@@ -416,11 +416,7 @@ class Dispatcher:
         """
         reserve = self._full_disks.reserve
         error = self._full_disks.majority_error(group_id, self._replicas.groups.get(group_id))
-        if (
-            not error
-            and reserve.is_reached
-            and self._replicas.leader_transfer.transfer_away(group_id, now, self._output)
-        ):
+        if not error and reserve.is_full and self._replicas.leader_transfer.transfer_away(group_id, now, self._output):
             return list(requests)
         for request in requests:
             group_request = request.group_request
