@@ -2,15 +2,26 @@
 
 from functools import partial
 
-from kvbus.client.machine.node_selection import NodeLinks
+from kvbus.client.machine.node_selection import NodeLinks, Reason
 from kvbus.gateway.redis.requests import store
 from tests.mutants.planting import Mutant, replace_function, replace_method
+
+
+def ignores_stop_notice() -> None:
+    avoid = NodeLinks.avoid
+
+    def planted(links, address, until, reason=Reason.BACKOFF):
+        if reason is not Reason.STOPPING:
+            avoid(links, address, until, reason)
+
+    replace_method(NodeLinks, "avoid", planted)
+
 
 MUTANTS = [
     Mutant(
         "stop-notice-ignored",
         "a client keeps writing to a node that has announced its stop",
-        partial(replace_method, NodeLinks, "mark_stopping", lambda self, address: None),
+        ignores_stop_notice,
         test="tests/sim/node/test_graceful_stop.py::test_clients_that_write_once_during_a_stop_see_no_error",
     ),
     Mutant(

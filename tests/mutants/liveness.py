@@ -17,7 +17,7 @@ def trusts_open_connections() -> None:
 
 def uses_faulty_nodes() -> None:
     """A client keeps choosing a node that is hung or isolated."""
-    replace_method(NodeLinks, "set_faulty", lambda links, addresses: None)
+    replace_method(NodeLinks, "avoid_exactly", lambda links, addresses, reason: None)
 
 
 def grows_any_quorum() -> None:

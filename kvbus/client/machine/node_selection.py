@@ -1,10 +1,12 @@
-"""The connection state of each node, and the choice of the node for a request."""
+"""The client's record of each node, and the choice of the node for a request."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from enum import Enum, auto
+from dataclasses import dataclass, field
+from enum import Enum, IntEnum, auto
 from math import inf
+from typing import NamedTuple
 
 
 class LinkState(Enum):
@@ -16,176 +18,186 @@ class LinkState(Enum):
     DOWN = auto()
 
 
-class NodeLinks:
-    """The state of each node's connection, by address, in the order in which the addresses were given.
+class Reason(IntEnum):
+    """The reasons to prefer other nodes, from the mildest to the worst."""
 
-    ``changed`` signals to the I/O layer that addresses were added or removed, so it must open or close connections.
+    NONE = 0
+    BACKOFF = auto()
+    READ_ONLY = auto()
+    SUSPECTED = auto()
+    ISOLATED = auto()
+    HUNG = auto()
+    STOPPING = auto()
+
+
+class LinkReport(NamedTuple):
+    """A node's reply to ``await_links``. The lists hold the names of members."""
+
+    version: int = 0
+    removals: int = 0
+    unreachable: Sequence[str] = ()
+    hung: Sequence[str] = ()
+    slow: Sequence[str] = ()
+
+
+@dataclass(slots=True)
+class NodeRecord:
+    """The client's knowledge of one node. Each change of ``state`` starts a new record.
 
     Attributes:
+        failure: The reason why the node has no usable connection, if it is known.
+        is_unresponsive: Whether the node accepts connections but has left a hello unanswered.
+        avoided: The time until which each reason applies.
+        heard_at: The time of the node's latest reply.
+        probe_at: The time of the next probe if the node is suspected, and otherwise inf.
+        has_timed_out: Whether a request has timed out since the node's latest reply.
+        await_at: The time of the next ``await_links``, or inf if one is in flight or the node has none.
+    """
+
+    state: LinkState = LinkState.CONNECTING
+    failure: str = ""
+    is_unauthorized: bool = False
+    is_unresponsive: bool = False
+    avoided: dict[Reason, float] = field(default_factory=dict[Reason, float])
+    heard_at: float = 0.0
+    probe_at: float = inf
+    has_timed_out: bool = False
+    await_at: float = inf
+    report: LinkReport | None = None
+
+
+class NodeLinks:
+    """The record of each node, by address, in the order in which the addresses were given.
+
+    Attributes:
+        changed: Whether addresses were added or removed, so that the I/O layer must open or close connections.
         any_up: Whether any node is reachable.
-        choices: The node that was chosen for each replica set. Every change that can affect a choice clears this cache.
-        faulty: The nodes that are connected but hung or isolated, which are used only as a last resort.
+        outdated: The nodes that need a new connection, because the current one uses outdated credentials.
+        local: The local nodes, which are preferred. An empty set means no preference.
+        choices: The node that was chosen for each replica set. It is valid until ``review_at``.
     """
 
     def __init__(self, seeds: Sequence[str]) -> None:
         self._seeds = tuple(seeds)
-        self._states = dict.fromkeys(seeds, LinkState.CONNECTING)
-        # The time until which each node is avoided. It is inf while the node is stopping.
-        self._avoided: dict[str, float] = {}
-        self._unresponsive: dict[str, None] = {}
-        self.faulty: tuple[str, ...] = ()
-        self.any_up = False
-        self.choices: dict[int, str] = {}
-        self._avoids_until = 0.0
-        self.changed = True
-        # The reason why each address has no usable connection.
-        self.failures: dict[str, str] = {}
-        # The nodes that need a new connection, because the current one uses outdated credentials.
+        self.nodes = {address: NodeRecord() for address in seeds}
+        self.changed, self.any_up = True, False
         self.outdated: dict[str, None] = {}
-        # The local nodes, which are preferred. An empty set means no preference.
         self.local: frozenset[str] = frozenset()
-        # The nodes at which authentication failed.
-        self._unauthorized: dict[str, None] = {}
+        self.choices: dict[int, str] = {}
+        self.review_at = -inf
+        # The worst reason against each node that is up, the nodes with the mildest one, and those that are usable.
+        self._ranks: dict[str, Reason] = {}
+        self._best: dict[str, None] = {}
+        self._usable: dict[str, None] = {}
 
     @property
     def addresses(self) -> list[str]:
         """The addresses to which the client should be connected."""
-        return list(self._states)
+        return list(self.nodes)
 
     @property
     def all_unauthorized(self) -> bool:
         """Whether authentication failed at every node, so that waiting is pointless."""
-        return len(self._unauthorized) == len(self._states)
+        return all(node.is_unauthorized for node in self.nodes.values())
 
     def is_up(self, address: str) -> bool:
-        return self._states.get(address) is LinkState.UP
-
-    def is_usable(self, address: str, now: float) -> bool:
-        """Return whether ``address`` is up, is not faulty and is not being avoided."""
-        return (
-            self._states.get(address) is LinkState.UP
-            and self._avoided.get(address, 0.0) <= now
-            and address not in self.faulty
-        )
-
-    def set_faulty(self, addresses: tuple[str, ...]) -> None:
-        """Replace the faulty nodes."""
-        self.choices.clear()
-        self.faulty = addresses
-
-    def set(self, address: str, state: LinkState) -> None:
-        """Record a connection's state. An address that is no longer in use is ignored."""
-        if address in self._states:
-            self.choices.clear()
-            self._states[address] = state
-            if self._is_stopping(address):
-                del self._avoided[address]
-            self._unresponsive.pop(address, None)
-            self._unauthorized.pop(address, None)
-            if state is not LinkState.CONNECTING:
-                self.failures.pop(address, None)
-            self.any_up = LinkState.UP in self._states.values()
-
-    def fail(self, address: str, reason: str, *, is_refused: bool) -> None:
-        """Record why there is no connection. ``is_refused`` means that authentication failed."""
-        self.set(address, LinkState.DOWN)
-        self.failures[address] = reason
-        if is_refused and address in self._states:
-            self._unauthorized[address] = None
-
-    def refuse(self, address: str, reason: str) -> None:
-        """Mark a connection as unusable because its handshake was not accepted."""
-        self.set(address, LinkState.CONNECTED)
-        self.failures[address] = reason
+        return address in self.nodes and self.nodes[address].state is LinkState.UP
 
     def is_refused(self, address: str) -> bool:
         """Return whether ``address`` is connected but its handshake was not accepted."""
-        return self._states.get(address) is LinkState.CONNECTED and address in self.failures
-
-    def renew(self) -> None:
-        """Stop sending on the current connections, and replace each one when its replies have arrived."""
-        for address in [address for address, state in self._states.items() if state is LinkState.UP]:
-            self.set(address, LinkState.CONNECTING)
-            self.outdated[address] = None
-
-    def mark_unresponsive(self, address: str) -> None:
-        """Stop waiting for a peer that accepts connections but does not respond to the hello."""
-        self.choices.clear()
-        self._unresponsive[address] = None
+        return (
+            (node := self.nodes.get(address)) is not None and node.state is LinkState.CONNECTED and node.failure != ""
+        )
 
     def silent(self) -> str | None:
         """Return an address that accepted a connection but has not responded to the hello, or None."""
-        connected = (address for address, state in self._states.items() if state is LinkState.CONNECTED)
-        return next((address for address in connected if address not in self.failures), None)
+        connected = (address for address, node in self.nodes.items() if node.state is LinkState.CONNECTED)
+        return next((address for address in connected if not self.is_refused(address)), None)
+
+    def set(self, address: str, state: LinkState, failure: str = "", *, is_unauthorized: bool = False) -> None:
+        """Record a connection's state, and why it is unusable. An address that is no longer in use is ignored."""
+        if (previous := self.nodes.get(address)) is not None:
+            failure = previous.failure if state is LinkState.CONNECTING else failure
+            self.nodes[address] = NodeRecord(state, failure, is_unauthorized)
+            self._count_connections()
 
     def set_members(self, members: Iterable[str]) -> list[str]:
         """Restrict the addresses to the seeds and ``members``, and return the addresses that were removed."""
-        self.choices.clear()
-        addresses = dict.fromkeys((*self._seeds, *members))
-        dropped = [address for address in self._states if address not in addresses]
-        self.changed = self.changed or bool(dropped) or any(address not in self._states for address in addresses)
-        self._states = {address: self._states.get(address, LinkState.CONNECTING) for address in addresses}
-        self._unauthorized = {address: None for address in self._unauthorized if address in addresses}
-        self.any_up = LinkState.UP in self._states.values()
-        return dropped
+        previous = self.nodes
+        self.nodes = {address: previous.get(address) or NodeRecord() for address in (*self._seeds, *members)}
+        self.changed = self.changed or self.nodes.keys() != previous.keys()
+        self._count_connections()
+        return [address for address in previous if address not in self.nodes]
 
-    def avoid(self, address: str, until: float) -> None:
-        """Prefer other nodes to ``address`` until the given time."""
-        if not self._is_stopping(address):
-            self.choices.clear()
-            self._avoided[address], self._avoids_until = until, max(until, self._avoids_until)
+    def renew(self) -> None:
+        """Stop sending on the current connections, and replace each one when its replies have arrived."""
+        for address in filter(self.is_up, self.addresses):
+            self.set(address, LinkState.CONNECTING)
+            self.outdated[address] = None
 
-    def mark_stopping(self, address: str) -> None:
-        """Prefer every other node to ``address`` for as long as its connection lasts."""
-        self.choices.clear()
-        self._avoided[address] = inf
+    def avoid(self, address: str, until: float, reason: Reason = Reason.BACKOFF) -> None:
+        """Prefer other nodes to ``address`` until the given time, or until its connection ends."""
+        if address in self.nodes:
+            self.nodes[address].avoided[reason] = until
+            self.review_at = -inf
 
     def avoid_local(self, address: str, until: float) -> None:
-        """Avoid ``address`` until the given time. If it is local, avoid all local nodes."""
-        for each in self.local if address in self.local else (address,):
-            self.avoid(each, max(until, self._avoided.get(each, until)))
+        """Avoid ``address`` until at least the given time. If it is local, avoid all local nodes."""
+        for each, node in self.nodes.items():
+            if each == address or {each, address} <= self.local:
+                self.avoid(each, max(until, node.avoided.get(Reason.BACKOFF, until)))
 
-    def remember(self, group: int, address: str, now: float) -> None:
-        """Cache the choice for a replica set, unless the choice can change just because time passes."""
-        if now >= self._avoids_until:
-            self.choices[group] = address
+    def avoid_exactly(self, addresses: Sequence[str], reason: Reason) -> None:
+        """Apply ``reason`` to ``addresses``, and withdraw it from all other nodes."""
+        for address, node in self.nodes.items():
+            node.avoided[reason] = inf if address in addresses else -inf
+        self.review_at = -inf
+
+    def _count_connections(self) -> None:
+        self.any_up, self.review_at = any(map(self.is_up, self.nodes)), -inf
+
+    def review(self, now: float) -> None:
+        """Rank the nodes that are up. The ranking holds until a record changes or a reason expires."""
+        self.choices.clear()
+        self._ranks, self.review_at = {}, inf
+        for address in filter(self.is_up, self.nodes):
+            reasons = {reason: until for reason, until in self.nodes[address].avoided.items() if until > now}
+            self._ranks[address] = max(reasons, default=Reason.NONE)
+            self.review_at = min((self.review_at, *reasons.values()))
+        best = min(self._ranks.values(), default=Reason.NONE)
+        self._best = {address: None for address, rank in self._ranks.items() if rank is best}
+        self._usable = self._best if best < Reason.BACKOFF else {}
+
+    def rank(self, address: str | None, now: float) -> Reason:
+        """Return the worst reason against a node that is up."""
+        if now >= self.review_at:
+            self.review(now)
+        return self._ranks.get(address or "", Reason.NONE)
+
+    def is_usable(self, address: str, now: float) -> bool:
+        """Return whether ``address`` is up and is not being avoided."""
+        if now >= self.review_at:
+            self.review(now)
+        return address in self._usable
 
     def choose(self, replicas: Sequence[str], index: int, now: float) -> str | None:
-        """Return the node for a request, or None if no node is up.
+        """Return one of the nodes with the best rank, or None if no node is up.
 
-        The choice is the live replica at index ``index`` (modulo their number), or any live node if no replica is
-        available. Local nodes are preferred. A node that is being avoided is chosen only as a last resort.
+        Replicas are preferred, and local ones most of all. ``index`` selects among the remaining nodes.
         """
-        states = self._states
-        choices: list[Iterable[str]] = [replicas, states] if replicas else [states]
-        if self.local:
-            choices.insert(0, [address for address in choices[0] if address in self.local])
-        for candidates in choices:
-            if preferred := [address for address in candidates if self.is_usable(address, now)]:
-                return preferred[index % len(preferred)]
-        live = [address for address, state in states.items() if state is LinkState.UP]
-        live = [address for address in live if not self._is_stopping(address)] or live
-        live = [address for address in live if address not in self.faulty] or live
-        return live[index % len(live)] if live else None
+        if now >= self.review_at:
+            self.review(now)
+        nodes = [address for address in replicas if address in self._best] or [*self._best]
+        nodes = [address for address in nodes if address in self.local] or nodes
+        return nodes[index % len(nodes)] if nodes else None
 
     def first(self, now: float) -> str | None:
-        """Return the first reachable address among those that the caller supplied (the seeds).
-
-        Return None if an earlier seed is still connecting.
-        """
-        fallback: str | None = None
+        """Return the first seed with the best rank, or None if it is worth waiting for a seed that is connecting."""
+        reachable: list[str] = []
         for address in self._seeds:
-            state = self._states[address]
-            if address in self.failures or address in self._unresponsive:
-                continue
-            if state in (LinkState.CONNECTING, LinkState.CONNECTED):
-                return fallback
-            if state is LinkState.UP:
-                if self.is_usable(address, now):
-                    return address
-                if fallback is None or self._is_stopping(fallback) or fallback in self.faulty:
-                    fallback = address
-        return fallback
-
-    def _is_stopping(self, address: str) -> bool:
-        return self._avoided.get(address) == inf
+            node = self.nodes[address]
+            if node.state is LinkState.UP:
+                reachable.append(address)
+            elif not (node.state is LinkState.DOWN or node.failure or node.is_unresponsive):
+                break
+        return min(reachable, key=lambda address: self.rank(address, now), default=None)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from kvbus.client.api.operation import Operation
-from kvbus.client.machine.node_selection import NodeLinks
+from kvbus.client.machine.node_selection import NodeLinks, Reason
 from kvbus.client.overload import is_sustained
 from kvbus.client.replies import Outcome, retry_after_ms
 from kvbus.core.authorization import WITHDRAWN
@@ -31,8 +31,6 @@ class RetryPolicy:
         self._links = links
         self._refresh_topology = refresh_topology
         self._is_direct = is_direct
-        # The time until which each read-only node is avoided.
-        self._read_only: dict[str, float] = {}
 
     def should_retry(
         self, operation: Operation, error: ClientError, address: str, is_batched: bool, now: float
@@ -85,15 +83,13 @@ class RetryPolicy:
         Only a minority of the nodes is avoided. A full cluster therefore gets few retries, and reads keep their routes.
         """
         others = [each for each in self._links.addresses if each != address]
-        self._read_only = {each: until for each, until in self._read_only.items() if until > now and each != address}
-        if len(self._read_only) >= max(len(others) // 2, 1):
+        if sum(self._links.rank(each, now) is Reason.READ_ONLY for each in others) >= max(len(others) // 2, 1):
             return False
         if not any(map(self._links.is_up, others)):
             if write.tries or (self._is_direct and not others):
                 return False
             write.due += _TO_CONNECT_SECONDS
-        self._read_only[address] = now + AVOID_SECONDS
-        self._links.avoid(address, now + AVOID_SECONDS)
+        self._links.avoid(address, now + AVOID_SECONDS, Reason.READ_ONLY)
         return True
 
 

@@ -40,7 +40,7 @@ from kvbus.client.machine.handshake import AWAIT_STOP_BODY, AWAIT_STOP_ID, HELLO
 from kvbus.client.machine.leader_hints import SILENCE_SECONDS, LeaderHints
 from kvbus.client.machine.locality import Locality
 from kvbus.client.machine.node_health import AWAIT_LINKS_ID, PROBE_ID, SUSPECT_SECONDS, NodeHealth
-from kvbus.client.machine.node_selection import LinkState, NodeLinks
+from kvbus.client.machine.node_selection import LinkReport, LinkState, NodeLinks, Reason
 from kvbus.client.machine.per_key_order import KeyOrders
 from kvbus.client.machine.retries import AVOID_SECONDS, RetryPolicy, superseded_puts
 from kvbus.client.machine.routing import ANY_NODE, RoutingTable
@@ -245,9 +245,11 @@ class ClientMachine:
         """Return the address of each node that has a verified connection, by the node's name."""
         return {name: address for address, name in self._handshakes.names().items() if self.links.is_up(address)}
 
-    def faulty_members(self) -> list[str]:
-        """Return the names of the connected nodes that are hung or isolated."""
-        return [name for address, name in self._handshakes.names().items() if address in self.links.faulty]
+    def faulty_members(self, now: float) -> list[str]:
+        """Return the names of the connected nodes that are faulty and worse than another node, with the worst last."""
+        ranks = {name: self.links.rank(address, now) for name, address in self.connected_members().items()}
+        tolerated = max(Reason.READ_ONLY, min(ranks.values(), default=Reason.NONE))
+        return sorted((name for name, rank in ranks.items() if rank > tolerated), key=ranks.__getitem__)
 
     def members_missing_writes(self) -> list[str]:
         """Return the names of the connected nodes that some other node cannot reach."""
@@ -282,6 +284,8 @@ class ClientMachine:
         if not (waiting and self.links.any_up and self._has_room()):
             return sends
         self._requeued = 0
+        if now >= self.links.review_at:
+            self.links.review(now)
         if len(waiting) == 1:
             self._waiting = []
             if waiting[0].kind != "get" or table is None or not self._send_direct_get(waiting[0], table, sends, now):
@@ -304,7 +308,7 @@ class ClientMachine:
         for unverified, hello, is_retry in self._handshakes.hellos(now):
             sends.append(Send(unverified, _UNTRACKED, hello))
             if is_retry:
-                self.links.mark_unresponsive(unverified)
+                self.links.nodes[unverified].is_unresponsive = True
         return sends
 
     def _send_direct_get(self, get: Operation, table: RoutingTable, sends: list[Send], now: float) -> bool:
@@ -396,10 +400,10 @@ class ClientMachine:
 
     def received(self, address: str, body: bytes, now: float) -> None:
         """Process one reply, and complete or retry each of its operations."""
-        health = self._health
-        health.heard_at[address] = now
-        if address in health.suspects:
-            health.clear_suspicion(address)
+        if node := self.links.nodes.get(address):
+            node.heard_at = now
+            if node.probe_at < inf:
+                self._health.clear_suspicion(node)
         if self._in_flight and (plain := plain_reply(body)) is not None:
             number, values, token = plain
             if (sent := self._in_flight.get(number)) is not None and sent.address == address:
@@ -429,7 +433,7 @@ class ClientMachine:
                 self._on_hello_reply(address, reply, now)
             elif request_id == AWAIT_STOP_ID:
                 if reply.get("ok") is True:
-                    self.links.mark_stopping(address)
+                    self.links.avoid(address, inf, Reason.STOPPING)
             elif request_id == AWAIT_LINKS_ID:
                 self._on_link_report(address, reply, now)
             elif request_id != PROBE_ID and not self._direct_gets.on_reply(address, reply, now):
@@ -497,7 +501,7 @@ class ClientMachine:
 
     def link_failed(self, address: str, reason: str, *, is_refused: bool = False) -> None:
         """Record why ``address`` has no connection. ``is_refused`` means that authentication failed."""
-        self.links.fail(address, reason, is_refused=is_refused)
+        self.links.set(address, LinkState.DOWN, reason, is_unauthorized=is_refused)
 
     def not_sent(self, request_id: int, now: float) -> None:
         """Requeue a frame that the socket did not accept. No part of the frame was sent."""
@@ -520,7 +524,7 @@ class ClientMachine:
             request = self._close(request_id)
             self.links.avoid(request.address, now + AVOID_SECONDS)
             if self._has_choice:
-                self._health.record_timeout(request.address, now + AVOID_SECONDS)
+                self._health.suspect(request.address, now + AVOID_SECONDS, has_timed_out=True)
             for operation in request.frame.operations:
                 operation.settle(timeout(operation, request.address))
             self._waiting += self._key_orders.ended(request.frame.operations)
@@ -634,7 +638,7 @@ class ClientMachine:
             self._first_used = (address,)
             self._refuse(self._handshakes.bind_cluster(address))
         elif address is not None:
-            self.links.remember(group, address, now)
+            self.links.choices[group] = address
         return address
 
     def _update_leader_hints(self, raft_group: int, address: str, reply: Fields, outcome: Outcome) -> None:
@@ -655,8 +659,8 @@ class ClientMachine:
             if request.raft_group is not None:
                 late_leaders[request.address] = None
             # A watch's long poll is silent by design, so it counts only if the node is suspected already.
-            if max(request.sent_at, health.heard_at.get(request.address, 0.0)) <= quiet_since and (
-                request.address in health.suspects or not (self._direct or _is_pinned(request.frame.operations[0]))
+            if max(request.sent_at, (node := self.links.nodes[request.address]).heard_at) <= quiet_since and (
+                node.probe_at < inf or not (self._direct or _is_pinned(request.frame.operations[0]))
             ):
                 silent[request.address] = None
         for address in late_leaders:
@@ -676,7 +680,7 @@ class ClientMachine:
 
     def _withdraw_reads(self, address: str, problem: str, now: float) -> None:
         """Move a faulty node's reads and watches to other nodes. Its writes wait, because it may still apply them."""
-        if self._choose_node(ANY_NODE, now) in self.links.faulty:
+        if self.links.rank(self._choose_node(ANY_NODE, now), now) >= Reason.ISOLATED:
             return
         for request_id in [number for number, request in self._in_flight.items() if request.address == address]:
             first = self._in_flight[request_id].frame.operations[0]
@@ -714,14 +718,14 @@ class ClientMachine:
             return
         reason = self._handshakes.verify(address, reply, is_alone=not self.links.any_up)
         if reason:
-            self.links.refuse(address, reason)
+            self._refuse({address: reason})
             self._refresh_topology()
         else:
             self.links.set(address, LinkState.UP)
             if reply.get("stopping") is True:
-                self.links.mark_stopping(address)
+                self.links.avoid(address, inf, Reason.STOPPING)
             if reply.get(AWAIT_LINKS) is True and self._has_choice:
-                self._health.subscribe(address, now)
+                self._health.subscribe(address, LinkReport(), now)
             self._locality.record_round_trip(address, now - sent_at)
             self.links.local = self._locality.local
             if self._coordinators is not None and self._coordinators.local != self.links.local:
@@ -729,11 +733,11 @@ class ClientMachine:
 
     def _refuse(self, rejections: Mapping[str, str]) -> None:
         for address, reason in rejections.items():
-            self.links.refuse(address, reason)
+            self.links.set(address, LinkState.CONNECTED, reason)
 
     def _lost(self, address: str, now: float) -> None:
         self._handshakes.lost(address)
-        self._health.lost(address)
+        self._health.update()
         self._direct_gets.lost(address, now)
         self._leader_hints.forget(address)
         lost = [number for number, request in self._in_flight.items() if request.address == address]

@@ -46,8 +46,8 @@ def unreachable(links: NodeLinks) -> Outcome:
     """Return the error for an operation that could not be sent to any node."""
     if links.all_unauthorized:
         by_reason: dict[str, list[str]] = {}
-        for name in links.addresses:
-            by_reason.setdefault(links.failures[name], []).append(name)
+        for name, node in links.nodes.items():
+            by_reason.setdefault(node.failure, []).append(name)
         return Unauthorized("; ".join(f"{', '.join(names)}: {reason}" for reason, names in by_reason.items()))
-    tried = [f"{name} ({links.failures[name]})" if name in links.failures else name for name in links.addresses]
+    tried = [f"{name} ({node.failure})" if node.failure else name for name, node in links.nodes.items()]
     return Unreachable(f"none of {', '.join(tried)} could be reached; start a node or give other addresses")

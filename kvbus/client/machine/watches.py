@@ -103,8 +103,8 @@ class Transport(Protocol):
         """Return the address of each node that has a verified connection, by the node's name."""
         ...
 
-    def faulty_members(self) -> list[str]:
-        """Return the names of the connected nodes that are hung or isolated."""
+    def faulty_members(self, now: float) -> list[str]:
+        """Return the names of the connected nodes to avoid, with the worst last."""
         ...
 
     def members_missing_writes(self) -> list[str]:
@@ -344,7 +344,7 @@ class Watches:
         followed = {partition for feed in running.feeds for partition in feed.source.partitions}
         missing = [partition for partition in range(running.partitions) if partition not in followed]
         failed = sorted((until, name) for name, until in running.avoided.items() if until > now)
-        avoided = [*self._leave_at, *self._transport.faulty_members(), *(name for _, name in failed)]
+        avoided = [*self._leave_at, *self._transport.faulty_members(now), *(name for _, name in failed)]
         relays = sorted(connected, key=avoided.__contains__)
         keyspace = watch.params.keyspace
         sources = choose_sources({**topology, "nodes": nodes}, keyspace, missing, avoided + down, indirect)

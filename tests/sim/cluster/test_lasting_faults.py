@@ -73,7 +73,7 @@ def test_idle_clients_leave_a_faulty_node_and_return_when_it_has_recovered(mode,
         assert not failures(world, shells, put)
     world.resume("n3") if fault == "hung" else world.heal()
     world.timeline.run(4)
-    assert not any(shell.machine.faulty_members() for shell in shells)
+    assert not any(shell.machine.faulty_members(world.timeline.now) for shell in shells)
 
 
 def test_read_in_flight_moves_away_from_a_hung_node():
@@ -157,7 +157,7 @@ def test_clients_leave_a_node_whose_links_are_all_slow():
     assert not failures(world, shells, put)
     world.heal()
     world.timeline.run(5)
-    assert not any(shell.machine.faulty_members() for shell in shells)
+    assert not any(shell.machine.faulty_members(world.timeline.now) for shell in shells)
 
 
 @pytest.mark.parametrize("senders", [["n2"], ["n2", "n3"]])
@@ -255,8 +255,8 @@ def test_slow_requests_do_not_drive_a_client_to_an_isolated_node():
     for key in KEYS[:2]:
         shell.submit(put(key))
         world.timeline.run(1.2)
-    assert "n3" in shell.machine.faulty_members()
-    assert len(shell.machine.faulty_members()) < 3
+    assert "n3" in shell.machine.faulty_members(world.timeline.now)
+    assert len(shell.machine.faulty_members(world.timeline.now)) < 3
 
 
 def test_cp_requests_are_not_forwarded_to_a_slow_former_leader():
