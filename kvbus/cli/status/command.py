@@ -14,7 +14,7 @@ from kvbus.cli.options import (
     OutputOption,
 )
 from kvbus.cli.output import Output, print_json, print_styled, report_errors, size_text, table
-from kvbus.cli.status.findings import disk_warnings, findings, names, replica_set, wrong_clocks
+from kvbus.cli.status.findings import STYLES, disk_warnings, findings, member_state, names, replica_set, wrong_clocks
 from kvbus.cli.status.guarantees import guarantees, known_settings
 from kvbus.cli.status.survey import NodeReport, Survey, skewed_clocks, survey_cluster
 from kvbus.core.capabilities import keyspace_capabilities
@@ -27,7 +27,6 @@ _HIDDEN_IF_UNIFORM = ("dc", "rack", "weight", "epoch")
 """Columns that are hidden when all nodes have the same value."""
 _GUARANTEE_COLUMNS = ("a read sees", "without a quorum")
 _AWAITED = "ap_collection_waits_for_"
-_COLOURS = {"up": "green", "suspect": "yellow", "down": "bold red", "hung": "bold red", "no answer": "bold red"}
 
 
 def status(
@@ -54,11 +53,9 @@ def status(
 
 
 def _draw_nodes(survey: Survey) -> None:
-    states = [node_state(node, survey.reports[node.name]) for node in survey.members]
-    up = states.count("up")
+    up, total = sum(member_state(node, survey.reports[node.name]).is_up for node in survey.members), len(survey.members)
     print_styled(
-        f"cluster {survey.hello['cluster']}: {up} of {len(states)} nodes up\n",
-        "bold green" if up == len(states) else "bold red",
+        f"cluster {survey.hello['cluster']}: {up} of {total} nodes up\n", "bold green" if up == total else "bold red"
     )
     headings = [
         "node",
@@ -73,29 +70,23 @@ def _draw_nodes(survey: Survey) -> None:
         "version",
         "client",
     ]
-    rows = [_row(node, state, survey.reports[node.name]) for node, state in zip(survey.members, states, strict=True)]
+    rows = [_row(node, survey.reports[node.name]) for node in survey.members]
     columns = [
         i for i, heading in enumerate(headings) if _is_informative(heading, {str(row[i]) for row in rows} - {""})
     ]
     table([headings[i] for i in columns], [[row[i] for i in columns] for row in rows], wrapped=["client"])
 
 
-def node_state(node: NodeView, report: NodeReport) -> str:
-    """Return ``up``, ``suspect``, ``down``, ``hung`` or ``no answer``."""
-    if report.has_stalled_disk or (node.is_hung and not report.stats):
-        return "hung"
-    return "no answer" if node.status == "up" and not report.stats else node.status
-
-
-def _row(node: NodeView, state: str, report: NodeReport) -> list[str | Text]:
+def _row(node: NodeView, report: NodeReport) -> list[str | Text]:
     from rich.text import Text
 
+    state = member_state(node, report)
     records, leads, epoch = (
         str(report.stats.get(stat, "")) for stat in ("engine_keys", "cp_leaders", "topology_epoch")
     )
     return [
         f"{node.name} (witness)" if node.is_witness else node.name,
-        Text(state, _COLOURS.get(state, "")),
+        Text(state.name, STYLES[state.tone]),
         "" if node.is_witness else records,
         "" if report.disk_used_bytes is None else size_text(report.disk_used_bytes),
         leads,
@@ -211,7 +202,7 @@ def _node_map(node: NodeView, report: NodeReport) -> dict[str, object]:
         "rack": node.rack,
         "weight": node.weight,
         "status": node.status,
-        "hung": node_state(node, report) == "hung",
+        "hung": member_state(node, report).name == "hung",
         "leaving": node.is_leaving,
         "witness": node.is_witness,
         "witnesses": list(node.witnesses),
@@ -221,9 +212,9 @@ def _node_map(node: NodeView, report: NodeReport) -> dict[str, object]:
         "version": report.version,
         "disk_used_bytes": report.disk_used_bytes,
         "disk_free_bytes": report.disk_free_bytes,
-        "read_only": stats.get("engine_read_only") == 1 if stats else None,
+        "read_only": report.is_read_only if stats else None,
         "damaged_tables": stats.get("engine_damaged_tables", 0) if stats else None,
-        "filling": stats.get("ap_filling") == 1 if stats else None,
+        "filling": report.is_rebuilding if stats else None,
         "collection_waits_for": _awaited(report),
         "leads": stats.get("cp_leaders"),
         "partitions_without_leader": stats.get("cp_groups_without_leader"),

@@ -1,10 +1,10 @@
-"""Detection of cluster problems: unavailable members, lost links, rejected requests and missing replicas."""
+"""The states of members and the problems of a cluster, as ``status``, ``top``, ``check`` and the console show them."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple, cast
+from typing import Literal, NamedTuple, cast
 
 from kvbus.cli.connection import NodeView, moving_replicas
 from kvbus.cli.status.survey import NodeReport, Survey, lost_links, skewed_clocks
@@ -20,6 +20,9 @@ _MAX_COLLECTION_LAG_SECONDS = 900
 """The same threshold as in the alert KvbusCollectionBehind."""
 _MAX_DISK_USAGE = 0.8
 """The same threshold as in the alert KvbusDiskFilling."""
+_STALLED_SECONDS = 5
+"""The same threshold as in the alert KvbusMemberHung."""
+STYLES = {"good": "green", "warn": "yellow", "bad": "bold red"}
 _HUNG_ADVICE = "check its disk, and then restart or replace it"
 IS_READ_ONLY = "is read-only; check its log to see whether the disk is full"
 _STAT_MESSAGES = {
@@ -46,6 +49,15 @@ class Finding(NamedTuple):
     message: str
 
 
+class MemberState(NamedTuple):
+    """A state's name and tone, the problem that it stands for, and whether the member counts as up."""
+
+    name: str
+    tone: Literal["good", "warn", "bad"]
+    problem: str = ""
+    is_up: bool = False
+
+
 def findings(survey: Survey) -> list[Finding]:
     """Return all problems, with the most serious first."""
     return [
@@ -65,7 +77,7 @@ def disk_warnings(survey: Survey) -> list[str]:
         f"the disk of {name} is {usage:.0%} full, and the node refuses new data after another "
         f"{room_mib_of(report.stats):,} MiB; enlarge the disk, add a node or delete keys"
         for name, report in survey.reports.items()
-        if (usage := disk_usage(report.stats)) > _MAX_DISK_USAGE and not report.stats.get("engine_read_only")
+        if (usage := disk_usage(report.stats)) > _MAX_DISK_USAGE and not report.is_read_only
     ]
 
 
@@ -77,14 +89,21 @@ def names(all_names: Sequence[str]) -> str:
     return " and ".join(filter(None, (", ".join(shown[:-1]), shown[-1])))
 
 
-def absence(node: NodeView, responds: bool) -> str:
-    """Describe how a member is unavailable, or return "" if it is available."""
-    if node.is_hung and not responds:
-        return f"{node.name} is hung: it is connected but does not respond; {_HUNG_ADVICE}"
-    if node.status == "up":
-        return "" if responds else f"{node.name} does not answer"
-    how = "answers here, but" if responds else "does not answer, and"
-    return f"{node.name} is {node.status}: it {how} {names(node.witnesses or ['others'])} cannot reach it"
+def member_state(node: NodeView, report: NodeReport) -> MemberState:
+    """Return the most serious state of a member. ``node`` is the view that most members have of it."""
+    if (seconds := report.stats.get("fsync_wait_seconds", 0)) >= _STALLED_SECONDS:
+        return MemberState("hung", "bad", f"is hung: an fsync has not returned for {seconds:,} s; {_HUNG_ADVICE}")
+    if node.is_hung and not report.stats:
+        return MemberState("hung", "bad", f"is hung: it is connected but does not respond; {_HUNG_ADVICE}")
+    if node.status != "up":
+        how = "answers here, but" if report.stats else "does not answer, and"
+        problem = f"is {node.status}: it {how} {names(node.witnesses or ['others'])} cannot reach it"
+        return MemberState(node.status, "warn" if node.status == "suspect" else "bad", problem)
+    if not report.stats:
+        return MemberState("no answer", "bad", "does not answer")
+    return (
+        MemberState("rebuilding", "warn", is_up=True) if report.is_rebuilding else MemberState("up", "good", is_up=True)
+    )
 
 
 def _absences(survey: Survey) -> Iterator[Finding]:
@@ -92,11 +111,9 @@ def _absences(survey: Survey) -> Iterator[Finding]:
         report = survey.reports[node.name]
         if reason := report.hello.get("not_accepted"):
             yield Finding("member", node.name, f"{node.name} serves no clients, because {reason}")
-        elif report.has_stalled_disk:
-            waited = f"an fsync has not returned for {report.stats['fsync_wait_seconds']:,} s"
-            yield Finding("member", node.name, f"{node.name} is hung: {waited}; {_HUNG_ADVICE}")
-        elif message := absence(node, bool(report.stats)):
-            yield Finding("member", node.name, f"{message} ({report.error})" if report.error else message)
+        elif problem := member_state(node, report).problem:
+            detail = f" ({report.error})" if report.error else ""
+            yield Finding("member", node.name, f"{node.name} {problem}{detail}")
 
 
 def _lost_links(survey: Survey) -> Iterator[Finding]:

@@ -14,8 +14,6 @@ from kvbus.cluster.clock import TOLERANCE_MS
 from kvbus.errors import ClientError, Unsupported
 
 _MAX_THREADS = 16
-_STALLED_SECONDS = 5
-"""The same threshold as in the alert KvbusMemberHung."""
 _SILENT = ("timeout", "unreachable")
 _BADNESS = {"suspect": 1, "down": 2}
 
@@ -41,9 +39,12 @@ class NodeReport:
         return str(self.hello["version"]) if "version" in self.hello else None
 
     @property
-    def has_stalled_disk(self) -> bool:
-        """Whether the node responds, but has been waiting for one fsync for a long time."""
-        return self.stats.get("fsync_wait_seconds", 0) >= _STALLED_SECONDS
+    def is_rebuilding(self) -> bool:
+        return bool(self.stats.get("ap_filling"))
+
+    @property
+    def is_read_only(self) -> bool:
+        return bool(self.stats.get("engine_read_only"))
 
     @property
     def disk_used_bytes(self) -> int | None:

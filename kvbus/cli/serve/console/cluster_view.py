@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import cast
 
 from kvbus.cli.connection import Progress, moving_replicas
-from kvbus.cli.status.command import clock_warnings, node_state, status_report
-from kvbus.cli.status.findings import findings, replica_set
+from kvbus.cli.status.command import clock_warnings, status_report
+from kvbus.cli.status.findings import findings, member_state, replica_set
 from kvbus.cli.status.guarantees import guarantees
 from kvbus.cli.status.monitor import Monitor
 from kvbus.cli.status.rates import StatsWindow, keyspace_rates, stored_kib
@@ -32,7 +32,9 @@ def cluster_view(monitor: Monitor) -> dict[str, object]:
         "nodes": [
             {
                 **described,
-                "state": node_state(node, survey.reports[node.name]),
+                "state": (state := member_state(node, survey.reports[node.name])).name,
+                "tone": state.tone,
+                "is_up": state.is_up,
                 "ops_per_second": monitor.windows[node.name].per_second("answered_total"),
                 "p50_ms": monitor.windows[node.name].latency_ms(0.5),
                 "p99_ms": monitor.windows[node.name].latency_ms(0.99),

@@ -10,14 +10,14 @@ from rich.table import Table
 from rich.text import Text
 
 from kvbus.cli.connection import NO_REBALANCING, NodeView, Progress
-from kvbus.cli.status.findings import IS_READ_ONLY, absence, names
+from kvbus.cli.status.findings import IS_READ_ONLY, STYLES, member_state, names
 from kvbus.cli.status.rates import WINDOW_SECONDS, StatsWindow
-from kvbus.cli.status.survey import lost_links
+from kvbus.cli.status.survey import NodeReport, lost_links
 from kvbus.cli.status.top.load import refusal_note
 from kvbus.store.disk_reserve import disk_usage
 
 _SENT = "ap_repaired_keys_total"
-_BAD, _BUSY, _GOOD = "bold red", "yellow", "green"
+_BAD, _BUSY, _GOOD = STYLES["bad"], STYLES["warn"], STYLES["good"]
 _FULL = 0.7
 
 
@@ -33,8 +33,8 @@ def frame(
     ``nodes`` lists the members, each with the status that most nodes report for it. ``windows`` maps each node's name
     to its statistics, and ``views`` maps it to that node's view of the members. ``progress`` describes the rebalancing.
     """
-    states = {node.name: _state(node, windows[node.name]) for node in nodes}
-    up = sum(node.status == "up" and bool(windows[node.name].stats) for node in nodes)
+    states = [member_state(node, NodeReport(stats=windows[node.name].stats)) for node in nodes]
+    up = sum(state.is_up for state in states)
     head = Text.assemble(
         ("kvbus top", "bold"),
         f"   cluster {cluster}   ",
@@ -43,12 +43,9 @@ def frame(
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="bold")
     for heading in ("node", "state", "ops/s", "p50 ms", "p99 ms", "busy", "records", "hints", "repairs/s"):
         table.add_column(heading, justify="left" if heading in ("node", "state") else "right", no_wrap=True)
-    for node in nodes:
-        window = windows[node.name]
-        state, style = states[node.name]
-        table.add_row(
-            Text(node.name, style if style == _BAD else ""), Text(state, style), *_cells(window, node.is_witness)
-        )
+    for node, state in zip(nodes, states, strict=True):
+        name = Text(node.name, _BAD if state.tone == "bad" else "")
+        table.add_row(name, Text(state.name, STYLES[state.tone]), *_cells(windows[node.name], node.is_witness))
     # The notes come first, so that a short terminal does not hide them.
     notes = [*_lost_link_notes(nodes, views or {}), *_notes(nodes, windows)]
     if message := refusal_note(windows):
@@ -58,16 +55,6 @@ def frame(
     ):
         notes.append(Text(f"{message}.", _BUSY))
     return Group(head, "", *notes, *([""] if notes else []), table)
-
-
-def _state(node: NodeView, window: StatsWindow) -> tuple[str, str]:
-    if node.status == "down":
-        return node.status, _BAD
-    if not window.stats:
-        return "no answer", _BAD
-    if node.status == "suspect":
-        return node.status, _BUSY
-    return ("rebuilding", _BUSY) if window.stats.get("ap_filling") else (node.status, _GOOD)
 
 
 def _cells(window: StatsWindow, is_witness: bool) -> list[str]:
@@ -95,9 +82,10 @@ def _notes(nodes: Sequence[NodeView], windows: Mapping[str, StatsWindow]) -> lis
     repaired: list[str] = []
     for node in nodes:
         node_window, hints = windows[node.name], f"ap_pending_hints_for_{node.name}"
-        if message := absence(node, bool(node_window.stats)):
-            notes.append(Text(f"{message}.", _BAD))
-        if node_window.stats.get("engine_read_only"):
+        report = NodeReport(stats=node_window.stats)
+        if problem := member_state(node, report).problem:
+            notes.append(Text(f"{node.name} {problem}.", _BAD))
+        if report.is_read_only:
             notes.append(Text(f"{node.name} {IS_READ_ONLY}.", _BAD))
         elif (disk := disk_usage(node_window.stats)) >= _FULL:
             notes.append(Text(f"{node.name} uses {disk:.0%} of its available disk space.", _BUSY))
@@ -105,7 +93,7 @@ def _notes(nodes: Sequence[NodeView], windows: Mapping[str, StatsWindow]) -> lis
         if hint_holders:
             waiting = f"Up to {sum(hint_holders.values()):,} keys wait for {node.name}"
             notes.append(Text(f"{waiting}; {names(list(hint_holders))} will send them when it is back.", _BUSY))
-        if node_window.stats.get("ap_filling"):
+        if report.is_rebuilding:
             notes.append(Text(f"{node.name} has a new data directory and is rebuilding from the other owners.", _BUSY))
         if node_window.was_nonzero("ap_filling") or (
             node_window.stats and any(window.was_nonzero(hints) for window in windows.values())

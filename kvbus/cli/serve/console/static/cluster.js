@@ -2,7 +2,7 @@
 
 import { byId, html, notice, pill, render, svg } from "./dom.js";
 import { count, milliseconds, plural, size } from "./format.js";
-import { colour, dataCentres, drawRing, ringCaption, stateName, stateTone } from "./ring.js";
+import { colour, dataCentres, drawRing, ringCaption } from "./ring.js";
 
 const SAMPLES = 60;
 const MOST_FINDINGS = 4;
@@ -42,10 +42,10 @@ const segments = (tones) => html("div", { class: "segments", "aria-hidden": "tru
 
 function tiles(cluster) {
   const { nodes, group_leaders: leaders } = cluster;
-  const up = nodes.filter((node) => node.state === "up").length;
+  const up = nodes.filter((node) => node.is_up).length;
   const led = leaders.filter(Boolean).length;
   return [
-    tile("Nodes", up, `of ${nodes.length} up`, segments(nodes.map(stateTone)), up < nodes.length),
+    tile("Nodes", up, `of ${nodes.length} up`, segments(nodes.map((node) => node.tone)), up < nodes.length),
     tile("Throughput", count(samples.at(-1).ops), "ops/s", sparkline("ops")),
     tile("Highest p99 latency", milliseconds(samples.at(-1).p99), "ms", sparkline("p99")),
     leaders.length
@@ -79,7 +79,7 @@ function nodeTable(cluster) {
   const groups = dataCentres(cluster);
   const row = (node) => [
     [html("i", { class: `swatch ${colour(cluster, node.name)}` }), node.name, node.witness && html("small", {}, "witness"), node.leaving && html("small", {}, "leaving")],
-    node.filling && node.state === "up" ? pill("warn", "rebuilding") : pill(stateTone(node), stateName(node)),
+    pill(node.tone, node.state),
     count(node.ops_per_second),
     milliseconds(node.p50_ms),
     milliseconds(node.p99_ms),

@@ -12,11 +12,6 @@ const LABEL_CHARACTERS = 4;
 
 export const isDown = (node) => !node.reachable;
 
-/** A node that the others report as down may still respond to the console, and to clients on its side. */
-export const stateName = (node) => (node.reachable && node.state === "down" ? "isolated" : node.state);
-
-export const stateTone = (node) => (isDown(node) ? "bad" : node.state === "up" ? "good" : "warn");
-
 /** Returns the CSS class with a node's colour. Red is reserved for nodes that are down. */
 export function colour(cluster, name) {
   const index = cluster.nodes.findIndex((node) => node.name === name);
@@ -114,9 +109,9 @@ function marker(cluster, node, [x, y], radius, side) {
     svg("g", { class: `badge ${kind}`, transform: `translate(${radius * 0.78} ${-radius * 0.78})` },
       svg("circle", { r: Math.min(12, radius * 0.48) }),
       svg("text", { "font-size": Math.min(14, radius * 0.6) }, text));
-  const kinds = `node ${colour(cluster, node.name)} ${stateTone(node)} ${side ? `side-${side}` : ""}`;
+  const kinds = `node ${colour(cluster, node.name)} ${isDown(node) ? "bad" : node.is_up ? "good" : "warn"} ${side ? `side-${side}` : ""}`;
   return svg("g", { class: kinds, transform: `translate(${x} ${y})`, "data-node": node.name },
-    svg("title", {}, `${node.name}: ${stateName(node)}${leads ? `, leads ${plural(leads, "Raft group")}` : ""}`),
+    svg("title", {}, `${node.name}: ${node.state}${leads ? `, leads ${plural(leads, "Raft group")}` : ""}`),
     svg("circle", { r: radius }),
     svg("text", { "font-size": radius * (label.length > 3 ? 0.52 : 0.66) }, label),
     isDown(node) ? badge("alarm", "!") : side ? badge("", side.toUpperCase()) : leads > 0 && badge("", leads));
