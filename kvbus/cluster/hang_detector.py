@@ -109,6 +109,5 @@ class HangDetector:
                 state.waited_seconds, state.probed_at = 0.0, now
             if now >= state.paused_at + _PAUSE_MEMORY_SECONDS:
                 state.pause_seconds = 0.0
-        slow = mask_of([peer for peer, state in self._peers.items() if now < state.slow_until])
-        links.mark(Impairment.SLOW, slow & links.reachable())
+        links.mark(Impairment.SLOW, mask_of([peer for peer, state in self._peers.items() if now < state.slow_until]))
         return timed_out

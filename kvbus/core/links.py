@@ -168,7 +168,6 @@ class Links:
     def set(self, peer: NodeIndex, is_up: bool, *, is_hung: bool = False) -> None:
         """Record that the link to ``peer`` has come up or gone down. With ``is_hung``, its connection remains open."""
         self.hung = self.hung | 1 << peer if is_hung else self.hung & ~(1 << peer)
-        self.mark(Impairment.SLOW, self.marked[Impairment.SLOW] & ~(1 << peer))
         link = self._links[peer]
         if link.is_up and not is_up:
             self.lost_total += 1

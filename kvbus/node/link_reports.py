@@ -47,8 +47,8 @@ class LinkReports:
     def _report_changes(self, out: Effects) -> None:
         members = self._topology.member_mask
         removals = len(self._topology.members) - members.bit_count()
-        links = self._links
-        state = members & ~links.reachable(), members & links.hung, members & links.marked[Impairment.SLOW], removals
+        up, slow = self._links.reachable(), self._links.marked[Impairment.SLOW]
+        state = members & ~up, members & self._links.hung, members & up & slow, removals
         if state != self._state:
             self._state = state
             self._changes += 1

@@ -63,7 +63,7 @@ def findings(survey: Survey) -> list[Finding]:
     return [
         *_absences(survey),
         *_refusals(survey),
-        *_lost_links(survey),
+        *link_findings(survey.members, {name: report.members for name, report in survey.reports.items()}),
         *_blocked_rebuilds(survey),
         *_missing_replicas(survey),
         *wrong_clocks(survey),
@@ -116,10 +116,10 @@ def _absences(survey: Survey) -> Iterator[Finding]:
             yield Finding("member", node.name, f"{node.name} {problem}{detail}")
 
 
-def _lost_links(survey: Survey) -> Iterator[Finding]:
+def link_findings(nodes: Sequence[NodeView], views: Mapping[str, Sequence[NodeView]]) -> Iterator[Finding]:
     """Yield the lost links between members that are up. Other members are already reported as unavailable."""
-    up = [node.name for node in survey.members if node.status == "up" and survey.reports[node.name].stats]
-    for name, others in lost_links({name: survey.reports[name].members for name in up}).items():
+    up = {node.name: views[node.name] for node in nodes if node.status == "up" and views.get(node.name)}
+    for name, others in lost_links(up).items():
         yield Finding("link", name, f"{name} has no link to {names(others)}")
 
 

@@ -64,8 +64,6 @@ class NodeHealth:
 
     def on_report(self, address: str, reply: Fields, now: float) -> None:
         """Process a reply to ``await_links``."""
-        if not self._links.is_up(address):
-            return
         nodes = self._links.nodes
         match reply:
             case {"version": int(), "removals": int(), "unreachable": list(), "hung": list(), "slow": list()}:

@@ -109,24 +109,19 @@ class NodeLinks:
             (node := self.nodes.get(address)) is not None and node.state is LinkState.CONNECTED and node.failure != ""
         )
 
-    def silent(self) -> str | None:
-        """Return an address that accepted a connection but has not responded to the hello, or None."""
-        connected = (address for address, node in self.nodes.items() if node.state is LinkState.CONNECTED)
-        return next((address for address in connected if not self.is_refused(address)), None)
-
     def set(self, address: str, state: LinkState, failure: str = "", *, is_unauthorized: bool = False) -> None:
         """Record a connection's state, and why it is unusable. An address that is no longer in use is ignored."""
         if (previous := self.nodes.get(address)) is not None:
             failure = previous.failure if state is LinkState.CONNECTING else failure
             self.nodes[address] = NodeRecord(state, failure, is_unauthorized)
-            self._count_connections()
+            self.any_up, self.review_at = any(map(self.is_up, self.nodes)), -inf
 
     def set_members(self, members: Iterable[str]) -> list[str]:
         """Restrict the addresses to the seeds and ``members``, and return the addresses that were removed."""
         previous = self.nodes
         self.nodes = {address: previous.get(address) or NodeRecord() for address in (*self._seeds, *members)}
         self.changed = self.changed or self.nodes.keys() != previous.keys()
-        self._count_connections()
+        self.any_up, self.review_at = any(map(self.is_up, self.nodes)), -inf
         return [address for address in previous if address not in self.nodes]
 
     def renew(self) -> None:
@@ -152,9 +147,6 @@ class NodeLinks:
         for address, node in self.nodes.items():
             node.avoided[reason] = inf if address in addresses else -inf
         self.review_at = -inf
-
-    def _count_connections(self) -> None:
-        self.any_up, self.review_at = any(map(self.is_up, self.nodes)), -inf
 
     def review(self, now: float) -> None:
         """Rank the nodes that are up. The ranking holds until a record changes or a reason expires."""

@@ -434,7 +434,7 @@ class ClientMachine:
             elif request_id == AWAIT_STOP_ID:
                 if reply.get("ok") is True:
                     self.links.avoid(address, inf, Reason.STOPPING)
-            elif request_id == AWAIT_LINKS_ID:
+            elif request_id == AWAIT_LINKS_ID and self.links.is_up(address):
                 self._on_link_report(address, reply, now)
             elif request_id != PROBE_ID and not self._direct_gets.on_reply(address, reply, now):
                 # The reply arrived after the timeout, or it belongs to a frame that the node could not parse.
@@ -522,7 +522,6 @@ class ClientMachine:
         late = now - MARGIN_SECONDS
         for request_id in [number for number, request in self._in_flight.items() if request.deadline < late]:
             request = self._close(request_id)
-            self.links.avoid(request.address, now + AVOID_SECONDS)
             if self._has_choice:
                 self._health.suspect(request.address, now + AVOID_SECONDS, has_timed_out=True)
             for operation in request.frame.operations:
@@ -708,8 +707,9 @@ class ClientMachine:
         """Return the error for an operation that was never sent."""
         if not self._has_room() or self._choose_node(ANY_NODE, now) is not None:
             return queue_timeout()
-        silent = None if self.links.any_up else self.links.silent()
-        return unreachable(self.links) if silent is None else no_answer(operation, silent)
+        links = self.links
+        silent = [each for each, node in links.nodes.items() if node.state is LinkState.CONNECTED and not node.failure]
+        return no_answer(operation, silent[0]) if silent and not links.any_up else unreachable(links)
 
     def _on_hello_reply(self, address: str, reply: Fields, now: float) -> None:
         """Process the reply to a hello, and either mark the connection as up or record why it was rejected."""

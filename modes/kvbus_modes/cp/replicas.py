@@ -19,6 +19,7 @@ from kvbus.consensus.leader import Timing
 from kvbus.consensus.log import GroupLog
 from kvbus.consensus.messages import AppendEntries, AppendResponse, Output, TimeoutNow
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.links import Impairment
 from kvbus.core.pacing import WorkKind
 from kvbus.core.tick import Effects, Tick, next_period
 from kvbus.core.types import Lsn, NodeIndex
@@ -344,7 +345,7 @@ class Replicas:
         topology = self._topology
         if epoch != topology.epoch and not topology.state.least <= epoch < topology.epoch:
             return
-        if flags & frames.DISK_FULL or self.full_disks.peers:
+        if flags & frames.DISK_FULL or self._links.marked[Impairment.FULL]:
             self.full_disks.record_flag(peer, is_full=bool(flags & frames.DISK_FULL))
         if kind != frames.RAFT:
             self._handle_heartbeats(peer, head, payload, now)

@@ -59,7 +59,7 @@ def _render(monitor: Monitor) -> RenderableType:
     from kvbus.cli.status.top.screen import frame
 
     survey = monitor.survey()
-    views = {name: report.members for name, report in survey.reports.items() if report.members}
+    views = {name: report.members for name, report in survey.reports.items()}
     return frame(monitor.cluster, survey.members, monitor.windows, views, Progress.of(survey.topology))
 
 

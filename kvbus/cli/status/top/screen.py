@@ -10,9 +10,9 @@ from rich.table import Table
 from rich.text import Text
 
 from kvbus.cli.connection import NO_REBALANCING, NodeView, Progress
-from kvbus.cli.status.findings import IS_READ_ONLY, STYLES, member_state, names
+from kvbus.cli.status.findings import IS_READ_ONLY, STYLES, link_findings, member_state, names
 from kvbus.cli.status.rates import WINDOW_SECONDS, StatsWindow
-from kvbus.cli.status.survey import NodeReport, lost_links
+from kvbus.cli.status.survey import NodeReport
 from kvbus.cli.status.top.load import refusal_note
 from kvbus.store.disk_reserve import disk_usage
 
@@ -47,7 +47,7 @@ def frame(
         name = Text(node.name, _BAD if state.tone == "bad" else "")
         table.add_row(name, Text(state.name, STYLES[state.tone]), *_cells(windows[node.name], node.is_witness))
     # The notes come first, so that a short terminal does not hide them.
-    notes = [*_lost_link_notes(nodes, views or {}), *_notes(nodes, windows)]
+    notes = [*(Text(f"{each.message}.", _BUSY) for each in link_findings(nodes, views or {})), *_notes(nodes, windows)]
     if message := refusal_note(windows):
         notes.append(Text(message, _BAD))
     if message := progress.text(
@@ -68,12 +68,6 @@ def _cells(window: StatsWindow, is_witness: bool) -> list[str]:
         _number(stats.get("ap_pending_hints")),
         _number(window.per_second(_SENT)),
     ]
-
-
-def _lost_link_notes(nodes: Sequence[NodeView], views: Mapping[str, Sequence[NodeView]]) -> list[RenderableType]:
-    """Describe the lost links between nodes that are up. Other nodes are already reported as unavailable."""
-    lost = lost_links({node.name: views[node.name] for node in nodes if node.status == "up" and node.name in views})
-    return [Text(f"{name} has no link to {names(others)}.", _BUSY) for name, others in lost.items()]
 
 
 def _notes(nodes: Sequence[NodeView], windows: Mapping[str, StatsWindow]) -> list[RenderableType]:

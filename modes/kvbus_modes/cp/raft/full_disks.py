@@ -52,17 +52,12 @@ def fitting_count(
 
 
 class FullDisks:
-    """The full disks that one node knows of.
-
-    Attributes:
-        reserve: This node's disk reserve.
-        peers: The peers whose last Raft frame reported a full disk.
-    """
+    """The full disks that one node knows of: its own ``reserve``, and the peers that its links mark as ``FULL``."""
 
     def __init__(self, context: ModeContext) -> None:
         self._context = context
         self.reserve = reserve_of(context.engine)
-        self.peers: NodeMask = 0
+        self._marked = context.links.marked
         # The time since which each full follower has been behind, by its group, its node and its match index.
         self._stuck_since: dict[tuple[int, int, int], float] = {}
         # The highest index in each group for which this node has had no room.
@@ -70,17 +65,16 @@ class FullDisks:
 
     def record_flag(self, peer: NodeIndex, *, is_full: bool) -> None:
         """Record whether a peer's Raft frame has reported a full disk."""
-        self.peers = self.peers & ~(1 << peer) | is_full << peer
-        self._context.links.mark(Impairment.FULL, self.peers)
+        self._context.links.mark(Impairment.FULL, self._marked[Impairment.FULL] & ~(1 << peer) | is_full << peer)
 
     def trim_for_stuck_followers(self, groups: Mapping[int, Group], now: float) -> None:
         """Trim the logs that a full follower cannot replay, so that it receives a snapshot instead.
 
         In the log, the deletes that would free its space come after the values for which it has no room.
         """
-        if not (self.peers or self._stuck_since):
+        full = self._marked[Impairment.FULL] & self._context.links.reachable()
+        if not (full or self._stuck_since):
             return
-        full = self.peers & self._context.links.reachable()
         stuck = [
             (group_id, peer, follower.match_index)
             for group_id, group in groups.items()
@@ -123,7 +117,7 @@ class FullDisks:
         """
         voters = self._context.topology.raft_voters[group_id]
         reachable = mask_of(voters) & self._context.links.reachable()
-        if not (full := reachable & self._members()):
+        if not (full := self._full_voters(group_id)):
             return None
         followers = group.leader_state.progress if group is not None and group.leader_state is not None else {}
         learners = mask_of([peer for peer, follower in followers.items() if follower.learner_generation])
@@ -133,9 +127,9 @@ class FullDisks:
 
     def describe(self, group_id: int) -> str:
         """Return a clause that names a group's reachable members with a full disk, or an empty string."""
-        topology = self._context.topology
-        full = self._members() & mask_of(topology.raft_voters[group_id]) & self._context.links.reachable()
-        return f"the disk is full on {', '.join(topology.names(full))}" if full else ""
+        full = self._context.topology.names(self._full_voters(group_id))
+        return f"the disk is full on {', '.join(full)}" if full else ""
 
-    def _members(self) -> NodeMask:
-        return self.peers | self.reserve.is_full << self._context.me
+    def _full_voters(self, group_id: int) -> NodeMask:
+        full = self._marked[Impairment.FULL] | self.reserve.is_full << self._context.me
+        return full & mask_of(self._context.topology.raft_voters[group_id]) & self._context.links.reachable()

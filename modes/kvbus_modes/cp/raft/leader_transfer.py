@@ -29,9 +29,8 @@ class LeaderTransfer:
     """Transfers the leadership of the groups in ``groups`` that this node leads."""
 
     def __init__(self, context: ModeContext, groups: Mapping[int, Group]) -> None:
-        self._me, self._links = context.me, context.links
-        self._topology, self._peer_supports = context.topology, context.peer_supports
-        self._groups = groups
+        self._me, self._links, self._topology, self._groups = context.me, context.links, context.topology, groups
+        self._peer_supports = context.peer_supports
         self._return_at = 0.0
         # For each group, the term and time of the last leader transfer caused by a problem with this node's disk.
         self._transferred_away: dict[int, tuple[int, float]] = {}

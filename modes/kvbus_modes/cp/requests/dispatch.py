@@ -24,7 +24,7 @@ from typing import cast
 
 from kvbus.consensus.group import Group, Role
 from kvbus.core.diagnostics.slow_log import SLOW_SECONDS
-from kvbus.core.links import Links
+from kvbus.core.links import Impairment, Links
 from kvbus.core.quorum import mask_of
 from kvbus.core.request import RequestColumns
 from kvbus.core.tick import Effects
@@ -398,7 +398,9 @@ class Dispatcher:
         for group_id, queued in writes.items():
             group = self._replicas.groups[group_id]
             requests = [request for request in queued if request.request_id in self.in_flight]
-            if (self._full_disks.peers or self._full_disks.reserve.is_low) and group.accepts_proposals(now):
+            if (self._links.marked[Impairment.FULL] or self._full_disks.reserve.is_low) and group.accepts_proposals(
+                now
+            ):
                 requests = self._reject_for_space(group_id, requests, now, out)
             if not group.accepts_proposals(now):
                 # This node has stopped accepting proposals since the writes arrived.
@@ -498,12 +500,12 @@ class Dispatcher:
             self._redirect(request, None, now, out)
 
     def _forward_to_member(self, request: PendingRequest, now: float, out: Effects) -> None:
-        owners = self._topology.raft_owners[request.group_request.group]
+        group_id = request.group_request.group
+        owners, hint = self._topology.raft_owners[group_id], NodeIndex(self._leader_hints.get(group_id, -1))
         candidates = self._best_targets(owners, request, now)
         if not candidates and self._me in owners:
             # Only a witness may still reach the leader.
-            candidates = self._best_targets(self._topology.raft_voters[request.group_request.group], request, now)
-        hint = NodeIndex(self._leader_hints.get(request.group_request.group, -1))
+            candidates = self._best_targets(self._topology.raft_voters[group_id], request, now)
         if candidates:
             # If this node cannot reach the leader, another member may relay the operations.
             may_relay = hint not in candidates and (hint >= 0 or self._me in owners)

@@ -27,7 +27,7 @@ function show() {
 }
 
 function showSummary() {
-  const up = cluster.nodes.filter((node) => node.state === "up").length;
+  const up = cluster.nodes.filter((node) => node.is_up).length;
   const problems = cluster.findings.length;
   const tone = up < cluster.nodes.length || cluster.findings.some(clusterPage.isSerious) ? "bad" : "warn";
   document.title = `${cluster.cluster} · kvbus`;
